@@ -267,3 +267,35 @@ async def test_a_stuck_thread_does_not_keep_a_stopping_worker_alive(server):
     finally:
         if program.returncode is None:
             program.kill()
+
+
+@pytest.mark.parametrize("phase", ["running", "withheld"])
+async def test_a_failure_that_another_branch_caught_does_not_excuse_a_timeout(phase):
+    """The handler would act on the timeout, and its replay on the step's outcome."""
+
+    async def handler(task: Attempt):
+        caught, over = asyncio.Event(), asyncio.Event()
+        limit = asyncio.timeout(None)
+
+        async def expire():
+            await turns(50)
+            limit.reschedule(0)
+            await turns(50)
+
+        async def catching():
+            with pytest.raises(StepFailedError):
+                await task.step("bad", decline)
+            caught.set()
+            await over.wait()
+
+        branches = [asyncio.create_task(catching())]
+        await caught.wait()
+        if phase == "withheld":
+            branches.append(asyncio.ensure_future(task.step("other", expire)))
+        with pytest.raises(TimeoutError):
+            async with limit:
+                await task.step("limited", expire if phase == "running" else decline)
+        over.set()
+        await asyncio.wait(branches)
+
+    assert "step timeout" in (await run_handler(handler)).failure

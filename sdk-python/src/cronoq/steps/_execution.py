@@ -36,7 +36,7 @@ from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 from ._meaning import describe, meaning_of, message_of
 from ._options import INFER, Step
-from ._running_steps import INSIDE, RunningStep
+from ._running_steps import INSIDE, CancelWatch, RunningStep
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -204,14 +204,18 @@ class StepExecution:
 
     async def _execute_shielded(self) -> None:
         """Lets the step finish if it is cancelled because a sibling has failed."""
-        steps, inner = self._journal.running, asyncio.create_task(self._execute())
+        watch, inner = CancelWatch(self._journal.running), asyncio.create_task(self._execute())
+        inner.add_done_callback(lambda _: wake())
+        ended, wake = watch.waker()
         cancellation = None
         while not inner.done():
             try:
-                await asyncio.wait([inner])
+                await ended
             except asyncio.CancelledError as error:
                 cancellation = error
-                if self._journal.run.stop is not None or not steps.is_failure_propagating:
+                ended, wake = watch.waker()
+                if self._journal.run.stop is not None or not watch.follows_failure:
+                    self._journal.note_cancelled(self._name)  # It may have just ended.
                     inner.cancel()
         if cancellation is not None:
             if not inner.cancelled():

@@ -32,7 +32,7 @@ from cronoq.transport._reported import (
 from ._changes import Changes
 from ._lease import LeaseState, Stop
 from ._meaning import drop_tracebacks, meaning_of
-from ._running_steps import RunningSteps
+from ._running_steps import CancelWatch, RunningSteps
 
 JOURNALS_SINCE = 5
 WORKFLOWS_SINCE = 6  # Step retries, `first`, compensation and restarts.
@@ -357,15 +357,16 @@ class Journal:
         self._raised.append(error)
         if self.running.current is not None:
             return
+        watch = CancelWatch(self.running)
         try:
             if self.verdict is None:
                 for _ in range(BEGINNING_TURNS):
                     await asyncio.sleep(0)
-            await self.running.idle()
+            await self.running.idle(watch)
             if self.verdict is None:
                 self.running.note_failure_raised()
         except asyncio.CancelledError:
-            if keys and not self.running.is_failure_propagating:
+            if keys and not watch.follows_failure:
                 self.note_cancelled(keys[0][1])
             raise
         finally:

@@ -8,6 +8,7 @@ import contextvars
 import functools
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 
 from cronoq.transport._connection import post
@@ -99,7 +100,8 @@ class RunningSteps:
         self.lock = threading.RLock()
         self.by_name: dict[str, RunningStep] = {}
         self._on_idle: set[Wake] = set()
-        self._propagating: set[object] = set()
+        # With its receiver, whose exception would keep the handler's variables alive.
+        self._propagating: dict[object, weakref.ref[asyncio.Task[object]]] = {}
 
     @property
     def current(self) -> RunningStep | None:
@@ -134,10 +136,10 @@ class RunningSteps:
             else:
                 wake()
 
-    async def idle(self) -> None:
+    async def idle(self, watch: CancelWatch | None = None) -> None:
         """Returns at a moment when no step runs."""
         while self.by_name:
-            future, wake = waker()
+            future, wake = waker() if watch is None else watch.waker()
             self._call_when_idle(wake)
             await future
 
@@ -153,17 +155,28 @@ class RunningSteps:
     # A task group cancels its tasks some time after one of them was given a failure, and a sibling
     # may have begun a step by then. asyncio does not say who cancels. So a failure counts as the
     # cause until its receiver makes another journal call, or shortly after the receiver has ended.
+    # The exception is a cancellation that comes from a timer; see `CancelWatch`.
 
     @property
     def is_failure_propagating(self) -> bool:
         """Whether a cancellation now is taken to follow from a failure."""
         return bool(self._propagating)
 
+    def is_called_by_timer(self) -> bool:
+        """Whether the caller is a callback of the loop that no failure can have scheduled."""
+        receivers = [receiver() for receiver in self._propagating.copy().values()]
+        return (
+            asyncio._get_running_loop() is not None
+            and asyncio.current_task() is None
+            and _RECEIVED.get() not in self._propagating
+            and all(task is not None and not task.done() for task in receivers)
+        )
+
     def note_failure_raised(self) -> None:
         """The current asyncio task is about to get a failure."""
         if (task := asyncio.current_task()) is not None:
             token = object()
-            self._propagating.add(token)
+            self._propagating[token] = weakref.ref(task)
             _RECEIVED.set(token)
             task.add_done_callback(functools.partial(self._receiver_ended, token))
 
@@ -172,17 +185,51 @@ class RunningSteps:
         for calls in _WATCHERS.get():
             calls.append(None)
         if self._propagating:
-            self._propagating.discard(_RECEIVED.get())
+            self._propagating.pop(_RECEIVED.get(), None)
 
     def _receiver_ended(self, token: object, task: asyncio.Task[object]) -> None:
         def count_down(turns: int) -> None:
             if turns and token in self._propagating:
                 loop.call_soon(count_down, turns - 1)
             else:
-                self._propagating.discard(token)
+                self._propagating.pop(token, None)
 
         loop = task.get_loop()
         count_down(PROPAGATION_TURNS)
+
+
+class CancelWatch:
+    """Tells whether the cancellation of one waiting task follows from a failure.
+
+    `Task.cancel` cancels the future that the task awaits, so that future sees who calls.
+    """
+
+    def __init__(self, steps: RunningSteps) -> None:
+        self._steps = steps
+        self._is_by_timer: bool | None = None
+
+    @property
+    def follows_failure(self) -> bool:
+        """Whether the cancellation that the task has just got is excused."""
+        return self._steps.is_failure_propagating and not self._is_by_timer
+
+    def waker(self) -> tuple[asyncio.Future[None], Wake]:
+        """Like the function `waker`."""
+        future = _WatchedFuture()
+        future.on_cancel = self._note_cancel
+        return future, functools.partial(_resolve, future)
+
+    def _note_cancel(self) -> None:
+        if self._is_by_timer is None:  # AnyIO repeats a cancellation from callbacks.
+            self._is_by_timer = self._steps.is_called_by_timer()
+
+
+class _WatchedFuture(asyncio.Future[None]):
+    on_cancel: Callable[[], None]
+
+    def cancel(self, msg: object = None) -> bool:
+        self.on_cancel()
+        return super().cancel(msg)
 
 
 def waker() -> tuple[asyncio.Future[None], Wake]:
