@@ -188,3 +188,22 @@ def test_outbox_text_has_the_names_of_the_http_api() -> None:
     assert text == (
         '{"kind":"k","sequence":"s","supersede":"all","max_delay_s":2.0,"hold_on_failure":true}'
     )
+
+
+@pytest.mark.parametrize("turns", [1, 2])
+async def test_submits_go_on_after_all_tasks_were_cancelled(
+    server: ScriptedServer, turns: int
+) -> None:
+    """As at a shutdown. A task that is cancelled before its start runs no `finally` block."""
+    Sequences(server)
+    first, cancelled, last = numbered(3)
+    async with Client(server.endpoint, deadline=20) as client:
+        await client.submit(first)
+        others = asyncio.all_tasks()
+        submit = asyncio.create_task(client.submit(cancelled))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        for task in asyncio.all_tasks() - others:
+            task.cancel()
+        await asyncio.wait([submit])
+        assert (await client.submit(last)).id == 3

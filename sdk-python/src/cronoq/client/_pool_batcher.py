@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
@@ -243,12 +244,24 @@ class PoolBatcher:
                 self._open = None
             self._has_left.set()
             self._in_flight.add(batch)
-            self._spawn(self._send(batch))
+            self._spawn(self._send(batch)).add_done_callback(
+                functools.partial(self._requeue_unstarted, batch)
+            )
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
+        return task
+
+    def _requeue_unstarted(self, batch: _Batch, _task: asyncio.Task[None]) -> None:
+        """A task that is cancelled before its start, as at a shutdown, runs no `finally` block."""
+        if batch in self._in_flight:
+            self._in_flight.remove(batch)
+            batch.keep_open()
+            if batch.members:
+                self._queue.appendleft(batch)
+            self._schedule()
 
     async def _send(self, batch: _Batch) -> None:
         try:
@@ -431,18 +444,21 @@ class PoolBatcher:
         self._parked_bytes += len(member.payload)
         if self._parked_count < PARKED_MAX:
             self._parked_count += 1
-            self._spawn(self._submit_parked())
+            self._spawn(self._submit_parked()).add_done_callback(self._end_parked)
+
+    def _end_parked(self, task: asyncio.Task[None]) -> None:
+        if self._parked and not task.cancelled():  # One was parked since the task returned.
+            self._spawn(self._submit_parked()).add_done_callback(self._end_parked)
+        else:
+            self._parked_count -= 1
 
     async def _submit_parked(self) -> None:
         """Sends parked tasks one after the other until none is left."""
-        try:
-            while self._parked:
-                member = self._parked.popleft()
-                self._parked_bytes -= len(member.payload)
-                self._was_unparked.set()
-                await self._submit_alone(member)
-        finally:
-            self._parked_count -= 1
+        while self._parked:
+            member = self._parked.popleft()
+            self._parked_bytes -= len(member.payload)
+            self._was_unparked.set()
+            await self._submit_alone(member)
 
     async def _submit_alone(self, member: Member) -> None:
         """Sends a task in a call that waits for capacity."""
