@@ -43,3 +43,10 @@ it("refuses a map that has a key both as a number and as text", () => {
 it("takes the last of a repeated field, as JSON does, also beside numeric keys", () => {
   assert.deepEqual(read(Buffer.from("83a16101a16102a16d8101c3", "hex")), { a: 2, m: { 1: true } });
 });
+
+const { rawJSON } = JSON as { rawJSON?: (text: string) => object };
+
+it("writes raw JSON as the value that it stands for", { skip: rawJSON === undefined }, () => {
+  const { payload } = codec.encode([rawJSON?.("12345678901234567890"), rawJSON?.('"a"')]);
+  assert.deepEqual(read(payload), [12345678901234567890n, "a"]);
+});

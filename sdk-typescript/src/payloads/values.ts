@@ -23,6 +23,8 @@ const ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
 const DEPTH_MAX = 100;
 const MSGPACK_UINT64 = 0xcf;
 const MSGPACK_INT64 = 0xd3;
+// Node has it since 21.
+const { isRawJSON } = JSON as { isRawJSON?: (value: unknown) => value is { rawJSON: string } };
 
 type Fields = Record<string, unknown>;
 
@@ -161,6 +163,9 @@ function packableObject(value: object, key: string | number, depth: number): unk
     }
     if (types.isTypedArray(value)) {
       return packable([...value], key, depth + 1);
+    }
+    if (isRawJSON?.(value) === true) {
+      return packable(readJson(value.rawJSON), key, depth + 1);
     }
     if (types.isBoxedPrimitive(value)) {
       return packable(value.valueOf(), key, depth + 1);
