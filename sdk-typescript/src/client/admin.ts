@@ -20,6 +20,7 @@ import {
   readWorker,
   writeSchedule,
 } from "./admin-convert.js";
+import { validatedInTime } from "./bounded.js";
 import {
   BACKFILL_OPTIONS,
   type BackfillOptions,
@@ -189,7 +190,16 @@ export class AdminCalls {
       true,
     );
     const request = this.#scheduleRequest(
-      template instanceof Promise ? { ...spec, template: await template } : spec,
+      template instanceof Promise
+        ? {
+            ...spec,
+            template: await validatedInTime(
+              template,
+              this.endsAt(options.callDeadlineMs),
+              options.signal,
+            ),
+          }
+        : spec,
     );
     Object.assign(request, flags);
     if (spec.template.skipKindDefaults !== true) {

@@ -96,6 +96,7 @@ import {
   WATCH_OPTIONS,
   type WatchOptions,
 } from "./call-options.js";
+import { validatedInTime } from "./bounded.js";
 import { Caller } from "./calls.js";
 import { SubmitCoalescer, TaskGroup } from "./coalesce.js";
 import type { Member } from "./pool-batcher.js";
@@ -206,14 +207,26 @@ export class Client extends KindCalls implements AsyncDisposable {
     const ready = validated(spec, this.caller.settings.codec);
     const member =
       ready instanceof Promise || this.#turns.isWaiting(spec.sequence)
-        ? await this.#turns.take(spec.sequence, ready, (valid) => {
-            signal?.throwIfAborted();
-            this.endsAt(undefined); // Throws when the client was closed meanwhile.
-            return this.#submits.enqueue(valid, endsAt);
-          })
+        ? await this.#enqueueInTurn(spec.sequence, ready, endsAt, signal)
         : this.#submits.enqueue(ready, endsAt);
     const admitted = await this.#settled(member, signal);
     return new TaskHandle(this, admitted.id, key, admitted.duplicate);
+  }
+
+  #enqueueInTurn(
+    sequence: string | undefined,
+    ready: TaskSpec | Promise<TaskSpec>,
+    endsAt: number,
+    signal: AbortSignal | undefined,
+  ): Promise<Member> {
+    // Bounded twice: a caller that gives up waits for no earlier submit, and holds up no later one.
+    const own = validatedInTime(Promise.resolve(ready), endsAt, signal);
+    const turn = this.#turns.take(sequence, own, (valid) => {
+      signal?.throwIfAborted();
+      this.endsAt(undefined); // Throws when the client was closed meanwhile.
+      return this.#submits.enqueue(valid, endsAt);
+    });
+    return validatedInTime(turn, endsAt, signal);
   }
 
   /** Notifies the program's hook, if there is one, when a submission begins and how it ends. */
@@ -322,7 +335,7 @@ export class Client extends KindCalls implements AsyncDisposable {
         if (isWatched) {
           taken.push(task);
         }
-        const preparing = late ?? this.#prepared(task, submission, endsAt);
+        const preparing = late ?? this.#prepared(task, submission, endsAt, signal);
         const place = preparing instanceof Promise ? await preparing : preparing;
         signal?.throwIfAborted(); // It may have been while a schema was awaited.
         const inSequence = sequences.add(task, places.length);
@@ -346,7 +359,11 @@ export class Client extends KindCalls implements AsyncDisposable {
         }
       }
       await group.flush(this.caller);
-      return await Promise.all(places.map(({ key, place }) => this.#handle(key, place)));
+      const results = await Promise.all(places.map(({ key, place }) => this.#handle(key, place)));
+      if (results.includes(signal?.reason as CronoqError)) {
+        signal?.throwIfAborted(); // Another call's error is no refusal of these tasks.
+      }
+      return results;
     } finally {
       await group.flush(this.caller); // What an iterator yielded before it threw.
       removeAbortCallback(signal, onAbort);
@@ -358,11 +375,12 @@ export class Client extends KindCalls implements AsyncDisposable {
     task: TaskSpec,
     submission: Submission,
     endsAt: number,
+    signal: AbortSignal | undefined,
   ): Member | CronoqError | Promise<Member | CronoqError> {
     try {
       const ready = validated(this.#traced(task, submission), this.caller.settings.codec);
       return ready instanceof Promise
-        ? ready
+        ? validatedInTime(ready, endsAt, signal)
             .then((valid) => {
               this.endsAt(undefined); // Throws when the client was closed meanwhile.
               return this.#submits.prepare(valid, endsAt);
@@ -413,10 +431,14 @@ export class Client extends KindCalls implements AsyncDisposable {
   ): Promise<TaskHandle[]> {
     const { codec } = this.caller.settings;
     const splitter = new TaskSplitter();
+    checkFields(options, CALL_OPTIONS);
+    const endsAt = this.endsAt(options.callDeadlineMs);
     const valid: TaskSpec[] = [];
     for (const task of tasks) {
       const ready = validated(task, codec);
-      valid.push(ready instanceof Promise ? await ready : ready);
+      valid.push(
+        ready instanceof Promise ? await validatedInTime(ready, endsAt, options.signal) : ready,
+      );
     }
     const split = valid.map((task) =>
       splitter.split(
@@ -424,11 +446,11 @@ export class Client extends KindCalls implements AsyncDisposable {
         task.skipKindDefaults !== true,
       ),
     );
-    checkFields(options, CALL_OPTIONS);
+    this.endsAt(undefined); // Throws when the client was closed meanwhile.
     const plan = {
       // With a key on each, a repetition finds the tasks of the first try.
       idempotent: split.every((task) => task.spec.key !== ""),
-      endsAt: this.endsAt(options.callDeadlineMs),
+      endsAt,
       signal: options.signal,
     };
     const { submitBatch, submitTasks } = TasksService;
