@@ -100,11 +100,6 @@ for (const [name, codec, encoding] of [
       assert.deepEqual(roundTrip(codec, sent), sent);
     });
 
-    it("are refused where only an iterator has the data", () => {
-      const words = new Intl.Segmenter().segment("ab");
-      assert.throws(() => codec.encode({ words }), /cannot encode an iterable .* at 'words'/);
-    });
-
     it("are refused by name where data would be lost", () => {
       for (const total of [Promise.resolve(1), /a/, new Date(NaN), new Map([[{}, 1]])]) {
         assert.throws(() => codec.encode({ total }), /PayloadError: cannot encode .* at 'total'/);
@@ -126,4 +121,13 @@ it("keeps a U+FEFF at the start of strings and keys of any length", () => {
     const { payload, contentType } = codec.encode(value);
     assert.deepEqual(codec.decode(payload, contentType, undefined), value);
   }
+});
+
+it("warns once of an iterable without properties, which may just be empty", (context) => {
+  const warn = context.mock.method(process, "emitWarning", () => undefined);
+  const words = new Intl.Segmenter().segment("");
+  for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
+    assert.deepEqual(roundTrip(codec, { words }), { words: {} });
+  }
+  assert.equal(warn.mock.callCount(), 1);
 });

@@ -26,6 +26,8 @@ const MSGPACK_INT64 = 0xd3;
 // Node has it since 21.
 const { isRawJSON } = JSON as { isRawJSON?: (value: unknown) => value is { rawJSON: string } };
 
+let hasWarnedOfIterable = false;
+
 type Fields = Record<string, unknown>;
 
 /** Returns a value as JSON text; throws if data would be lost. */
@@ -273,9 +275,18 @@ function enumerable(value: object, key: string | number): object {
     throw refusal(`a value of type ${tag}`, key);
   }
   if (tag === "Object" && Symbol.iterator in value && Object.keys(value).length === 0) {
-    throw refusal("an iterable without properties", key);
+    warnOfIterable(key);
   }
   return value;
+}
+
+/** It may just be empty, and iterating it to find out could use it up. */
+function warnOfIterable(key: string | number): void {
+  if (!hasWarnedOfIterable) {
+    hasWarnedOfIterable = true;
+    const where = key === "" ? "" : ` at '${key}'`;
+    process.emitWarning(`cronoq: an iterable${where} is sent as {}; send its items as an array`);
+  }
 }
 
 function objectOfMap(map: ReadonlyMap<unknown, unknown>, key: string | number): object {
