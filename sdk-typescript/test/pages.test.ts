@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
+import { HeldSequence, ListHeldSequencesResponse } from "../src/gen/cronoq/v1/admin.js";
 import { KindInfo, ListKindsResponse } from "../src/gen/cronoq/v1/kinds.js";
 import { TaskInfo, TaskStatus } from "../src/gen/cronoq/v1/task.js";
 import { ListTasksResponse } from "../src/gen/cronoq/v1/tasks.js";
@@ -17,12 +18,19 @@ it("yields no more of a page after an abort", async (context) => {
     server.stop();
   });
   const task = TaskInfo.create({ status: TaskStatus.READY });
-  const kind = KindInfo.create();
+  const [kind, held] = [KindInfo.create(), HeldSequence.create()];
   server.on("listTasks", () => ListTasksResponse.create({ tasks: [task, task] }));
   server.on("listKinds", () => ListKindsResponse.create({ kinds: [kind, kind] }));
+  server.on("listHeldSequences", () =>
+    ListHeldSequencesResponse.create({ sequences: [held, held] }),
+  );
   const controller = new AbortController();
   const options = { signal: controller.signal };
-  const listings = [client.list({}, options), client.listKinds(options)];
+  const listings = [
+    client.list({}, options),
+    client.listKinds(options),
+    client.listHeldSequences(options),
+  ];
   const readers = listings.map((listing) => listing[Symbol.asyncIterator]());
   for (const reader of readers) {
     await reader.next();

@@ -145,7 +145,7 @@ export class AdminCalls {
     return new Pages(async (after) => {
       const page = await this.call(method, { ...request, after }, { signal: query.signal });
       return { ...page, entries: read(page) };
-    });
+    }, query.signal);
   }
 
   // --- schedules --------------------------------------------------------------------------------
