@@ -1175,10 +1175,12 @@ async def test_a_redirect_that_may_not_be_followed_is_reported(server: ScriptedS
     token = "a-token-of-some-length"
     worker = _worker(server, token=token, on_redirect=lambda *a: reported.append(a))
     worker.handler("echo")(_same)
-    server.refuse_streams(_redirect("http://192.0.2.1:7070"))
+    # No loopback address, yet a broken guard would reach only this server.
+    target = f"http://0.0.0.0:{server.endpoint.rpartition(':')[2]}"
+    server.refuse_streams(_redirect(target))
     async with _running(worker, server):
         pass
-    assert reported == [("http://192.0.2.1:7070", "token over http to http://192.0.2.1:7070")]
+    assert reported == [(target, f"token over http to {target}")]
 
 
 # --- stopping -------------------------------------------------------------------------------------

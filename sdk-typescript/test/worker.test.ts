@@ -873,7 +873,9 @@ describe("redirects", () => {
   });
 
   it("that would show the token are refused and reported (RR-15, RR-16)", async () => {
-    server.refuseStreams(redirectTo("http://192.0.2.1:7070"));
+    // No loopback address, yet a broken guard would reach only this server.
+    const target = server.endpoint.replace(/^.*:/, "http://0.0.0.0:");
+    server.refuseStreams(redirectTo(target));
     const refused = new Deferred<string>();
     const worker = workerOf({
       token: "a-token-long-enough",
@@ -885,7 +887,7 @@ describe("redirects", () => {
     const stream = await server.stream();
     stream.accept();
     await stopped(worker, stream);
-    assert.equal(await refused.wait(), "token over http to http://192.0.2.1:7070");
+    assert.equal(await refused.wait(), `token over http to ${target}`);
   });
 });
 
