@@ -193,7 +193,8 @@ func TestWorker_FollowsRedirectsWithItsToken(t *testing.T) {
 	if got := stream.metadata.Get("authorization"); len(got) != 1 {
 		t.Errorf("no token came along: %v", got)
 	}
-	stream.redirect("http://203.0.113.1:7070", true)
+	// No loopback address, yet a broken guard would reach only this server.
+	stream.redirect("http://0.0.0.0"+second.endpoint[strings.LastIndex(second.endpoint, ":"):], true)
 	if got := <-seen; !strings.Contains(got[1], "token over http") {
 		t.Errorf("got %q", got)
 	}
