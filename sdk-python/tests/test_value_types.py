@@ -239,3 +239,33 @@ def test_what_a_model_loses_is_refused_only_if_strict(
     with pytest.raises(PayloadError, match=reason):
         strict.encode([model(held=lossy)] * 2)
     assert strict.decode(*strict.encode(model(held=intact)), model).held == intact
+
+
+class Stock(TypedDict):
+    """Because of the model, pydantic reads it, and returns the keys in this order."""
+
+    bought: dict[str, int]
+    sold: dict[str, int]
+    total: pydantic.RootModel[int]
+
+
+class Stocks(list[Stock]):
+    """Its rows hold several dicts."""
+
+
+@each_codec
+def test_a_subclass_keeps_the_fields_of_its_items_apart(codec):
+    """They may be sent in another order than they are declared in."""
+    sent = [{"sold": {"a": 1, "b": 2}, "bought": {"c": 3}, "total": pydantic.RootModel[int](0)}]
+    assert repr(codec.decode(*codec.encode(sent), Stocks)) == repr(sent)
+
+
+class Bids(dict[Decimal, int]):
+    """A key has several spellings."""
+
+
+@each_codec
+def test_a_subclass_stays_plain_if_its_keys_would_coincide(codec):
+    """No item is lost or doubled."""
+    sent = {"1.0": 1, "1.00": 2, "3": 3}
+    assert codec.decode(*codec.encode(sent), Bids) == sent

@@ -76,14 +76,21 @@ def warn_of_plain_items(wanted: Any) -> None:
 
 
 def keep_unknown_keys(plain: Any, typed: Any) -> None:
-    """Puts back the keys that the `TypedDict`s in a collection do not declare."""
+    """Puts back the keys that the `TypedDict`s in a collection do not declare.
+
+    Raises:
+        msgspec.ValidationError: Distinct keys were converted to the same one.
+    """
     if isinstance(plain, dict) and isinstance(typed, dict):
-        if len(typed) == len(plain):  # Its keys may have been converted.
+        if any(type(key) is not str for key in typed):  # Converted keys keep their order.
+            if len(typed) < len(plain):
+                raise msgspec.ValidationError("two keys of a mapping have the same value")
             keep_unknown_keys(list(plain.values()), list(typed.values()))
             return
         known = dict(typed)
-        typed.clear()
-        typed.update(plain | known)
+        if known.keys() <= plain.keys():  # Otherwise a validator has chosen the keys.
+            typed.clear()
+            typed.update(plain | known)
         for key, item in known.items():
             keep_unknown_keys(plain.get(key), item)
     elif isinstance(plain, list) and isinstance(typed, list | tuple):
