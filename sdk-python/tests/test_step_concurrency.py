@@ -299,3 +299,33 @@ async def test_a_failure_that_another_branch_caught_does_not_excuse_a_timeout(ph
         await asyncio.wait(branches)
 
     assert "step timeout" in (await run_handler(handler)).failure
+
+
+@pytest.mark.parametrize("canceller", ["receiver", "supervisor"])
+async def test_a_cancellation_of_unknown_cause_spares_the_step_with_a_warning(canceller, caplog):
+    """A supervisor that was told of the failure looks like a task whose timeout has passed."""
+
+    async def handler(task: Attempt):
+        began, cancelled = asyncio.Event(), asyncio.Event()
+
+        async def cancel():
+            await began.wait()
+            sibling.cancel()
+            await turns(5)
+            cancelled.set()
+
+        async def work():
+            await caught.wait()
+            await task.step("slow", lambda: began.set() or cancelled.wait())
+
+        caught, sibling = asyncio.Event(), asyncio.create_task(work())
+        cancelling = cancel() if canceller == "receiver" else asyncio.create_task(cancel())
+        with pytest.raises(StepFailedError):
+            await task.step("bad", decline)
+        caught.set()
+        await cancelling
+        await asyncio.wait([sibling])
+
+    outcome = await run_handler(handler)
+    assert (outcome.value(), list(outcome.journal)) == (None, ["bad", "slow"])
+    assert ("runs to its end" in caplog.text) == (canceller == "supervisor")

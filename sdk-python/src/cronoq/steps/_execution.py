@@ -212,11 +212,18 @@ class StepExecution:
             try:
                 await ended
             except asyncio.CancelledError as error:
-                cancellation = error
                 ended, wake = watch.waker()
                 if self._journal.run.stop is not None or not watch.follows_failure:
                     self._journal.note_cancelled(self._name)  # It may have just ended.
                     inner.cancel()
+                elif watch.is_by_bystander and cancellation is None:
+                    logger.warning(
+                        "task %d: step %r runs to its end, since its cancellation may follow from "
+                        "another branch's failure; to limit it, use Step(timeout=…)",
+                        self._journal.run.task_id,
+                        self._name,
+                    )
+                cancellation = error
         if cancellation is not None:
             if not inner.cancelled():
                 inner.exception()  # It is the journal's verdict already.

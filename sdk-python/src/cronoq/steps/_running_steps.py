@@ -162,12 +162,11 @@ class RunningSteps:
         """Whether a cancellation now is taken to follow from a failure."""
         return bool(self._propagating)
 
-    def is_called_by_timer(self) -> bool:
-        """Whether the caller is a callback of the loop that no failure can have scheduled."""
+    def is_called_by_bystander(self) -> bool:
+        """Whether the caller has got no failure, neither itself nor from a task that ended."""
         receivers = [receiver() for receiver in self._propagating.copy().values()]
         return (
             asyncio._get_running_loop() is not None
-            and asyncio.current_task() is None
             and _RECEIVED.get() not in self._propagating
             and all(task is not None and not task.done() for task in receivers)
         )
@@ -202,11 +201,17 @@ class CancelWatch:
     """Tells whether the cancellation of one waiting task follows from a failure.
 
     `Task.cancel` cancels the future that the task awaits, so that future sees who calls.
+
+    Attributes:
+        is_by_bystander: Whether the caller had got no failure. A callback is then taken for a
+            timer. A task is excused: it may pass on a timeout, but also the failure, as a nested
+            task group does.
     """
 
     def __init__(self, steps: RunningSteps) -> None:
         self._steps = steps
         self._is_by_timer: bool | None = None
+        self.is_by_bystander = False
 
     @property
     def follows_failure(self) -> bool:
@@ -221,7 +226,8 @@ class CancelWatch:
 
     def _note_cancel(self) -> None:
         if self._is_by_timer is None:  # AnyIO repeats a cancellation from callbacks.
-            self._is_by_timer = self._steps.is_called_by_timer()
+            self.is_by_bystander = self._steps.is_called_by_bystander()
+            self._is_by_timer = self.is_by_bystander and asyncio.current_task() is None
 
 
 class _WatchedFuture(asyncio.Future[None]):
