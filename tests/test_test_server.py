@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from cronoq.testing import start_test_server
+
 SCRIPT = """
 import asyncio, sys
 from cronoq.testing import start_test_server
@@ -42,3 +44,17 @@ def test_the_server_exits_when_its_test_is_killed(tmp_path: Path) -> None:
         finally:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(test.pid, signal.SIGKILL)
+
+
+async def test_a_wrapper_may_pipe_in_the_configuration(tmp_path: Path) -> None:
+    """The end of that pipe is not the end of the test."""
+    wrapper, config = tmp_path / "server", tmp_path / "config"
+    os.mkfifo(config)
+    wrapper.write_text(
+        f'#!/bin/sh\n: >"{config}" &\nexec "{sys.executable}" -c "'
+        "import runpy, sys; sys.stdin.read(); runpy.run_module('cronoq_server', None, '__main__')"
+        f'" "$@" <"{config}"\n'
+    )
+    wrapper.chmod(0o700)
+    async with start_test_server(command=str(wrapper)) as server:
+        await server.advance(1)

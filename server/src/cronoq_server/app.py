@@ -11,6 +11,7 @@ import contextlib
 import logging
 import math
 import os
+import select
 import signal
 import ssl
 import stat
@@ -589,8 +590,10 @@ def _exit_when_stdin_closes(loop: asyncio.AbstractEventLoop) -> None:
         if not os.read(0, 4096):
             os._exit(0)  # nothing is stored, and nobody would advance the clock through a drain
 
+    # A wrapper script may pass /dev/null instead, or a pipe with the configuration, which has ended
+    # by now. If the test has died already, announcing the address fails.
     mode = os.fstat(0).st_mode
-    if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):  # a wrapper script may pass /dev/null instead
+    if (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)) and not select.select([0], [], [], 0)[0]:
         loop.add_reader(0, read)
 
 
