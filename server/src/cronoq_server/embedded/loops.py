@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar, cast
 
@@ -14,12 +13,13 @@ Stream = TypeVar("Stream", bound=Callable[..., AsyncGenerator[Any, None]])
 
 class _Owner(Protocol):
     _running: asyncio.Task[Any] | None
-    _pid: int
+
+    def _runs_here(self) -> bool: ...
 
 
 def _moved(owner: _Owner, work: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
     running = owner._running
-    if running is not None and owner._pid != os.getpid():
+    if running is not None and not owner._runs_here():
         work.close()
         raise RuntimeError(
             "this Scheduler was entered before a fork, and runs only in the parent; "

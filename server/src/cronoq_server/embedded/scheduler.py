@@ -219,11 +219,22 @@ class Scheduler:
         trace: TracebackType | None,
     ) -> None:
         assert self._running is not None
-        if self._pid != os.getpid():
+        if not self._runs_here():
             return  # the store and the socket belong to the parent
         await self._close()
         if error is None:
             self._raise_failure(self._running.result())
+
+    def _runs_here(self) -> bool:
+        """Whether this process entered it, or took over its loop after a fork, as daemons do."""
+        if self._pid == os.getpid():
+            return True
+        needs_threads = self._config.store.kind == "sqlite" or self._forwarder is not None
+        if self._running is not None and not needs_threads:
+            with contextlib.suppress(RuntimeError):  # no loop is running
+                if self._running.get_loop() is asyncio.get_running_loop():
+                    self._pid = os.getpid()
+        return self._pid == os.getpid()
 
     def _register_file(self) -> None:
         """Warns of an inherited connection, whose locks SQLite wrongly believes it still holds."""
@@ -241,7 +252,7 @@ class Scheduler:
     @property
     def is_leading(self) -> bool:
         """Whether this process leads, and its store answers."""
-        return self._replica.ready and self._pid == os.getpid()
+        return self._replica.ready and self._runs_here()
 
     @on_own_loop
     async def leading_again(self) -> None:
