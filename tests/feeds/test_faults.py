@@ -152,11 +152,10 @@ async def test_chunks_are_confirmed_in_the_end(edge, monkeypatch, keep_s):
     assert writer.receipt.feeds == 2
 
 
-def test_an_attempt_that_is_gone_without_a_trace_is_a_gap(monkeypatch):
+def test_an_attempt_that_is_gone_without_a_trace_is_a_gap():
     """Tasks submitted after it are not affected."""
-    clock = Mock(time_ns=Mock(side_effect=[10, 20, 30, 30]), monotonic=lambda: 0)
-    monkeypatch.setattr("cronoq_server.feeds.memory.time", clock)
-    memory, key, later = Memory(1000), (1, "default"), (2, "default")
+    now = Mock(side_effect=[10, 20, 30, 30])
+    memory, key, later = Memory(1000, now=now), (1, "default"), (2, "default")
     memory.add([(key, 1, 1, 1, b"x", False)])
     while memory.size:
         memory.evict()

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 
 import pytest
 
@@ -9,6 +10,7 @@ import cronoq
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.feeds import service
 from cronoq_server.feeds.memory import Memory
+from cronoq_server.runtime.manual_clock import ManualClock
 from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal
 from tests.feeds.test_http import events
@@ -125,3 +127,38 @@ def test_an_end_is_known_until_its_remnant_is_evicted():
     memory.evict()
     assert memory.may_lack_end(key, 1, started_at)
     assert not memory.may_lack_end(key, 2, started_at + 1)
+
+
+async def test_a_clock_that_stands_still_loses_nothing():
+    """On a test server, every task is exactly as old as the leader."""
+    async with serving(clock=ManualClock(time.time_ns(), 0)) as edge:
+        task, writer = await running(edge)
+        await writer.complete()
+        part = await read(edge, task, LIVE)
+        assert (bool(part.ended), part.incomplete_attempts) == (True, [])
+
+
+@pytest.mark.parametrize(("sent", "incomplete"), [([1, 3], []), ([1, 4], []), ([1], []), ([], [2])])
+async def test_silent_attempts_around_a_restart_are_no_loss(tmp_path, sent, incomplete):
+    """The task is older than the leader. Only without any entry is its first part in doubt."""
+
+    async def handler(is_last: bool, attempt: cronoq.Attempt):
+        await attempt.sleep("pause", 0.001)
+        if not is_last:
+            await attempt.restart({"is_last": True})
+
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path / 'queue.db'}'\n"
+    async with serving(store) as edge, cronoq.Client(str(edge.server.address)) as client:
+        task = (await client.submit("loops", {"is_last": False})).id
+    async with serving(store) as edge:
+        app = cronoq.App(str(edge.server.address))
+        app.task(kind="loops")(handler)
+        async with app.running(worker=True):
+            await app.client.result(task)
+        writer = Writer(await edge.worker())
+        for number in sent:
+            chunk = block(task, LIVE, 1, str(number), attempt=number, continues=number > 1)
+            await writer.send(chunk, until="feeds_read")
+        assert await read_all(edge, task, LIVE) == [str(number) for number in sent]
+        end = await read(edge, task, LIVE, attempt=max(sent, default=0))
+        assert end.incomplete_attempts == incomplete

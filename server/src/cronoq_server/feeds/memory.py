@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import product
 from operator import attrgetter
 from typing import Final
@@ -38,12 +38,19 @@ class Memory:
         received_bytes: Their size.
     """
 
-    def __init__(self, feed_bytes: int, *, detects_mixing: bool = False) -> None:
+    def __init__(
+        self,
+        feed_bytes: int,
+        *,
+        detects_mixing: bool = False,
+        now: Callable[[], int] = time.time_ns,
+    ) -> None:
         self.size = 0
         self.dropped = self.dropped_feeds = self.received = self.received_bytes = 0
         self._feed_bytes = feed_bytes
         self._detects_mixing = detects_mixing
-        self._complete_since = time.time_ns()  # no feed that began later was dropped whole
+        self._now = now
+        self._complete_since = now() - 1  # no feed that began later was dropped whole
         self._tasks: OrderedDict[Key, list[FeedBuffer]] = OrderedDict()  # longest silent first
         self._remnants: OrderedDict[Key, FeedBuffer] = OrderedDict()  # oldest first
         self._remnants_size = 0
@@ -57,7 +64,7 @@ class Memory:
             self.received_bytes += len(entries)
             feeds, after = tasks.get(key), first - 1
             if not feeds or (feed := feeds[-1]).attempt != attempt:
-                feed = FeedBuffer(attempt, after, time.time_ns(), continues=continues)
+                feed = FeedBuffer(attempt, after, self._now(), continues=continues)
                 feed = self._register(key, feed)
             tasks.move_to_end(key)
             if after > feed.last:

@@ -70,7 +70,12 @@ class Feeds:
         self._resent_at = 0.0
         self._reset(FeedsConfig(enabled=False), None)
 
-    def _reset(self, config: FeedsConfig, archive: Archive | None) -> None:
+    def _reset(
+        self,
+        config: FeedsConfig,
+        archive: Archive | None,
+        now: Callable[[], Instant] = time.time_ns,
+    ) -> None:
         self.unconfirmed: dict[Callable[[int], None], int] = {}
         self._config = config
         self._archive = archive
@@ -79,8 +84,8 @@ class Feeds:
         self._expiry: Expiry | None = None
         self._gaps: Gaps | None = None
         self._existing: set[int] = set()  # tasks whose lines are being stored
-        self._logs = Memory(config.feed_bytes)
-        self._live = Memory(config.feed_bytes, detects_mixing=True)
+        self._logs = Memory(config.feed_bytes, now=now)
+        self._live = Memory(config.feed_bytes, detects_mixing=True, now=now)
         self._has_lines = asyncio.Event()
         self._is_paused = False
 
@@ -123,7 +128,7 @@ class Feeds:
         self._since, self._resent_at = since, asyncio.get_running_loop().time() + RESEND_WAIT_S
         self.was_enabled = config.enabled
         archive = None if volumes is None else Archive(volumes, config)
-        self._reset(config, archive if config.enabled and config.total_bytes else None)
+        self._reset(config, archive if config.enabled and config.total_bytes else None, now)
         self._known, self.losses = known, losses
         if self._archive is not None:
             self._gaps = Gaps(self._archive, since, round(config.keep_s * SECOND), now)

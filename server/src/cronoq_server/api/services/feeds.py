@@ -277,9 +277,11 @@ class FeedCalls:
         if last and self._feeds.may_lack_end(feed, task.key, last, started_at or task.created_at):
             found.add(last)
         if feed == LIVE and last not in found:
+            has_output = self._feeds.live.newest(task.key) is not None
+            starts = _recorded_starts(detail, position.attempt, last, has_output=has_output)
             return sorted(
                 number
-                for number, began_at in _recorded_starts(detail, position.attempt, last).items()
+                for number, began_at in starts.items()
                 if self._feeds.may_lack_end(LIVE, task.key, number, began_at)
             )[-1:]
         if feed == LOG:
@@ -393,14 +395,27 @@ def _spans(detail: TaskDetail) -> dict[int, tuple[Instant, Instant]]:
     return spans
 
 
-def _recorded_starts(detail: TaskDetail, start: int, stop: int) -> dict[int, Instant]:
-    """The earliest start of each attempt in this range of numbers that wrote to the journal."""
-    starts = {number: span[0] for number, span in _spans(detail).items()}
-    return {
-        entry.attempt: starts.get(entry.attempt, detail.view.created_at)
-        for entry in detail.journal
-        if max(start, 1) <= entry.attempt < stop
-    }
+def _recorded_starts(
+    detail: TaskDetail, start: int, stop: int, *, has_output: bool = True
+) -> dict[int, Instant]:
+    """The earliest start of each attempt in this range of numbers that wrote to the journal.
+
+    A restart erases the times before it. If some output is here, its own time counts; otherwise
+    a task that outlived a leader would report a loss at each restart from then on.
+    """
+    starts = {past.number: past.started_at for past in detail.attempts}
+    ends = {past.number: past.ended_at for past in detail.attempts}
+    recorded = {entry.attempt for entry in detail.journal if entry.kind != EntryKind.SIGNAL}
+    for entry in detail.journal:
+        if entry.kind in (*WAITS, EntryKind.RESTART):
+            ends[entry.attempt] = max(entry.at, ends.get(entry.attempt, 0))
+        if entry.kind == EntryKind.RESTART and has_output:
+            starts[entry.attempt] = entry.at
+    earliest = detail.view.created_at
+    for number in sorted({*recorded, *ends}):
+        starts.setdefault(number, earliest)
+        earliest = max(earliest, ends.get(number, 0))
+    return {number: starts[number] for number in recorded if max(start, 1) <= number < stop}
 
 
 def _part(task_id: int, block: Block, position: Position) -> tasks_pb2.FeedPart:
