@@ -183,3 +183,27 @@ async def test_a_pooler_that_is_switched_to_transaction_mode_ends_the_term(postg
             await term.check()
         with pytest.raises(Unavailable, match="transaction or statement mode"):
             await acquire(store)
+
+
+@pytest.mark.parametrize("wanted", ["primary", "read-write"])
+@pytest.mark.parametrize("is_in_url", [True, False])
+async def test_a_promoted_replica_is_used_despite_a_stale_greeting(
+    postgres, cluster, monkeypatch, wanted, is_in_url
+):
+    """PgBouncer goes on greeting with what the database said before its promotion."""
+
+    def as_a_replica(received):
+        return received.replace(b"\x17in_hot_standby\0off\0", b"\x16in_hot_standby\0on\0")
+
+    if not is_in_url:
+        monkeypatch.setenv("PGTARGETSESSIONATTRS", wanted)
+    query = f"?target_session_attrs={wanted}" if is_in_url else ""
+    async with Relay([cluster.port], responses=Link(as_a_replica)) as proxy:
+        await lead(postgres.open_with(url=at(proxy.port) + query))
+
+
+async def test_read_write_refuses_a_read_only_session(postgres, cluster):
+    """Also if the URL has only one host."""
+    query = "?target_session_attrs=read-write&default_transaction_read_only=on"
+    with pytest.raises(Unavailable):
+        await connect(postgres.settings, at(cluster.port) + query, "test")

@@ -96,10 +96,10 @@ class Route:
         """Finds out which instance a new connection has reached.
 
         Raises:
-            NotPrimary: A replica, a superseded primary, or a read-only one among several hosts.
+            NotPrimary: A replica, a superseded primary, or a read-only one that the URL skips.
         """
         started, is_replica, is_read_only = await _row(connection, _STATE)
-        if is_replica == "t" or (is_read_only == "on" and len(target.dsns) > 1):
+        if is_replica == "t" or (is_read_only == "on" and target.skips_read_only):
             raise NotPrimary("PostgreSQL is read-only or a replica: the URL must name the primary")
         known = (*self._newest.values(), *self.superseded)
         instance = next((one for one in known if one.started == started), None)

@@ -90,6 +90,7 @@ class Target(NamedTuple):
         place: Its hosts and database, without credentials and options.
         ignored: The names of its parameters that would have had an effect in psql.
         settings: The server settings that it may name, as parameters or in `options`.
+        skips_read_only: Whether a primary whose sessions are read-only is passed over.
     """
 
     dsns: list[str]
@@ -101,6 +102,7 @@ class Target(NamedTuple):
     place: str = ""
     ignored: tuple[str, ...] = ()
     settings: frozenset[str] = frozenset()
+    skips_read_only: bool = False
 
 
 def parse_url(url: str) -> Target:
@@ -139,6 +141,7 @@ def parse_url(url: str) -> Target:
     keepalives = _integer(params, "keepalives", default=1) != 0
     tcp = {option: n for name, option in _TCP_OPTIONS.items() if (n := _integer(params, name))}
     files = [params[n] for n in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if n in params]
+    wants_writes = _translate_session_attrs(params, service)
     addresses = _addresses(params)
     dsns = [f"postgresql://?{urlencode(params | address)}" for address in addresses]
     place = repr((addresses, params.get("dbname")))
@@ -153,6 +156,7 @@ def parse_url(url: str) -> Target:
         place=place,
         ignored=ignored,
         settings=frozenset(name.lower().replace("-", "_") for name in (*params, *options)),
+        skips_read_only=wants_writes or len(dsns) > 1,
     )
 
 
@@ -264,6 +268,18 @@ def _addresses(params: dict[str, str]) -> list[dict[str, str]]:
         raise ValueError("a port must be a number from 1 to 65535")
     hosts = [f"[{h}]" if h.count(":") > 1 and h[0] not in "[/" else h for h in hosts]
     return [{"host": host, "port": port} for host, port in zip(hosts, ports, strict=True)]
+
+
+def _translate_session_attrs(params: dict[str, str], service: dict[str, str]) -> bool:
+    """Leaves the test for a primary to `Route.identify`; returns whether it must be writable.
+
+    asyncpg trusts the greeting, which a pooler may have cached before a promotion. It still has
+    to choose among hosts that come from a service or the environment.
+    """
+    wanted = (service | params).get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS"))
+    if wanted in ("primary", "read-write") and params.keys() & {"host", "hostaddr"}:
+        params["target_session_attrs"] = "any"
+    return wanted == "read-write"
 
 
 def _translate_tls(params: dict[str, str]) -> bool:
