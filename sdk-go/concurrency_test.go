@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"log/slog"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -100,6 +101,50 @@ func TestErrgroup_AnErrorOutsideStepsCancelsThemAndIsTheOutcome(t *testing.T) {
 		})
 		if result.IsPermanent == isCaught || !strings.Contains(result.Failure, "bad address") || result.Steps != nil {
 			t.Errorf("caught %v: got %+v", isCaught, result)
+		}
+	}
+}
+
+// An errgroup reports no error for a goroutine that exits.
+func TestErrgroup_AStepThatEndsItsGoroutineFailsTheAttempt(t *testing.T) {
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		var group errgroup.Group
+		group.Go(func() error {
+			return stepError(ctx, "pack", func(context.Context) (int, error) { runtime.Goexit(); return 0, nil })
+		})
+		return group.Wait()
+	})
+	if result.Failure != `step "pack" ended its goroutine` || result.IsPermanent {
+		t.Error(result)
+	}
+}
+
+// The deadline also holds after a sibling's failure has ended the context, which then has no cause for it.
+func TestWithTimeoutCause_ReachesTheStep(t *testing.T) {
+	for _, limit := range []time.Duration{0, time.Second} {
+		for _, hasSiblingFailed := range []bool{false, true} {
+			var err, cause error
+			inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+				ctx, cancel := context.WithCancelCause(ctx)
+				defer cancel(nil)
+				if hasSiblingFailed {
+					cancel(stepError(ctx, "card", decline))
+				}
+				ctx, release := context.WithTimeoutCause(ctx, limit, io.EOF)
+				defer release()
+				return stepError(ctx, "slow", func(ctx context.Context) (int, error) {
+					<-ctx.Done()
+					err, cause = ctx.Err(), context.Cause(ctx)
+					return 0, cause
+				})
+			})
+			want := io.EOF
+			if hasSiblingFailed {
+				want = context.DeadlineExceeded
+			}
+			if err != context.DeadlineExceeded || cause != want {
+				t.Errorf("limit %s, sibling failed %v: got %v, %v", limit, hasSiblingFailed, err, cause)
+			}
 		}
 	}
 }

@@ -166,7 +166,15 @@ func (j *journal) resolveStep(ctx context.Context, call stepCall) (isFailure boo
 		return false, err
 	case step != nil:
 		defer step.end()
+		hasReturned := false
+		defer func() {
+			// An errgroup takes runtime.Goexit for success. The handler's own exit has an outcome already.
+			if !hasReturned && !isHandlerGoroutine() {
+				_ = step.fail(fmt.Errorf("step %q ended its goroutine", call.name))
+			}
+		}()
 		err = step.run(ctx, call)
+		hasReturned = true
 		_, isFailure = err.(*StepFailedError)
 		return isFailure && step.isWithheld, err
 	case EntryState(entry.GetState()) == EntryFailed:

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 )
 
 // Which cancellations reach a step's function (WP-53). One that follows from a recorded failure does
@@ -33,26 +34,31 @@ type stepContext struct {
 
 func (j *journal) newStepContext(outer context.Context) stepContext {
 	attempt := j.attempt.run.ctx
-	if outer.Done() == nil || outer.Done() == attempt.Done() {
+	if outer.Done() == nil || outer.Done() == attempt.Done() || hasExpired(outer) {
 		return stepContext{inner: outer, outer: outer}
 	}
-	inner, release := context.WithoutCancel(outer), context.CancelFunc(func() {})
+	inner, expire := context.WithoutCancel(outer), context.CancelFunc(func() {})
 	deadline, hasDeadline := outer.Deadline()
 	if hasDeadline {
-		inner, release = context.WithDeadline(inner, deadline)
+		inner, expire = newExpiryContext(outer)
+		if outer.Err() != nil && time.Until(deadline) <= 0 {
+			expire()
+		}
 	}
 	inner, cancel := context.WithCancelCause(inner)
 	made := stepContext{inner, outer, j.endedWithFailedCall(outer)}
-	follow := func(source context.Context) {
-		cancel(context.Cause(source))
-		release()
-	}
+	follow := func(source context.Context) { cancel(context.Cause(source)) }
 	// Like the outer context, the inner one outlives the step: a function may start background work.
 	forward := func() {
 		switch {
-		case hasDeadline && errors.Is(outer.Err(), context.DeadlineExceeded): // Its own timer is due too.
+		case hasDeadline && hasExpired(outer):
+			expire()
 		case made.followsFailure():
 			context.AfterFunc(attempt, func() { follow(attempt) })
+			if hasDeadline { // The outer context's timer has stopped.
+				timer := time.AfterFunc(time.Until(deadline), expire)
+				context.AfterFunc(inner, func() { timer.Stop() })
+			}
 		default:
 			follow(outer)
 		}
@@ -63,6 +69,39 @@ func (j *journal) newStepContext(outer context.Context) stepContext {
 		context.AfterFunc(outer, forward)
 	}
 	return made
+}
+
+func hasExpired(ctx context.Context) bool { return errors.Is(ctx.Err(), context.DeadlineExceeded) }
+
+// expiryContext has the values and the deadline of another context, but not its cancellation. Unlike a
+// second context.WithDeadline, it keeps the cause that context.WithTimeoutCause gave that deadline.
+type expiryContext struct{ outer, detached, expired context.Context }
+
+// newExpiryContext also returns the function to call at the deadline.
+func newExpiryContext(outer context.Context) (context.Context, context.CancelFunc) {
+	expired, expire := context.WithCancel(context.Background())
+	return &expiryContext{outer, context.WithoutCancel(outer), expired}, expire
+}
+
+func (c *expiryContext) Deadline() (time.Time, bool) { return c.outer.Deadline() }
+func (c *expiryContext) Done() <-chan struct{}       { return c.expired.Done() }
+
+// AfterFunc saves a derived context a goroutine.
+func (c *expiryContext) AfterFunc(f func()) func() bool { return context.AfterFunc(c.expired, f) }
+
+func (c *expiryContext) Err() error {
+	if c.expired.Err() != nil {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+// Value also answers context.Cause.
+func (c *expiryContext) Value(key any) any {
+	if hasExpired(c.outer) {
+		return c.outer.Value(key)
+	}
+	return c.detached.Value(key)
 }
 
 // endedWithFailedCall recognizes a cancellation whose cause does not wrap the failure, such as that of
