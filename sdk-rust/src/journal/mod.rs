@@ -26,7 +26,7 @@ use crate::journal::entries::{Entries, call_name, is_open_step};
 use crate::journal::error::JournalError;
 use crate::journal::key::{Key, Namespace};
 use crate::journal::ledger::Ledger;
-use crate::journal::running_steps::RunningSteps;
+use crate::journal::running_steps::{Probe, RunningSteps};
 use crate::payload::Encoded;
 use crate::proto::Need;
 use crate::proto::journal_wait::What;
@@ -105,6 +105,8 @@ struct State {
     step_errors: u32,
     /// Errors that the handler has received.
     deliveries: u64,
+    /// The verdict refuses a wait beside a step, and the handler has not received it yet.
+    is_refusing_wait: bool,
     /// A wait is pending until the handler is dropped.
     is_parked: bool,
     /// Some call waits for the handler to be dropped, whatever the verdict has become since.
@@ -189,6 +191,7 @@ impl State {
         let (size, limit) = (open.encoded_len(), attempt.limits().max_bytes);
         if let Some(step) = self.running.any_name() {
             let problem = format!("began while step {step:?} is running; {BRANCH_ADVICE}");
+            self.is_refusing_wait = true;
             self.refuse(call, &problem)
         } else if let Some(problem) =
             unsupported(subtasks_need(&open), attempt.limits().subtask_version)
@@ -280,7 +283,12 @@ impl Journal {
             "step {name:?} was dropped before it ended, as by select! or a timeout around it; to \
              limit its time, use the step timeout (Step::timeout)"
         );
-        self.state().dropped.get_or_insert(HandlerError::retryable(message).0);
+        let (mut state, ending) = (self.state(), HandlerError::retryable(message).0);
+        // Tokio drops an aborted task later, so the handler may have ended the step before its wait.
+        if std::mem::take(&mut state.is_refusing_wait) {
+            state.verdict = Some(ending.clone());
+        }
+        state.dropped.get_or_insert(ending);
         self.ledger().note_failed_step(name, None);
     }
 
@@ -301,7 +309,9 @@ impl Journal {
     }
 
     pub(crate) fn note_delivery(&self) {
-        self.state().deliveries += 1;
+        let mut state = self.state();
+        state.deliveries += 1;
+        state.is_refusing_wait = false;
     }
 
     // --- steps -------------------------------------------------------------------------------------
@@ -361,7 +371,7 @@ impl Journal {
     }
 
     /// See [`RunningSteps::probe`].
-    pub(crate) fn probe_steps(&self) -> Option<u64> {
+    pub(crate) fn probe_steps(&self) -> Option<Probe> {
         self.state().running.probe()
     }
 
@@ -434,6 +444,17 @@ impl Journal {
         }
     }
 
+    /// Fails the attempt in place of a restart whose running steps cannot finish.
+    pub(crate) fn abandon_restart(&self) -> Option<JournalError> {
+        let mut state = self.state();
+        let step = state.running.any_name()?.clone();
+        state.verdict.take_if(|verdict| matches!(verdict, Ending::Restarted(_)));
+        let message = format!(
+            "cannot restart: step {step:?} has begun but is not being polled; await it first"
+        );
+        Some(state.decide(HandlerError::retryable(message).0))
+    }
+
     // --- the end -----------------------------------------------------------------------------------
 
     /// Lets no further call begin, and waits for steps that outlive the handler, so that no retry
@@ -463,6 +484,7 @@ impl Journal {
     /// True if the handler is to be dropped now. Calls from its destructors are then no misuse.
     pub(crate) fn begins_unwinding(&self) -> bool {
         let mut state = self.state();
+        state.running.note_handler_poll();
         let is_suspended = state.verdict.as_ref().is_some_and(Ending::is_suspension);
         let unwinds = std::mem::take(&mut state.is_parked)
             || (state.running.is_empty() && (is_suspended || state.has_parked_calls));

@@ -32,6 +32,29 @@ pub(crate) struct RunningSteps {
     by_name: HashMap<String, Running>,
     /// How often any of them was polled.
     polls: u64,
+    /// What polls an async handler, and how often it has done so while steps ran.
+    handler: Option<Poller>,
+    handler_polls: u64,
+}
+
+/// The counts of polls at a moment when all steps were woken.
+#[derive(Clone, Copy)]
+pub(crate) struct Probe {
+    polls: u64,
+    /// `None` if the caller's own task holds every step.
+    handler_polls: Option<u64>,
+}
+
+impl Probe {
+    pub(crate) const fn has_same_polls(self, earlier: Self) -> bool {
+        self.polls == earlier.polls
+    }
+
+    /// Whether the tasks that hold the steps have had a turn since. The handler's first poll may
+    /// have begun before the earlier probe.
+    pub(crate) fn has_had_turn_since(self, earlier: Self) -> bool {
+        self.handler_polls.zip(earlier.handler_polls).is_none_or(|(now, then)| now > then + 1)
+    }
 }
 
 impl RunningSteps {
@@ -66,15 +89,28 @@ impl RunningSteps {
         }
     }
 
-    /// If the caller's own task holds every step, wakes them and returns the count of polls so far.
-    /// A count that has not changed by the next probe means that the task does not poll them, as in
-    /// the body of a loop over a `buffered` stream.
-    pub(crate) fn probe(&self) -> Option<u64> {
-        let caller = Poller::current();
+    pub(crate) fn note_handler_poll(&mut self) {
+        if !self.is_empty() {
+            self.handler = Some(Poller::current());
+            self.handler_polls += 1;
+        }
+    }
+
+    /// If the caller's task and the handler's hold every step, wakes the steps. A count of polls that
+    /// has not changed after those tasks' turn means that they do not poll them, as in the body of a
+    /// loop over a `buffered` stream.
+    pub(crate) fn probe(&self) -> Option<Probe> {
+        let (caller, mut handler_polls) = (Poller::current(), None);
         for step in self.by_name.values() {
-            let (_, waker) = step.polled_by.as_ref().filter(|(poller, _)| *poller == caller)?;
+            let (poller, waker) = step.polled_by.as_ref()?;
+            if *poller != caller {
+                if self.handler != Some(*poller) {
+                    return None;
+                }
+                handler_polls = Some(self.handler_polls);
+            }
             waker.wake_by_ref();
         }
-        Some(self.polls)
+        Some(Probe { polls: self.polls, handler_polls })
     }
 }

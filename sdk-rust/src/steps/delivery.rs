@@ -7,11 +7,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::attempt::Attempt;
+use crate::attempt::running::RunningAttempt;
 use crate::journal::Journal;
 use crate::journal::error::JournalError;
 
 /// How often a held error checks that the steps it waits for are still being polled.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a step gives way to a failure, which the handler may not be polling.
+const YIELDS_MAX: u32 = 16;
 
 /// An error that the handler has not received yet.
 pub(crate) struct Held<'a> {
@@ -42,15 +45,29 @@ impl<'a> Held<'a> {
         } else if self.attempt.current_step().is_none() {
             // A replayed failure is ready at once, before the branches after it have begun.
             tokio::task::yield_now().await;
-            run.cancelled.run_until_cancelled(until_idle(run.journal())).await;
+            run.cancelled.run_until_cancelled(until_idle(run)).await;
         }
         self.release()
+    }
+
+    /// A restart waits for the running steps, so it fails if nothing polls them.
+    pub(crate) async fn deliver_restart(self) -> JournalError {
+        let run = &self.attempt.run;
+        let stalled = async {
+            until_idle(run).await;
+            run.journal().abandon_restart()
+        };
+        tokio::select! {
+            biased;
+            error = self.deliver() => error,
+            Some(error) = stalled => error,
+        }
     }
 
     pub(crate) fn deliver_blocking(self) -> JournalError {
         let Attempt { run, host } = self.attempt;
         if !run.journal().is_idle() && self.attempt.current_step().is_none() {
-            host.runtime().block_on(run.cancelled.run_until_cancelled(until_idle(run.journal())));
+            host.runtime().block_on(run.cancelled.run_until_cancelled(until_idle(run)));
         }
         self.release()
     }
@@ -77,18 +94,37 @@ impl Drop for Held<'_> {
 }
 
 /// Waits until no step is running, or until none of them can go on before the caller does.
-async fn until_idle(journal: &Journal) {
-    let mut polls = None;
+async fn until_idle(run: &RunningAttempt) {
+    let (journal, mut earlier) = (run.journal(), None);
     loop {
         let idle = journal.became_idle.notified();
         if journal.is_idle() {
             return;
         }
         if tokio::time::timeout(PROBE_INTERVAL, idle).await.is_err() {
-            let before = std::mem::replace(&mut polls, journal.probe_steps());
-            if polls.is_some() && polls == before {
-                return;
+            let probe = journal.probe_steps();
+            run.handler_waker.wake();
+            match probe.zip(earlier) {
+                Some((now, then)) if now.has_same_polls(then) => {
+                    if now.has_had_turn_since(then) {
+                        return;
+                    }
+                }
+                _ => earlier = probe,
             }
         }
+    }
+}
+
+/// Lets a replayed failure go ahead of a step that an earlier attempt left out after it. Otherwise
+/// each replay of a `buffer_unordered` stream would begin further steps, after the fallback.
+pub(crate) async fn yield_to_replayed_failure(journal: &Journal, step: &str) {
+    for _ in 0..YIELDS_MAX {
+        if !journal.with_entries(|entries| entries.was_passed_over(step))
+            || !journal.ledger().is_withholding()
+        {
+            return;
+        }
+        tokio::task::yield_now().await;
     }
 }

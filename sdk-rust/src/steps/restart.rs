@@ -11,7 +11,8 @@ use crate::steps::delivery::Held;
 impl Attempt {
     /// Ends the attempt and continues the task with this payload, an empty journal and a fresh
     /// budget: `return attempt.restart(next).await`. The task keeps its id, key and unread signals;
-    /// its compensations are dropped. Running steps finish first.
+    /// its compensations are dropped. Running steps finish first; one that is no longer polled, as
+    /// in a half-read stream, fails the attempt.
     ///
     /// Like a wait, it drops the handler's future, so it never returns a value.
     pub fn restart<T>(
@@ -19,7 +20,7 @@ impl Attempt {
         payload: impl Serialize + 'static,
     ) -> impl Future<Output = Result<T, HandlerError>> + Send {
         let encoded = payload::encode(self.host.codec(), &payload);
-        async move { Err(Held::new(self, self.begin_restart(encoded)).deliver().await.into()) }
+        async move { Err(Held::new(self, self.begin_restart(encoded)).deliver_restart().await.into()) }
     }
 
     /// [`restart`](Self::restart) for handlers that block their thread. Return its error.

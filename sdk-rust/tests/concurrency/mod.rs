@@ -142,6 +142,54 @@ async fn a_wait_beside_a_step_fails_after_the_step_is_recorded() {
     assert!(outcome.is_permanent && outcome.failure.unwrap().contains("subtask"));
 }
 
+/// The handler awaits the spawned task, so its own step cannot go on.
+#[tokio::test(start_paused = true)]
+async fn a_spawned_failure_does_not_wait_for_steps_that_nobody_polls() {
+    let outcome = run(|attempt| async move {
+        let mut steps: FuturesOrdered<_> = [slow(&attempt, "unpolled")].into_iter().collect();
+        assert!(timeout(SECOND, steps.next()).await.is_err());
+        let other = attempt.clone();
+        Ok(tokio::spawn(async move { declined(&other).await }).await??)
+    });
+    assert_eq!(outcome.await.failure.as_deref(), Some("declined"));
+
+    let polled = run(|attempt| async move {
+        let other = attempt.clone();
+        let spawned = tokio::spawn(async move { declined(&other).await });
+        tokio::try_join!(slow(&attempt, "slow"), spawned.map(Result::unwrap))?;
+        Ok(())
+    });
+    assert_eq!(polled.await.steps, ["bad", "slow"]);
+}
+
+/// A restart neither hangs nor discards a step that has begun.
+#[tokio::test(start_paused = true)]
+async fn a_restart_waits_only_for_steps_that_are_polled() {
+    let unpolled = run(|attempt| async move {
+        let mut steps: FuturesOrdered<_> = [slow(&attempt, "unpolled")].into_iter().collect();
+        assert!(timeout(SECOND, steps.next()).await.is_err());
+        attempt.restart(()).await
+    });
+    assert!(unpolled.await.failure.unwrap().contains("not being polled"));
+
+    let polled =
+        run(|attempt| async move { tokio::join!(slow(&attempt, "slow"), attempt.restart(())).1 });
+    assert!(polled.await.is_restarted);
+}
+
+/// The step still counts as running when the wait begins, since tokio drops its task later.
+#[tokio::test(start_paused = true)]
+async fn a_wait_after_an_aborted_step_fails_only_the_attempt() {
+    let outcome = run(|attempt| async move {
+        let (mut tasks, other) = (JoinSet::new(), attempt.clone());
+        tasks.spawn(async move { slow(&other, "slow").await });
+        let _ = timeout(SECOND, tasks.join_all()).await;
+        Ok(attempt.sleep("nap", SECOND).await?)
+    })
+    .await;
+    assert!(!outcome.is_permanent && outcome.failure.unwrap().contains("step timeout"));
+}
+
 #[tokio::test]
 async fn a_blocking_failure_waits_for_the_step_of_another_thread() {
     let handler = |attempt: Attempt, (): ()| {

@@ -8,6 +8,7 @@ use cronoq::{
     Attempt, BulkOptions, HandlerError, JournalError, RedriveFrom, RedriveOptions, TaskSearch,
     TaskSpec, TaskStatus,
 };
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::{Bench, soon};
 
@@ -43,8 +44,33 @@ fn ship(attempt: Attempt, label: String) -> Result<String, HandlerError> {
     Ok(label)
 }
 
+/// Charges two items at a time until the first is declined, then refunds and waits.
+async fn charge_items(attempt: Attempt, (): ()) -> Result<(), JournalError> {
+    let charges = stream::iter(0..20).map(|item| {
+        attempt.step(format!("charge-{item}"), move || async move {
+            if item == 0 { Err(HandlerError::permanent("declined")) } else { Ok(()) }
+        })
+    });
+    if charges.buffer_unordered(2).try_collect::<()>().await.is_err() {
+        attempt.step("refund", || async { Ok(()) }).await?;
+    }
+    attempt.sleep("nap", Duration::ZERO).await
+}
+
 pub(crate) fn register(worker: &mut cronoq::Worker) -> cronoq::Result<&mut cronoq::Worker> {
+    worker.handler("charge_items", charge_items)?;
     worker.handler("order", order)?.handler("spell", spell)?.handler_blocking("ship", ship)
+}
+
+/// On replay, recorded steps free their places in the buffer at once.
+#[tokio::test]
+async fn a_replay_begins_no_step_that_a_failure_had_cut_off() {
+    let Some(bench) = Bench::new().await else { return };
+    let task = soon(bench.client.submit_task(TaskSpec::of("charge_items"))).await.unwrap();
+    soon(task.result::<()>()).await.unwrap();
+    let entries = soon(bench.client.detail(&task)).await.unwrap().entries;
+    assert_eq!(entries.last().unwrap().name, "nap");
+    bench.end().await;
 }
 
 #[tokio::test]
