@@ -220,3 +220,37 @@ def test_forced_cancel_by_owner_counts_the_subtasks_of_ended_tasks_once(owner, l
     assert totals(force=True, dry_run=True) == (3, 0)
     assert totals(force=True) == (3, 3)
     assert not world.engine._state.tasks.live
+
+
+@pytest.mark.parametrize("shape", ["plain", "head", "redriven"])
+def test_failover_between_pages_keeps_the_status_and_place_of_selected_tasks(shape):
+    """EN-240: blocking them would hide the backlog, and restart their wait."""
+    world = Trees()
+    world.step(events.SlotsSet(world.worker, 0))
+    world.add(spec(tags=THEIRS))
+    older = world.add((member if shape == "head" else spec)(tags=THEIRS))
+    if shape == "redriven":
+        world.cancel(older)
+        world.redrive(task=older)
+    world.advance(SECOND)
+    _, scheduled = world.add(spec(), spec(tags=THEIRS, delay=600 * SECOND))
+    page(world)
+    world.crash()
+    world.work(slots=1)
+
+    assert (world.status(older), world.status(scheduled)) == (Status.READY, Status.SCHEDULED)
+    world.advance(FENCE_TTL)
+    assert world.running() == [older]
+
+
+def test_task_that_is_redriven_between_pages_stays_blocked_after_a_failover():
+    """EN-240."""
+    world = Trees()
+    *_, redriven = world.add(*[spec(tags=THEIRS, delay=600 * SECOND) for _ in range(3)])
+    world.cancel(redriven)
+    page(world)
+    world.redrive(task=redriven)
+    assert world.status(redriven) == Status.BLOCKED
+    world.fail_over()
+
+    assert world.status(redriven) == Status.BLOCKED

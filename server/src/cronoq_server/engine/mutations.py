@@ -603,7 +603,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
 class StoredFence(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):
     """A bulk cancel between two of its pages, under an otherwise unused task id.
 
-    One that selects by status has further rows, whose `kept` names tasks that it keeps blocked.
+    It may have further rows, whose `kept` names tasks that it keeps blocked.
     """
 
     id: int

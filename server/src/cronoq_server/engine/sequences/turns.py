@@ -98,14 +98,17 @@ def take_turn(unit: UnitOfWork, task: Task) -> bool:
 
 
 def _fence_of(unit: UnitOfWork, task: Task) -> Fence | None:
-    """The fence that keeps a task blocked, or blocks one that was just recovered or redriven."""
+    """The fence that keeps a task blocked, or blocks one that was just redriven."""
     if task.status == _BLOCKED:
         return fence_before(unit.state, task)
     for fence in unit.state.fences.by_id.values():
         if task.id in fence.kept:
             return fence
-    # A recovered task has no status yet, or counts as running if it has had an attempt.
-    if task.status and not (task.status == Status.RUNNING and task.put_back):
+    # A redriven task has no status yet, or counts as running if it has had an attempt.
+    if not task.put_back or (task.status and task.status != Status.RUNNING):
+        return None
+    # An older redrive is being recovered: the task keeps its place, see `workers.withholding`.
+    if all(task.put_back <= fence.last_id for fence in unit.state.fences.by_id.values()):
         return None
     is_due = task.due_at is None or task.due_at <= unit.now.wall
     return fence_before(unit.state, task, Status.READY if is_due else Status.SCHEDULED)

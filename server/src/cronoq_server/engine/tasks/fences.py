@@ -30,8 +30,8 @@ class Fence(msgspec.Struct, gc=False, eq=False):
         last_id: The highest task id at its last page; later tasks are not held back.
         until: Mono instant at which it is lifted; 0 while its first page runs.
         waiting: The tasks that it keeps blocked.
-        kept: Under a filter by status, those of them that are stored, also by earlier leaders.
-            Recovery cannot tell them from tasks that were ready and are therefore not selected.
+        kept: Those of them that are stored, also by earlier leaders.
+            Recovery could not otherwise tell them from tasks that were ready.
         unsaved: Those that this step has added to `kept`.
         rows: The ids of the rows that hold `kept`.
         withheld: The session and the permits of each attempt that it has cancelled.
@@ -51,7 +51,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
     def keep_blocked(self, task: Task) -> None:
         """Makes a task wait until the fence is lifted."""
         self.waiting[task.id] = task
-        if self.stored.filter.statuses and task.id not in self.kept:
+        if task.id not in self.kept:
             self.kept.add(task.id)
             self.unsaved.append(task.id)
 
