@@ -355,6 +355,7 @@ async def test_schedules_pools_and_resources(terminal: Terminal) -> None:
     assert pool["paused"] is True
     await terminal.type("pools", "resume", "default")
     assert "pending" in await terminal.type("snapshot")
+    assert "since the leader took over" in terminal.errors
     assert (await terminal.ask("workers")) == []
 
 

@@ -459,4 +459,5 @@ def snapshot(context: typer.Context) -> None:
             (name.replace("_", " "), getattr(view.totals, name))
             for name in view.totals.__struct_fields__
         )
+        here.output.error("totals count since the leader took over; a redrive does not lower them")
     here.output.missing(view.unavailable_shards)
