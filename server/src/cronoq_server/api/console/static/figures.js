@@ -77,7 +77,7 @@ export function course(view) {
   }));
   return {
     at,
-    flow: [total("submitted", (one) => one.submitted + one.redriven), total("ended", (one) => Object.values(one.ended).reduce((a, b) => a + b, 0))],
+    flow: [total("submitted or redriven", (one) => one.submitted + one.redriven), total("ended", (one) => Object.values(one.ended).reduce((a, b) => a + b, 0))],
     failures: [total("failed attempts", (one) => one.failed_attempts), total("failed tasks", failed)],
     run: byPool((one) => (one?.figures.run.count ? one.figures.run.p95_s : null)).map((one) => ({ ...one, spansGaps: true })),
     ready: byPool((one, isUnknown) => (isUnknown ? null : one?.ready ?? 0)),
