@@ -22,6 +22,7 @@ const (
 )
 
 func encodeJSON(value any) ([]byte, string, error) {
+	value = withNeededAddress(value)
 	payload, err := marshalJSON(value)
 	if err == nil && (bytes.Contains(payload, []byte("null")) || mayHaveOffsetSeconds(payload)) {
 		if filled, isChanged := corrected(reflect.ValueOf(value)); isChanged {

@@ -60,9 +60,13 @@ type JSONCodec struct {
 }
 
 // Encode returns value as JSON, bytes as they are.
-func (JSONCodec) Encode(value any) ([]byte, string, error) {
+func (c JSONCodec) Encode(value any) ([]byte, string, error) {
 	if raw, isBytes := value.([]byte); isBytes {
 		return raw, bytesType, nil
+	}
+	of := reflect.TypeOf(value)
+	if err := refuseOrWarn(skippedMethodsOf(of).problem, of, c.Strict); err != nil {
+		return nil, "", payloadError(fmt.Errorf("cannot encode %T: %w", value, err))
 	}
 	payload, contentType, err := encodeAs(encodeJSON, value)
 	if err == nil && holdsBytes(reflect.ValueOf(value)) {
