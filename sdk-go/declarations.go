@@ -21,7 +21,7 @@ const declarationsSince = 8
 type AnyKind interface {
 	Name() string
 	isOfPool(pool string) bool
-	declaration() (*pb.KindDeclaration, error)
+	declaration(codec Codec) (*pb.KindDeclaration, error)
 }
 
 // isOfPool takes a kind that names no pool for one of each pool that handles it.
@@ -29,7 +29,7 @@ func (k Kind[In, Out]) isOfPool(pool string) bool {
 	return k.defaults.Pool == "" || k.defaults.Pool == or(pool, "default")
 }
 
-func (k Kind[In, Out]) declaration() (*pb.KindDeclaration, error) {
+func (k Kind[In, Out]) declaration(codec Codec) (*pb.KindDeclaration, error) {
 	message := &pb.KindDeclaration{Name: k.Name(), Description: optional(strings.ToValidUTF8(k.description, "\ufffd"))}
 	var err error
 	if options := k.defaults.declarable(); options != nil {
@@ -39,7 +39,7 @@ func (k Kind[In, Out]) declaration() (*pb.KindDeclaration, error) {
 		message.PayloadSchema, err = schemaText(reflect.TypeFor[In]())
 	}
 	if err == nil {
-		message.ResultSchema, err = schemaText(reflect.TypeFor[Out]())
+		message.ResultSchema, err = writtenSchemaText(reflect.TypeFor[Out](), codec)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("kind %q: %w", k.Name(), err)
@@ -84,7 +84,7 @@ func newDeclarations(kinds []AnyKind, options WorkerOptions) (d declarations) {
 		if options.NoDeclareKinds || !kind.isOfPool(options.Pool) {
 			continue
 		}
-		if message, err := kind.declaration(); err != nil {
+		if message, err := kind.declaration(options.Codec); err != nil {
 			d.problems = append(d.problems, err.Error())
 		} else {
 			d.messages = append(d.messages, message)

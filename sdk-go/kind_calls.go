@@ -107,7 +107,7 @@ func (c *Client) DeclareKinds(ctx context.Context, pool string, kinds ...AnyKind
 		if !kind.isOfPool(pool) {
 			return nil, invalidField("pool", "kind %q belongs to another pool", kind.Name())
 		}
-		declaration, err := kind.declaration()
+		declaration, err := kind.declaration(c.caller.options.Codec)
 		if err != nil {
 			return nil, err
 		}

@@ -28,9 +28,16 @@ type Enumerator interface {
 	Enum() []any
 }
 
-// schemaText returns the schema of a payload or result type, or nil if nothing is known of its values.
+// schemaText returns the schema of a type in JSON, or nil if nothing is known of its values.
 func schemaText(of reflect.Type) (*string, error) {
-	builder := schemaBuilder{names: map[reflect.Type]string{}, defs: map[string]*jsonschema.Schema{}}
+	return writtenSchemaText(of, JSONCodec{})
+}
+
+// writtenSchemaText is schemaText for what a codec writes. A custom codec is taken to follow JSON.
+func writtenSchemaText(of reflect.Type, codec Codec) (*string, error) {
+	builder := schemaBuilder{
+		names: map[reflect.Type]string{}, defs: map[string]*jsonschema.Schema{}, isMsgpack: isMsgpackCodec(codec),
+	}
 	schema := &jsonschema.Schema{Type: "null"}
 	if of != reflect.TypeFor[struct{}]() {
 		schema = builder.schema(of)
@@ -41,6 +48,11 @@ func schemaText(of reflect.Type) (*string, error) {
 		schema = orNull(schema)
 	}
 	if reflect.ValueOf(*schema).IsZero() {
+		if builder.isMsgpack {
+			if asJSON, _ := schemaText(of); asJSON != nil {
+				return new("{}"), nil // No schema would leave the one that a JSON worker has stored.
+			}
+		}
 		return nil, nil
 	}
 	if len(builder.defs) > 0 {
@@ -50,10 +62,23 @@ func schemaText(of reflect.Type) (*string, error) {
 	return new(string(text)), err
 }
 
+func isMsgpackCodec(codec Codec) bool {
+	switch codec := codec.(type) {
+	case MsgpackCodec, *MsgpackCodec:
+		return true
+	case TransformingCodec:
+		return isMsgpackCodec(codec.Inner)
+	case *TransformingCodec:
+		return isMsgpackCodec(codec.Inner)
+	}
+	return false
+}
+
 // schemaBuilder collects the named types of one schema.
 type schemaBuilder struct {
-	names map[reflect.Type]string
-	defs  map[string]*jsonschema.Schema
+	names     map[reflect.Type]string
+	defs      map[string]*jsonschema.Schema
+	isMsgpack bool
 }
 
 func (b *schemaBuilder) schema(of reflect.Type) *jsonschema.Schema {
@@ -71,6 +96,8 @@ func (b *schemaBuilder) schema(of reflect.Type) *jsonschema.Schema {
 		return &jsonschema.Schema{}
 	case of.Kind() == reflect.Pointer && of.Name() == "":
 		return orNull(b.schema(of.Elem()))
+	case b.isMsgpack && (info.writesMsgpack || (info.writesBinary && !info.writesJSON && !info.writesText)):
+		return &jsonschema.Schema{}
 	case implements[Enumerator](of) && !embedsEnumerator(of):
 		return b.named(of, enumSchema)
 	case info.writesJSON:
@@ -129,6 +156,9 @@ func (b *schemaBuilder) object(of reflect.Type) *jsonschema.Schema {
 	}
 	object := &jsonschema.Schema{Type: "object", Properties: map[string]*jsonschema.Schema{}}
 	fields := infoOf(of).jsonFields
+	if b.isMsgpack {
+		fields = infoOf(of).msgpackFields
+	}
 	// Sorted, so that types of one name keep their numbers when the fields are reordered.
 	byName := func(one, other jsonField) int { return cmp.Compare(one.name, other.name) }
 	for _, field := range slices.SortedFunc(slices.Values(fields), byName) {

@@ -3,7 +3,9 @@ package cronoq
 import (
 	"encoding/json"
 	"net/netip"
+	"net/url"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 
@@ -118,5 +120,25 @@ func TestSchema_OfTypesThatAPlainReaderWouldChange(t *testing.T) {
 		if !reflect.DeepEqual(parsed[any](t, *text), parsed[any](t, want)) {
 			t.Errorf("%s: got %s", of, *text)
 		}
+	}
+}
+
+// A result's schema must not promise fields that the worker's codec does not write.
+func TestSchema_OfAResultFollowsTheCodec(t *testing.T) {
+	type proof struct {
+		Link  *url.URL
+		Pages int `json:"pages" msgpack:"p"`
+	}
+	kinds := []AnyKind{NewKind[proof, proof]("proof")}
+	asJSON := newDeclarations(kinds, WorkerOptions{Codec: JSONCodec{}}).messages[0]
+	packed := newDeclarations(kinds, WorkerOptions{Codec: TransformingCodec{Inner: &MsgpackCodec{}}}).messages[0]
+	if want := asJSON.GetPayloadSchema(); asJSON.GetResultSchema() != want || packed.GetPayloadSchema() != want {
+		t.Errorf("got %v and %v", asJSON, packed)
+	}
+	if got := packed.GetResultSchema(); !strings.Contains(got, `{"Link":{"default":null},"p":{"type":"integer"}}`) {
+		t.Errorf("got %s", got)
+	}
+	if text, _ := writtenSchemaText(reflect.TypeFor[*url.URL](), MsgpackCodec{}); text == nil || *text != "{}" {
+		t.Error("a stored schema would not be replaced")
 	}
 }
