@@ -16,6 +16,26 @@ _OWN_FORMS = frozenset({"validation_alias", "serialization_alias", "serializatio
 _UNWRITTEN = ("serialization_exclude", "serialization_exclude_if", "init_only")
 
 
+def _by_written_keys(node: Any) -> Any:
+    """Renames the fields of a model or dataclass that is written under serialization aliases."""
+
+    def renamed(name: str, field: Node) -> Node:
+        if alias := field.get("serialization_alias"):
+            return {**field, "name": alias, "validation_alias": alias}
+        return {**field, "name": name}
+
+    def copied(part: Node) -> Node:
+        if part["type"] == "model-fields":
+            fields = (renamed(*pair) for pair in part["fields"].items())
+            return {**part, "fields": {field["name"]: field for field in fields}}
+        if part["type"] == "dataclass-args":
+            return {**part, "fields": [renamed(field["name"], field) for field in part["fields"]]}
+        return {**part, "schema": copied(part["schema"])} if "schema" in part else part
+
+    is_aliased = node.get("config", {}).get("serialize_by_alias") and not node.get("root_model")
+    return copied(node) if is_aliased else node
+
+
 class PayloadSchema(GenerateJsonSchema):
     """Describes what a model reads."""
 
@@ -72,11 +92,11 @@ class ResultSchema(PayloadSchema):
 
     def model_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
-        return self._with_computed(super().model_schema(schema), schema)
+        return self._with_computed(super().model_schema(_by_written_keys(schema)), schema)
 
     def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
-        return self._with_computed(super().dataclass_schema(schema), schema)
+        return self._with_computed(super().dataclass_schema(_by_written_keys(schema)), schema)
 
     def _writes_numbers(self, *options: str) -> bool:
         """Whether the model writes times as numbers. A serializer may not, so they get no type."""

@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from .aliases import unread_aliases
 from .binary_fields import (
     restore_dropped_bytes,
     with_base64_where_decoded,
@@ -143,6 +144,10 @@ def read(
     for name, key in _private_fields(media, wanted):
         if key not in payload:
             reason = f"the private attrs field {name} is not sent; rename it, or set init=False"
+            refuse_or_warn(str(wanted), reason, strict=strict)
+    for model, name, alias, key in _unread_aliases(media, wanted):
+        if key in payload and _has_unset(value, model, name):
+            reason = f"{model.__name__} writes {name} as {alias}, which it does not read; use alias"
             refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
     if field and has_undecoded(value, whole or payload, content_type, is_json=media == _JSON):
@@ -317,6 +322,27 @@ def _private_fields(media: str, wanted: Any) -> list[tuple[str, bytes]]:
         for field in cls.__attrs_attrs__
         if field.name.startswith("_") and field.init
     ]
+
+
+@functools.lru_cache(maxsize=1024)
+def _unread_aliases(media: str, wanted: Any) -> list[tuple[type, str, str, bytes]]:
+    """Adds the encoded key to each of `unread_aliases`."""
+    encode = msgspec.json.encode if media == _JSON else msgspec.msgpack.encode
+    found = unread_aliases(wanted) if _mentions_model(wanted) else ()
+    return [(model, name, alias, encode(alias)) for model, name, alias in found]
+
+
+def _has_unset(value: Any, model: Any, name: str) -> bool:
+    """Whether some instance of a model in a value has left a field to its default."""
+    pending, seen = [value], set[int]()
+    for part in pending:
+        if type(part) in _SCALARS or id(part) in seen:
+            continue
+        if isinstance(part, model) and name not in part.model_fields_set:
+            return True
+        seen.add(id(part))  # A validator may have given a part its parent.
+        pending += _children(part)
+    return False
 
 
 def takes_no_arguments(wanted: Any) -> bool:

@@ -250,7 +250,9 @@ def bytes_in(value: Any, seen: dict[int, Any] | None = None) -> Iterator[bytes]:
 
 def text_bytes_field(wanted: Any) -> str | None:
     """Names a field in a type that has bytes as text without its model having said so."""
-    return next(_fields(core_schema_of(wanted), "", "", is_chosen=True), None)
+    # A model's shared definitions lie outside its own schema, and so outside its configuration.
+    is_model = hasattr(wanted, "model_config")
+    return next(_fields(core_schema_of(wanted), "", "", is_chosen=is_model), None)
 
 
 def has_encoded_field(wanted: Any) -> bool:
@@ -287,7 +289,7 @@ def _fields(schema: Any, owner: str, field: str, *, is_chosen: bool) -> Iterator
     if kind in ("model", "dataclass"):
         owner, is_chosen = schema["cls"].__name__, "val_json_bytes" in schema.get("config", ())
     if kind == "bytes" and not is_chosen:
-        yield f"{owner}.{field}"
+        yield f"{owner}.{field}" if owner else field or "`bytes` beside a model"
     # A validator around the bytes, as in `Base64Bytes`, decides what they mean.
     if kind.startswith("function") and schema.get("schema", {}).get("type") == "bytes":
         return
