@@ -12,8 +12,8 @@ from tools.prerequisites import locate
 
 
 @contextlib.contextmanager
-def pgbouncer(cluster, **settings):
-    """Yields its port; the role `cronoq` may use its admin database."""
+def pgbouncer(cluster, databases="", **settings):
+    """Yields its port; the role `cronoq` may use its admin database. `databases` adds entries."""
     port = free_port()
     settings |= {"listen_addr": "127.0.0.1", "listen_port": port, "unix_socket_dir": ""}
     settings |= {"auth_type": "trust", "auth_file": "users", "admin_users": "cronoq"}
@@ -23,7 +23,8 @@ def pgbouncer(cluster, **settings):
             shutil.chown(folder, cluster.user)
         (folder / "users").write_text('"relay" ""\n"cronoq" ""\n')
         (folder / "ini").write_text(
-            f"[databases]\npostgres = host=127.0.0.1 port={cluster.port}\n[pgbouncer]\n"
+            f"[databases]\npostgres = host=127.0.0.1 port={cluster.port}\n{databases}\n"
+            + "[pgbouncer]\n"
             + "".join(f"{key} = {value}\n" for key, value in settings.items())
         )
         command = *cluster._as_user(), locate("pgbouncer"), "ini"

@@ -21,6 +21,7 @@ from cronoq_server.testing.store_suite import acquire, ids, lead
 from tests.e2e.features.process import install_outbox
 from tests.stores.pg_pair import Databases, ask, databases, until, url_of
 from tests.stores.pg_place import PostgresPlace
+from tests.stores.pgbouncer import pgbouncer
 from tests.stores.test_raise_epoch import postgres_kept
 
 
@@ -263,6 +264,29 @@ async def test_the_outbox_finds_a_later_primary_and_deletes_nothing_for_the_form
         await lead(store)
         await outbox.delete(await outbox.rows([""], (0, 0), 10))
         assert await ask(replica, "SELECT count(*) FROM cronoq_outbox.tasks") == 0
+
+
+async def test_an_outbox_that_a_pooler_moves_keeps_its_rows_until_the_store_follows(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """Its connection stays open. It uses an alias of the database, and the store `lock_url`."""
+    await install_outbox(made.primary.url)
+    await ask(made.primary, "SELECT cronoq_outbox.submit('{}')")
+    replica = await made.replica()
+    alias = f"app = host=127.0.0.1 port={made.address.port} dbname=postgres"
+    with pgbouncer(made.primary, alias, pool_mode="transaction", server_lifetime=0) as port:
+        store = place.open_with(url=url_of(port), lock_url=url_of(made.address.port))
+        term = await lead(store)
+        with closing(Database(f"{url_of(port)}?dbname=app", 30)) as outbox:
+            await outbox.ping()
+            await made.promote(replica)
+            for _ in range(2):
+                await outbox.delete(await outbox.rows([""], (0, 0), 10))
+                assert await ask(replica, "SELECT count(*) FROM cronoq_outbox.tasks") == 1
+            await store.release_leadership(term)
+            await lead(store)
+            await outbox.delete(await outbox.rows([""], (0, 0), 10))
+            assert await ask(replica, "SELECT count(*) FROM cronoq_outbox.tasks") == 0
 
 
 async def test_a_database_that_withholds_its_timeline_is_followed_too(

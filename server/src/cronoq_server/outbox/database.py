@@ -23,10 +23,12 @@ from cronoq_server.outbox.schema import VERSION
 from cronoq_server.stores.postgres.hosts import (
     WITHHELD,
     Instance,
+    Location,
     NotPrimary,
     Reached,
     Route,
     route_to,
+    store_locations,
 )
 from cronoq_server.stores.postgres.session import ENCODINGS, FAULTS, Connection, reporting_loss
 from cronoq_server.stores.postgres.url import Target, parse_url
@@ -61,7 +63,9 @@ _BEGIN_INDEXED: Final = """
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off
 """
-_IS_READ_COMMITTED: Final = "SELECT current_setting('transaction_isolation') = 'read committed'"
+_SESSION: Final = """
+SELECT current_database(), current_setting('transaction_isolation') = 'read committed'
+"""
 # The timeout frees the rows that a frozen leader has locked.
 _BEGIN_READ_COMMITTED: Final = """
 BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'
@@ -123,6 +127,9 @@ _DELETE: Final = """
 DELETE FROM cronoq_outbox.tasks
 WHERE ctid = ANY($1::text[]::tid[]) AND concat(id, ' ', key) = ANY($2::text[])
 """
+# A pooler in transaction mode can move an open connection to another instance.
+_IS_INSTANCE: Final = "extract(epoch FROM pg_postmaster_start_time())::text = $3"
+_DELETE_ON_INSTANCE: Final = f"WITH gone AS ({_DELETE} AND {_IS_INSTANCE}) SELECT {_IS_INSTANCE}"
 _REFUSE: Final = f"""
 WITH moved AS ({_DELETE} RETURNING *)
 INSERT INTO cronoq_outbox.refused
@@ -251,6 +258,8 @@ class Database:
         claim: Callable[[Connection], Awaitable[None]] | None = None,
     ) -> None:
         self._url = url
+        self._hosts = frozenset[tuple[str, str]]()
+        self._name = ""
         self._claim = claim
         self._timeout_s = timeout_s
         self._connection: Connection | None = None
@@ -321,11 +330,14 @@ class Database:
         read_from = self._read_from
 
         async def delete(connection: Connection) -> None:
-            is_store_behind = not self._left.isdisjoint(self._route.stores.values())
+            left = {Location(self._hosts, self._name, instance) for instance in self._left}
+            is_store_behind = any(left & locations for locations in store_locations.values())
             is_same_history = read_from is None or self._instance.shares_history(read_from)
             if is_same_history and not is_store_behind:
+                arguments = *_identities(rows), self._instance.started
                 async with self._read_committed(connection):
-                    await connection.execute(_DELETE, *_identities(rows))
+                    if not await connection.fetchval(_DELETE_ON_INSTANCE, *arguments):
+                        raise NotPrimary("a pooler has moved the connection to another database")
 
         await self._run(delete)
 
@@ -509,7 +521,8 @@ class Database:
                 async with asyncio.timeout(self._timeout_s):
                     with reporting_loss(connection):
                         if is_new:
-                            self._is_read_committed = await connection.fetchval(_IS_READ_COMMITTED)
+                            session = await connection.fetchrow(_SESSION)
+                            self._name, self._is_read_committed = session
                         if self._claim:
                             await self._claim(connection)
                     return await _past_unreadable_rows(connection, work)
@@ -525,6 +538,7 @@ class Database:
         """Connects to the primary among the URL's hosts."""
         target = parse_url(self._url)
         self._route, attempt = route_to(target), partial(_attempt, target)
+        self._hosts = target.hosts
         self._left.add(self._instance)
         self._connection, self._instance = await self._route.connect(target, attempt)
         self._left.discard(self._instance)

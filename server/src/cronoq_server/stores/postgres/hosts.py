@@ -193,6 +193,17 @@ class Route:
                 self.superseded.update(one for one, _ in own if 0 < one.timeline < latest.timeline)
 
 
+class Location(NamedTuple):
+    """Where a URL has led. `database` is the real name, for which a pooler may have aliases."""
+
+    hosts: frozenset[tuple[str, str]]
+    database: str
+    instance: Instance
+
+
+store_locations: WeakKeyDictionary[object, set[Location]] = WeakKeyDictionary()
+"""For each open store, where its last term began, by each of its URLs."""
+
 _routes: dict[str, Route] = {}
 
 

@@ -69,7 +69,7 @@ from cronoq_server.stores.postgres.forks import (
     read_forks,
     record_replication,
 )
-from cronoq_server.stores.postgres.hosts import Instance, Route
+from cronoq_server.stores.postgres.hosts import Instance, Location, Route, store_locations
 from cronoq_server.stores.postgres.leader import (
     LockSession,
     beginning_term,
@@ -113,6 +113,7 @@ from cronoq_server.stores.postgres.session import (
     survey,
     transaction,
 )
+from cronoq_server.stores.postgres.url import parse_url
 from cronoq_server.stores.recovery import (
     QUARANTINED,
     Parents,
@@ -415,11 +416,14 @@ class PostgresStore:
         self._reader.drop()
         await self._writer.run(check_writable)  # connects before reads can take the last place
         created = await self._reader.run(reads.created)
+        database = await self._reader.run(lambda db: db.fetchval("SELECT current_database()"))
         ledger = await self._reader.run(reads.ledger)
         if instance != self._instance:
             raise Unavailable(_MOVED)
         self._witness.lead(seen, lineage, ledger.position, instance)
         self._route.stores[self] = instance
+        urls = {settings.url, settings.lock_url} - {""}
+        store_locations[self] = {Location(parse_url(url).hosts, database, instance) for url in urls}
         term = PostgresLeadership(self, seen, lineage, holder, ledger)
         term.store_created = created
         return term
@@ -809,6 +813,7 @@ class PostgresStore:
             self._stop_probing()
             await asyncio.wait([probing])
         self._route.stores.pop(self, None)
+        store_locations.pop(self, None)
         self._reader.close()
         self._writer.close()
         await self._session.end()

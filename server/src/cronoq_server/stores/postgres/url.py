@@ -91,6 +91,7 @@ class Target(NamedTuple):
         ignored: The names of its parameters that would have had an effect in psql.
         settings: The server settings that it may name, as parameters or in `options`.
         skips_read_only: Whether a primary whose sessions are read-only is passed over.
+        hosts: Its hosts and ports, for comparison with another URL's.
     """
 
     dsns: list[str]
@@ -103,6 +104,7 @@ class Target(NamedTuple):
     ignored: tuple[str, ...] = ()
     settings: frozenset[str] = frozenset()
     skips_read_only: bool = False
+    hosts: frozenset[tuple[str, str]] = frozenset()
 
 
 def parse_url(url: str) -> Target:
@@ -157,6 +159,7 @@ def parse_url(url: str) -> Target:
         ignored=ignored,
         settings=frozenset(name.lower().replace("-", "_") for name in (*params, *options)),
         skips_read_only=wants_writes or len(dsns) > 1,
+        hosts=frozenset((one["host"], one["port"] or "5432") for one in addresses),
     )
 
 
