@@ -164,7 +164,9 @@ def places(content: bytes) -> None:
     """Cursors as bytes and as text, `Last-Event-ID`, queries and page tokens."""
     found = cursors.decode(content)
     if found is not None:
-        again = cursors.encode(found.epoch, found.position, found.index, found.whole, found.last_id)
+        again = cursors.encode(
+            found.epoch, found.position, found.index, found.whole, found.last_id, found.fingerprint
+        )
         assert cursors.decode(again) == found
     encoded = streams.cursor_text(content)
     if len(encoded) <= streams.CURSOR_MAX:

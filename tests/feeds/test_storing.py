@@ -133,8 +133,11 @@ async def test_a_full_disk_pauses_the_storing_and_nothing_else(file_store, monke
         assert edge.server.api.feeds.metrics()["feed_storing_paused"] == 0
 
 
-async def test_a_new_store_does_not_inherit_the_logs_of_a_deleted_one(file_store, tmp_path):
-    """It gives out the same ids again."""
+async def test_a_new_store_does_not_inherit_the_logs_of_a_deleted_one(
+    file_store, tmp_path, monkeypatch
+):
+    """Even if it gives out the same ids again."""
+    monkeypatch.setattr("cronoq_server.stores.forks.fingerprint_of", lambda _: b"same")
     async with serving(file_store) as edge:
         task, writer = await running(edge)
         await writer.send(block(task, LOG, 1, "a"))

@@ -28,6 +28,7 @@ from cronoq_server.runtime.loading import Loader
 from cronoq_server.runtime.ring import TEXT_BYTES_MAX, Ring
 from cronoq_server.runtime.watchers import BOOKMARK_EVERY, LINGER
 from cronoq_server.stores.base import HISTORY_BITS, FinishedPage, FinishedQuery, Leadership
+from cronoq_server.stores.forks import Lineage
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import batch, changed, inserted, task
 from cronoq_server.testing.faults import ManualClock, settle
@@ -74,6 +75,7 @@ class Post:
             epoch=self.term.epoch,
             position=self.term.position,
             buffer_max=self.buffer_max,
+            lineage=Lineage(fingerprint=b"blue"),
         )
         self.answering = asyncio.create_task(self._answer())
 
@@ -397,6 +399,20 @@ class TestResume:
             ):
                 with pytest.raises(Refused) as caught:
                     await done(post.watchers.open(ENDS, after_cursor=cursor))
+                assert caught.value.refusal.reason is ErrorReason.CURSOR_UNKNOWN
+
+    async def test_a_cursor_of_another_store_is_unknown(self) -> None:
+        """Even at a position that this store has. One without a fingerprint still resumes."""
+        async with leader() as post:
+            live = await done(post.watchers.open(ENDS))
+            await post.commit(event(1))
+            stored = await done(post.watchers.open(ENDS, after_cursor=cursors.encode(0, 0, 0)))
+            given = [(await read(stream)).cursor for stream in (live, stored)]
+            for cursor in (*given, post.watchers.present()):
+                with pytest.raises(Refused) as caught:
+                    await done(
+                        post.watchers.open(ENDS, after_cursor=cursor.replace(b"blue", b"pink"))
+                    )
                 assert caught.value.refusal.reason is ErrorReason.CURSOR_UNKNOWN
 
     async def test_a_cursor_of_the_time_before_a_restore_is_unknown(self) -> None:

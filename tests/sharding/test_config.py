@@ -68,12 +68,12 @@ def test_each_server_gets_what_its_shard_owns() -> None:
 async def test_ids_carry_the_number_and_stores_belong_to_their_shard(
     shards: Callable[[str], Any], tmp_path: Path
 ) -> None:
-    """The first id of a first leadership is known; another shard's store is refused."""
+    """An id begins with its shard and epoch; another shard's store is refused."""
     path = tmp_path / "{shard}.db"
     cluster: Cluster = await shards(f"[store]\nkind = 'sqlite'\npath = '{path}'\n")
     first = [await cluster.edges["cpu"].submit(pool=pool) for pool in ("default", "llm", "site")]
-    assert first == [pack(number, 1, 1) for number, _ in SHARDS.values()]
-    assert first[:2] == [72058693549555713, 144116287587483649]
+    for task_id, (number, _) in zip(first, SHARDS.values(), strict=True):
+        assert pack(number, 1, 0) < task_id < pack(number, 2, 0)
     await cluster.stop("gpu")
     await cluster.stop("web")
     (tmp_path / "gpu.db").rename(tmp_path / "web.db")

@@ -115,6 +115,21 @@ async def kept(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     await place.drop()
 
 
+async def test_another_store_has_other_ids(kept: Kept, tmp_path: Path) -> None:
+    """A handle from a replaced store names no task of the next. A restart keeps the fingerprint."""
+    (tmp_path / "other").mkdir()
+    lineages = []
+    for place in (sqlite_kept(tmp_path / "other"), kept, kept):
+        store = place.open()
+        term = await lead(store)
+        lineages.append(lineage_of(term))
+        await store.release_leadership(term)
+        await store.close()
+    other, first, second = lineages
+    assert first.first_id not in (other.first_id, pack(None, 1, 1))
+    assert other.fingerprint != first.fingerprint == second.fingerprint
+
+
 async def test_a_raised_store_repeats_no_id(kept: Kept) -> None:
     """Unraised, a SQLite file that other tools copied does; PostgreSQL notices a restored dump."""
     await kept.lead_once()

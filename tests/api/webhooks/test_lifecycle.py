@@ -99,8 +99,11 @@ async def test_a_shard_delivers_only_for_its_own_pools() -> None:
                 assert len(server.edge.server.leader().sessions) == 1
 
 
-async def test_the_webhook_id_differs_between_stores_and_redrives(tmp_path: Path) -> None:
+async def test_the_webhook_id_differs_between_stores_and_redrives(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """Both stores give their first task the same id; the first is then redriven after a restart."""
+    monkeypatch.setattr("cronoq_server.stores.forks.fingerprint_of", lambda _: b"same")
     clock, ids, task_ids = clock_of_today(), [], set()
     async with receiving() as receiver:
         for name in ("one", "other", "one", "one"):

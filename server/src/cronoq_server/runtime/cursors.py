@@ -3,7 +3,7 @@
 A cursor is opaque to callers and may gain fields; its first byte is a version. It names the epoch
 as well, since only positions are the same for every leader: the index within a position counts
 what one leader published. The store orders the ends of a position by id, so the cursor of a stored
-end has an id appended.
+end has an id appended. The store's fingerprint comes last, since positions repeat in other stores.
 
 A second kind names an instant, for a watch that began while this shard could not be asked.
 """
@@ -14,8 +14,11 @@ import struct
 
 import msgspec
 
+from cronoq_server.stores.forks import FINGERPRINT_BYTES
+
 _LAYOUT = struct.Struct(">BQQI?")
 _ID_BYTES = 8
+_SIZES = (_LAYOUT.size, _LAYOUT.size + _ID_BYTES)
 _VERSION = 1
 _SINCE_LAYOUT = struct.Struct(">Bq")
 _SINCE_VERSION = 2
@@ -30,6 +33,7 @@ class Cursor(msgspec.Struct, frozen=True, gc=False):
         index: How many events of that position were seen.
         whole: Whether every end of that position was seen.
         last_id: The ends of that position were seen for all tasks up to this id.
+        fingerprint: That of its store; empty if that has none, or the server was older.
     """
 
     epoch: int
@@ -37,22 +41,35 @@ class Cursor(msgspec.Struct, frozen=True, gc=False):
     index: int
     whole: bool = False
     last_id: int = 0
+    fingerprint: bytes = b""
 
 
-def encode(epoch: int, position: int, index: int, whole: bool = False, last_id: int = 0) -> bytes:
+def encode(
+    epoch: int,
+    position: int,
+    index: int,
+    whole: bool = False,
+    last_id: int = 0,
+    fingerprint: bytes = b"",
+) -> bytes:
     """A cursor's bytes."""
     cursor = _LAYOUT.pack(_VERSION, epoch, position, index, whole)
-    return cursor + last_id.to_bytes(_ID_BYTES) if last_id else cursor
+    return (cursor + last_id.to_bytes(_ID_BYTES) if last_id else cursor) + fingerprint
 
 
 def decode(cursor: bytes) -> Cursor | None:
     """Reads a cursor; None when it is not one."""
-    if len(cursor) not in (_LAYOUT.size, _LAYOUT.size + _ID_BYTES):
+    fingerprint = b""
+    if len(cursor) - FINGERPRINT_BYTES in _SIZES:
+        cursor, fingerprint = cursor[:-FINGERPRINT_BYTES], cursor[-FINGERPRINT_BYTES:]
+    if len(cursor) not in _SIZES:
         return None
     version, epoch, position, index, whole = _LAYOUT.unpack_from(cursor)
     if version != _VERSION:
         return None
-    return Cursor(epoch, position, index, whole, int.from_bytes(cursor[_LAYOUT.size :]))
+    return Cursor(
+        epoch, position, index, whole, int.from_bytes(cursor[_LAYOUT.size :]), fingerprint
+    )
 
 
 def encode_since(instant: int) -> bytes:

@@ -75,6 +75,7 @@ class Watchers:
     Attributes:
         ring: The last events.
         epoch: Epoch of this leadership, part of every cursor.
+        fingerprint: That of the store, also part of every cursor.
         buffer_max: Most events that wait for one watcher.
         clock: For bookmarks.
     """
@@ -92,6 +93,7 @@ class Watchers:
         self._lineage = lineage or Lineage()
         self.ring = Ring(position)
         self.epoch = epoch
+        self.fingerprint = self._lineage.fingerprint
         self.buffer_max = buffer_max
         self.clock = clock
         self._inbox = inbox
@@ -211,6 +213,8 @@ class Watchers:
 
     def _is_known(self, cursor: Cursor) -> bool:
         ring = self.ring
+        if cursor.fingerprint not in (b"", self.fingerprint):
+            return False
         if cursor.epoch > self.epoch or not self._lineage.resumes(cursor.position, ring.position):
             return False
         ahead = cursor.position == ring.position and cursor.index > ring.index
@@ -257,7 +261,13 @@ class Watchers:
 
     def present(self) -> bytes:
         """The cursor after everything that was published."""
-        return cursors.encode(self.epoch, self.ring.position, self.ring.index, whole=True)
+        return cursors.encode(
+            self.epoch,
+            self.ring.position,
+            self.ring.index,
+            whole=True,
+            fingerprint=self.fingerprint,
+        )
 
     def listen(self, stream: WatchStream) -> None:
         """From now on a stream is offered events as they are published."""
@@ -536,13 +546,16 @@ class WatchStream:
         if not entries:
             raise Refused(WATCH_TOO_SLOW)
         position, index, _ = entries[0]
-        return cursors.encode(watchers.epoch, position, index - 1)
+        return cursors.encode(watchers.epoch, position, index - 1, fingerprint=watchers.fingerprint)
 
     async def _from_store(self, cursor: Cursor) -> AsyncIterator[list[tuple[StatusEvent, bytes]]]:
         """Ends from the cursor's position on, then how live tasks stand."""
+        fingerprint = self._watchers.fingerprint
         # Where nothing is found this is no further than the cursor was: it names no position that
         # has not been yet.
-        here = cursors.encode(STORE_EPOCH, cursor.position, 0, cursor.whole, cursor.last_id)
+        here = cursors.encode(
+            STORE_EPOCH, cursor.position, 0, cursor.whole, cursor.last_id, fingerprint
+        )
         if self._since is not None:  # its position may be one that no watch resumes from
             here = cursors.encode_since(self._since)
         self._check()
@@ -550,7 +563,7 @@ class WatchStream:
         seen = (cursor.position, cursor.last_id)
         async for ends in self._watchers.find_ends(position, self._pools, self._since):
             events = [
-                (event, _cursor_after(ends, index))
+                (event, _cursor_after(ends, index, fingerprint))
                 for index, (place, event) in enumerate(ends)
                 if place > seen and self.wants(event)
             ]
@@ -583,9 +596,10 @@ class WatchStream:
     def _batch(self, entries: list[Entry]) -> WatchBatch | None:
         if not entries:
             return None
-        epoch = self._watchers.epoch
+        epoch, fingerprint = self._watchers.epoch, self._watchers.fingerprint
         events = [
-            (event, cursors.encode(epoch, position, index)) for position, index, event in entries
+            (event, cursors.encode(epoch, position, index, fingerprint=fingerprint))
+            for position, index, event in entries
         ]
         return WatchBatch(events, events[-1][1])
 
@@ -610,12 +624,12 @@ class WatchStream:
             raise Refused(self._refusal)
 
 
-def _cursor_after(ends: list[End], index: int) -> bytes:
+def _cursor_after(ends: list[End], index: int, fingerprint: bytes) -> bytes:
     """The cursor of a stored end; it passes a task only with its last end of that position."""
     position, last_id = place = ends[index][0]
     if index + 1 < len(ends) and ends[index + 1][0] == place:
         last_id -= 1
-    return cursors.encode(STORE_EPOCH, position, 0, last_id=last_id)
+    return cursors.encode(STORE_EPOCH, position, 0, last_id=last_id, fingerprint=fingerprint)
 
 
 def _allowed(pools: tuple[str, ...], scope: Scope) -> frozenset[str] | None:

@@ -29,6 +29,7 @@ import logging
 import secrets
 import time
 from collections.abc import Iterable
+from hashlib import blake2b
 from itertools import pairwise
 from typing import Final
 
@@ -68,6 +69,8 @@ LEASES_PER_COMMIT: Final = 1 << 14
 """Room for lease ids after a fork, where each nanosecond until the fork counts as one."""
 
 LOSS_SHOWN_FOR: Final = 86_400 * SECOND
+
+FINGERPRINT_BYTES: Final = 4
 
 
 class Fork(msgspec.Struct, frozen=True):
@@ -150,10 +153,12 @@ class Lineage(msgspec.Struct, frozen=True):
     Attributes:
         first_id: The term's first id; 0 = the first of its epoch.
         forks: The store's forks, oldest first.
+        fingerprint: Tells the store from others; empty if it has none.
     """
 
     first_id: int = 0
     forks: tuple[Fork, ...] = ()
+    fingerprint: bytes = b""
 
     @property
     def skipped_ids(self) -> tuple[tuple[int, int], ...]:
@@ -207,6 +212,21 @@ class Marks(msgspec.Struct, frozen=True):
     epoch: int
     position: int
     high_water: int
+
+
+def fingerprint_of(created: str) -> bytes:
+    """A hash of a store's creation time, which its backups and replicas share."""
+    return blake2b(created.encode(), digest_size=FINGERPRINT_BYTES).digest()
+
+
+def epoch_first_id(shard: int | None, epoch: int, fingerprint: bytes) -> int:
+    """Where a store's ids begin in the lower half of an epoch's range.
+
+    Clients and workers can outlive a store, and their ids must not name the tasks of the next one.
+    """
+    bits = ids.SEQUENCE_BITS if shard is None else ids.SHARDED_SEQUENCE_BITS
+    offset = int.from_bytes(fingerprint) << bits - 1 - 8 * FINGERPRINT_BYTES
+    return ids.pack(shard, epoch, offset + 1)
 
 
 def last_id(shard: int | None) -> int:

@@ -30,7 +30,8 @@ from cronoq_server.runtime.refusals import Refused
 EVENTS: Final = "text/event-stream"
 LINES: Final = "application/x-ndjson"
 PIECE_BYTES: Final = 64 * 1024
-CURSOR_MAX: Final = 12_288
+CURSOR_MAX: Final = 13_312
+"""Characters that hold the longest cursors of 255 shards."""
 ENDS_STREAM: Final = (ErrorReason.CURSOR_UNKNOWN, ErrorReason.WATCH_TOO_SLOW)
 FROM_NOW: Final = "now"
 """An event id that overrides the cursor in a URL, which a browser sends again with each attempt."""

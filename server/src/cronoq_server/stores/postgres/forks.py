@@ -22,6 +22,7 @@ from cronoq_server.stores import forks, leader_row
 from cronoq_server.stores.base import history_of
 from cronoq_server.stores.codec import signed, unsigned
 from cronoq_server.stores.forks import Fork, Lineage, Marks
+from cronoq_server.stores.postgres import reads
 from cronoq_server.stores.postgres.arrival import FAILOVER_MAX_S, Arrival, read_arrival
 from cronoq_server.stores.postgres.hosts import Instance
 from cronoq_server.stores.postgres.session import Connection
@@ -119,7 +120,8 @@ class Witness:
         marks = kept = _marks(row)
         arrival = await read_arrival(db)
         here = _origin(instance, row, arrival)
-        issued = issued_until(row, shard, now) or _first_clock_id(row, shard, now)
+        fingerprint = forks.fingerprint_of(await reads.created(db))
+        issued = issued_until(row, shard, now) or _first_clock_id(row, shard, now, fingerprint)
         taken = _taken(row)
         first_id = max(issued, taken + 1)
         if row["first_id"] is not None:  # the gap is for ids of other things than tasks
@@ -148,7 +150,7 @@ class Witness:
         )
         # Until its first commit, the term has acknowledged only what it inherited.
         term = SeenTerm(marks.epoch + 1, now, first_id, kept.position, 0, True)
-        return term, Lineage(first_id, known)
+        return term, Lineage(first_id, known, fingerprint)
 
     def lead(self, term: SeenTerm, lineage: Lineage, position: int, instance: Instance) -> None:
         """Notes a term of this server, which begins at `position` and updates `term` itself."""
@@ -328,9 +330,10 @@ def issued_until(row: Any, shard: int | None, now: Instant) -> int:
     return forks.clock_id(shard, unsigned(row["first_id"]) - (ahead or 0), row["since"], now)
 
 
-def _first_clock_id(row: Any, shard: int | None, now: Instant) -> int:
+def _first_clock_id(row: Any, shard: int | None, now: Instant, fingerprint: bytes) -> int:
     """Where ids begin to follow the clock. It rises with time, since that term may be lost too."""
-    return forks.clock_id(shard, ids.pack(shard, row["epoch"] + 1, 1), row["since"] or now, now)
+    first_id = forks.epoch_first_id(shard, row["epoch"] + 1, fingerprint)
+    return forks.clock_id(shard, first_id, row["since"] or now, now)
 
 
 def _advance(row: Any, shard: int | None, now: Instant) -> int:

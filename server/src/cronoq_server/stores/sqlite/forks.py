@@ -42,7 +42,7 @@ def write_raise(db: sqlite3.Connection, before: Marks, after: Marks, now: Instan
     db.execute(f"INSERT OR REPLACE INTO cronoq_forks ({forks.COLUMNS}) VALUES ({marks})", row)
 
 
-def take_over(db: sqlite3.Connection, shard: int | None, now: Instant) -> Lineage:
+def take_over(db: sqlite3.Connection, shard: int | None, now: Instant, created: str) -> Lineage:
     """Raises the counters of a backup, in the transaction that then begins a term."""
     found = db.execute("SELECT epoch, position, high_water FROM cronoq_leader WHERE is_backup")
     if (row := found.fetchone()) is not None:
@@ -55,8 +55,9 @@ def take_over(db: sqlite3.Connection, shard: int | None, now: Instant) -> Lineag
             extra={"action": "store_forked"},
         )
     known = tuple(map(Fork.of_row, db.execute(forks.SELECT)))
+    fingerprint = forks.fingerprint_of(created)
+    epoch, high_water = db.execute("SELECT epoch, high_water FROM cronoq_leader").fetchone()
     if not known:
-        return Lineage()
+        return Lineage(forks.epoch_first_id(shard, epoch + 1, fingerprint), known, fingerprint)
     # The gap is for ids that the last term took for other things than tasks.
-    (high_water,) = db.execute("SELECT high_water FROM cronoq_leader").fetchone()
-    return Lineage(forks.clock_id(shard, unsigned(high_water), 0, SECOND) + 1, known)
+    return Lineage(forks.clock_id(shard, unsigned(high_water), 0, SECOND) + 1, known, fingerprint)

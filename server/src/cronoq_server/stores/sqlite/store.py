@@ -221,7 +221,12 @@ class SqliteStore:
                 "INSERT OR IGNORE INTO cronoq_identity (one, shard) VALUES (1, ?)",
                 (settings.shard,),
             )
-            lineage = forks.take_over(db, settings.shard, since)
+            # Formatted as by PostgreSQL, so that an outbox's pin outlasts `copy-store`.
+            (created,) = db.execute(
+                "SELECT strftime('%Y-%m-%d %H:%M:%f000', applied_at) "
+                "FROM cronoq_schema_version ORDER BY version LIMIT 1"
+            ).fetchone()
+            lineage = forks.take_over(db, settings.shard, since, created)
             row = db.execute(
                 "UPDATE cronoq_leader SET epoch = epoch + 1, holder = ?, expires_at = ?, "
                 "renewals = renewals + 1, process = ?, since = ? WHERE one = 1 "
@@ -234,11 +239,6 @@ class SqliteStore:
                 ),
             ).fetchone()
             blocks = live.take_over(db)
-            # Formatted as by PostgreSQL, so that an outbox's pin outlasts `copy-store`.
-            (created,) = db.execute(
-                "SELECT strftime('%Y-%m-%d %H:%M:%f000', applied_at) "
-                "FROM cronoq_schema_version ORDER BY version LIMIT 1"
-            ).fetchone()
         term = SqliteLeadership(self, row, holder, blocks)
         term.lineage, term.store_created = lineage, created
         term.renewed_at = term.truncated_at = clock.mono()
