@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cronoq_server.engine import effects
 from cronoq_server.engine.core import policies
@@ -20,6 +21,7 @@ from cronoq_server.engine.events import (
     HeartbeatsRead,
     ListWorkers,
     Nacked,
+    Reconfigured,
     Resume,
     SlotsSet,
     Unsent,
@@ -890,6 +892,27 @@ def test_slots_granted_in_a_pool_never_exceed_its_max() -> None:
     world.lose(first, clean=True)
     world.step(SlotsSet(second, 4))
     assert len(world.out[second]) == 4
+
+
+@pytest.mark.parametrize(
+    ("most", "before", "limit", "granted"),
+    [(None, 4, 2, [2, 2]), (None, 2, 9, [4, 4]), (5, 4, 3, [3, 2]), (5, 2, 9, [3, 2])],
+)
+def test_a_reloaded_slot_limit_applies_to_connected_workers(
+    most: int | None, before: int, limit: int, granted: list[int]
+) -> None:
+    """EN-60: within the pool's `max`; running attempts go on, and a lost worker gets nothing."""
+    world = World(PoolSettings("default", max=most), max_slots_per_worker=before)
+    _, lost, _ = running(world)
+    world.lose(lost)
+    sessions = world.join(slots=4), world.join(slots=4)
+    world.add(*(spec() for _ in range(30)))
+    held = [len(world.out[session]) for session in sessions]
+    world.step(Reconfigured(replace(world.settings, max_slots_per_worker=limit)))
+    assert [len(world.out[session]) for session in sessions] == list(map(max, held, granted))
+    for session in sessions:
+        world.complete(session, *world.out[session])
+    assert [len(world.out[session]) for session in sessions] == granted
 
 
 def test_drained_worker_gets_nothing_more() -> None:

@@ -186,7 +186,7 @@ class Engine:
             events.SetAlert: set_alert,
             events.GetLoad: load.get_load,
             events.ListResources: changes.list_resources,
-            events.Reconfigured: changes.reconfigure,
+            events.Reconfigured: _reconfigure,
             events.Prune: retention.prune,
             events.ClockSet: _clock_set,
             events.DispatchStopped: _dispatch_stopped,
@@ -426,3 +426,10 @@ def _ends_read(unit: UnitOfWork, event: events.EndsRead) -> None:
 
 def _dispatch_rested(unit: UnitOfWork, event: events.DispatchRested) -> None:
     unit.state.workers.rest(event.resting)
+
+
+def _reconfigure(unit: UnitOfWork, event: events.Reconfigured) -> None:
+    slot_limit = unit.state.settings.max_slots_per_worker
+    changes.reconfigure(unit, event)
+    if event.settings.max_slots_per_worker != slot_limit:
+        sessions.slot_limit_changed(unit)

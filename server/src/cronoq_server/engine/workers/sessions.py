@@ -252,14 +252,25 @@ def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
     session = state.workers.sessions.get(event.session)
     if session is None or not session.connected:
         return
-    pool = state.capacity.pools[session.pool]
     session.unresponsive = False
     if event.slots < session.asked:
         prefetch.slots_lowered(unit, session)
     state.workers.set_outage(session, event.outage)
-    pool.granted -= session.granted
     session.asked = event.slots
-    session.granted = grantable(state, pool, event.slots)
+    _grant_again(unit, session)
+
+
+def slot_limit_changed(unit: UnitOfWork) -> None:
+    """Applies a reloaded limit to connected sessions, which keep the leases that they hold."""
+    for session in unit.state.workers.sessions.values():
+        if session.connected:
+            _grant_again(unit, session)
+
+
+def _grant_again(unit: UnitOfWork, session: Session) -> None:
+    pool = unit.state.capacity.pools[session.pool]
+    pool.granted -= session.granted
+    session.granted = grantable(unit.state, pool, session.asked)
     pool.granted += session.granted
     unit.regrant[session.pool] = pool
     unit.touched[session.number] = session
