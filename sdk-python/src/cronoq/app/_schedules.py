@@ -6,10 +6,12 @@ state on every save. An operator's pause is preserved.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import hashlib
 import logging
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
@@ -24,10 +26,12 @@ from cronoq.operations import ScheduleInfo
 from cronoq.options import Seconds, seconds
 from cronoq.spec import CatchUp, Fold, Gap, MissPolicy, Overlap, Priority, ScheduleSpec, TaskSpec
 from cronoq.transport._convert import fill_spec, read_template
+from cronoq.worker._group import until_available
 
 logger = logging.getLogger("cronoq.worker")
 
 _NAME_MAX = 64
+_SHARD_POLL_S = 2.0
 _DEFAULT_POOL = "default"
 # The largest unit first, so that 60 minutes are an hour.
 _INTERVALS = (
@@ -133,17 +137,47 @@ def schedule_name(wanted: str) -> str:
     return f"{name[: _NAME_MAX - 9].rstrip('-')}-{hashlib.sha256(wanted.encode()).hexdigest()[:8]}"
 
 
+class SyncPostponedError(Exception):
+    """The rest of a sync needs a shard that is down; see `finish_sync`."""
+
+
 async def sync_schedules(
     client: Client, specs: Sequence[ScheduleSpec], is_own: Callable[[ScheduleInfo], bool]
 ) -> int:
-    """Saves these schedules and removes the program's others; returns how many were saved."""
-    saved = sum([await put_if_new(client, spec) for spec in specs])
+    """Saves these schedules and removes the program's others; returns how many were saved.
+
+    Raises:
+        SyncPostponedError: Only those that were found are updated. The missing shard may have the
+            others, or the mark that `celery beat` runs them, so new ones could run twice.
+    """
+    ready = specs
+    if specs and (listed := await client.schedules()).unavailable_shards:
+        found = {(info.name, info.pool) for info in listed}
+        ready = [spec for spec in specs if (spec.name, spec.template.pool) in found]
+    saved = sum([await put_if_new(client, spec) for spec in ready])
+    if len(ready) < len(specs):
+        raise SyncPostponedError
     declared = {spec.name for spec in specs}
     for info in await client.schedules():
         if is_own(info) and info.name not in declared:
             await client.remove_schedule(info.name, pool=info.pool)
             logger.info("removed the schedule %r, which is no longer declared", info.name)
     return saved
+
+
+async def finish_sync(connect: Callable[[], Client], sync: Callable[[], Awaitable[int]]) -> None:
+    """Repeats a postponed sync once all shards answer; a refusal is only logged."""
+    logger.warning("a shard is down: schedules are added and removed once it returns")
+    try:
+        async with connect() as client:
+            while True:
+                await asyncio.sleep(_SHARD_POLL_S)
+                if not (await until_available(client.pools)).unavailable_shards:
+                    with contextlib.suppress(SyncPostponedError):
+                        await sync()
+                        return
+    except Exception:
+        logger.exception("the schedules are not saved")
 
 
 async def put_if_new(client: Client, spec: ScheduleSpec, *, pool: str | None = None) -> bool:

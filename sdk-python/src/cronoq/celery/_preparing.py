@@ -7,7 +7,7 @@ import logging
 from typing import Any
 
 from cronoq import Client, ScheduleSpec
-from cronoq.app._schedules import sync_schedules
+from cronoq.app._schedules import finish_sync, sync_schedules
 from cronoq.errors import PermissionDeniedError, PoolUnknownError, ScheduleUnknownError
 from cronoq.operations import ScheduleDetail, ScheduleInfo
 from cronoq.worker._group import until_available
@@ -21,10 +21,12 @@ logger = logging.getLogger("cronoq.celery")
 
 
 async def prepare(app: Any, beat: Beat, served: set[str]) -> int:
-    """Returns the number of saved schedules; waits for a server that does not answer."""
-    broker = broker_of(app)
-    access = broker.connect_options(broker.options.admin_token)
-    async with Client(**access, deadline=broker.options.timeout) as client:
+    """Returns the number of saved schedules; waits for a server that does not answer.
+
+    Raises:
+        SyncPostponedError: A shard is down, so `prepare_later` has to follow.
+    """
+    async with _admin_client(app) as client:
         try:
             return await until_available(lambda: _prepare(client, app, beat, served))
         except PermissionDeniedError:
@@ -35,6 +37,18 @@ async def prepare(app: Any, beat: Beat, served: set[str]) -> int:
                     ", ".join(names),
                 )
             return 0
+
+
+async def prepare_later(app: Any, beat: Beat, served: set[str]) -> None:
+    """Saves the schedules once all shards answer, and then watches them."""
+    await finish_sync(lambda: _admin_client(app), lambda: prepare(app, beat, served))
+    await beat.watch().run()
+
+
+def _admin_client(app: Any) -> Client:
+    broker = broker_of(app)
+    access = broker.connect_options(broker.options.admin_token)
+    return Client(**access, deadline=broker.options.timeout)
 
 
 async def _prepare(client: Client, app: Any, beat: Beat, served: set[str]) -> int:

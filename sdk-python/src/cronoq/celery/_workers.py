@@ -20,6 +20,7 @@ from celery.app import trace
 from celery.utils.nodenames import default_nodename
 
 from cronoq import Attempt, Worker
+from cronoq.app._schedules import SyncPostponedError
 from cronoq.options import FOREVER_S
 from cronoq.transport._gevent import patched_by
 from cronoq.worker import ChildDeath, RunOptions, child_index, is_child
@@ -32,7 +33,7 @@ from ._marks import MARK_KIND
 from ._notices import ignored_settings, repeat_notice
 from ._outages import on_behalf_of
 from ._prefetch import check_prefetch_allowed, prefetch_of
-from ._preparing import prepare
+from ._preparing import prepare, prepare_later
 from ._reminders import REMINDER_KIND, renew_reminder
 from ._runner import Runner, SnoozingInfo
 from ._schedules import Beat
@@ -210,6 +211,10 @@ class CeleryWorkers:
             PoolUnknownError: A queue that this worker serves has no pool.
             CronoqError: A schedule is refused.
         """
-        saved = await prepare(self.app, self._beat, self._served)
+        try:
+            saved = await prepare(self.app, self._beat, self._served)
+        except SyncPostponedError:
+            self._watching = asyncio.create_task(prepare_later(self.app, self._beat, self._served))
+            return 0
         self._watching = asyncio.create_task(self._beat.watch().run())
         return saved

@@ -31,7 +31,7 @@ from cronoq import (
 from cronoq._django_child import after_setup
 from cronoq._tracebacks import error_message
 from cronoq.app._schedule_watch import ScheduleWatch
-from cronoq.app._schedules import sync_schedules
+from cronoq.app._schedules import SyncPostponedError, finish_sync, sync_schedules
 from cronoq.errors import CronoqError, TooLargeError
 from cronoq.operations import ScheduleInfo
 from cronoq.outcomes import failure_of, with_failure
@@ -98,12 +98,22 @@ class DjangoWorkers:
         if self._backend.config.schedules is None:
             self._watching = asyncio.create_task(self._warn_of_leftovers())
             return 0
+        try:
+            saved, is_postponed = await self._sync(), False
+        except SyncPostponedError:
+            saved, is_postponed = 0, True
+        self._watching = asyncio.create_task(self._watch(is_postponed))
+        return saved
+
+    async def _sync(self) -> int:
         async with self._admin_client() as client:
             sync = functools.partial(sync_schedules, client, self._schedules, self._is_own)
-            saved = await until_available(sync)
-        watch = ScheduleWatch(self._admin_client, self._schedules, _KEEP_APART)
-        self._watching = asyncio.create_task(watch.run())
-        return saved
+            return await until_available(sync)
+
+    async def _watch(self, is_postponed: bool) -> None:
+        if is_postponed:
+            await finish_sync(self._admin_client, self._sync)
+        await ScheduleWatch(self._admin_client, self._schedules, _KEEP_APART).run()
 
     async def _warn_of_leftovers(self) -> None:
         """They are not removed, since the settings of another worker may declare them."""
