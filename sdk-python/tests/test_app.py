@@ -22,6 +22,7 @@ from cronoq import (
     AppHandle,
     Attempt,
     Client,
+    Cron,
     CronoqError,
     PayloadError,
     Permanent,
@@ -358,6 +359,17 @@ def test_another_schedule_is_refused_where_it_is_declared(schedule) -> None:
     """The message says what to give instead."""
     with pytest.raises((ValueError, TypeError), match=r"cron expression|at least a second"):
         App().task(kind="tick", schedule=schedule)(lambda: None)
+
+
+@pytest.mark.parametrize("option", ["overlap", "gap", "fold", "catch_up"])
+async def test_a_word_for_a_schedules_policy_is_refused_by_name(cronoq_server, option) -> None:
+    """Only the put refuses it, so a program that just submits can still import the app."""
+    words: dict[str, Any] = {option: "none"}
+    async with App(cronoq_server.endpoint) as app:
+        app.task(kind="tick", schedule=Cron(cron="@daily", **words))(lambda: None)
+        message = rf"'tick': {option}: expected one of \w+\.[A-Z].*got 'none'"
+        with pytest.raises((TypeError, ValueError), match=message):
+            await app.put_schedules()
 
 
 async def test_an_app_without_task_functions_has_nothing_to_run():

@@ -34,6 +34,10 @@ from cronoq.options import (
     checked_seconds,
 )
 from cronoq.spec import (
+    CatchUp,
+    Fold,
+    Gap,
+    Overlap,
     ScheduleSpec,
     TaskFilter,
 )
@@ -195,10 +199,15 @@ class Operations:
         )
         fill_spec(request.template, spec.template, self._caller.options.codec)
         _admin.fill_timing(request, spec)
-        for field in ("overlap", "gap", "fold", "catch_up"):
-            value = getattr(spec, field)
-            if value is not None:
-                setattr(request, field, value)
+        for name, enum in ("overlap", Overlap), ("gap", Gap), ("fold", Fold), ("catch_up", CatchUp):
+            if (value := getattr(spec, name)) is None:
+                continue
+            try:
+                setattr(request, name, value)
+            except (TypeError, ValueError) as error:
+                choices = ", ".join(f"{enum.__name__}.{member.name}" for member in enum)
+                text = f"schedule {spec.name!r}: {name}: expected one of {choices}, got {value!r}"
+                raise type(error)(text) from None
         return request
 
     async def remove_schedule(
