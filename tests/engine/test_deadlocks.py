@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.model import SECOND, Status
+from cronoq_server.engine.model import SECOND, MissPolicy, Status
 from cronoq_server.engine.sequences import deadlocks
 from cronoq_server.engine.sequences.deadlocks import CHECK_AFTER
 from tests.engine.harness import World, after, spec
@@ -231,3 +231,24 @@ def test_dormant_subtask_runs_early_only_if_its_starter_waits_for_its_hold(is_ne
 
     assert world.drain() == [holder, behind, head, *starters]
     assert world.is_clean()
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_expiry_of_a_dormant_subtask_does_not_hide_the_cycle_at_its_hold(fails_over):
+    """EN-243: it has no timers, so its expiry cannot end the cycle."""
+    world = Trees()
+    root, head = world.add(member(), member())
+    busy = world.add(member("ledger"))
+    timing = {"start_in": 0, "on_miss": MissPolicy.FAIL, "expires_in": 3600 * SECOND}
+    holder = world.starts(root, "part", sequence="ledger", hold_on_failure=True, **timing)
+    world.advance(6 * SECOND)
+    world.end(busy)
+    with world.acting_as(root):
+        world.give_up(waits=["part"])
+    world.redrive(task=root)
+    behind = world.starts(head, sequence="ledger")
+    if fails_over:
+        world.fail_over()
+    world.advance(2 * CHECK_AFTER)
+
+    assert world.drain() == [holder, behind, head, root]

@@ -291,7 +291,8 @@ class _WaitGraph:
         state = self._state
         task, journal = state.tasks.live[task_id], state.steps.journals.get(task_id)
         expires = task.expires_at is not None and not task.attempt
-        if task.status != Status.BLOCKED or expires:
+        is_dormant = state.steps.is_dormant(task_id)  # then it has no timers
+        if task.status != Status.BLOCKED or (expires and not is_dormant):
             return [], 0
         subtasks = [w.subtask for w in journal.waits.values() if w.subtask] if journal else []
         if journal is not None and journal.ending is not None:
@@ -299,7 +300,7 @@ class _WaitGraph:
             if turn := _undo_turn(state, task_id):
                 awaited += _node_of(state, turn.sequence, turn.ahead)
             return awaited, len(awaited)
-        if state.steps.is_dormant(task_id):
+        if is_dormant:
             has_place = is_member(state, task) or _is_dormant_holder(state, task_id)
             awaited = self._before_waking(task) if has_place else []
             return awaited, len(awaited)
