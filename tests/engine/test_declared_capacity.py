@@ -12,6 +12,7 @@ from cronoq_server.engine.model import (
     ResourceSettings,
     Status,
 )
+from cronoq_server.testing.builders import submit
 from tests.engine.harness import World, spec
 
 MAIL = PoolSettings("mail", max=4, lease_ttl=5 * SECOND)
@@ -188,10 +189,44 @@ def test_older_tasks_share_one_value_of_a_resource_that_became_per_value():
     assert world.status(second) != Status.READY
 
 
-def test_dropping_per_value_of_a_resource_in_use_gets_a_warning():
-    """It removes the values that tasks name."""
+def test_removal_warns_of_tasks_from_before_the_resource_had_values():
+    """They use it too."""
     world = World()
+    declare_bank(world, per_value=False)
+    world.add(spec(resources=(("bank", 1),)))
     declare_bank(world, per_value=True)
-    assert len(declare_bank(world, per_value=False)) == 1
-    world.add(spec(resources=(("bank:7", 1),)))
+    world.crash()
+    (warning,) = world.ask(events.DeclareCapacity(world.call(), (), (), (), ("bank",))).warnings
+    assert "still use it" in warning
+
+
+def test_dropping_per_value_is_refused():
+    """Even while it is unused: tasks with values would be admitted until the next restart."""
+    world, plain = World(), (ResourceSettings("bank", permits=1),)
+    declare_bank(world, per_value=True)
+    refusal = world.ask(events.DeclareCapacity(world.call(), (), plain))
+    assert refusal.reason == ErrorReason.FIELD_CONFLICT
+    assert world.ask(events.DeclareCapacity(world.call(), (), plain, keep_existing=True)).warnings
+    task = world.add(spec(resources=(("bank:7", 1),)))
+    world.crash()
+    world.join(1)
+    assert world.status(task) == Status.RUNNING
+
+
+def test_per_value_can_be_taken_back_until_it_applies():
+    """No task can name a value yet."""
+    world = World()
+    declare_bank(world, per_value=False)
+    declare_bank(world, per_value=True)
+    assert not declare_bank(world, per_value=False)
+
+
+def test_per_value_can_be_dropped_after_a_removal():
+    """That admits no more values, and warns of those in use."""
+    world, valued = World(), spec(resources=(("bank:7", 1),))
+    declare_bank(world, per_value=True)
+    world.add(valued)
+    world.ask(events.DeclareCapacity(world.call(), (), (), (), ("bank",)))
     assert "still use its values" in declare_bank(world, per_value=False)[1]
+    ((_, refusal),) = world.ask(submit(world.call(), valued)).refusals
+    assert refusal.reason == ErrorReason.RESOURCE_UNKNOWN

@@ -726,3 +726,20 @@ def test_a_declaration_is_answered_once_nothing_can_start_beyond_it(name, permit
     assert (world.ask(smaller) is None) == (permits == 1)
     world.give_back(waiting)
     assert smaller.call in world.replies
+
+
+def test_a_resize_also_waits_for_a_task_from_before_its_resource_had_values():
+    """EN-411."""
+    world, pump = Ahead(), ResourceSettings("pump", permits=3)
+    world.finish()
+    world.ask(events.DeclareCapacity(world.call(), resources=(pump,)))
+    *_, waiting = world.add(*[spec(resources=(("pump", 1),), delay=SECOND)] * 3)
+    world.ask(events.DeclareCapacity(world.call(), resources=(replace(pump, per_value=True),)))
+    world.crash(SECOND)
+    world.worker = world.prefetcher()
+    world.finish()
+    assert world.held()[1:] == [waiting]
+    resize = events.ResizeResource(world.call(), "pump", 0)
+    assert world.ask(resize) is None
+    world.give_back(waiting)
+    assert resize.call in world.replies

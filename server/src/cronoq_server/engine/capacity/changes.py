@@ -97,16 +97,17 @@ def _answer_resize(unit: UnitOfWork, event: ResizeResource) -> None:
 
 def prefetched_beyond(state: State, names: Container[str]) -> list[Task]:
     """The prefetched tasks that use one of these resources while it is overdrawn."""
+    resources = state.capacity.resources
     overdrawn = {
         account.name
-        for account in state.capacity.resources.all()
+        for account in resources.all()
         if account.available < 0 and (account.name in names or account.template in names)
     }
     return [
         task
         for pool in (state.capacity.pools if overdrawn else ())
         for task in state.workers.prefetched(pool)
-        if any(name in overdrawn for name, _ in task.spec.resources)
+        if any(resources.account_name(name) in overdrawn for name, _ in task.spec.resources)
     ]
 
 

@@ -145,6 +145,24 @@ def _refusal(state: State, event: DeclareCapacity) -> Refusal | None:
         if len(names) > limit:
             text = f"{field}: {len(names)} would be declared, the limit is {limit}"
             return Refusal(ErrorReason.TOO_LARGE, text, (("field", field), ("limit", str(limit))))
+    return None if event.keep_existing else _dropped_values_refusal(state, event)
+
+
+def _dropped_values_refusal(state: State, event: DeclareCapacity) -> Refusal | None:
+    """Refuses to drop `per_value` while tasks can name values, since those could never start.
+
+    They cannot share the new counter: `name:value` may also be a removed resource of its own.
+    """
+    in_file = {one.name for one in state.settings.resources}
+    for index, one in enumerate(event.resources):
+        rules = state.capacity.configured.get(one.name)
+        if rules is not None and rules.per_value and not (one.per_value or one.name in in_file):
+            field = f"resources[{index}].per_value"
+            text = (
+                f"{field}: without it, tasks that name a value of {one.name!r} could not start; "
+                "give the new limit another name, or remove the resource first"
+            )
+            return Refusal(ErrorReason.FIELD_CONFLICT, text, (("field", field),))
     return None
 
 
@@ -195,4 +213,6 @@ def _in_use(state: State, resources: set[str]) -> set[str]:
         (schedule.stored.spec.template for schedule in state.schedules.by_name.values()),
     )
     names = {name for spec in specs for name, _ in spec.resources}
-    return resources & {one.name for one in map(state.capacity.resources.rules_of, names) if one}
+    known = state.capacity.resources
+    rules = (known.rules_of(known.account_name(name)) for name in names)
+    return resources & {one.name for one in rules if one}
