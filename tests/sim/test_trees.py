@@ -19,6 +19,7 @@ RARE = (
     "redriven-subtask-outlives-its-starter",
     "dormant-subtask-does-not-join",
     "subtasks-reopen-at-once",
+    "every-dormant-holder-wakes",
     "cycles-of-sequences-not-found",
     "cycles-of-dependencies-not-found",
     "every-waiting-head-fails",

@@ -35,7 +35,7 @@ from tests.sim.trees.oracle import (
     SEQUENCE,
 )
 from tests.sim.trees.redrives import ABANDONED, RECEIVED, REFUSED, UNDONE, WARNED
-from tests.sim.trees.turns import GAP, REOPENED, TURN, UNDO_TURN
+from tests.sim.trees.turns import EARLY, GAP, REOPENED, TURN, UNDO_TURN
 
 
 def _around(function: Callable[..., Any], wrapper: Callable[..., Any]) -> Mutant:
@@ -72,6 +72,15 @@ def _always_first(is_exempt: Callable[[Any, Any], Any]) -> Mutant:
 def _has_reopened_waits(state: Any, task: Any) -> bool:
     journal = state.steps.journals.get(task.id)
     return task.id in state.trees.deferred and journal is not None and journal.suspended
+
+
+def _every_dormant_holder_wakes(patch: Patch) -> None:
+    real = deadlocks._WaitGraph.break_cycle_from
+
+    def break_cycle_from(graph: Any, node: int) -> list[int]:
+        return [node] if deadlocks._is_dormant_holder(graph._state, node) else real(graph, node)
+
+    patch(deadlocks._WaitGraph, "break_cycle_from", break_cycle_from)
 
 
 def _compensates_at_once(real: Callable[..., None], *arguments: Any) -> None:
@@ -163,6 +172,7 @@ BREAKS: dict[str, tuple[Mutant, str]] = {
     "wait-not-opened-again": (_returns(lineage._still_waits, value=False), RECEIVED),
     "no-warning": (_around(lineage.plan_lineage, _changing(warning="")), WARNED),
     "subtasks-reopen-at-once": (_always_first(_has_reopened_waits), REOPENED),
+    "every-dormant-holder-wakes": (_every_dormant_holder_wakes, EARLY),
     "subtasks-ignore-their-turn": (
         _always_first(lambda _, task: task.spec.starter and not task.put_back),
         TURN,

@@ -15,7 +15,7 @@ from tests.sim.trees.forest import Forest, Node, Remains
 from tests.sim.trees.history import Durable
 from tests.sim.trees.ledger import Ledger
 from tests.sim.trees.redrives import Redrives
-from tests.sim.trees.turns import Turns
+from tests.sim.trees.turns import Turns, is_dormant
 
 SEQUENCE = "the next task of a sequence waits until the tree before it is quiet"
 DEPENDANT = "a dependant waits until its parent's tree is quiet"
@@ -85,6 +85,7 @@ class TreeOracle:
             self._await_parents(node)
         was_compensating = {c.task_id for c in changes if forest.nodes[c.task_id].is_compensating}
         was_live = {c.task_id for c in changes if c.task_id in forest.live}
+        dormant_holders = [node for node in self.turns.holders if is_dormant(node)]
         changed = [self._change(change, step) for change in changes]
         for row in step.mutations(JournalAppended):
             self._row(row, step, redriven)
@@ -108,6 +109,9 @@ class TreeOracle:
             forest.nodes[row.task_id].is_deleted = True
         self.bulk_cancels.applied(step, changed)
         self.turns.applied(step, ended, self.bulk_cancels.is_selected)
+        for node in dormant_holders:
+            if node.is_live and not is_dormant(node):
+                self.turns.woken(node)
 
     def _begin_run(self, node: Node) -> None:
         node.has_started = node.is_released = False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import product
 
 from cronoq_server.engine import effects, events
@@ -14,6 +14,7 @@ from tests.sim.trees.history import Durable
 
 TURN = "the tasks of a sequence start in order, and one at a time unless one is below the other"
 REOPENED = "reopened subtasks and time limits start at their starter's turn"
+EARLY = "a subtask wakes before its starter's turn only if that waits for its hold"
 GAP = "nothing passes a task that holds its sequence"
 UNDO_TURN = "a compensation runs beside no other holder of a sequence above it"
 
@@ -31,6 +32,35 @@ def _are_rivals(one: Node, other: Node) -> bool:
     return bool(one.sequence) and one.sequence == other.sequence and not is_nested
 
 
+def _is_deferred(node: Node) -> bool:
+    return bool(node.is_live and node.state and node.state.journal and node.state.journal.deferred)
+
+
+def is_dormant(node: Node) -> bool:
+    """Whether a subtask is stored as waiting for its starter's turn."""
+    return bool(node.is_live and node.state and node.state.journal and node.state.journal.dormant)
+
+
+def _place(node: Node) -> int | None:
+    """A task's position, also if it has joined late or passed another."""
+    journal = node.state and node.state.journal
+    if journal and journal.position is not None:
+        return journal.position
+    return node.put_back if node.position is None and not is_dormant(node) else node.position
+
+
+def _may_expire(node: Node) -> bool:
+    return node.is_live and bool(node.spec.expires_in) and not (node.attempt or node.put_back)
+
+
+def _needs_subtasks(node: Node) -> bool:
+    """Whether a task waits for its subtasks, with no time limit or signal to end that."""
+    journal = node.is_live and node.state and node.state.journal
+    if not journal or journal.ending:
+        return True
+    return not journal.first or all(wait.subtask for wait in journal.waits)
+
+
 class Turns:
     """Derives positions and holds from the ends of tasks, not from the holds that were stored.
 
@@ -45,6 +75,7 @@ class Turns:
         self._broken = broken
         self._forest = forest
         self._seen = seen
+        self._skipped: dict[tuple[Node, int], list[Node]] = {}  # turns, by the run that woke early
 
     def redriven(self, step: Durable, nodes: list[Node]) -> None:
         """A redriven task joins at the tail, unless it holds its place or waits for a starter."""
@@ -74,7 +105,6 @@ class Turns:
         self, step: Durable, ended: list[Node], is_selected: Callable[[Node], bool]
     ) -> None:
         """Takes the releases and the ends of a step."""
-        self._note_woken_holders()
         released = {(e.pool, e.tenant, e.sequence) for e in step.events(events.ReleaseSequence)}
         for row in step.mutations(HoldRemoved):
             node = self._forest.nodes[row.task_id]
@@ -94,17 +124,60 @@ class Turns:
                 self.holders[node] = None
                 self._seen[f"held as {Status(node.status).name.lower()}"] += 1
 
-    def _note_woken_holders(self) -> None:
-        """A reopened subtask whose hold keeps others waiting may run as if redriven alone."""
-        for holder in self.holders:
-            journal = holder.state.journal
-            if not (holder.is_live and holder.reopened_by) or (journal and journal.dormant):
+    def woken(self, holder: Node) -> None:
+        """A dormant subtask with a hold wakes: at its starters' turns, or if those wait for it."""
+        late = [each for each in holder.within if _is_deferred(each)]
+        if holder.starter not in late:
+            return
+        if not self._turns_wait_for(late, holder):
+            self._broken(EARLY, f"{holder} woke before the turn of {holder.starter}")
+        self._seen["woken for its hold"] += 1
+        self._skipped[holder, holder.put_back] = late
+        for node in (holder, *holder.below()):
+            if node.reopened_by in holder.starters:
+                node.reopened_by = None if node is holder else holder
+
+    def _turns_wait_for(self, starters: list[Node], holder: Node) -> bool:
+        queue = [each for starter in starters for each in self._before_turn(starter)]
+        seen: set[Node] = set()
+        for node in queue:
+            if node in seen or _may_expire(node):
                 continue
-            if any(each is not holder for each in self._forest.members(holder.sequence)):
-                for node in (holder, *holder.below()):
-                    node.within = tuple(one for one in node.within if one not in holder.starters)
-                    if node.reopened_by in holder.starters:
-                        node.reopened_by = None if node is holder else holder
+            seen.add(node)
+            if _needs_subtasks(node):
+                queue += node.subtasks
+            if node.is_live:
+                waiting = (node, *filter(_is_deferred, node.within))
+                queue += [each for one in waiting for each in self._before_turn(one)]
+        return holder in seen
+
+    def _before_turn(self, node: Node) -> Iterator[Node]:
+        """The tasks that have to end, with their trees, before a task's turn."""
+        if node.has_started:
+            return
+        if not node.attempt:
+            yield from (self._forest.nodes[edge.target] for edge in node.spec.dependencies)
+        for _, remains in node.awaited:
+            yield from remains.tasks
+        if not node.sequence or (place := _place(node)) is None:
+            return
+        for other in self._forest.nodes.values():
+            if other.sequence != node.sequence or other is node:
+                continue
+            if other.remains:
+                yield from other.remains.tasks
+            ahead = _place(other)
+            is_ahead = other in self.holders if ahead is None else ahead <= place
+            if other.is_live and is_ahead:
+                yield other
+
+    def _turns_of(self, node: Node) -> list[Node]:
+        """The tasks in whose turns a run takes place. Redriven tasks skip none to compensate."""
+        path = [node, *node.within]
+        if node.is_compensation and node.starter.put_back:
+            return path
+        skipped = [one for each in path for one in self._skipped.get((each, each.put_back), ())]
+        return [each for each in path if not (each in skipped and _is_deferred(each))]
 
     def check_start(self, node: Node) -> None:
         """A run of a member starts."""
@@ -118,7 +191,7 @@ class Turns:
         """A run of any task starts. A compensation holds its turns from its start to its end."""
         for other in self._forest.live.values():
             if other.has_started and (node.is_compensation or other.is_compensation):
-                for mine, theirs in product((node, *node.within), (other, *other.within)):
+                for mine, theirs in product(self._turns_of(node), self._turns_of(other)):
                     if _are_rivals(mine, theirs):
                         self._broken(UNDO_TURN, f"{node} of {mine} ran beside {other} of {theirs}")
 
