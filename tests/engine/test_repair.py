@@ -333,6 +333,50 @@ def test_rewind_cancels_the_live_subtask_that_it_forgets():
     assert world.status(child) == Status.CANCELLED
 
 
+def test_rewind_keeps_a_sibling_that_an_earlier_rewind_repeated():
+    """EN-173: the parts of an `all` still ran beside each other."""
+    world = start()
+    world.suspend(sleep("a", 0), sleep("b", 0))
+    for name in "abba":
+        world.suspend(sleep("later", 0))
+        world.give_up()
+
+        assert forgotten(world.redrive(Rewind(name))) == [name, "later"]
+        world.suspend(sleep(name, 0))
+
+
+def test_wait_that_opens_again_has_not_acted_on_the_failure_of_its_sibling():
+    """EN-169: the server reopens the subtask, and the handler reopens the sleep afterwards."""
+    world = start()
+    world.suspend(subtask(), sleep("pause", SECOND))
+    (child,) = world.subtasks
+    world.end(child, failure="down")
+    world.cancel(world.task)
+    world.redrive()
+    world.end(child, failure="still down")
+    world.suspend(sleep("pause", 0))
+    world.give_up(waits=["sub"])
+
+    assert world.redrive().redriven_subtasks == (child,)
+
+
+@pytest.mark.parametrize("between", ["step", "wait"])
+def test_forgotten_wait_that_new_code_opens_later_has_left_its_siblings(between):
+    """EN-173."""
+    world = start()
+    world.suspend(sleep("a", 0), sleep("b", 0))
+    world.give_up()
+    world.redrive(Rewind("b"))
+    if between == "step":
+        world.record("new")
+    else:
+        world.suspend(sleep("new", 0))
+    world.suspend(sleep("b", 0))
+    world.give_up()
+
+    assert forgotten(world.redrive(Rewind("a"))) == ["a", "new", "b"]
+
+
 def test_rewind_to_the_start_empties_a_full_journal():
     """EN-173."""
     world = Journals(max_journal_rows=3).start(protocol=6)

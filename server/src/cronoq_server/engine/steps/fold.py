@@ -20,6 +20,8 @@ version 0.3: it discards every entry that is not done, and the undecodable recei
 Key: TypeAlias = int | tuple[bool | str, str]
 """A signal's row; (True, name) of a step; (False, name) of a wait; (first, name) of its parts."""
 
+WAITS = (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
+
 _RESTART_KEY = 0
 _OPEN = EntryState.OPEN
 _SIGNAL = EntryKind.SIGNAL
@@ -46,7 +48,9 @@ class Fold:
     __slots__ = (
         "_count",
         "_failures",
+        "_forgotten_waits",
         "_generation",
+        "_kept_suspensions",
         "_last_attempt",
         "_records",
         "entries",
@@ -63,6 +67,9 @@ class Fold:
         self._last_attempt = 0  # that recorded a step or wait
         self._records: list[int] = []
         self._failures: list[int] = []
+        # A suspension goes by the attempt that first opened its waits.
+        self._forgotten_waits: dict[Key, int] = {}  # their suspensions, until the handler goes on
+        self._kept_suspensions: set[int] = set()  # with a wait that a redrive kept or reopened
         self.extend(rows)
 
     def extend(self, rows: Iterable[JournalEntry]) -> None:
@@ -106,6 +113,7 @@ class Fold:
 
     def _record(self, key: Key, row: JournalEntry) -> None:
         number = self._count
+        self._forgotten_waits.clear()
         self.entries[key] = row
         self.rows[key] = number
         if row.overlaps or row.withheld:
@@ -128,6 +136,8 @@ class Fold:
             row = replace(
                 row, began_at=opened.at, limit_in=opened.limit_in, opened_in=opened.opened_in
             )
+        elif self._forgotten_waits:
+            row = self._rejoin(key, row)
         signal = self.entries.get(row.signal_row) if row.signal_row else None
         if signal is not None:
             row = replace(row, content=signal.content, content_type=signal.content_type)
@@ -135,12 +145,24 @@ class Fold:
         self.entries[key] = row
         self.rows[key] = self._count
 
+    def _rejoin(self, key: Key, row: JournalEntry) -> JournalEntry:
+        """Puts a wait that the handler opens again back beside the other parts of its `all`."""
+        suspension = self._forgotten_waits.pop(key, None)
+        if row.opened_in:
+            self._kept_suspensions.add(row.opened_in)
+        elif suspension in self._kept_suspensions:
+            return replace(row, opened_in=suspension)
+        else:
+            self._forgotten_waits.clear()
+        return row
+
     def _restart(self, row: JournalEntry) -> None:
         unread = {k: e for k, e in self.entries.items() if e.kind == _SIGNAL and e.state == _OPEN}
         self.entries = {_RESTART_KEY: row, **unread}
         self.rows[_RESTART_KEY] = self._count
         self._generation = row.generation
         self._failures = []
+        self._forgotten_waits.clear()
 
     def _redrive(self, row: JournalEntry) -> None:
         if row.state == _OPEN:
@@ -166,7 +188,11 @@ class Fold:
                     )
             elif not is_forgotten:
                 kept[key] = entry
+            elif entry.kind in WAITS:
+                self._forgotten_waits[key] = entry.opened_in or entry.attempt
         self.entries = kept
+        waits = (entry for entry in kept.values() if entry.kind in WAITS)
+        self._kept_suspensions = {entry.opened_in or entry.attempt for entry in waits}
 
     def _discard_unfinished(self, row: JournalEntry) -> None:
         self.entries = {k: e for k, e in self.entries.items() if e.state == EntryState.DONE}

@@ -20,9 +20,8 @@ from cronoq_server.engine.model import (
     Status,
 )
 from cronoq_server.engine.mutations import JournalEntry, StatusChanged, Unhandled
-from cronoq_server.engine.steps.fold import Fold, Key
+from cronoq_server.engine.steps.fold import WAITS, Fold, Key
 
-_WAITS = (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
 _FAILURES = (EntryState.FAILED, EntryState.TIMED_OUT)
 _NEVER = 1 << 63
 
@@ -158,7 +157,7 @@ class _Outcomes:
 
     def add(self, key: Key) -> None:
         entry, row = self._journal.entries[key], self._journal.rows[key]
-        if entry.kind in _WAITS:
+        if entry.kind in WAITS:
             self._success_row = min(self._success_row, row)
             self._wait_attempt = min(self._wait_attempt, entry.opened_in or entry.attempt)
         elif entry.kind == EntryKind.STEP and entry.state == EntryState.FAILED:
@@ -171,7 +170,7 @@ class _Outcomes:
     def precede(self, key: Key) -> bool:
         """Whether the handler had received one of the outcomes when this entry began."""
         entry, row = self._journal.entries[key], self._journal.rows[key]
-        if entry.kind in _WAITS:
+        if entry.kind in WAITS:
             # Waits of one attempt opened together, and no step runs beside them.
             return self._step_row < row or self._wait_attempt < (entry.opened_in or entry.attempt)
         successes, failures = self._journal.horizons.get(key, (row, row))
@@ -193,7 +192,7 @@ def _rewound(journal: Fold, calls: dict[Key, JournalEntry], rewind: Rewind) -> s
 
 def _never_woke(calls: dict[Key, JournalEntry], end: StatusChanged) -> set[Key]:
     """The unsuccessful waits of a suspension after which no attempt started."""
-    last = {k: e for k, e in calls.items() if e.kind in _WAITS and e.attempt == end.attempt}
+    last = {k: e for k, e in calls.items() if e.kind in WAITS and e.attempt == end.attempt}
     return _with_parts(last, [key for key, entry in last.items() if entry.state in _FAILURES])
 
 
@@ -207,7 +206,7 @@ def _unhandled(journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged
     for key, entry in calls.items():
         name = _name_of(entry)
         if entry.state in _FAILURES:
-            is_candidate = name in (waits if entry.kind in _WAITS else steps)
+            is_candidate = name in (waits if entry.kind in WAITS else steps)
         else:
             is_candidate = bool(entry.signal_row) and name == reported.signal
         if is_candidate:
@@ -226,12 +225,12 @@ def _inferred(calls: Iterable[JournalEntry], message: str) -> Unhandled:
 
 def _latest(journal: Fold, calls: dict[Key, JournalEntry]) -> list[Key]:
     """The few entries that began after every outcome that any entry began after."""
-    waits = [key for key, entry in calls.items() if entry.kind in _WAITS]
+    waits = [key for key, entry in calls.items() if entry.kind in WAITS]
     # An open step without tries only keeps an idempotency key; it stands for a forgotten failure.
     steps = [
         key
         for key, entry in calls.items()
-        if entry.kind not in _WAITS
+        if entry.kind not in WAITS
         and (entry.kind != EntryKind.STEP or entry.state != EntryState.OPEN or entry.tries)
     ]
 
