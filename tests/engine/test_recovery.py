@@ -375,12 +375,14 @@ def test_awaited_key_is_awaited_for_what_is_left() -> None:
     assert world.status(second) == Status.SKIPPED
 
 
-def test_awaited_key_counts_as_satisfied_where_the_pool_does_not_wait_any_more() -> None:
-    """EN-93: a key that nobody knows, and nobody waits for, ended before anybody remembers."""
+def test_awaited_key_keeps_its_limit_where_the_pool_does_not_wait_any_more() -> None:
+    """EN-34: the child never runs without its parent."""
     world = World(PoolSettings("default", await_unknown_dependencies=60 * SECOND))
     child = world.add(spec(dependencies=after("late")))
     world.crash(pools=(PoolSettings("default"),))
-    assert world.status(child) == Status.READY
+    assert world.status(child) == Status.BLOCKED
+    world.advance(60 * SECOND)
+    assert world.status(child) == Status.SKIPPED
 
 
 def test_parent_beyond_retention_is_satisfied_after_a_failover() -> None:

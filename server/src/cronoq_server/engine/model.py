@@ -308,8 +308,8 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     Durations are nanoseconds, `*_at` are wall instants; None means not given. Maps are sorted
     pairs. `supersede` is a number of `Supersede`. The engine alone sets `inherited`, `starter` (the
-    task that submitted this one as its subtask), `step_key_prefix` (see `steps/keys.py`) and
-    `starter_marks` (see `marks.py`).
+    task that submitted this one as its subtask), `step_key_prefix` (see `steps/keys.py`),
+    `starter_marks` (see `marks.py`) and `await_limit` (its pool's, if it named an unknown key).
     """
 
     pool: str
@@ -344,6 +344,7 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     inherited: Inherited | None = None
     step_key_prefix: str = ""
     starter_marks: bytes = b""
+    await_limit: Duration = 0
 
 
 DECLARATION_BYTES_MAX = 64 * 1024

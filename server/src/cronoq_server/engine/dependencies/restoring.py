@@ -14,7 +14,14 @@ from cronoq_server.engine.dependencies.resolution import (
     skip_message,
 )
 from cronoq_server.engine.events import Found
-from cronoq_server.engine.model import EdgeCondition, ErrorReason, Refusal, Status, TaskRef
+from cronoq_server.engine.model import (
+    Duration,
+    EdgeCondition,
+    ErrorReason,
+    Refusal,
+    Status,
+    TaskRef,
+)
 from cronoq_server.engine.mutations import StatusChanged, StoredTask
 
 
@@ -96,7 +103,7 @@ def _came_too_late(unit: UnitOfWork, other: int, task: Task) -> bool:
     if task.put_back:
         return True
     live = unit.state.tasks.live.get(other)
-    awaits = unit.state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies
+    awaits = _await_limit(unit.state, task)
     return live is not None and not awaits and live.created_at > task.created_at
 
 
@@ -115,9 +122,15 @@ def _ahead(state: State, task: Task, redrive_ids: dict[int, int]) -> int:
     return 0
 
 
+def _await_limit(state: State, task: Task) -> Duration:
+    """The pool's limit for unknown keys; if it no longer has one, that at the task's submit."""
+    pool = state.capacity.pools[task.spec.pool]
+    return pool.settings.await_unknown_dependencies or task.spec.await_limit
+
+
 def _still_awaits(unit: UnitOfWork, task: Task) -> bool:
     """Whether a key that nobody has submitted may still come for this task."""
-    longest = unit.state.capacity.pools[task.spec.pool].settings.await_unknown_dependencies
+    longest = _await_limit(unit.state, task)
     if not longest:
         return False
     left = remaining(task.created_at + longest, unit.now.wall, longest)

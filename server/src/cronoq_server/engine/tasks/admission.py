@@ -13,6 +13,8 @@ from collections.abc import Container, Sequence
 from itertools import repeat
 from typing import Final
 
+from msgspec.structs import replace
+
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Pool, Task, TimerKind
 from cronoq_server.engine.core.state import State
@@ -327,13 +329,23 @@ def arm_instants(state: State, task: Task) -> None:
         state.timers.wall.arm(task.miss_at, TimerKind.MISS, task)
 
 
+def _with_await_limit(state: State, planned: PlannedTask) -> TaskSpec:
+    """Notes that a task awaits a key, since its pool may no longer tell after a restart."""
+    spec = planned.spec
+    limit = state.capacity.pools[spec.pool].settings.await_unknown_dependencies
+    if limit and any(edge.parent == 0 for edge in planned.edges):
+        return replace(spec, await_limit=limit)
+    return spec
+
+
 def _create(
     unit: UnitOfWork, known: list[int], plan: list[PlannedTask], booked: dict[int, Stretch]
 ) -> None:
     """Turns a validated batch into tasks; fills `known` with their ids."""
     state = unit.state
     created: dict[int, Task] = {}
-    tasks = new_tasks(unit, state.ids.take_many(len(plan)), [planned.spec for planned in plan])
+    specs = [_with_await_limit(state, planned) for planned in plan]
+    tasks = new_tasks(unit, state.ids.take_many(len(plan)), specs)
     for planned, task in zip(plan, tasks, strict=True):
         known[planned.index] = task.id
         if planned.index in booked:
