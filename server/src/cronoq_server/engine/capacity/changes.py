@@ -188,6 +188,8 @@ def apply_resources(unit: UnitOfWork, *, keeps_resizes: bool) -> None:
                     _end_resize(unit, ended)
                 _resize(unit, name, _size(rules), is_bucket=rules.permits is None)
         capacity.readmit(name)
+    for dormant in capacity.take_dormant():
+        _resume_resize(unit, dormant, fits_any_size=keeps_resizes)
 
 
 def _base_rules(state: State) -> list[ResourceRules]:
@@ -394,26 +396,31 @@ def restore_capacity(unit: UnitOfWork, chunks: Sequence[RecoveredChunk]) -> None
         for name in chunk.paused_pools:
             state.capacity.restore_pause(name)
         for resized in chunk.resized:
-            rules = _rules_of(state, resized.name)
             if resized.configured == RESIZE_ENDED:
                 # Servers up to 0.5.1 kept its row, whose name may be a customer's.
                 _end_resize(unit, resized)
-                continue
-            if rules is None or rules.name in state.capacity.orphans:
-                state.capacity.keep_dormant(resized)
-                continue
-            if rules.name == resized.name:
-                still_fits = _size(rules) == resized.configured
-            else:  # unless the resource became one of the other kind
-                still_fits = (rules.permits is None) == (resized.burst > 0)
-            if not still_fits:
-                _end_resize(unit, resized)
-                continue
-            state.capacity.override(resized)
-            size = (resized.permits, resized.rate, resized.burst)
-            _resize(unit, resized.name, size, is_bucket=rules.permits is None)
+            else:
+                _resume_resize(unit, resized, fits_any_size=False)
     levels = [level for chunk in chunks for level in chunk.buckets]
     state.capacity.bucket_levels.restore(levels, unit.now)
+
+
+def _resume_resize(unit: UnitOfWork, resized: ResourceResized, *, fits_any_size: bool) -> None:
+    """Applies a stored resize, ends it if it no longer fits, or keeps it for a missing resource."""
+    capacity, rules = unit.state.capacity, _rules_of(unit.state, resized.name)
+    if rules is None or rules.name in capacity.orphans:
+        capacity.keep_dormant(resized)
+        return
+    is_bucket = rules.permits is None
+    has_new_base = rules.name == resized.name and _size(rules) != resized.configured
+    if is_bucket != (resized.burst > 0) or (has_new_base and not fits_any_size):
+        _end_resize(unit, resized)
+        return
+    if has_new_base:
+        resized = msgspec.structs.replace(resized, configured=_size(rules))
+        unit.others.append(resized)
+    capacity.override(resized)
+    _resize(unit, resized.name, (resized.permits, resized.rate, resized.burst), is_bucket=is_bucket)
 
 
 def save_buckets(unit: UnitOfWork) -> None:

@@ -195,9 +195,10 @@ class Capacity:
         """Notes a stored resize of a resource that is not configured."""
         self._dormant_resizes[resized.name] = resized
 
-    def take_dormant(self, values: Container[str]) -> list[ResourceResized]:
-        """Removes and returns the dormant resizes of these values."""
-        names = [name for name in self._dormant_resizes if name.partition(":")[2] in values]
+    def take_dormant(self, values: Container[str] | None = None) -> list[ResourceResized]:
+        """Removes and returns the dormant resizes of these values, or all of them."""
+        dormant = self._dormant_resizes
+        names = [name for name in dormant if values is None or name.partition(":")[2] in values]
         return [self._dormant_resizes.pop(name) for name in names]
 
     def take_override(self, name: str) -> ResourceResized | None:
