@@ -96,11 +96,14 @@ class KindDefaults:
             self._report(DefaultLeftOut(spec.pool, spec.kind, option, why))
 
     def _resources(self, spec: TaskSpec, options: TaskSpec) -> tuple[tuple[str, int], ...]:
-        """A resource may have been removed, or have shrunk, since it was declared."""
+        """A resource may have been removed, shrunk or made `per_value` since it was declared."""
         capacity, amounts = self._state.capacity, dict(spec.resources)
-        for name, amount in options.resources:
+        for declared, amount in options.resources:
+            name = capacity.resources.account_name(declared)
             rules = capacity.resources.rules_of(name)
-            if name in amounts:
+            if name in amounts or (
+                name != declared and any(own.startswith(name) for own in amounts)
+            ):
                 continue
             if rules is None or rules.name in capacity.orphans:
                 self.left_out(spec, f"resource {name!r}", "that no longer exists")

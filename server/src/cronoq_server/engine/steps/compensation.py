@@ -22,7 +22,12 @@ from cronoq_server.engine.sequences.undoing import take_turns
 from cronoq_server.engine.steps.closing import ENDS_AFTER_COMPENSATION
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.journal import UNREADABLE, Journal
-from cronoq_server.engine.steps.subtasks import fail_if_deadlocked, submit_subtask, subtask_problem
+from cronoq_server.engine.steps.subtasks import (
+    capacity_problem,
+    fail_if_deadlocked,
+    structure_problem,
+    submit_subtask,
+)
 from cronoq_server.engine.steps.waits import compensation_ended, open_wait
 from cronoq_server.engine.tasks.ending import finish
 
@@ -64,7 +69,7 @@ def _submit(unit: UnitOfWork, task: Task, journal: Journal, registration: Journa
     """Submits a compensation, or records why that is no longer possible."""
     spec, name = registration.spec, registration.name
     assert spec is not None
-    problem = subtask_problem(unit.state, task, spec, 1)
+    problem = structure_problem(unit.state, task, spec, 1)
     if problem:
         kind, state = EntryKind.COMPENSATION, EntryState.FAILED
         row = JournalEntry(kind, name, state, unit.now.wall, task.attempt, message=problem)
@@ -72,12 +77,14 @@ def _submit(unit: UnitOfWork, task: Task, journal: Journal, registration: Journa
         compensation_ended(unit, journal, row)
         return False
     tags = tuple(sorted({**dict(spec.tags), COMPENSATION_TAG: name}.items()))
-    if journal.deadlock:
-        spec = replace(spec, supersede=0)
+    failure = journal.deadlock or capacity_problem(unit.state, spec, is_new=False)
+    if failure:
+        spec = replace(spec, pool=spec.pool or task.spec.pool, supersede=0)
+        unit.state.capacity.keep_orphan(spec)
     subtask = submit_subtask(unit, task, replace(spec, tags=tags), name, compensates=True)
     open_wait(unit, task, journal, OpenWait(name, subtask=subtask.id, compensates=True))
-    if journal.deadlock:  # it exists only so that an operator can redrive it
-        finish(unit, subtask, Cause.FAILED_PERMANENTLY, journal.deadlock)
+    if failure:  # it exists only so that an operator can redrive it
+        finish(unit, subtask, Cause.FAILED_PERMANENTLY, failure)
         return True
     miss_if_late(unit, subtask)
     fail_if_deadlocked(unit, subtask)

@@ -25,17 +25,28 @@ from cronoq_server.engine.trees.branches import starters_from
 
 def subtask_problem(state: State, starter: Task, spec: TaskSpec, ids_needed: int) -> str:
     """Why a subtask cannot be submitted; empty if it can."""
-    if spec.key or spec.dependencies:
-        return "a subtask has no key and no dependencies"
+    return structure_problem(state, starter, spec, ids_needed) or capacity_problem(state, spec)
+
+
+def capacity_problem(state: State, spec: TaskSpec, *, is_new: bool = True) -> str:
+    """Which pool or resource a subtask lacks; empty if none."""
     if spec.pool and not state.capacity.has_pool(spec.pool):
         return f"pool: there is no pool {spec.pool!r}"
+    refusal = resources_refusal(state, spec, is_new=is_new)
+    return "" if refusal is None else refusal.message
+
+
+def structure_problem(state: State, starter: Task, spec: TaskSpec, ids_needed: int) -> str:
+    """Why a subtask cannot be created with any pools and resources; empty if it can."""
+    if spec.key or spec.dependencies:
+        return "a subtask has no key and no dependencies"
     if state.ids.left() < ids_needed:
         return "no task id is left in this range"
     if spec.sequence:
         starters = starters_from(state, starter.id)
         if cycle := cycle_with_starter(state, _inherited(starter, spec), starters):
             return cycle
-    refusal = resources_refusal(state, spec) or options_refusal(spec, state.settings.store_holds)
+    refusal = options_refusal(spec, state.settings.store_holds)
     return "" if refusal is None else refusal.message
 
 

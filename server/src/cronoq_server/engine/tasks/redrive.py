@@ -366,7 +366,7 @@ def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | 
         return Refusal(
             ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was redriven and has ended since"
         )
-    lacking = resources_refusal(state, spec)
+    lacking = resources_refusal(state, spec, is_new=False)
     if lacking is not None and lacking.reason == ErrorReason.RESOURCE_UNKNOWN:
         return lacking
     if spec.key and state.tasks.keys.get(spec.key, stored.task_id) in state.tasks.live:

@@ -156,9 +156,13 @@ def _too_large(state: State, per_pool: dict[str, int], total: int) -> Refusal | 
     return None
 
 
-def resources_refusal(state: State, spec: TaskSpec) -> Refusal | None:
-    """Every resource must exist and be large enough to ever hold what is asked."""
-    for name, amount in spec.resources:
+def resources_refusal(state: State, spec: TaskSpec, *, is_new: bool = True) -> Refusal | None:
+    """Every resource must exist and be large enough to ever hold what is asked.
+
+    A spec that was accepted earlier needs no value for a resource that became `per_value` since.
+    """
+    for asked, amount in spec.resources:
+        name = asked if is_new else state.capacity.resources.account_name(asked)
         rules = state.capacity.resources.rules_of(name)
         if rules is None or rules.name in state.capacity.orphans:
             return Refusal(
