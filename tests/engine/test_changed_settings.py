@@ -8,9 +8,11 @@ from cronoq_server.engine import events
 from cronoq_server.engine.kinds.defaults import KindDefaults
 from cronoq_server.engine.model import (
     SECOND,
+    Declaration,
     EngineSettings,
     PoolSettings,
     ResourceSettings,
+    ScheduleSpec,
     Status,
 )
 from tests.engine.harness import World, after, spec
@@ -121,3 +123,36 @@ def test_resize_applies_again_when_its_resource_returns(is_declared, permits, st
     world.crash(resources=() if is_declared else (BANK,))
     (view,) = world.ask(events.ListResources(world.call(), None))
     assert view.overridden == (status == Status.READY)
+
+
+@pytest.mark.parametrize("own", [(), NEEDS])
+@pytest.mark.parametrize("later", [(BANKS,), (BANK,), ()])
+def test_occurrence_takes_the_resource_of_its_kind_once(own, later):
+    """Also if its schedule names it too, or if `per_value` is taken back before it starts."""
+    world = World(resources=(BANK,))
+    kind = Declaration("work", options=spec("", pool="", resources=NEEDS))
+    world.ask(events.DeclareKinds(world.call(), "default", (kind,)))
+    schedule = ScheduleSpec("s", "", spec(resources=own), every=60 * SECOND, kind_defaults=True)
+    world.ask(events.PutSchedule(world.call(), schedule, None))
+    world.crash(resources=(BANKS,))
+    world.ask(events.TriggerSchedule(world.call(), "s"))
+    world.crash(resources=later)
+    world.step(events.Reconfigured(EngineSettings((DEFAULT,), later or (BANK,))))
+
+    assert len(world.out[world.join()]) == 1
+    assert world.ask(events.ListResources(world.call(), None))[0].held == 2
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+@pytest.mark.parametrize("back", [BANKS, ResourceSettings("bank", "token_bucket", rate=1, burst=2)])
+def test_missing_resource_returns_at_once_as_any_kind(is_declared, back):
+    """Its placeholder, which is a plain semaphore, does not make that a change of kind."""
+    world = compensate_after(resources=())
+    if is_declared:
+        assert not world.ask(events.DeclareCapacity(world.call(), (), (back,))).warnings
+    else:
+        world.step(events.Reconfigured(EngineSettings((DEFAULT, OTHER), (back,))))
+    (undo,) = world.subtasks
+    world.redrive(task=undo)
+    world.join(pool="other")
+    assert world.status(undo) == Status.RUNNING

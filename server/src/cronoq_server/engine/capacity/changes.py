@@ -202,7 +202,7 @@ def _base_rules(state: State) -> list[ResourceRules]:
     declared = capacity.declared_resources if state.settings.shard is None else {}
     for name, settings in declared.items():
         wanted, known = resource_rules(settings), capacity.resources.configured(name)
-        if known is None or _is_same_kind(known, wanted):
+        if known is None or name in capacity.placeholders or _is_same_kind(known, wanted):
             rules.setdefault(name, wanted)
         elif name in capacity.configured:
             rules.setdefault(name, capacity.configured[name])

@@ -20,8 +20,11 @@ def replace_placeholders(unit: UnitOfWork) -> None:
     placement, resources = state.placement, state.capacity.resources
     if not state.capacity.placeholders or not (back := _configured_again(state.capacity)):
         return
-    live = state.tasks.live.values()
-    tasks = [task for task in live if any(name in back for name, _ in task.spec.resources)]
+    tasks = [
+        task
+        for task in state.tasks.live.values()
+        if any(resources.account_name(name) in back for name, _ in task.spec.resources)
+    ]
     queued = [task for task in tasks if placement.is_queued(task)]
     for task in tasks:
         if task.status == Status.RUNNING:
@@ -48,9 +51,13 @@ def _configured_again(capacity: Capacity) -> dict[str, ResourceRules]:
     """The rules for each placeholder, unless those wait for a change of their kind."""
     configured, found = Resources(capacity.configured.values()), {}
     for name in capacity.placeholders:
-        if (rules := configured.rules_of(name)) is not None:
+        if (rules := configured.rules_of(configured.account_name(name))) is not None:
             known = capacity.resources.configured(rules.name)
-            if known is None or known.per_value == rules.per_value:
+            if (
+                known is None
+                or known.name in capacity.placeholders
+                or known.per_value == rules.per_value
+            ):
                 found[name] = rules
     return found
 

@@ -101,8 +101,8 @@ class KindDefaults:
         for declared, amount in options.resources:
             name = capacity.resources.account_name(declared)
             rules = capacity.resources.rules_of(name)
-            if name in amounts or (
-                name != declared and any(own.startswith(name) for own in amounts)
+            if name in map(capacity.resources.account_name, amounts) or (
+                name == f"{declared}:" and any(own.startswith(name) for own in amounts)
             ):
                 continue
             if rules is None or rules.name in capacity.orphans:

@@ -176,8 +176,13 @@ class Resources:
         return None
 
     def account_name(self, name: str) -> str:
-        """The account for a task's resource; if that became `per_value` since, the empty value."""
+        """The account for a task's resource, which may have gained or lost `per_value` since.
+
+        The plain name and the empty value stand for each other.
+        """
         rules = self._rules.get(name)
+        if rules is None and name.endswith(":") and self.rules_of(name) is None:
+            return name[:-1] if name[:-1] in self._rules else name
         return f"{name}:" if rules is not None and rules.per_value else name
 
     def add(self, rules: ResourceRules) -> None:
