@@ -157,6 +157,27 @@ async def test_an_added_pool_calls_its_webhook() -> None:
         assert posted["pool"] == "b"
 
 
+@pytest.mark.parametrize("backlog", [0, 1])
+async def test_a_new_leader_posts_its_desired_slots(tmp_path: Path, backlog: int) -> None:
+    """The receiver still has the last leader's value, even if this one's never changes."""
+    requests: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def receive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        requests.put_nowait(await reader.readuntil(b"}"))
+        writer.write(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")
+        writer.close()
+
+    text = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n[[pools]]\nname = 'default'\n"
+    async with serving(text) as edge:
+        for _ in range(backlog):
+            await edge.submit()
+    async with await asyncio.start_server(receive, "127.0.0.1", 0) as hook:
+        url = f"http://127.0.0.1:{hook.sockets[0].getsockname()[1]}/"
+        async with serving(f"{text}scaler.webhook = '{url}'\n"), asyncio.timeout(30):
+            assert json.loads(await requests.get())["desired"] == backlog
+
+
 async def test_a_pool_that_is_added_to_a_shard_is_reached_through_the_others() -> None:
     """Every server reloads the same file."""
     async with sharded() as cluster:

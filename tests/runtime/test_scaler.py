@@ -157,6 +157,21 @@ async def test_unchanged_desired_slots_are_not_sent_again(receiver: Receiver) ->
         answer.set_result(200)
 
 
+async def test_the_earlier_value_is_sent_again_after_a_failure(receiver: Receiver) -> None:
+    """The receiver may have applied the request that failed."""
+    clock = Pauses()
+    async with scalers(receiver, clock) as notifier:
+        for desired, status in ((1, 200), (0, 504)):
+            notifier.want("gpu", desired)
+            _, answer = await receiver.next()
+            answer.set_result(status)
+        await clock.begun.get()
+        notifier.want("gpu", 1)
+        await clock.advance(SECOND)
+        again, _ = await receiver.next()
+        assert again["desired"] == 1
+
+
 async def test_end_does_not_wait_for_a_webhook(receiver: Receiver) -> None:
     """A server that stops leaves requests behind."""
     async with scalers(receiver, ManualClock()) as notifier:

@@ -374,6 +374,9 @@ class Server:
             driver.on_scaled(scalers.want)
             if self._config is not self._config_of_engine:  # reloaded during recovery
                 self._reconfigure_engine()
+            announcing = asyncio.create_task(scalers.announce(driver.inbox), name="scalers")
+            announcing.add_done_callback(self._stop_for)
+            stack.push_async_callback(cancel_and_wait, announcing)
             await stack.enter_async_context(self._webhooks.leading(driver, self._stop_for))
             assert self._leadership is not None
             store = store_settings(localized(self._config))

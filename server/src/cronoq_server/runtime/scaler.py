@@ -17,8 +17,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from cronoq_server.engine import SnapshotQuery, SnapshotView
 from cronoq_server.engine.model import SECOND, Duration
 from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
+from cronoq_server.runtime.inbox import Inbox
+from cronoq_server.runtime.refusals import Refused
 
 if TYPE_CHECKING:
     import httpx
@@ -78,6 +81,20 @@ class Scalers:
         if line is not None:
             line.want(desired)
 
+    async def announce(self, inbox: Inbox) -> None:
+        """Posts a new leader's values, since the engine reports only their later changes."""
+        while self._lines:
+            try:
+                view = await inbox.ask(SnapshotQuery)
+            except Refused:
+                await self._clock.sleep_until(after(self._clock.now(), PAUSE_MIN))
+                continue
+            assert isinstance(view, SnapshotView)
+            for pool in view.pools:
+                if (line := self._lines.get(pool.name)) is not None and not line.has_value:
+                    line.want(pool.desired)
+            return
+
     async def aclose(self) -> None:
         """Ends all requests."""
         await cancel_and_wait(*self._tasks)
@@ -97,6 +114,10 @@ class _Line:
         self._number = 0
         self._changed = asyncio.Event()
 
+    @property
+    def has_value(self) -> bool:
+        return self._wanted is not None
+
     def want(self, desired: int) -> None:
         self._wanted = desired
         self._changed.set()
@@ -114,6 +135,7 @@ class _Line:
                 self._last_sent = wanted
                 pause = PAUSE_MIN
                 continue
+            self._last_sent = None  # The receiver may have applied the failed request.
             await self._clock.sleep_until(after(self._clock.now(), pause))
             pause = min(2 * pause, PAUSE_MAX)
             self._changed.set()
