@@ -203,6 +203,30 @@ async def test_trace_of_the_request_is_the_task_s(edge: Edge, web: httpx.AsyncCl
     assert dict(second.trace_context) == {}
 
 
+@pytest.mark.parametrize("atomic", [True, False])
+async def test_a_batch_takes_the_trace_of_its_request(
+    edge: Edge, web: httpx.AsyncClient, atomic: bool
+) -> None:
+    """A member with a context of its own keeps that."""
+    batch = {"atomic": atomic, "tasks": [{}, {"trace_context": {"own": "1"}}]}
+    await web.post("/v1/batches", json=batch, headers={"traceparent": TRACE})
+    leases = await (await edge.worker(slots=2)).leases(2)
+    assert [dict(one.trace_context) for one in leases] == [{"traceparent": TRACE}, {"own": "1"}]
+
+
+@pytest.mark.parametrize(
+    ("states", "kept"), [(["a=1", "b=2"], "a=1,b=2"), (["a=1,\tb=2"], "a=1, b=2")]
+)
+async def test_tracestate_may_be_split_or_contain_tabs(
+    edge: Edge, web: httpx.AsyncClient, states: list[str], kept: str
+) -> None:
+    """Both are valid in W3C trace context."""
+    headers = [("traceparent", TRACE), *(("tracestate", state) for state in states)]
+    assert (await web.post("/v1/tasks", json={}, headers=headers)).is_success
+    (lease,) = await (await edge.worker()).leases(1)
+    assert lease.trace_context["tracestate"] == kept
+
+
 async def test_submit_may_wait_for_the_end(edge: Edge, web: httpx.AsyncClient) -> None:
     """With `wait` the answer has the result; without an end in time, a 504 names the task."""
     waiting = asyncio.create_task(web.post("/v1/tasks?wait=true", json={}))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
@@ -294,6 +294,10 @@ def _origin(scope: Scope) -> str:
     return f"{client[0]}:{client[1]}" if client else ""
 
 
-def by_name(headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
-    """Headers by name, the last one of each; texts that are no Latin-1 are nobody's."""
-    return {name.decode("latin-1"): value.decode("latin-1") for name, value in headers}
+def by_name(headers: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
+    """Headers by name: the last one of each, but all parts of a split `tracestate`."""
+    found = {name.decode("latin-1"): value.decode("latin-1") for name, value in headers}
+    if "tracestate" in found:
+        parts = [value for name, value in headers if name == b"tracestate" and value]
+        found["tracestate"] = b",".join(parts).decode("latin-1")
+    return found

@@ -182,6 +182,7 @@ async def _submit_task(call: HttpCall) -> Response:
     *(calls.SUBMIT_COLUMNS, calls.SUBMIT_TASKS, calls.SUBMIT_STREAM),
     query=BatchQuery,
     body=NewBatch,
+    headers={"traceparent": "W3C trace context of the tasks that have none."},
     example={"tasks": [NEW_TASK, {"kind": "greet", "deps": [{"key": "greet-42"}]}]},
     answers=answered(
         responses.SubmittedBatch,
@@ -202,6 +203,7 @@ async def _submit_atomically(call: HttpCall, tasks: list[msgspec.Raw]) -> list[r
     request = tasks_pb2.SubmitBatchRequest(kind_defaults=[True])
     for refusal in parse.add_members(request, tasks).values():
         raise Refused(refusal)
+    _trace_members(request, call)
     return [
         serialize.outcome(one) for one in (await call.backend[calls.SUBMIT_BATCH](request)).tasks
     ]
@@ -210,6 +212,7 @@ async def _submit_atomically(call: HttpCall, tasks: list[msgspec.Raw]) -> list[r
 async def _submit_each(call: HttpCall, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
     request = tasks_pb2.SubmitManyRequest(kind_defaults=[True])
     unsent = parse.add_members(request, tasks)
+    _trace_members(request, call)
     sent: Sequence[tasks_pb2.SubmitOutcome] = ()
     if request.tasks:
         for index in unsent:
@@ -482,12 +485,32 @@ def _add_headers(message: task_pb2.TaskSpec, call: HttpCall) -> None:
         Refused: The body has a different key.
     """
     message.key = _idempotency_key(call, message.key, "key")
-    trace = call.headers.get("traceparent", "")
-    if not message.trace_context and _TRACE_PARENT.fullmatch(trace):
-        message.trace_context["traceparent"] = trace
-        state = call.headers.get("tracestate", "")
-        if state and len(state) <= validators.TRACE_VALUE_MAX:
-            message.trace_context["tracestate"] = state
+    if (trace := _trace_context(call)) and not message.trace_context:
+        message.trace_context.update(trace)
+
+
+def _trace_context(call: HttpCall) -> dict[str, str]:
+    """The context in the headers, without any part for which a task would be refused."""
+    parent = call.headers.get("traceparent", "")
+    if not _TRACE_PARENT.fullmatch(parent):
+        return {}
+    state = call.headers.get("tracestate", "").replace("\t", " ")
+    if state and state.isprintable() and len(state) <= validators.TRACE_VALUE_MAX:
+        return {"traceparent": parent, "tracestate": state}
+    return {"traceparent": parent}
+
+
+def _trace_members(
+    request: tasks_pb2.SubmitBatchRequest | tasks_pb2.SubmitManyRequest, call: HttpCall
+) -> None:
+    """Gives the headers' context to members without one, if the batch can still be forwarded."""
+    if not (trace := _trace_context(call)):
+        return
+    untraced = [task for task in request.tasks if not task.trace_context]
+    each = task_pb2.TaskSpec(trace_context=trace).ByteSize() + 1  # its length prefix may grow
+    if request.ByteSize() + each * len(untraced) <= call.backend.reader.limits.max_message_bytes:
+        for task in untraced:
+            task.trace_context.update(trace)
 
 
 def raw(content: bytes, content_type: str) -> Reply:
