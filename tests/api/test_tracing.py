@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
+from opentelemetry.sdk.trace import SpanProcessor
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
@@ -104,3 +107,39 @@ async def test_waiting_is_measured_from_ready(recorder: InMemorySpanExporter) ->
     (wait,) = [s for s in recorder.get_finished_spans() if s.name == "cronoq.queue_wait"]
     assert wait.start_time == 1_700_000_000_000_000_000
     assert wait.end_time == 1_700_000_007_000_000_000
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "name"),
+    [
+        ("OTEL_SERVICE_NAME", "", "cronoq-server"),
+        ("OTEL_SERVICE_NAME", "queue", "queue"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=queue", "queue"),
+    ],
+)
+async def test_the_environment_names_the_service(
+    recorder: InMemorySpanExporter,
+    monkeypatch: pytest.MonkeyPatch,
+    variable: str,
+    value: str,
+    name: str,
+) -> None:
+    """The server's own name is only the default."""
+    monkeypatch.setenv(variable, value)
+    async with serving(tracing=tracing(recorder)) as edge:
+        await edge.submit(trace_context=SAMPLED)
+    assert recorder.get_finished_spans()[0].resource.attributes["service.name"] == name
+
+
+def test_a_collector_that_is_down_does_not_hold_up_the_exit() -> None:
+    """Closing returns while the export is still blocked."""
+    released, ended = threading.Event(), threading.Event()
+
+    class Blocked(SpanProcessor):
+        def shutdown(self) -> None:
+            released.wait(30)
+            ended.set()
+
+    Tracing(Blocked(), "1").close(timeout_s=0)
+    assert not ended.is_set()
+    released.set()

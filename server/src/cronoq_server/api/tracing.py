@@ -10,12 +10,13 @@ Span attributes are ids and names of the configuration: no payload, key, tag or 
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 
 from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
-from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind
@@ -31,7 +32,10 @@ class Tracing:
     def __init__(self, processor: SpanProcessor, version: str) -> None:
         """Hands spans to a processor; `close` flushes it."""
         resource = Resource.create({"service.name": "cronoq-server", "service.version": version})
-        self._provider = TracerProvider(resource=resource)
+        self._provider = TracerProvider(
+            resource=resource.merge(OTELResourceDetector().detect()),  # the environment wins
+            shutdown_on_exit=False,
+        )
         self._provider.add_span_processor(processor)
         self._tracer = self._provider.get_tracer("cronoq_server", version)
         self._propagator = TraceContextTextMapPropagator()
@@ -47,9 +51,11 @@ class Tracing:
         exporter = OTLPSpanExporter(endpoint, insecure=endpoint.startswith("http://"))
         return cls(BatchSpanProcessor(exporter), version)
 
-    def close(self) -> None:
-        """Sends what is left; waits for it as long as the exporter's own timeout."""
-        self._provider.shutdown()
+    def close(self, timeout_s: float = 3.0) -> None:
+        """Sends what is left; the SDK alone would wait 30 s for a collector that is down."""
+        sending = threading.Thread(target=self._provider.shutdown, name="spans", daemon=True)
+        sending.start()
+        sending.join(timeout_s)
 
     def admitted(
         self, driver: Driver, specs: Sequence[TaskSpec], admitted: Admitted, began: Now
