@@ -77,7 +77,7 @@ async def exported(tmp_path: Path) -> Exported:
 
 def without_words(expression: str) -> str:
     """An expression without the texts and the label sets in it."""
-    return GROUPING.sub("", METRIC.sub("0", re.sub(r"\[\w+:\w+\]", "", expression)))
+    return GROUPING.sub("", METRIC.sub("0", re.sub(r"\[\w+:\w+\]|offset \w+", "", expression)))
 
 
 async def test_every_query_uses_exported_metrics(exported: Exported) -> None:
@@ -102,8 +102,10 @@ async def test_groups_are_by_exported_labels(exported: Exported) -> None:
 
 
 async def test_counters_are_asked_for_their_rate_and_gauges_are_not(exported: Exported) -> None:
-    """A count begins anew with each leadership: its height says nothing."""
+    """A count begins anew with each leadership: its height says nothing without the epoch."""
     for who, expression in queries():
+        if "cronoq_epoch[" in expression:
+            continue
         for match in METRIC.finditer(expression):
             name, span = match[1], match[3]
             is_rated = expression[: match.start()].endswith("rate(")
@@ -167,6 +169,13 @@ def test_alerts_cover_paused_pools_vanished_targets_and_rare_schedules() -> None
     assert "max_over_time(up" in rules["CronoqShardUnavailable"]["expr"]
     late = rules["CronoqSchedulesLate"]
     assert int(METRIC.findall(late["expr"])[0][2].strip("[m]")) > int(late["for"].strip("m"))
+
+
+def test_alerts_cover_paused_kinds_and_failures_before_the_first_scrape() -> None:
+    """A pool may be scaled to zero with tasks ready, and a counter may first be seen at 1."""
+    rules = {rule["alert"]: rule["expr"] for rule in RULES}
+    assert "(cronoq_slots_desired) > 0" in rules["CronoqNoWorkers"]
+    assert "cronoq_epoch" in rules["CronoqCompensationFails"].partition("unless")[2]
 
 
 def test_every_alert_is_in_the_guide_and_no_other() -> None:

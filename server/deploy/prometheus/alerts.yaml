@@ -105,6 +105,7 @@ groups:
         expr: >-
           max by (namespace, release, shard, pool) (cronoq_oldest_ready_seconds) > 60
           and on (namespace, release, shard, pool) sum by (namespace, release, shard, pool) (cronoq_workers) == 0
+          and max by (namespace, release, shard, pool) (cronoq_slots_desired) > 0
           unless on (namespace, release, shard, pool) max by (namespace, release, shard, pool) (cronoq_pool_paused) == 1
         for: 5m
         labels: {severity: critical}
@@ -146,7 +147,12 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the tasks that end have failed or are dead-lettered"
 
       - alert: CronoqCompensationFails
-        expr: sum by (namespace, release, shard) (rate(cronoq_compensations_total{outcome="failed"}[1h])) > 0
+        # `rate` misses what a new leader counts before its first scrape.
+        expr: >-
+          sum by (namespace, release, shard) (rate(cronoq_compensations_total{outcome="failed"}[1h])) > 0
+          or sum by (namespace, release, shard) (cronoq_compensations_total{outcome="failed"}) > 0
+          unless max by (namespace, release, shard) (cronoq_epoch)
+          == max by (namespace, release, shard) (max_over_time(cronoq_epoch[1d] offset 1h))
         for: 1m
         labels: {severity: warning}
         annotations:
