@@ -62,9 +62,9 @@ func Submitting(tracer trace.Tracer) func(context.Context, *cronoq.Submission) f
 				span.SetAttributes(attribute.String("messaging.message.id", id))
 			}
 			if err != nil {
-				span.RecordError(err)
+				// Not the message, which may quote a key, tag or tenant.
 				span.SetAttributes(attribute.String("error.type", typeOf(err)))
-				span.SetStatus(codes.Error, err.Error())
+				span.SetStatus(codes.Error, typeOf(err))
 			}
 			span.End()
 		}
@@ -165,6 +165,7 @@ func Tracing(tracer trace.Tracer) cronoq.Interceptor {
 		}
 		inner, span := orGlobal(tracer).Start(ctx, "cronoq.attempt", options...)
 		defer span.End() // Records a panic that passes.
+		defer failOnPanic(span)
 		return recordError(span, next(cronoq.WithStepInterceptor(inner, stepSpans(tracer))))
 	}
 }
@@ -174,7 +175,16 @@ func stepSpans(tracer trace.Tracer) cronoq.StepInterceptor {
 		named := trace.WithAttributes(attribute.String("cronoq.step", name))
 		inner, span := orGlobal(tracer).Start(ctx, "cronoq.step", named)
 		defer span.End()
+		defer failOnPanic(span)
 		return recordError(span, next(inner))
+	}
+}
+
+// failOnPanic sets the status, which Span.End leaves unset, and lets the panic continue.
+func failOnPanic(span trace.Span) {
+	if thrown := recover(); thrown != nil {
+		span.SetStatus(codes.Error, fmt.Sprintf("panic: %v", thrown))
+		panic(thrown)
 	}
 }
 

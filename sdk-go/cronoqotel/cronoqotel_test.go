@@ -112,6 +112,9 @@ func TestSubmitting_MakesASpanOfASubmission(t *testing.T) {
 	if seen := attributes(bad); bad.Status().Code != codes.Error || seen["error.type"] != "queue_full" {
 		t.Errorf("%v: %v", bad.Status(), seen)
 	}
+	if bad.Status().Description != "queue_full" || len(bad.Events()) != 0 {
+		t.Errorf("the message, which may quote a key, is recorded: %v", bad.Status())
+	}
 }
 
 // TestSubmitting_SharesASpanAmongTasksSubmittedTogether counts them, and links to what they bring.
@@ -162,5 +165,25 @@ func TestTracing_LinksNothingWithoutASubmitter(t *testing.T) {
 	}
 	if links := recorder.Ended()[0].Links(); len(links) != 0 {
 		t.Errorf("links are %v", links)
+	}
+}
+
+// TestTracing_APanicIsAnError covers the spans of the step and the attempt.
+func TestTracing_APanicIsAnError(t *testing.T) {
+	recorder := tracetest.NewSpanRecorder()
+	tracer := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(recorder)).Tracer("test")
+	handle := func(ctx context.Context, _ struct{}) (int, error) {
+		_, err := cronoq.Step(ctx, "a", func(context.Context) (int, error) { panic("broken") })
+		panic(err)
+	}
+	fake := cronoq.FakeAttempt{Interceptors: []cronoq.Interceptor{Tracing(tracer)}}
+	_, _ = cronoq.TryHandler(t.Context(), handle, nil, fake)
+	if len(recorder.Ended()) != 2 {
+		t.Fatal(recorder.Ended())
+	}
+	for _, span := range recorder.Ended() {
+		if span.Status().Code != codes.Error {
+			t.Errorf("%s: %v", span.Name(), span.Status())
+		}
 	}
 }

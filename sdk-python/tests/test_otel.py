@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import grpc
 import pytest
 from opentelemetry import trace
@@ -11,7 +13,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from scripted_server import ScriptedServer, make_lease
 
 from cronoq import Client, Retryable, Snooze, TaskSpec, Worker
-from cronoq._proto import tasks_pb2
+from cronoq._proto import tasks_pb2, workers_pb2
 from cronoq.errors import InvalidRequestError
 from cronoq.otel import current_trace_context, submitting, tracing
 from cronoq.testing import run_handler
@@ -103,6 +105,7 @@ async def test_a_submission_is_a_span_that_its_task_carries(
     assert (bad.name, bad.status.status_code) == ("submit", trace.StatusCode.ERROR)
     assert bad.attributes is not None
     assert bad.attributes["error.type"] == "InvalidRequestError"
+    assert (bad.status.description, bad.events) == ("InvalidRequestError", ())
     sent = [r.tasks[0].trace_context["traceparent"] for r in server.requests("SubmitMany")]
     assert [parts.split("-")[2] for parts in sent] == [span_id(good), span_id(bad)]
 
@@ -193,3 +196,25 @@ async def test_a_snooze_is_no_error(tracer, spans, error, is_ok):
     await run_handler(handler)
     ended = [(span.status.is_ok, not span.events) for span in spans.get_finished_spans()]
     assert ended == [(is_ok, is_ok)] * 2
+
+
+async def test_an_aborted_attempt_is_an_error(server, tracer, spans):
+    """A timeout reaches a coroutine as a cancellation, which is no `Exception`."""
+    worker = Worker(endpoint=server.endpoint, interceptors=[tracing(tracer)])
+    began = asyncio.Event()
+
+    @worker.handler("slow")
+    async def slow() -> None:
+        began.set()
+        await asyncio.Event().wait()
+
+    async with worker:
+        stream = await server.stream()
+        await stream.accept()
+        await stream.lease(make_lease(1, kind="slow"))
+        await began.wait()
+        await stream.send(abort=workers_pb2.Abort(lease=1))
+        await stream.reports(1)
+        stream.end()
+    (span,) = spans.get_finished_spans()
+    assert not span.status.is_ok

@@ -17,8 +17,10 @@
 //! ```
 
 use std::collections::{BTreeMap, HashMap};
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use opentelemetry::trace::{FutureExt, Link, SpanKind, SpanRef, Status, TraceContextExt, Tracer};
 use opentelemetry::{Context, KeyValue, global};
@@ -67,8 +69,9 @@ pub fn submitting() -> OnSubmit {
             describe_submission(&span, submission);
             if let Some(error) = error {
                 let kind = error.reason().map_or_else(|| format!("{:?}", error.kind()), word_of);
-                span.set_attribute(KeyValue::new("error.type", kind));
-                span.set_status(Status::error(error.to_string()));
+                span.set_attribute(KeyValue::new("error.type", kind.clone()));
+                // Not the message, which may quote a key, tag or tenant.
+                span.set_status(Status::error(kind));
             }
             span.end();
         });
@@ -140,7 +143,15 @@ impl Interceptor for Tracing {
     fn around(&self, attempt: Attempt, next: Next) -> BoxFuture<'static, Result<(), HandlerError>> {
         let context = span_of(&attempt);
         attempt.run.trace.get_or_init(|| context.clone());
-        Box::pin(async move { end_span(&context, next.run().with_context(context.clone()).await) })
+        Box::pin(async move {
+            let work = AssertUnwindSafe(next.run().with_context(context.clone()));
+            let ended = work.catch_unwind().await.unwrap_or_else(|thrown| {
+                context.span().set_status(Status::error("panic"));
+                context.span().end();
+                resume_unwind(thrown)
+            });
+            end_span(&context, ended)
+        })
     }
 }
 

@@ -69,7 +69,7 @@ fn submissions_are_spans() {
     assert_eq!(many.links[0].span_context.span_id().to_string(), "b7ad6b7169203331");
     let failed = submitted("submit", &[], Some(&crate::Error::of(ErrorReason::QueueFull, "full")));
     assert_eq!(attribute(&failed, "error.type"), "queue_full");
-    assert!(matches!(failed.status, Status::Error { .. }));
+    assert_eq!(failed.status, Status::error("queue_full"));
     let _current = context_of([("traceparent", TRACE_PARENT)]).attach();
     assert!(!context_of::<&str>([]).has_active_span(), "the current span is not a task's");
 }
@@ -95,6 +95,7 @@ async fn submissions_are_spans_and_attempts_are_linked_to_them() {
     drop(guard);
     let trace = context.span().span_context().trace_id().to_string();
     assert!(carrier["traceparent"].contains(&trace));
+    a_panic_is_an_error().await;
     submissions_are_spans();
     steps_are_spans_and_suspension_is_no_error().await;
 }
@@ -111,4 +112,20 @@ async fn steps_are_spans_and_suspension_is_no_error() {
     assert_eq!(attribute(&spans[0], "cronoq.step"), "a");
     assert_eq!(spans[0].parent_span_id, spans[1].span_context.span_id());
     assert_eq!(spans[1].status, Status::Unset);
+}
+
+/// In the spans of the step and the attempt.
+async fn a_panic_is_an_error() {
+    fn broken() -> Result<(), HandlerError> {
+        panic!("broken")
+    }
+    let exporter = exporter();
+    let fake = FakeAttempt { interceptors: vec![Arc::new(tracing())], ..FakeAttempt::default() };
+    let handler = |attempt: Attempt, (): ()| async move {
+        attempt.step("a", || async { broken() }).await.or_else(|_| broken())
+    };
+    run_handler(handler, fake).await.unwrap();
+    let spans = exporter.get_finished_spans().unwrap();
+    let failed = spans.iter().filter(|span| matches!(span.status, Status::Error { .. }));
+    assert_eq!(failed.count(), 2, "{spans:?}");
 }

@@ -53,7 +53,8 @@ export function submitting(options: TracingOptions = {}): OnSubmit {
     return (error) => {
       describeSubmission(span, submission);
       if (error !== undefined) {
-        recordError(span, error);
+        // Not the message, which may quote a key, tag or tenant.
+        span.setStatus({ code: SpanStatusCode.ERROR, message: typeOf(error) });
         span.setAttribute("error.type", typeOf(error));
       }
       span.end();

@@ -537,8 +537,7 @@ describe("traces", () => {
         [
           ["setAttribute", "messaging.batch.message_count", 0],
           ["setAttribute", "cronoq.refused_count", 0],
-          ["recordException", error],
-          ["setStatus", { code: SpanStatusCode.ERROR, message: "full" }],
+          ["setStatus", { code: SpanStatusCode.ERROR, message: "queue_full" }],
           ["setAttribute", "error.type", "queue_full"],
           ["end"],
         ],

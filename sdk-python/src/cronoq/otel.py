@@ -9,6 +9,7 @@ worker = Worker(…, interceptors=[tracing()])               each attempt is a s
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 
@@ -81,9 +82,9 @@ def _submitted(span: Span, submission: Submission, error: BaseException | None) 
             if created.is_valid:
                 span.add_link(created)
     if error is not None:
-        span.record_exception(error)
+        # Not the message, which may quote a key, tag or tenant.
         span.set_attribute("error.type", _type_of(error))
-        span.set_status(Status(StatusCode.ERROR, str(error)))
+        span.set_status(Status(StatusCode.ERROR, _type_of(error)))
     span.end()
 
 
@@ -145,7 +146,7 @@ def _current(span: Span) -> Iterator[Span]:
     ):
         try:
             yield span
-        except Exception as error:
+        except (Exception, asyncio.CancelledError) as error:
             if not isinstance(meaning_of(error), Snooze):
                 span.record_exception(error)
                 span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))
