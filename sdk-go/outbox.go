@@ -12,7 +12,11 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// OutboxText returns the argument for `SELECT cronoq_outbox.submit($1)`; it does no IO. Run that
+// OutboxSQL submits a task to the outbox. Pass [OutboxText] as a []byte, and scan the key into a
+// []byte. Strings would be garbled in a database that is not UTF-8, since pgx sets no client_encoding.
+const OutboxSQL = "SELECT convert_to(cronoq_outbox.submit(convert_from($1, 'UTF8')), 'UTF8')"
+
+// OutboxText returns the text for [OutboxSQL], which takes it as a []byte; it does no IO. Run that
 // statement in your own PostgreSQL transaction: it returns the task's key, and the task exists if
 // and only if the transaction commits. The payload is encoded as JSON unless a codec is given.
 func OutboxText(spec TaskSpec, codec ...Codec) (string, error) {

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import shutil
 
 import asyncpg
@@ -9,6 +10,7 @@ import httpx
 import pytest
 
 from cronoq import TaskFilter
+from cronoq_server.outbox.schema import install_sql
 from tests.integrations.environments import ROOT, background, page_with, python_with, run
 from tests.ports import free_port
 
@@ -46,6 +48,24 @@ def test_sqlalchemy(places_order):
 def test_pgx(places_order):
     """In Go."""
     places_order("go", "run", ".", cwd=EXAMPLES / "pgx")
+
+
+async def test_pgx_keeps_a_key_in_any_encoding(cluster, tmp_path):
+    """The driver sends UTF-8 without saying so, and PostgreSQL assumes the database's encoding."""
+    source = (EXAMPLES / "pgx/main.go").read_text().replace("Kind:", 'Key: "café", Kind:')
+    (tmp_path / "main.go").write_text(source, "utf-8")
+    run("go", "build", "-o", tmp_path / "order", tmp_path / "main.go", cwd=EXAMPLES / "pgx")
+    admin, keys = await asyncpg.connect(cluster.url), {}
+    for name in "latin1", "euc_jp", "sql_ascii", "utf8":
+        await admin.execute(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING '{name}'")
+        database = await asyncpg.connect(cluster.url, database=name)
+        await database.execute(f"CREATE TABLE orders (id serial, item text); {install_sql()}")
+        url = f"{cluster.tcp_url.rpartition('/')[0]}/{name}"
+        _, key = run(tmp_path / "order", env=os.environ | {"DATABASE_URL": url}).split()
+        keys[name] = key, await database.fetchval("SELECT key FROM cronoq_outbox.tasks")
+        await database.close()
+    await admin.close()
+    assert keys == dict.fromkeys(keys, ("café", "café"))
 
 
 def test_node_postgres(places_order, node):
