@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from cronoq_server.api.services.servers import Servers
 from cronoq_server.app import Server
 from cronoq_server.engine import SECOND
 from cronoq_server.engine.marks import mark
+from cronoq_server.stores.forks import Fork
 from tests.api.conftest import ANY_PORT, serving
 from tests.api.web import browsing
 from tests.sharding.conftest import POOLS, sharded
@@ -152,6 +154,23 @@ async def test_a_silent_or_unreadable_standby_is_not_ready() -> None:
 
     assert [one.name for one in servers.listing() if one.blocker] == ["garbled", "silent"]
     assert servers.gauges()["replicas_ready"] == 1
+
+
+def test_the_metrics_tell_one_loss_from_the_next() -> None:
+    """The count cannot: a second loss may take the record of the first with it."""
+    now_s = int(time.time())
+    first, second = (
+        Fork(0, at * SECOND, "moved", 0, 0, 0, 1, lost_commits=1) for at in (now_s - 60, now_s)
+    )
+
+    def noticed(*forks: Fork) -> float:
+        settings = config.parse(ANY_PORT)
+        servers = Servers(1, "1", settings, lambda: None, None, OSError, forks=lambda: forks)
+        return servers.gauges()["store_loss_timestamp_seconds"]
+
+    assert noticed(first) == now_s - 60
+    assert noticed(first, second) == noticed(second) == now_s
+    assert noticed() == noticed(msgspec.structs.replace(first, is_dismissed=True)) == 0
 
 
 async def test_the_same_file_with_another_token_in_the_environment_differs(monkeypatch) -> None:

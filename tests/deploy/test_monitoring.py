@@ -37,7 +37,7 @@ MATCHER = re.compile(r'(\w+)(?:=~|!~|!=|=)"([^"]*)"')
 GROUPING = re.compile(r"\b(?:by|on)\s*\(([^)]*)\)")
 FUNCTIONS = {
     *("absent", "and", "by", "histogram_quantile", "label_values", "max", "max_over_time", "min"),
-    *("min_over_time", "on", "or", "rate", "sum", "time", "unless", "changes"),
+    *("min_over_time", "on", "or", "rate", "sum", "time", "unless", "changes", "count_values"),
 }
 
 
@@ -77,6 +77,7 @@ async def exported(tmp_path: Path) -> Exported:
 
 def without_words(expression: str) -> str:
     """An expression without the texts and the label sets in it."""
+    expression = re.sub(r'"[^"]*"', "", expression)
     return GROUPING.sub("", METRIC.sub("0", re.sub(r"\[\w+:\w+\]|offset \w+", "", expression)))
 
 
@@ -176,6 +177,12 @@ def test_alerts_cover_paused_kinds_and_failures_before_the_first_scrape() -> Non
     rules = {rule["alert"]: rule["expr"] for rule in RULES}
     assert "(cronoq_slots_desired) > 0" in rules["CronoqNoWorkers"]
     assert "cronoq_epoch" in rules["CronoqCompensationFails"].partition("unless")[2]
+
+
+def test_each_loss_of_commits_is_a_new_alert() -> None:
+    """Prometheus tells alerts apart only by their labels, so the time of the loss must be one."""
+    [rule] = (rule["expr"] for rule in RULES if rule["alert"] == "CronoqStoreLostCommits")
+    assert re.match(r"count_values .*cronoq_store_loss_timestamp_seconds", rule)
 
 
 def test_every_alert_is_in_the_guide_and_no_other() -> None:

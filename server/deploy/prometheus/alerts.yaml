@@ -44,7 +44,10 @@ groups:
           summary: The store does not confirm what the leader gives it
 
       - alert: CronoqStoreLostCommits
-        expr: max by (namespace, release, shard) (cronoq_store_losses) > 0
+        # The label `noticed` makes each loss a new alert.
+        expr: >-
+          count_values by (namespace, release, shard)
+          ("noticed", max by (namespace, release, shard) (cronoq_store_loss_timestamp_seconds) > 0)
         for: 1m
         labels: {severity: critical}
         annotations:

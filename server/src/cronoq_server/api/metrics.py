@@ -98,6 +98,7 @@ FAMILIES: Final = (
         "Failovers or restores within a day that lost commits, or may have.",
     ),
     _gauge("store_lost_tasks", "Acknowledged tasks that those are known to have lost."),
+    _gauge("store_loss_timestamp_seconds", "When the latest of those was noticed; 0 if none."),
     _gauge("settings_differing", "Settings in which another server of this store differs."),
     _gauge("settings_awaiting_restart", "Reloaded settings that take effect only after a restart."),
     _gauge("epoch", "The fencing epoch of this leadership."),

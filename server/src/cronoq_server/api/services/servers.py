@@ -28,6 +28,7 @@ from cronoq_server.config import (
     WebhookConfig,
     token_digest,
 )
+from cronoq_server.engine import SECOND
 from cronoq_server.stores.forks import Fork, recent_losses
 
 log = logging.getLogger(__name__)
@@ -198,6 +199,7 @@ class Servers:
         return {
             "store_losses": len(losses),
             "store_lost_tasks": sum(fork.lost_tasks for fork in losses),
+            "store_loss_timestamp_seconds": losses[-1].at // SECOND if losses else 0,
             "replicas_ready": sum(not one.blocker for one in heard),
             "settings_differing": len({path for one in heard for path in one.differing}),
             "settings_awaiting_restart": len(self._own.restart_required),
