@@ -50,9 +50,9 @@ class Fold:
         "_failures",
         "_forgotten_waits",
         "_generation",
-        "_kept_suspensions",
         "_last_attempt",
         "_records",
+        "_rejoined",
         "entries",
         "horizons",
         "rows",
@@ -69,7 +69,7 @@ class Fold:
         self._failures: list[int] = []
         # A suspension goes by the attempt that first opened its waits.
         self._forgotten_waits: dict[Key, int] = {}  # their suspensions, until the handler goes on
-        self._kept_suspensions: set[int] = set()  # with a wait that a redrive kept or reopened
+        self._rejoined: list[Key] = []  # those that one attempt has opened since the last redrive
         self.extend(rows)
 
     def extend(self, rows: Iterable[JournalEntry]) -> None:
@@ -113,7 +113,8 @@ class Fold:
 
     def _record(self, key: Key, row: JournalEntry) -> None:
         number = self._count
-        self._forgotten_waits.clear()
+        if self._forgotten_waits:
+            self._forgotten_waits.clear()
         self.entries[key] = row
         self.rows[key] = number
         if row.overlaps or row.withheld:
@@ -136,7 +137,7 @@ class Fold:
             row = replace(
                 row, began_at=opened.at, limit_in=opened.limit_in, opened_in=opened.opened_in
             )
-        elif self._forgotten_waits:
+        elif self._forgotten_waits and not row.opened_in:
             row = self._rejoin(key, row)
         signal = self.entries.get(row.signal_row) if row.signal_row else None
         if signal is not None:
@@ -147,13 +148,16 @@ class Fold:
 
     def _rejoin(self, key: Key, row: JournalEntry) -> JournalEntry:
         """Puts a wait that the handler opens again back beside the other parts of its `all`."""
-        suspension = self._forgotten_waits.pop(key, None)
-        if row.opened_in:
-            self._kept_suspensions.add(row.opened_in)
-        elif suspension in self._kept_suspensions:
-            return replace(row, opened_in=suspension)
-        else:
-            self._forgotten_waits.clear()
+        entries, rejoined = self.entries, self._rejoined
+        if not rejoined or entries[rejoined[0]].attempt == row.attempt:
+            last = next((e for e in reversed(entries.values()) if e.kind in WAITS), None)
+            if last and self._forgotten_waits.get(key) == (last.opened_in or last.attempt):
+                rejoined.append(key)
+                return replace(row, opened_in=self._forgotten_waits[key])
+            # New code has added a part. Waits that open together stay together.
+            for other in rejoined:
+                entries[other] = replace(entries[other], opened_in=0)
+        self._forgotten_waits.clear()
         return row
 
     def _restart(self, row: JournalEntry) -> None:
@@ -165,6 +169,7 @@ class Fold:
         self._forgotten_waits.clear()
 
     def _redrive(self, row: JournalEntry) -> None:
+        self._rejoined.clear()
         if row.state == _OPEN:
             self._forget(row)
         else:
@@ -191,8 +196,6 @@ class Fold:
             elif entry.kind in WAITS:
                 self._forgotten_waits[key] = entry.opened_in or entry.attempt
         self.entries = kept
-        waits = (entry for entry in kept.values() if entry.kind in WAITS)
-        self._kept_suspensions = {entry.opened_in or entry.attempt for entry in waits}
 
     def _discard_unfinished(self, row: JournalEntry) -> None:
         self.entries = {k: e for k, e in self.entries.items() if e.state == EntryState.DONE}
