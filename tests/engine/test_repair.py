@@ -377,6 +377,58 @@ def test_forgotten_wait_that_new_code_opens_later_has_left_its_siblings(between)
     assert forgotten(world.redrive(Rewind("a"))) == ["a", "new", "b"]
 
 
+@pytest.mark.parametrize("names", [("b", "new"), ("new", "b")])
+def test_part_that_new_code_adds_stays_beside_the_one_that_opens_again(names):
+    """EN-173."""
+    world = start()
+    world.suspend(sleep("a", 0), sleep("b", 0))
+    world.give_up()
+    world.redrive(Rewind("b"))
+    world.suspend(*(sleep(name, 0) for name in names))
+    world.give_up()
+
+    for name in names:
+        assert forgotten(world.redrive(Rewind(name), dry_run=True)) == [name]
+
+
+def test_parts_that_new_code_opens_in_turn_are_no_longer_siblings():
+    """EN-173."""
+    world = start()
+    world.suspend(sleep("a", 0), sleep("b"), sleep("c"))
+    world.cancel(world.task)
+    world.redrive()
+    world.suspend(sleep("b", 0))
+    world.suspend(sleep("c", 0))
+    world.give_up()
+
+    assert forgotten(world.redrive(Rewind("b"))) == ["b", "c"]
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_redrive_warns_of_a_kept_failure_that_nothing_followed(is_cancelled, has_fallback):
+    """EN-169: a fallback may have begun without a record, so the failure cannot be forgotten."""
+    world = start(retry=ONCE)
+    world.suspend(subtask())
+    world.end(world.subtasks[0], failure="declined")
+    if has_fallback:
+        world.record("invoice")
+    if is_cancelled:
+        world.cancel(world.task)
+    else:
+        world.fail(world.worker)
+    found = tuple(world.ledger.find([world.task], []).values())
+    bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
+
+    single = world.redrive(dry_run=True)
+    assert not world.redrive(Rewind("sub"), dry_run=True).warnings
+    many = world.ask(replace(bulk, histories=world.ledger.histories()))
+
+    assert forgotten(single) == []
+    assert len(single.warnings) == len(many.warnings) == (0 if has_fallback else 1)
+    assert all("'sub'" in warning for warning in single.warnings)
+
+
 def test_rewind_to_the_start_empties_a_full_journal():
     """EN-173."""
     world = Journals(max_journal_rows=3).start(protocol=6)

@@ -79,6 +79,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         may_leave_work: Whether one is about subtasks that do not run again.
         may_overlap: Whether one is about other occurrences of its schedule.
         may_lack_slot: Whether one is about a fixed start that cannot be booked.
+        may_repeat_failure: Whether one is about a kept failure that may end a task.
     """
 
     changed: bool
@@ -94,6 +95,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     may_leave_work: bool = False
     may_overlap: bool = False
     may_lack_slot: bool = False
+    may_repeat_failure: bool = False
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):

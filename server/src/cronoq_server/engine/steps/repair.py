@@ -43,6 +43,7 @@ class Repair(msgspec.Struct, frozen=True):
         compensations: How many registrations are kept.
         restart: The entry of the last restart, if any.
         repeats_failure: Whether the handler will replay to the same recorded failure.
+        doubtful_failure: The name of a kept failure that the handler may not have acted on.
     """
 
     forgotten: tuple[JournalEntry, ...] = ()
@@ -55,6 +56,7 @@ class Repair(msgspec.Struct, frozen=True):
     compensations: int = 0
     restart: JournalEntry | None = None
     repeats_failure: bool = False
+    doubtful_failure: str = ""
 
 
 def not_redrivable(task_id: int, cause: str, message: str) -> Refusal:
@@ -100,7 +102,8 @@ def plan_repair(
     unnamed = (_never_woke(calls, end) | _unhandled(journal, calls, end)) - named
     keys = [key for key in calls if key in named or key in unnamed]
     taken = [row for key in keys if (row := calls[key].signal_row) in entries and row]
-    has_failure = any(entry.state in _FAILURES for entry in calls.values())
+    failures = [key for key, entry in calls.items() if entry.state in _FAILURES]
+    kept_failures = [key for key in failures if key not in named and key not in unnamed]
     return Repair(
         forgotten=tuple(calls[key] for key in keys),
         kept=tuple(e for key, e in calls.items() if key not in named and key not in unnamed),
@@ -115,7 +118,8 @@ def plan_repair(
         abandoned=tuple(calls[key].subtask for key in keys if key in named and calls[key].subtask),
         compensations=len(kept),
         restart=next((e for e in entries.values() if e.kind == EntryKind.RESTART), None),
-        repeats_failure=end.status == Status.FAILED and has_failure and not keys,
+        repeats_failure=end.status == Status.FAILED and bool(failures) and not keys,
+        doubtful_failure=_doubtful_failure(journal, calls, end, kept_failures),
     )
 
 
@@ -214,6 +218,16 @@ def _unhandled(journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged
     # An earlier attempt may have acted on a failure that the last one did not get past.
     latest = _latest(journal, calls)
     return _with_parts(calls, [k for k in candidates if not _is_followed(journal, k, latest)])
+
+
+def _doubtful_failure(
+    journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged, failures: list[Key]
+) -> str:
+    """Names a failure that nothing followed, if no worker said whether it was acted on."""
+    if end.status == Status.FAILED or not failures:
+        return ""
+    latest = _latest(journal, calls)
+    return next((_name_of(calls[k]) for k in failures if not _is_followed(journal, k, latest)), "")
 
 
 def _inferred(calls: Iterable[JournalEntry], message: str) -> Unhandled:

@@ -156,6 +156,7 @@ def redrive_stored(
         left_behind.append(held)
     may_overlap = _may_overlap(unit.state, plans)
     may_lack_slot = any(_lacks_slot(unit, plan) for plan in plans)
+    kept_failure = _kept_failure_warning(plans)
     warnings = (
         "" if lineage is None else lineage.warning,
         "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
@@ -164,6 +165,7 @@ def redrive_stored(
         _overwrite_warning(unit.state, stored),
         _OVERLAP_WARNING if may_overlap else "",
         _SLOT_WARNING if may_lack_slot else "",
+        kept_failure,
     )
     answer = Redriven(
         changed=True,
@@ -181,6 +183,7 @@ def redrive_stored(
         may_leave_work=bool(left_behind),
         may_overlap=may_overlap,
         may_lack_slot=may_lack_slot,
+        may_repeat_failure=bool(kept_failure),
     )
     if not dry_run:
         if lineage is not None:
@@ -191,6 +194,17 @@ def redrive_stored(
         if may_overlap:  # `needs_turn` could not see its subtasks before they were live
             unit.give_turn(unit.state.tasks.live.get(stored.task_id))
     return answer
+
+
+def _kept_failure_warning(plans: list[_Plan]) -> str:
+    """Names only the first such failure of a tree, since the remedy is the same for all."""
+    for plan in plans:
+        if name := plan.repair.doubtful_failure:
+            return (
+                f"task {plan.stored.task_id} keeps the failure of {name!r}, as its handler may "
+                "have begun to act on it; if it now fails with that, redrive again"
+            )
+    return ""
 
 
 def _lacks_slot(unit: UnitOfWork, plan: _Plan) -> bool:
