@@ -172,6 +172,39 @@ def test_cycle_that_an_expiry_ends_fails_nothing():
     assert world.status(head) == Status.SKIPPED
 
 
+def expiry_notes(world, task):
+    """What a task's view says about a cycle."""
+    return [reason for reason in world.view(task).waiting_for if "deadlock" in reason]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_tasks_of_a_cycle_name_the_expiry_that_ends_it(fails_over):
+    """EN-243: until the cycle is gone, also if the task with the expiry lives on."""
+    world = Trees()
+    head, outside, _ = tasks = world.add(*cycle(expires_in=3600 * SECOND))
+    if fails_over:
+        world.fail_over()
+    world.advance(CHECK_AFTER)
+
+    for task in tasks:
+        assert expiry_notes(world, task) == [
+            f"(deadlock until task {outside} expires or is cancelled)"
+        ]
+    world.cancel(head)
+    world.advance(CHECK_AFTER)
+    assert not expiry_notes(world, outside)
+
+
+def test_expiry_outside_a_cycle_is_not_called_a_deadlock():
+    """EN-243."""
+    world = Trees()
+    parent = world.add(spec())
+    head, _ = world.add(member(dependencies=after(parent), expires_in=3600 * SECOND), member())
+    world.advance(CHECK_AFTER)
+
+    assert not expiry_notes(world, head)
+
+
 def test_head_does_not_fail_for_a_tree_that_will_pass_it():
     """EN-243: the compensation passes it when its other parent has ended (EN-235)."""
     world = Trees()
@@ -252,3 +285,13 @@ def test_expiry_of_a_dormant_subtask_does_not_hide_the_cycle_at_its_hold(fails_o
     world.advance(2 * CHECK_AFTER)
 
     assert world.drain() == [holder, behind, head, root]
+
+
+def test_note_of_an_expiry_goes_when_no_search_is_left_to_do():
+    """EN-243."""
+    world = World()
+    head, outside, _ = world.add(*cycle(expires_in=3600 * SECOND))
+    world.advance(CHECK_AFTER)
+    world.cancel(head)
+
+    assert not expiry_notes(world, outside)

@@ -49,7 +49,12 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import OpenWait, StoredTask
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL, EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.sequences.undoing import awaited_turn
-from cronoq_server.engine.sequences.views import head_before, member_ids, waiting_in_sequence
+from cronoq_server.engine.sequences.views import (
+    deadlock_note,
+    head_before,
+    member_ids,
+    waiting_in_sequence,
+)
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.tasks.overrides import current_spec
 from cronoq_server.engine.trees.views import cancelled_work, waiting_for_trees
@@ -126,7 +131,7 @@ def waiting_for(
     journal = state.steps.journals.get(task.id)
     if journal is not None and journal.suspended and task.id not in state.trees.deferred:
         unread = dict.fromkeys(f"(unread signal {name})" for _, name, _ in journal.unread)
-        return (*_suspended_for(state, task, journal), *unread)
+        return (*_suspended_for(state, task, journal), *unread, *deadlock_note(state, task))
     if task.status == Status.BLOCKED:
         return (
             waiting_in_sequence(state, task)
@@ -136,6 +141,7 @@ def waiting_for(
                 for parent in parent_views(state, task.spec)
                 if 0 < parent.status < FIRST_TERMINAL or parent.target in state.graph.awaited
             )
+            + deadlock_note(state, task)
         )
     branch = state.trees.branches.get(task.id) if task.status == Status.RETRYING else None
     if branch is not None and any(held.retry for held in branch.handlers):

@@ -18,6 +18,9 @@ Otherwise they fail, but only if no such task can: they never run out of turn.
 Finally, it starts from dormant subtasks with a hold. If the turn of a starter waits for that hold,
 the subtask runs before that turn, as if it had been redriven alone.
 
+A cycle that an expiry will end is only noted for the views of its tasks. A program may rely on
+that expiry: the head can still succeed after it.
+
 A node of the search is a live task, by its id, or the cancelled work of a tree, by the negated id
 of its root. A member waits only for the first entry of its sequence. If an entry in between is part
 of a cycle, that is found once it is the head.
@@ -69,6 +72,8 @@ def watch_deadlocks(unit: UnitOfWork) -> bool:
     has_followers = state.sequences.by_owner and state.trees.ended
     may_wait = watch.dependants or watch.nested or state.sequences.undoing or has_followers
     may_hold = state.sequences.holds and state.trees.deferred
+    if not (may_wait or may_hold):
+        watch.until_expiry.clear()
     if not watch.check_at and (watch.unchecked or (watch.is_stale and (may_wait or may_hold))):
         watch.check_at = max(mono + CHECK_AFTER, watch.not_before)
     return has_broken
@@ -83,8 +88,14 @@ def _search(unit: UnitOfWork) -> bool:
         watch.unchecked = list(chain(watch.dependants, watch.nested, *followers, *undoing))
         watch.unchecked += sorted(state.sequences.holds.keys() & state.trees.deferred.keys())
         watch.is_stale = False
+        watch.until_expiry.clear()
     graph, heads, skipped = _WaitGraph(state), [], 0
-    while watch.unchecked and len(graph.waits) + skipped // 10 < NODES_PER_STEP:
+    timeless, expiring = _WaitGraph(state, ignores_expiry=True), []
+
+    def cost() -> int:
+        return len(graph.waits) + len(timeless.waits) + skipped // 10
+
+    while watch.unchecked and cost() < NODES_PER_STEP:
         task = state.tasks.live.get(watch.unchecked.pop())
         if task is not None and (
             task.id in watch.nested
@@ -94,14 +105,30 @@ def _search(unit: UnitOfWork) -> bool:
         ):
             heads.append(task.id)
             graph.explore(task.id)
+            while graph.expiring:
+                expiring.append(graph.expiring.pop())
+                timeless.explore(expiring[-1])
         else:
             skipped += 1
-    watch.not_before = unit.now.mono + (len(graph.waits) + skipped // 10) * PAUSE_PER_NODE
+    watch.not_before = unit.now.mono + cost() * PAUSE_PER_NODE
+    for node in expiring:
+        _note_expiry(state, timeless.break_cycle_from(node))
     cycles = [cycle for head in reversed(heads) if (cycle := graph.break_cycle_from(head))]
     for task_id, message in [(first, _message(state, first, rest)) for first, *rest in cycles]:
         if task_id in state.tasks.live:  # else the end of another one has skipped it
             _break_at(unit, state.tasks.live[task_id], message)
     return bool(cycles)
+
+
+def _note_expiry(state: State, cycle: list[int]) -> None:
+    tasks = (state.tasks.live[node] for node in cycle if node > 0)
+    if expiries := [(task.expires_at, task.id) for task in tasks if _can_expire(state, task)]:
+        state.sequences.watch.until_expiry.update(dict.fromkeys(cycle, min(expiries)[1]))
+
+
+def _can_expire(state: State, task: Task) -> bool:
+    """Whether a task's expiry still applies. A dormant subtask has no timers."""
+    return task.expires_at is not None and not task.attempt and not state.steps.is_dormant(task.id)
 
 
 def _break_at(unit: UnitOfWork, task: Task, message: str) -> None:
@@ -181,10 +208,13 @@ class _WaitGraph:
 
     Attributes:
         waits: The nodes that each node waits for.
+        expiring: The blocked tasks whose waits were left out, because they will expire.
     """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, *, ignores_expiry: bool = False) -> None:
         self.waits: dict[int, list[int]] = {}
+        self.expiring: list[int] = []
+        self._ignores_expiry = ignores_expiry
         self._state = state
         self._waiters: defaultdict[int, list[int]] = defaultdict(list)
         self._missing: dict[int, int] = {}  # how many of its waits must end, if it is stuck
@@ -290,9 +320,10 @@ class _WaitGraph:
         """The same for a task."""
         state = self._state
         task, journal = state.tasks.live[task_id], state.steps.journals.get(task_id)
-        expires = task.expires_at is not None and not task.attempt
-        is_dormant = state.steps.is_dormant(task_id)  # then it has no timers
-        if task.status != Status.BLOCKED or (expires and not is_dormant):
+        if task.status != Status.BLOCKED:
+            return [], 0
+        if not self._ignores_expiry and _can_expire(state, task):
+            self.expiring.append(task_id)
             return [], 0
         subtasks = [w.subtask for w in journal.waits.values() if w.subtask] if journal else []
         if journal is not None and journal.ending is not None:
@@ -300,7 +331,7 @@ class _WaitGraph:
             if turn := _undo_turn(state, task_id):
                 awaited += _node_of(state, turn.sequence, turn.ahead)
             return awaited, len(awaited)
-        if is_dormant:
+        if state.steps.is_dormant(task_id):
             has_place = is_member(state, task) or _is_dormant_holder(state, task_id)
             awaited = self._before_waking(task) if has_place else []
             return awaited, len(awaited)

@@ -98,6 +98,7 @@ class DeadlockWatch(msgspec.Struct, eq=False):
         is_stale: Whether anything may have changed since that search began.
         not_before: Mono instant before which no search follows the last one.
         check_at: Mono instant of the next search; 0 = none is planned.
+        until_expiry: For the nodes of each cycle that was left to an expiry, the task that has it.
     """
 
     dependants: dict[int, Task] = {}
@@ -106,6 +107,7 @@ class DeadlockWatch(msgspec.Struct, eq=False):
     is_stale: bool = False
     not_before: Instant = 0
     check_at: Instant = 0
+    until_expiry: dict[int, int] = {}
 
 
 class Sequences:

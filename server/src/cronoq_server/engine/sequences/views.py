@@ -43,6 +43,14 @@ def waiting_in_sequence(state: State, task: Task) -> tuple[str, ...]:
     return ()
 
 
+def deadlock_note(state: State, task: Task) -> tuple[str, ...]:
+    """The expiry that ends a task's cycle of waits, as of the last search."""
+    expiring = state.sequences.watch.until_expiry.get(task.id, 0)
+    if expiring not in state.tasks.live:
+        return ()
+    return (f"(deadlock until task {expiring} expires or is cancelled)",)
+
+
 def member_ids(state: State, wanted: TaskFilter, most: int) -> list[int] | None:
     """The live tasks in the sequences that a filter names; None if there are more than `most`."""
     ids: dict[int, None] = {}

@@ -50,7 +50,8 @@ def _may_deadlock(state: State) -> bool:
     if state.sequences.holds and state.trees.deferred:
         return True
     watch, undoing = state.sequences.watch, state.sequences.undoing
-    return bool(watch.dependants or watch.nested or undoing or watch.check_at or state.trees.ended)
+    is_watching = watch.check_at or watch.until_expiry
+    return bool(watch.dependants or watch.nested or undoing or is_watching or state.trees.ended)
 
 
 def _break_deadlocks(unit: UnitOfWork) -> None:
