@@ -114,3 +114,50 @@ func TestHandleScheduledRefusesATemplate(t *testing.T) {
 	NewKind[int, int]("report").HandleScheduled(worker, schedule, 1,
 		func(context.Context, int) (int, error) { return 0, nil })
 }
+
+// outageAdmin lacks the shards of two pools: "gone" for good, and "far" until back is closed.
+type outageAdmin struct {
+	pb.UnimplementedAdminServer
+	back  chan struct{}
+	saved chan string
+}
+
+func (a *outageAdmin) ListPools(context.Context, *pb.Empty) (*pb.ListPoolsResponse, error) {
+	return &pb.ListPoolsResponse{Pools: []*pb.PoolSnapshot{{Name: "near"}}, UnavailableShards: []string{"b", "c"}}, nil
+}
+
+func (a *outageAdmin) SaveRecurring(ctx context.Context, request *pb.RecurringRequest) (*pb.PutRecurringResponse, error) {
+	if back, isDown := map[string]chan struct{}{"gone": nil, "far": a.back}[request.GetName()]; isDown {
+		select {
+		case <-back:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	a.saved <- request.GetName()
+	return &pb.PutRecurringResponse{}, nil
+}
+
+// They are put when it returns, even if another shard stays away.
+func TestAMissingShardHoldsUpOnlyItsOwnSchedules(t *testing.T) {
+	admin := &outageAdmin{back: make(chan struct{}), saved: make(chan string, 4)}
+	server := startScripted(t, nil, admin)
+	worker, _ := NewWorker(WorkerOptions{Endpoint: server.endpoint, Logger: quiet})
+	Handle(worker, "echo", func(_ context.Context, text string) (string, error) { return text, nil })
+	for _, pool := range []string{"gone", "far", "near", ""} {
+		worker.Schedule(ScheduleSpec{Name: pool, Cron: "@daily", Template: TaskSpec{Pool: pool}})
+	}
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer worker.Stop(within(t))
+	defer server.server.Stop()
+	server.register(t, &pb.Registered{WorkerId: 1})
+	if err := worker.WaitReady(within(t)); err != nil || len(admin.saved) != 2 {
+		t.Fatalf("%d saved, %v", len(admin.saved), err)
+	}
+	close(admin.back)
+	if got := []string{<-admin.saved, <-admin.saved, <-admin.saved}; !slices.Equal(got, []string{"near", "default", "far"}) {
+		t.Errorf("saved %v", got)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
+	"sync"
 	"time"
 )
 
@@ -14,6 +15,7 @@ import (
 //
 // The declaration replaces the stored schedule, but a pause or a broken chain stays. The worker is
 // not ready before that is done, and gives up if the server refuses it; its token needs the role admin.
+// A schedule for another shard that is down is put when that returns; a refusal is then only logged.
 // A schedule that is no longer declared is reported, and stays until [Client.RemoveSchedule].
 //
 // It panics when the name is declared already or the worker was started.
@@ -53,13 +55,11 @@ func (w *Worker) declareSchedules(run *workerRun) {
 		case <-ctx.Done():
 		}
 	}()
-	err := w.putSchedules(ctx)
-	if ctx.Err() != nil {
-		return
-	}
-	if err == nil {
+	err := w.putSchedules(ctx, func() {
 		run.lacksSchedules.Store(false)
 		run.changed()
+	})
+	if err == nil || ctx.Err() != nil {
 		return
 	}
 	w.options.Logger.Error("cronoq: giving up", "message", err.Error())
@@ -72,7 +72,8 @@ func (w *Worker) declareSchedules(run *workerRun) {
 	run.changed()
 }
 
-func (w *Worker) putSchedules(ctx context.Context) error {
+// putSchedules calls ready once only the schedules of missing shards are left.
+func (w *Worker) putSchedules(ctx context.Context, ready func()) error {
 	o := w.options
 	client, err := NewClient(ClientOptions{
 		Endpoint: o.Endpoint, Token: o.Token, TLS: o.TLS, Backoff: o.Backoff, ConnectTimeout: o.ConnectTimeout,
@@ -82,22 +83,54 @@ func (w *Worker) putSchedules(ctx context.Context) error {
 		return err
 	}
 	defer client.Close()
+	put := func(spec ScheduleSpec) error {
+		return w.untilAvailable(ctx, func() error { return client.declareSchedule(ctx, spec, o.Pool) })
+	}
+	var late []ScheduleSpec
 	for _, spec := range w.schedules {
-		err := client.declareSchedule(ctx, spec, o.Pool)
-		// As the worker itself does, wait for a server however long it takes.
-		for errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDeadline) {
-			select {
-			case <-ctx.Done():
-				return ctx.Err()
-			case <-time.After(w.connection.backoff.Maximum):
-				err = client.declareSchedule(ctx, spec, o.Pool)
-			}
-		}
-		if err != nil {
+		if pool := spec.Template.Pool; pool != o.Pool && w.isCutOff(ctx, client, pool) {
+			o.Logger.Warn("cronoq: a schedule is saved once its pool is available", "schedule", spec.Name, "pool", pool)
+			late = append(late, spec)
+		} else if err := put(spec); err != nil {
 			return fmt.Errorf("schedule %q: %w", spec.Name, err)
 		}
 	}
+	ready()
+	var puts sync.WaitGroup
+	for _, spec := range late {
+		puts.Go(func() {
+			if err := put(spec); err != nil && ctx.Err() == nil {
+				o.Logger.Error("cronoq: a schedule is not saved", "schedule", spec.Name, "message", err.Error())
+			}
+		})
+	}
+	puts.Wait()
 	return nil
+}
+
+// isCutOff tells whether a shard is known to be down, and no other one has the pool.
+func (w *Worker) isCutOff(ctx context.Context, client *Client, pool string) bool {
+	var found Gathered[PoolSnapshot]
+	err := w.untilAvailable(ctx, func() (err error) {
+		found, err = client.Pools(ctx)
+		return err
+	})
+	return err == nil && len(found.UnavailableShards) > 0 &&
+		!slices.ContainsFunc(found.Items, func(one PoolSnapshot) bool { return one.Name == pool })
+}
+
+// untilAvailable waits for a server however long it takes, as the worker itself does.
+func (w *Worker) untilAvailable(ctx context.Context, try func() error) error {
+	for {
+		if err := try(); !errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrDeadline) {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(w.connection.backoff.Maximum):
+		}
+	}
 }
 
 func (w *workerRun) isReady() bool { return !w.lacksSchedules.Load() && w.session.isReady() }

@@ -10,10 +10,11 @@ import { fileURLToPath } from "node:url";
 
 import { buildSync } from "esbuild";
 
+import { ListPoolsResponse } from "../src/gen/cronoq/v1/admin.js";
 import { Client, defineTask, GaveUpError, JsonCodec, jsonReplacer, Worker } from "../src/index.js";
 import { clientSettings, workerSettings } from "../src/options.js";
 import { startTestServer } from "../src/testing.js";
-import { soon } from "./scripted-server.js";
+import { ScriptedServer, soon } from "./scripted-server.js";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 const logger = { debug: String, info: String, warn: String, error: String };
@@ -181,4 +182,35 @@ it("the compiler reports a wrong payload as that", (test) => {
     3,
     stdout,
   );
+});
+
+it("a missing shard holds up only its own schedules", async (test) => {
+  const server = await new ScriptedServer().start();
+  const worker = new Worker({ endpoint: server.endpoint, logger });
+  test.after(async () => {
+    server.stop();
+    await worker.stop({ drainTimeoutMs: 0 });
+  });
+  const asked = new EventEmitter();
+  const late = Promise.all([once(asked, "gone"), once(asked, "far")]);
+  const saved: string[] = [];
+  server.on("listPools", () =>
+    ListPoolsResponse.fromPartial({ pools: [{ name: "near" }], unavailableShards: ["b", "c"] }),
+  );
+  server.on<{ name: string }>("saveRecurring", async ({ name }) => {
+    if (asked.emit(name)) {
+      await once(asked, "never");
+    }
+    saved.push(name);
+    return { warnings: [] };
+  });
+  for (const pool of ["gone", "far", "near"]) {
+    worker.handler(defineTask(pool, { pool }), () => null, { schedule: "@daily" });
+  }
+  worker.handler("own", () => null, { schedule: "@daily" });
+  worker.start();
+  (await server.stream()).accept();
+  await soon(worker.waitReady());
+  assert.deepEqual(saved, ["near", "own"]);
+  await soon(late);
 });

@@ -196,6 +196,7 @@ impl Worker {
     /// The declaration replaces the stored schedule, but a pause or a broken chain stays. The worker
     /// is not ready before that is done, and gives up if the server refuses it; its token needs the
     /// role `admin`. A schedule that is no longer declared is reported, and stays until it is removed.
+    /// One for another shard that is down is put when that returns; a refusal is then only logged.
     pub fn schedule(&mut self, mut spec: NewSchedule) -> Result<&mut Self> {
         self.require_stopped("schedule")?;
         if spec.name.is_empty() {

@@ -1,5 +1,6 @@
 /** The schedules that a worker declares at its handlers, and puts when it starts. */
 
+import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { writeSchedule } from "../client/admin-convert.js";
@@ -51,38 +52,69 @@ export function scheduleOf(
   return spec;
 }
 
-/** Puts schedules. As the worker itself does, it waits for a server however long that takes. */
+/** Puts schedules. Those for another shard that is down follow in the background. */
 export async function putSchedules(
   specs: readonly ScheduleSpec[],
   options: WorkerOptions,
-  { backoff, pool }: WorkerSettings,
+  { backoff, logger, pool }: WorkerSettings,
   signal: AbortSignal,
 ): Promise<void> {
   const client = new Client(options);
+
+  /** Waits for a server however long that takes, as the worker itself does. */
+  async function untilAvailable<T>(call: () => Promise<T>): Promise<T> {
+    for (;;) {
+      try {
+        return await call();
+      } catch (error) {
+        if (!(error instanceof UnavailableError || error instanceof DeadlineError)) {
+          throw error;
+        }
+      }
+      await sleep(backoff.maximumMs, undefined, { signal });
+    }
+  }
+
+  async function isCutOff(wanted: string): Promise<boolean> {
+    try {
+      const found = await untilAvailable(() => client.pools({ signal }));
+      return found.unavailableShards.length > 0 && !found.some(({ name }) => name === wanted);
+    } catch {
+      return false; // A put does not depend on this call.
+    }
+  }
+
+  async function put(spec: ScheduleSpec): Promise<void> {
+    try {
+      await untilAvailable(() => client.declareSchedule(spec, pool, { signal }));
+    } catch (cause) {
+      throw new Error(`schedule '${spec.name}': ${textOf(cause)}`, { cause });
+    }
+  }
+
+  function logRefusal(error: unknown): void {
+    if (!signal.aborted) {
+      logger.error(`not saved: ${textOf(error)}`);
+    }
+  }
+
+  const late: Promise<void>[] = [];
+  setMaxListeners(0, signal); // Each late put listens.
   try {
     for (const spec of specs) {
-      while (!(await tryPut(client, spec, pool, signal))) {
-        await sleep(backoff.maximumMs, undefined, { signal });
+      const wanted = spec.template.pool ?? pool;
+      if (wanted !== pool && (await isCutOff(wanted))) {
+        logger.warn(`schedule '${spec.name}' is saved once pool '${wanted}' is available`);
+        late.push(put(spec).catch(logRefusal));
+      } else {
+        await put(spec);
       }
     }
-  } finally {
+  } catch (error) {
     client.close();
+    throw error;
   }
-}
-
-async function tryPut(
-  client: Client,
-  spec: ScheduleSpec,
-  pool: string,
-  signal: AbortSignal,
-): Promise<boolean> {
-  try {
-    await client.declareSchedule(spec, pool, { signal });
-    return true;
-  } catch (cause) {
-    if (cause instanceof UnavailableError || cause instanceof DeadlineError) {
-      return false;
-    }
-    throw new Error(`schedule '${spec.name}': ${textOf(cause)}`, { cause });
-  }
+  void Promise.allSettled(late).then(() => {
+    client.close();
+  });
 }

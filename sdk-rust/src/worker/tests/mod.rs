@@ -783,3 +783,36 @@ fn tokens_are_never_shown() {
 
 #[cfg(unix)]
 mod shutdown;
+
+/// The others are put first, and a late refusal does not stop the worker.
+#[tokio::test]
+async fn a_missing_shard_holds_up_only_its_own_schedules() {
+    let mut server = ScriptedServer::start().await;
+    let pools = vec![proto::PoolSnapshot { name: "near".into(), ..Default::default() }];
+    let unavailable_shards = vec!["b".into()];
+    server.reply("list_pools", Ok(proto::ListPoolsResponse { pools, unavailable_shards }));
+    let saved = || Ok(proto::PutRecurringResponse::default());
+    for answer in [saved(), saved(), Err(Status::invalid_argument("refused"))] {
+        server.reply("save_recurring", answer);
+    }
+    let mut worker = echoing(&server);
+    for pool in ["far", "near", ""] {
+        let mut schedule = NewSchedule::cron(pool, "@daily", crate::TaskSpec::new("echo", ()));
+        schedule.task.spec.pool = pool.into();
+        worker.schedule(schedule).unwrap();
+    }
+    worker.start().unwrap();
+    let stream = server.stream().await;
+    stream.accept();
+    let mut names = Vec::new();
+    soon(async {
+        while names.len() < 3 {
+            let puts = server.requests::<proto::RecurringRequest>("save_recurring");
+            names.extend(puts.into_iter().map(|put| put.name));
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    assert_eq!(names, ["near", "echo", "far"]);
+    soon(worker.wait_ready()).await.unwrap();
+}
