@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -11,7 +12,8 @@ import msgspec
 import pytest
 
 from cronoq import Client
-from cronoq_server._proto import attention_pb2, kinds_pb2, tasks_pb2
+from cronoq_server._proto import admin_pb2, attention_pb2, kinds_pb2, tasks_pb2
+from cronoq_server.api import calls
 from cronoq_server.api.attention import survey
 from cronoq_server.api.services.previews import preview
 from cronoq_server.engine import SECOND, TaskSpec
@@ -293,3 +295,17 @@ async def test_a_backlog_says_how_much_of_it_is_paused() -> None:
         (item,) = (await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())).items
         await worker.close()
         assert item.detail.endswith("Paused kinds account for 2 of 3 tasks.")
+
+
+async def test_a_pool_has_the_lost_commits_of_its_own_shard(edge: Edge) -> None:
+    """Its tasks may be among them. The settings of servers do not concern it."""
+
+    async def list_servers(_: object) -> admin_pb2.ListServersResponse:
+        listed = admin_pb2.ListServersResponse()
+        for shard in "", "other":
+            listed.servers.add(shard=shard, store_losses=["lost"], reload_failed=True)
+        return listed
+
+    asked = replace(calls.survey(edge.server.api.backend), list_servers=list_servers)
+    found = await asked.take("default", 0, 1, with_outboxes=False)
+    assert [(item.condition, item.name) for item in found.items] == [("store_loss", "")]

@@ -341,7 +341,8 @@ def survey(backend: Backend) -> Survey:
         list_workers=backend[LIST_WORKERS_PAGE],
         list_schedules=backend[LIST_RECURRING_PAGE],
         list_servers=backend[LIST_SERVERS],
-        list_outboxes=backend[LIST_OUTBOXES],
+        outboxes_of=lambda pool: backend.outboxes.of_pool(pool, backend.reader.default_pool),
+        shard_of=lambda pool: backend.shards.pool_owner(pool).name if backend.shards else "",
     )
 
 

@@ -50,6 +50,7 @@ NAMES_AT_ONCE: Final = 1000
 
 _WRITTEN_AT: Final = "(extract(epoch FROM at) * 1e6)::bigint * 1000"
 _AGE: Final = "greatest(0, extract(epoch FROM clock_timestamp() - at) * 1e9)::bigint"
+_IN_POOLS: Final = "($1::text[] IS NULL OR pool = ANY($1::text[]))"
 
 _CHECK: Final = """
 SELECT cronoq_outbox.version(), current_setting('transaction_read_only')::boolean,
@@ -384,22 +385,27 @@ class Database:
         query = "DELETE FROM cronoq_outbox.tasks WHERE (key, pool, tenant) = ($1, $2, $3)"
         return await self._change(query, entry.key, entry.pool, entry.tenant) > 0
 
-    async def waiting(self) -> tuple[int, Duration]:
-        """How many rows wait, and the age of the oldest."""
-        totals = "SELECT count(*), min(at) AS at FROM cronoq_outbox.tasks"
-        [(count, age)] = await self._fetch(f"SELECT count, {_AGE} FROM ({totals}) totals")
+    async def waiting(self, pools: Sequence[str] | None = None) -> tuple[int, Duration]:
+        """How many rows wait, in some pools or in all, and the age of the oldest."""
+        totals = f"SELECT count(*), min(at) AS at FROM cronoq_outbox.tasks WHERE {_IN_POOLS}"
+        [(count, age)] = await self._fetch(f"SELECT count, {_AGE} FROM ({totals}) totals", pools)
         return count, age
 
-    async def count_refused(self, limit: int | None = None) -> int:
+    async def count_refused(
+        self, limit: int | None = None, pools: Sequence[str] | None = None
+    ) -> int:
         """How many rows were refused, counted up to a limit."""
-        query = "SELECT count(*) FROM (SELECT FROM cronoq_outbox.refused LIMIT $1) counted"
-        return int((await self._fetch(query, limit))[0][0])
+        rows = f"SELECT FROM cronoq_outbox.refused WHERE {_IN_POOLS} LIMIT $2"
+        return int(
+            (await self._fetch(f"SELECT count(*) FROM ({rows}) counted", pools, limit))[0][0]
+        )
 
-    async def newest_refused(self, limit: int) -> list[Entry]:
+    async def newest_refused(self, limit: int, pools: Sequence[str] | None = None) -> list[Entry]:
         """Refused rows, newest first."""
         columns = ", ".join(Entry._fields)
-        query = f"SELECT {columns} FROM cronoq_outbox.refused ORDER BY id DESC LIMIT $1"
-        return [Entry(*record) for record in await self._fetch(query, limit)]
+        query = f"SELECT {columns} FROM cronoq_outbox.refused WHERE {_IN_POOLS}"
+        records = await self._fetch(f"{query} ORDER BY id DESC LIMIT $2", pools, limit)
+        return [Entry(*record) for record in records]
 
     async def refused_totals(self, pools: Sequence[str]) -> tuple[int, int]:
         """The number of the refused rows of some pools, and the sum of their ids."""

@@ -62,6 +62,8 @@ class Survey:
 
     Attributes:
         took_over_at: When this server took over from an earlier leader; None = it is the first.
+        outboxes_of: The outboxes with the rows of one pool, or with an empty name all rows.
+        shard_of: The name of a pool's shard; empty = there are no shards.
     """
 
     engine: EngineClient
@@ -73,7 +75,8 @@ class Survey:
     list_workers: Ask[admin_pb2.PageRequest, admin_pb2.ListWorkersResponse]
     list_schedules: Ask[admin_pb2.PageRequest, admin_pb2.ListRecurringResponse]
     list_servers: Ask[task_pb2.Empty, admin_pb2.ListServersResponse]
-    list_outboxes: Ask[task_pb2.Empty, admin_pb2.ListOutboxesResponse]
+    outboxes_of: Ask[str, list[admin_pb2.OutboxInfo]]
+    shard_of: Callable[[str], str]
 
     async def get_attention(
         self, request: attention_pb2.GetAttentionRequest
@@ -159,12 +162,16 @@ class Survey:
             found.notes.append("Your role cannot list tasks, so failures are not shown.")
         items += retries
         items += conditions.of_resources(load.resources, pool)
-        if not pool:
-            items += conditions.of_servers((await self.list_servers(empty)).servers)
+        of_servers = conditions.of_servers((await self.list_servers(empty)).servers)
+        if pool:
+            losses = (one for one in of_servers if one.condition == Condition.STORE_LOSS)
+            items += (one for one in losses if one.name == self.shard_of(pool))
+        else:
+            items += of_servers
             if (at := self.took_over_at()) is not None and now - at < TAKEOVER_SHOWN:
                 items.append(conditions.of_takeover(at, now))
-            for outbox in (await self.list_outboxes(empty)).outboxes if with_outboxes else ():
-                items += conditions.of_outbox(outbox)
+        for outbox in await self.outboxes_of(pool) if with_outboxes else ():
+            items += conditions.of_outbox(outbox)
         return found
 
     async def _unforgotten(

@@ -33,20 +33,36 @@ class OutboxCalls:
 
     async def list_outboxes(self, _request: task_pb2.Empty) -> admin_pb2.ListOutboxesResponse:
         """Each outbox with its counts and its newest refused rows."""
-        self._engine.leader()
-        async with self._lock:
-            infos = await asyncio.gather(*map(self._info, self._outboxes.running.values()))
-        return admin_pb2.ListOutboxesResponse(outboxes=infos)
+        return admin_pb2.ListOutboxesResponse(outboxes=await self.of_pool(""))
 
-    async def _info(self, outbox: Outbox) -> admin_pb2.OutboxInfo:
+    async def of_pool(self, pool: str, default_pool: str = "") -> list[admin_pb2.OutboxInfo]:
+        """The outboxes with only the rows of one pool, or with an empty name all rows.
+
+        One that is down is left out if it may not submit to that pool.
+        """
+        self._engine.leader()
+        names = [pool, ""] if pool == default_pool else [pool]
+        async with self._lock:
+            running = list(self._outboxes.running.values())
+            infos = await asyncio.gather(
+                *(self._info(one, names if pool else None) for one in running)
+            )
+        return [
+            info
+            for one, info in zip(running, infos, strict=True)
+            if not (pool and info.error) or one.config.pools is None or pool in one.config.pools
+        ]
+
+    async def _info(self, outbox: Outbox, pools: list[str] | None) -> admin_pb2.OutboxInfo:
         info = admin_pb2.OutboxInfo(name=outbox.config.name, error=outbox.relay.error)
         if info.error:
             return info
         try:
             with self._connect(outbox) as database:
-                info.waiting, age = await database.waiting()
-                info.oldest_s, info.refused = age / SECOND, await database.count_refused()
-                for row in await database.newest_refused(ROWS_SHOWN):
+                info.waiting, age = await database.waiting(pools)
+                info.oldest_s = age / SECOND
+                info.refused = await database.count_refused(pools=pools)
+                for row in await database.newest_refused(ROWS_SHOWN, pools):
                     info.refused_rows.add(
                         key=row.key, pool=row.pool, reason=row.reason, message=row.message
                     )
