@@ -122,3 +122,23 @@ async def test_ready_tasks_have_a_gap_where_no_leader_sampled(visit, monkeypatch
     }""")
     assert drawn[-4:] == [0, None, None, 1]
     await expect(tab.page.get_by_label("Ready tasks: default now unknown")).to_be_visible()
+
+
+async def test_critical_entries_come_before_all_warnings(visit) -> None:
+    """Even before a warning that is grouped with an earlier critical entry."""
+    listed = {
+        "pool_without_workers": "critical",
+        "outbox_blocked": "critical",
+        "pool_behind": "warning",
+    }
+    items = [
+        {"condition": name, "severity": severity, "title": name, "count": 1, "pool": "default"}
+        for name, severity in listed.items()
+    ]
+    found = {"items": items, "notes": [], "since_unix_ns": "0"}
+    tab = await visit()
+    await tab.page.route("**/v1/attention*", lambda route: route.fulfill(json=found))
+    await tab.go("", "Overview")
+    await expect(tab.page.get_by_label("Needs attention").locator("li")).to_contain_text(
+        list(listed)
+    )

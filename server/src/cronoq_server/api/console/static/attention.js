@@ -100,18 +100,20 @@ export function Attention({ values, pool }) {
   const isFirst = (item) => ["shard_unavailable", "memory_full", "sequence_held"].includes(item.condition);
   const since = found && new Date(millis((all ?? found).since_unix_ns)).toISOString();
   const sections = new Map();
+  // The server lists critical items first, and a section has one severity so that they stay there.
   for (const item of [...others.filter(isFirst), ...failures, ...others.filter((one) => !isFirst(one))]) {
     const look = (LOOKS[item.condition] ?? server("server"))(item, since);
     const key = JSON.stringify([item.condition, item.pool, item.kind, item.name, item.tenant, item.signature]);
-    if (!sections.has(look.noun)) sections.set(look.noun, []);
-    sections.get(look.noun).push(html`<${Item} key=${key} item=${item} look=${look} changed=${again}/>`);
+    const section = `${item.severity} ${look.noun}`;
+    if (!sections.has(section)) sections.set(section, { noun: look.noun, items: [] });
+    sections.get(section).items.push(html`<${Item} key=${key} item=${item} look=${look} changed=${again}/>`);
   }
   const isCounting = found?.more_failures && !all;
   const choose = (chosen) => { location.hash = `${pool ? "#/pool" : "#/"}${query({ name: pool, hours: chosen })}`; };
   return html`<section class="card" aria-label="Needs attention">
     <div class="head"><h2>Needs attention</h2><${Choice} label="Last" value=${hours} options=${PERIODS} onChange=${choose}/></div>
     <${Trouble} error=${error ?? countError}/>
-    ${[...sections].map(([noun, items]) => html`<${Items} key=${noun} noun=${noun} items=${items}/>`)}
+    ${[...sections].map(([section, { noun, items }]) => html`<${Items} key=${section} noun=${noun} items=${items}/>`)}
     ${isCounting && html`<p class="dim">Counting… ${counted(total(failures), "failure")} so far.</p>`}
     ${all?.more_failures && html`<p class="dim">Counted the newest ${counted(total(failures), "failure")}; there may be more.</p>`}
     ${!error && !found && html`<p class="dim">Checking…</p>`}
