@@ -201,3 +201,33 @@ async def test_an_endless_task_restarts_until_it_is_cancelled_by_force():
         assert await scheduler.cancel(task, force=True)
         assert (await scheduler.get(task)).status is Status.CANCELLED
         assert not [one async for one in scheduler.list(starter=task)]
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        lambda task: task.step_blocking("a", int),
+        lambda task: task.changed_blocking("a", before="b"),
+        lambda task: task.compensate_blocking("a", "undo"),
+    ],
+)
+async def test_a_sync_handler_cannot_record_under_a_manual_clock(record):
+    """The task fails with the cause and the remedy, even if the handler catches the error."""
+
+    def handle(task: cronoq.Attempt):
+        with contextlib.suppress(Exception):
+            record(task)
+
+    async with Scheduler(pools=[Pool("default", handle)], clock=ManualClock()) as scheduler:
+        with pytest.raises(cronoq.TaskFailedError, match=r"async handler.*manual clock"):
+            await scheduler.result(await scheduler.submit())
+
+
+async def test_a_sync_handler_can_wait_under_a_manual_clock():
+    """A wait suspends the task, so it does not block the event loop."""
+
+    def handle(task: cronoq.Attempt):
+        return task.subtask_blocking("child") if task.kind == "parent" else 7
+
+    async with Scheduler(pools=[Pool("default", handle)], clock=ManualClock()) as scheduler:
+        assert await scheduler.result(await scheduler.submit(kind="parent")) == 7

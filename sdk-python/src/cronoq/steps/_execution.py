@@ -102,7 +102,10 @@ class StepExecution:
     def run_blocking(self) -> Any:
         """See `run`."""
         if asyncio._get_running_loop() is not None:
-            text = "the blocking form would block the event loop; await the other"
+            text = (
+                "the blocking form would block the event loop; await the other in an async handler "
+                "(under a manual clock, sync handlers also run in the event loop)"
+            )
             raise self._journal.fail(f"step {self._name!r}: {text}")
         try:
             if self._begin():
