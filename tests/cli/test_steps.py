@@ -89,7 +89,7 @@ async def test_a_bulk_redrive_says_what_it_leaves(me, shop):
     """A dry run needs no confirmation."""
     await shop.failed_trip()
     out = await me.type("redrive", "--status", "failed", "--dry-run")
-    for text in ("0 of 1 would be put back", "1 refused", "1 subtasks skipped"):
+    for text in ("0 of 1 would be put back", "1 refused", "1 subtask skipped"):
         assert text in out
     done = await me.ask("redrive", "--status", "failed", "--from", "release", "-y")
     assert done == {"matched": 1, "changed": 1, "skipped_subtasks": 1}

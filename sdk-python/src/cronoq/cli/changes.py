@@ -19,7 +19,7 @@ from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome, Tas
 from .filters import task_filter, with_filter
 from .inputs import target
 from .root import FAILED, WRONG, CommandSession, app, session
-from .show import Output, entry_name, entry_outcome, plain
+from .show import Output, counted, entry_name, entry_outcome, plain
 from .tasks import PAGE_SIZE
 
 TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
@@ -328,19 +328,23 @@ def _change_all(
             )
         return counts, missing
 
-    if not (yes or dry_run):
-        preview, uncounted = run(dry_run=True)
-        found = f"{preview['matched']} tasks were found"
-        if preview["refused"]:
-            found += f", of which {preview['refused']} would be refused"
-        if preview["repeated_steps"]:
-            found += f", and {preview['repeated_steps']} finished steps would run again"
+    counts, uncounted = run(dry_run=dry_run or not yes)
+    if counts["matched"] and not (yes or dry_run):
+        found = (
+            "1 task was found"
+            if counts["matched"] == 1
+            else f"{counts['matched']} tasks were found"
+        )
+        if counts["refused"]:
+            found += f", of which {counts['refused']} would be refused"
+        if counts["repeated_steps"]:
+            found += f", and {counted(counts['repeated_steps'], 'finished step')} would run again"
         if not sys.stdin.isatty():
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
         typer.confirm(f"{found}. Continue?", abort=True, err=True)
         chosen = only_counted(here, pages, chosen, uncounted)
-    counts, _ = run(dry_run=dry_run)
+        counts, _ = run(dry_run=False)
     matched, refused, skipped = counts["matched"], counts["refused"], counts["skipped_subtasks"]
     if output.as_json:
         output.value({"matched": 0, "changed": 0, **+counts})
@@ -350,13 +354,13 @@ def _change_all(
     else:
         output.say(f"{counts['changed']} of {matched} {word}")
     if counts["repeated_steps"]:
-        output.say(f"{counts['repeated_steps']} finished steps would run again")
+        output.say(f"{counted(counts['repeated_steps'], 'finished step')} would run again")
     if refused:
         output.say(f"{refused} refused; {refusal}")
     if skipped:
         output.say(
-            f"{skipped} subtasks skipped; a subtask returns with its starter or by its id, "
-            "a compensation only by its id"
+            f"{counted(skipped, 'subtask')} skipped; a subtask returns with its starter or by "
+            "its id, a compensation only by its id"
         )
     return refused
 

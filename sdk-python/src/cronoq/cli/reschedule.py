@@ -18,6 +18,7 @@ from .filters import task_filter, with_filter
 from .inputs import instant, target, words
 from .operating import _seconds
 from .root import WRONG, CommandSession, app, session
+from .show import counted
 
 _CAUSES = {
     "dependency": "wait for a dependency",
@@ -85,10 +86,10 @@ def _reschedule_all(
     def run(*, dry_run: bool) -> BulkOutcome:
         return here.run(lambda client: client.reschedule_many(chosen, **change, dry_run=dry_run))
 
-    if asks:
-        preview = run(dry_run=True)
-        output.missing(preview.unavailable_shards)
-        found = f"{_movable(preview)} tasks would be rescheduled"
+    done = run(dry_run=dry_run or asks)
+    if asks and done.matched:
+        output.missing(done.unavailable_shards)
+        found = f"{counted(_movable(done), 'task')} would be rescheduled"
         if not sys.stdin.isatty():
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
@@ -97,9 +98,9 @@ def _reschedule_all(
             here,
             lambda client, wanted: partial(client.reschedule_many, wanted, **change),
             chosen,
-            set(preview.unavailable_shards),
+            set(done.unavailable_shards),
         )
-    done = run(dry_run=dry_run)
+        done = run(dry_run=dry_run)
     output.missing(done.unavailable_shards)
     output.is_incomplete = bool(done.unavailable_shards)
     if done.matched:

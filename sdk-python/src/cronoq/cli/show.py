@@ -384,3 +384,8 @@ def journal_row(entry: JournalEntry) -> Sequence[Any]:
     )
     shown = [one for one in details if one]
     return entry.kind, entry_name(entry), _entry_state(entry), entry.at, entry.attempt, shown
+
+
+def counted(count: int, noun: str) -> str:
+    """A number with its noun, such as `2 tasks`."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
