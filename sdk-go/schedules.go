@@ -164,6 +164,9 @@ func (c *Client) BackfillSchedule(
 	if err != nil {
 		return Backfill{}, err
 	}
+	for _, warning := range answer.GetWarnings() {
+		c.caller.options.Logger.WarnContext(ctx, "cronoq: "+warning, "schedule", request.Name)
+	}
 	return Backfill{Created: answer.GetCreated(), NextAt: instantPtr(answer.NextUnixNs)}, nil
 }
 

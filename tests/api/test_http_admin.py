@@ -117,7 +117,9 @@ async def test_past_occurrences_are_made(web: httpx.AsyncClient) -> None:
     }
     path = "/v1/schedules/nightly/backfill"
     dry = (await web.post(path, json=order | {"dry_run": True})).json()
-    assert dry == {"created": 3, "next_unix_ns": None}
+    (warning,) = dry["warnings"]
+    assert "overlap is `skip`" in warning
+    assert dry == {"created": 3, "next_unix_ns": None, "warnings": [warning]}
     assert (await web.post(path, json=order)).json() == dry
     assert len((await web.get("/v1/tasks?schedule=nightly")).json()["tasks"]) == 3
     ahead = await web.post(path, json=order | {"to_unix_ns": str(int(following) + hour)})

@@ -169,3 +169,27 @@ async def test_a_bulk_cancel_says_what_a_silent_worker_may_have_started(serve, c
     said = await terminal.type("cancel", "--status=ready", "--yes")
     assert said.startswith("1 of 2 cancelled\n1 refused; their worker does not answer")
     assert terminal.code == 5
+
+
+@pytest.mark.parametrize("line", ["cancel", "delete", "redrive", "reschedule --priority=low"])
+async def test_no_match_needs_no_confirmation(terminal: Terminal, line: str) -> None:
+    """The answer is the same as with `--yes`."""
+    words = (*line.split(), "--key", "absent")
+    assert "0 of 0" in await terminal.type(*words), terminal.errors
+    assert (terminal.code, terminal.errors) == (0, "")
+    assert await terminal.ask(*words) == await terminal.ask(*words, "--yes")
+
+
+@pytest.mark.parametrize(
+    ("overlap", "warning"),
+    [("skip", "come due"), ("queue_on_success", "end as skipped"), ("queue", ""), ("allow", "")],
+)
+async def test_a_backfill_warns_of_skips(terminal: Terminal, overlap: str, warning: str) -> None:
+    """Also in a dry run, but not if it creates nothing."""
+    await terminal.type("schedules", "put", "s", "0 0 29 2 *", "pay", "--overlap", overlap)
+    await terminal.type("cancel", (await terminal.ask("schedules", "trigger", "s"))["task_id"])
+    words = ("schedules", "backfill", "s", "2020-01-01", "2021-01-01")
+    for options in ["--dry-run"], []:
+        assert await terminal.ask(*words, *options) == {"created": 1}
+        assert warning in terminal.errors if warning else not terminal.errors
+    assert (await terminal.ask(*words), terminal.errors) == ({"created": 0}, "")

@@ -34,6 +34,7 @@ async def test_a_schedule_has_the_offsets_of_the_server(visit) -> None:
     await tab.page.get_by_label("to (in Asia/Kolkata)").fill("2023-04-02T09:01")
     await tab.page.get_by_role("button", name="Count…").click()
     await expect(tab.page.get_by_text("1 would be created")).to_be_visible()
+    await expect(tab.page.get_by_text("Warning: overlap is")).to_be_visible()
     assert not tab.complaints
     url = f"http://{tab.edge.server.http_address}/console-data/offsets"
     for query in "tz=Nowhere", "unix_s=x", "unix_s=" + "9" * 12, "unix_s=1&" * 17:

@@ -1852,7 +1852,9 @@ type BackfillRecurringResponse struct {
 	Created uint64 `protobuf:"varint,1,opt,name=created,proto3" json:"created,omitempty"`
 	// Where to continue, in Unix nanoseconds, if the range exceeds the limit of one call. Absent: the
 	// backfill is complete.
-	NextUnixNs    *int64 `protobuf:"varint,2,opt,name=next_unix_ns,json=nextUnixNs,proto3,oneof" json:"next_unix_ns,omitempty"`
+	NextUnixNs *int64 `protobuf:"varint,2,opt,name=next_unix_ns,json=nextUnixNs,proto3,oneof" json:"next_unix_ns,omitempty"`
+	// Human-readable notes on occurrences that will be skipped, also in a dry run. Empty: none.
+	Warnings      []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1899,6 +1901,13 @@ func (x *BackfillRecurringResponse) GetNextUnixNs() int64 {
 		return *x.NextUnixNs
 	}
 	return 0
+}
+
+func (x *BackfillRecurringResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 // A schedule whose next occurrences are wanted.
@@ -4846,11 +4855,12 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"to_unix_ns\x18\x03 \x01(\x03R\btoUnixNs\x12\x17\n" +
 	"\x04pool\x18\x04 \x01(\tH\x00R\x04pool\x88\x01\x01\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRunB\a\n" +
-	"\x05_pool\"m\n" +
+	"\x05_pool\"\x8f\x01\n" +
 	"\x19BackfillRecurringResponse\x12\x18\n" +
 	"\acreated\x18\x01 \x01(\x04R\acreated\x12%\n" +
 	"\fnext_unix_ns\x18\x02 \x01(\x03H\x00R\n" +
-	"nextUnixNs\x88\x01\x01B\x0f\n" +
+	"nextUnixNs\x88\x01\x01\x12 \n" +
+	"\bwarnings\x18\x03 \x03(\tB\x04\xa0\x9f\x19\bR\bwarningsB\x0f\n" +
 	"\r_next_unix_ns\"\xa6\x01\n" +
 	"\x17PreviewRecurringRequest\x12\x14\n" +
 	"\x04name\x18\x01 \x01(\tH\x00R\x04name\x121\n" +

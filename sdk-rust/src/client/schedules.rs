@@ -191,7 +191,7 @@ impl Client {
     ) -> Result<BackfillOutcome> {
         let ScheduleRef { name, pool } = schedule.into();
         let request = proto::BackfillRecurringRequest {
-            name,
+            name: name.clone(),
             from_unix_ns: unix_ns(start)?,
             to_unix_ns: unix_ns(end)?,
             pool,
@@ -200,6 +200,9 @@ impl Client {
         let answer = self
             .ask("backfill_schedule", rpc!(admin, backfill_recurring), request, dry_run)
             .await?;
+        for warning in &answer.warnings {
+            tracing::warn!(schedule = name, "{warning}");
+        }
         Ok(BackfillOutcome { created: answer.created, next_at: maybe_instant(answer.next_unix_ns) })
     }
 

@@ -2000,7 +2000,7 @@ pub struct BackfillRecurringRequest {
     pub dry_run: bool,
 }
 /// Outcome of a backfill.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackfillRecurringResponse {
     /// Occurrences created; in a dry run, those that would be.
     #[prost(uint64, tag="1")]
@@ -2009,6 +2009,9 @@ pub struct BackfillRecurringResponse {
     /// backfill is complete.
     #[prost(int64, optional, tag="2")]
     pub next_unix_ns: ::core::option::Option<i64>,
+    /// Human-readable notes on occurrences that will be skipped, also in a dry run. Empty: none.
+    #[prost(string, repeated, tag="3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A schedule whose next occurrences are wanted.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -315,6 +315,9 @@ export class AdminCalls {
       idempotent: dryRun,
       shape: BACKFILL_OPTIONS,
     });
+    for (const warning of answer.warnings) {
+      this.caller.settings.logger.warn(`schedule '${name}': ${warning}`);
+    }
     return { created: Number(answer.created), nextAt: maybeInstant(answer.nextUnixNs) };
   }
 

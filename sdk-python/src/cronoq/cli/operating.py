@@ -261,7 +261,8 @@ def backfill(
                 return created
             at = done.next_at
 
-    created = here.run(work)
+    with showing_warnings(here.output):
+        created = here.run(work)
     here.output.value({"created": created}) if here.output.as_json else here.output.say(
         f"{created} {'would be ' if dry_run else ''}created"
     )

@@ -306,6 +306,8 @@ class Operations:
         answer = await self._caller.call(
             _admin.BACKFILL_RECURRING, request, idempotent=dry_run, ends_at=ends_at
         )
+        for warning in answer.warnings:
+            log.warning("schedule %r: %s", name, warning, extra={"warning": warning})
         has_more = answer.HasField("next_unix_ns")
         next_at = instant_of(answer.next_unix_ns) if has_more else None
         return Backfill(created=answer.created, next_at=next_at)

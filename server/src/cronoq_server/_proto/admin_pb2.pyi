@@ -981,21 +981,27 @@ class BackfillRecurringResponse(_message.Message):
 
     CREATED_FIELD_NUMBER: _builtins.int
     NEXT_UNIX_NS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     created: _builtins.int
     """Occurrences created; in a dry run, those that would be."""
     next_unix_ns: _builtins.int
     """Where to continue, in Unix nanoseconds, if the range exceeds the limit of one call. Absent: the
     backfill is complete.
     """
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable notes on occurrences that will be skipped, also in a dry run. Empty: none."""
+
     def __init__(
         self,
         *,
         created: _builtins.int = ...,
         next_unix_ns: _builtins.int | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_next_unix_ns", b"_next_unix_ns", "next_unix_ns", b"next_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_unix_ns", b"_next_unix_ns", "created", b"created", "next_unix_ns", b"next_unix_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_unix_ns", b"_next_unix_ns", "created", b"created", "next_unix_ns", b"next_unix_ns", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__next_unix_ns: _TypeAlias = _typing.Literal["next_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__next_unix_ns: _TypeAlias = _typing.Literal["_next_unix_ns", b"_next_unix_ns"]  # noqa: Y015

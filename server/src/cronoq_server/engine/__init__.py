@@ -178,7 +178,7 @@ from cronoq_server.engine.schedules.cron import parse as parse_cron
 from cronoq_server.engine.schedules.cron_pattern import pitfalls
 from cronoq_server.engine.schedules.progress import new_schedule
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, stored_timetable, timetable
-from cronoq_server.engine.schedules.warnings import schedule_warnings
+from cronoq_server.engine.schedules.warnings import backfill_warnings, schedule_warnings
 from cronoq_server.engine.sequences.options import (
     predecessor_refused,
     sequence_conflict,
@@ -358,6 +358,7 @@ __all__ = [
     "timetable",
     "new_schedule",
     "read_zone",
+    "backfill_warnings",
     "schedule_warnings",
     "stored_timetable",
 ]

@@ -436,7 +436,11 @@ export interface BackfillRecurringResponse {
    * Where to continue, in Unix nanoseconds, if the range exceeds the limit of one call. Absent: the
    * backfill is complete.
    */
-  nextUnixNs?: bigint | undefined;
+  nextUnixNs?:
+    | bigint
+    | undefined;
+  /** Human-readable notes on occurrences that will be skipped, also in a dry run. Empty: none. */
+  warnings: string[];
 }
 
 /** A schedule whose next occurrences are wanted. */
@@ -3410,7 +3414,7 @@ export const BackfillRecurringRequest: MessageFns<BackfillRecurringRequest> = {
 };
 
 function createBaseBackfillRecurringResponse(): BackfillRecurringResponse {
-  return { created: 0n, nextUnixNs: undefined };
+  return { created: 0n, nextUnixNs: undefined, warnings: [] };
 }
 
 export const BackfillRecurringResponse: MessageFns<BackfillRecurringResponse> = {
@@ -3426,6 +3430,9 @@ export const BackfillRecurringResponse: MessageFns<BackfillRecurringResponse> = 
         throw new globalThis.Error("value provided for field message.nextUnixNs of type int64 too large");
       }
       writer.uint32(16).int64(message.nextUnixNs);
+    }
+    for (const v of message.warnings) {
+      writer.uint32(26).string(v!);
     }
     return writer;
   },
@@ -3459,6 +3466,14 @@ export const BackfillRecurringResponse: MessageFns<BackfillRecurringResponse> = 
             message.nextUnixNs = reader.int64() as bigint;
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.warnings.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3480,6 +3495,7 @@ export const BackfillRecurringResponse: MessageFns<BackfillRecurringResponse> = 
     message.nextUnixNs = (object.nextUnixNs !== undefined && object.nextUnixNs !== null)
       ? BigInt(object.nextUnixNs)
       : undefined;
+    message.warnings = object.warnings?.map((e) => e) || [];
     return message;
   },
 };

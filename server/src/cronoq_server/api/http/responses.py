@@ -426,6 +426,7 @@ class Backfilled(Answer, kw_only=True):
     next_unix_ns: Annotated[
         Digits | None, Meta(description="Where to continue. null: the range is done.")
     ]
+    warnings: Annotated[list[str], Meta(description="Of occurrences that will be skipped.")] = []
 
 
 class Occurrences(Answer, kw_only=True):

@@ -41,6 +41,7 @@ from cronoq_server.engine import (
     StoredSchedule,
     Triggered,
     TriggerSchedule,
+    backfill_warnings,
     new_schedule,
     schedule_warnings,
     stored_timetable,
@@ -284,6 +285,7 @@ class OperatorCalls:
             raise validators.invalid("to_unix_ns", "must not be before from_unix_ns")
         if end > self._engine.wall():
             raise validators.invalid("to_unix_ns", "must not be in the future")
+        warnings = backfill_warnings(await self._stored(request))
         done = await self._engine.ask(
             Backfilled,
             lambda call: BackfillSchedule(call, name, start, end - 1, request.dry_run, scope),
@@ -291,7 +293,11 @@ class OperatorCalls:
         if not request.dry_run:
             facts = {"from_unix_ns": start, "to_unix_ns": end, "created": done.created}
             audit.record(caller(), Operation.BACKFILL_SCHEDULE, schedule=name, **facts)
-        return admin_pb2.BackfillRecurringResponse(created=done.created, next_unix_ns=done.next_at)
+        return admin_pb2.BackfillRecurringResponse(
+            created=done.created,
+            next_unix_ns=done.next_at,
+            warnings=warnings if done.created else (),
+        )
 
     async def preview_schedule(
         self, request: admin_pb2.PreviewRecurringRequest

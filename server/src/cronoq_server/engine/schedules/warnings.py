@@ -36,6 +36,21 @@ def schedule_warnings(stored: StoredSchedule) -> list[str]:
     return found
 
 
+def backfill_warnings(stored: StoredSchedule) -> list[str]:
+    """Returns a note if a backfill's occurrences are skipped, or cause others to be."""
+    if stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and stored.chain_broken:
+        return [
+            "`queue_on_success` has stopped this schedule, so backfilled occurrences end as "
+            "skipped and run only if redriven; put the schedule again before a backfill"
+        ]
+    if stored.spec.overlap == Overlap.SKIP and stored.next_at is not None and not stored.paused:
+        return [
+            "overlap is `skip`, so occurrences that come due before the backfilled ones have "
+            "ended are skipped; backfill those afterwards, or set overlap to `queue`"
+        ]
+    return []
+
+
 def _follows_real_time(stored: StoredSchedule) -> bool:
     if stored.spec.every:
         return not stored.counts_local_days

@@ -168,34 +168,39 @@ function Backfill({ path, named, zone }) {
   // A plan is offered only while the form shows the range that was counted.
   const [edits, setEdits] = useState(0);
   async function run(body, dry) {
+    const warnings = new Set();
     let created = 0;
     let from = body.from_unix_ns;
     do {
       const step = await call(`${path}/backfill${named}`, { method: "POST", body: { ...body, from_unix_ns: from, dry_run: dry } });
       created += step.created;
+      step.warnings?.forEach((text) => warnings.add(text));
       from = step.next_unix_ns;
     } while (from);
-    return created;
+    return { created, warning: [...warnings].map((text) => ` Warning: ${text}.`).join("") };
   }
   async function preview(event) {
     event.preventDefault();
     const form = new FormData(event.target);
     try {
       const body = { from_unix_ns: await instantIn(form.get("from"), zone), to_unix_ns: await instantIn(form.get("to"), zone) };
-      setPlan({ body, edits, created: await run(body, true) });
+      setPlan({ body, edits, ...await run(body, true) });
       setNote(null);
     } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
   async function go() {
     const { body } = plan;
     setPlan(null);
-    try { setNote({ kind: "good", text: `${count(await run(body, false))} created.` }); } catch (error) { setNote({ kind: "bad", text: error.message }); }
+    try {
+      const { created, warning } = await run(body, false);
+      setNote({ kind: warning ? "warn" : "good", text: `${count(created)} created.${warning}` });
+    } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
   return html`<form class="row" onSubmit=${preview} onInput=${() => setEdits(edits + 1)}>
     <label>Backfill from<input type="datetime-local" name="from" required/></label>
     <label>to (in ${zone})<input type="datetime-local" name="to" required/></label>
     <button>Count…</button>
-    ${plan?.edits === edits && html`<span class="note warn" role="status">${count(plan.created)} would be created. <button type="button" class="main" disabled=${!plan.created} onClick=${go}>Create them</button></span>`}
+    ${plan?.edits === edits && html`<span class="note warn" role="status">${count(plan.created)} would be created.${plan.warning} <button type="button" class="main" disabled=${!plan.created} onClick=${go}>Create them</button></span>`}
     ${note && html`<span class=${`note ${note.kind}`} role="status">${note.text}</span>`}
   </form>`;
 }
