@@ -51,6 +51,7 @@ async def test_a_shard_that_was_not_counted_is_not_changed(
         async with Client(str(edge.server.address)) as client:
             tasks = [await client.submit(TaskSpec("k", pool="llm"))]
             await cluster.stop("cpu")
+            await cluster.agree("cpu")
             await page.goto(f"http://{edge.server.http_address}/#/pool?name=default")
             await expect(page.get_by_role("main")).to_contain_text("too old for this page: cpu")
             await expect(page.get_by_role("main")).not_to_contain_text("No such pool")
@@ -89,6 +90,7 @@ async def test_a_shard_that_returns_after_the_recheck_is_not_changed(
         async with Client(str(edge.server.address)) as client:
             tasks = [await client.submit(TaskSpec(kind, pool="llm")) for kind in "ab"]
             await cluster.stop("cpu")
+            await cluster.agree("cpu")
             for name in "tenants", "workers", "resources", "kinds", "schedules", "tasks":
                 await page.goto(f"http://{edge.server.http_address}/#/{name}?text=absent")
                 await expect(page.locator("h1")).to_have_text(name.title())
@@ -163,6 +165,7 @@ async def test_failures_of_a_shard_with_lower_ids_are_shown(shared_browser):
             await page.get_by_role("link", name=f"{FAILURES} failed of acme").wait_for()
 
             await cluster.stop("cpu")
+            await cluster.agree("cpu")
             rates = Rates()
             rates.take(await client.snapshot(), 0)
             rates.take(view, 1)
