@@ -42,6 +42,20 @@ def test_a_superseding_start_takes_its_predecessors_booking(count):
     assert world.snapshot().pools[0].reservations == 1
 
 
+@pytest.mark.parametrize("is_in_batch", [False, True])
+def test_a_booking_is_taken_over_past_a_task_that_does_not_supersede(is_in_batch):
+    """EN-130: a batch is admitted if its tasks would be one by one."""
+    world = World(PoolSettings("default", max=2))
+    rest = spec(sequence=LATEST.sequence), LATEST
+    if is_in_batch:
+        ids = world.submit(LATEST, *rest).ids
+    else:
+        ids = [world.add(LATEST), *world.submit(*rest).ids]
+    assert [world.status(one) for one in ids] == [Status.CANCELLED, Status.READY, Status.BLOCKED]
+    world.cancel(ids[1])
+    assert world.snapshot().pools[0].reservations == 1
+
+
 @pytest.mark.parametrize("delay", [SECOND, 9 * SECOND])
 def test_a_delay_beyond_the_fixed_start_is_reported(delay):
     """One that ends before the start is met."""

@@ -72,14 +72,14 @@ def staying_and_leaving(
     leaving: dict[int, Task] = {}
     for planned in plan:
         spec = planned.spec
-        if not spec.sequence:
+        if not spec.supersede:
             continue
         before = last.get(sequence_of(spec))
         last[sequence_of(spec)] = planned
-        if spec.supersede and before is None:
+        if before is None:
             waiting, started = _superseded_by(state, spec)
             leaving |= {old.id: old for old in (*waiting, started) if old is not None}
-        elif spec.supersede and before is not None and before.spec.supersede:
+        else:
             replaced.add(before.index)
     return [planned for planned in plan if planned.index not in replaced], list(leaving.values())
 
