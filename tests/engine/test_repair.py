@@ -345,6 +345,72 @@ def test_rewind_keeps_a_sibling_that_an_earlier_rewind_repeated():
         world.suspend(sleep(name, 0))
 
 
+@pytest.mark.parametrize("repeated_by", ["retry", "redrive", "rewind"])
+@pytest.mark.parametrize(("overlaps", "names"), [(1, ["label"]), (0, ["label", "debit"])])
+def test_rewind_places_a_repeated_step_by_its_earlier_try(repeated_by, overlaps, names):
+    """EN-173: a debit that began beside the label is not made twice because it once failed."""
+    world = start()
+    world.record("order")
+    world.record("label")
+    is_retry = repeated_by == "retry"
+    world.record("debit", failure="down", overlaps=overlaps, will_retry=is_retry, tries=1)
+    if is_retry:
+        world.suspend()
+    else:
+        world.give_up(["debit"])
+        world.redrive(Rewind("debit") if repeated_by == "rewind" else None)
+    world.record("debit")
+    world.record("ship")
+    world.give_up()
+
+    assert "debit" in forgotten(world.redrive(Rewind("order"), dry_run=True))
+    assert forgotten(world.redrive(Rewind("label"))) == [*names, "ship"]
+
+
+def test_rewind_keeps_a_sibling_of_an_earlier_try_of_the_entry():
+    """EN-173: the two steps succeed in different attempts, and neither in the one they shared."""
+    world = start()
+    world.record("label", failure="down", will_retry=True, tries=1)
+    world.record("debit", failure="down", overlaps=1)
+    world.suspend()
+    world.record("label")
+    world.give_up(["debit"])
+    world.redrive(Rewind("debit"))
+    world.record("debit")
+    world.give_up()
+
+    assert forgotten(world.redrive(Rewind("label"))) == ["label"]
+
+
+def test_try_from_before_an_entry_began_is_not_its_sibling():
+    """EN-173: new code looks up an account for the debit, and each rewind repeats both."""
+    world = start()
+    world.record("debit", failure="no account")
+    world.give_up(["debit"])
+    world.redrive()
+    for _ in range(2):
+        world.record("account")
+        world.record("debit")
+        world.give_up()
+
+        assert forgotten(world.redrive(Rewind("account"))) == ["account", "debit"]
+
+
+def test_try_that_followed_a_forgotten_failure_is_not_its_sibling():
+    """EN-173: old code went on without an account, and new code insists on one."""
+    world = start()
+    world.record("account", failure="down")
+    world.record("debit", failure="no account")
+    for name in ("debit", "account"):
+        world.give_up([name])
+        assert forgotten(world.redrive()) == [name]
+    world.record("account")
+    world.record("debit")
+    world.give_up()
+
+    assert forgotten(world.redrive(Rewind("account"))) == ["account", "debit"]
+
+
 def test_wait_that_opens_again_has_not_acted_on_the_failure_of_its_sibling():
     """EN-169: the server reopens the subtask, and the handler reopens the sleep afterwards."""
     world = start()

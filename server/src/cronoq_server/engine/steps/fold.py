@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -33,6 +33,15 @@ def marker(at: Instant, attempt: int, generation: int, rows: tuple[int, ...] = (
     return JournalEntry(REDRIVE_MARKER, "", _OPEN, at, attempt, generation=generation, forgets=rows)
 
 
+class Try(NamedTuple):
+    """A record of a step that was replaced or forgotten; see `Fold.horizons`."""
+
+    attempt: int
+    generation: int
+    is_outcome: bool
+    horizons: tuple[int, int]
+
+
 class Fold:
     """The entries of the rows added so far.
 
@@ -43,6 +52,7 @@ class Fold:
         rows: The row that identifies each entry: its last, or a compensation's registration.
         horizons: For steps that began beside others, the rows from which on successes, and failed
             steps, had not reached the handler. Any other step began after all earlier rows.
+        earlier_tries: For steps that were retried or redriven, their former records, oldest first.
     """
 
     __slots__ = (
@@ -53,6 +63,7 @@ class Fold:
         "_last_attempt",
         "_records",
         "_rejoined",
+        "earlier_tries",
         "entries",
         "horizons",
         "rows",
@@ -62,6 +73,7 @@ class Fold:
         self.entries: dict[Key, JournalEntry] = {}
         self.rows: dict[Key, int] = {}
         self.horizons: dict[Key, tuple[int, int]] = {}
+        self.earlier_tries: dict[Key, list[Try]] = {}
         self._count = 0
         self._generation = 0
         self._last_attempt = 0  # that recorded a step or wait
@@ -98,9 +110,17 @@ class Fold:
         if earlier is not None:
             if earlier.state != _OPEN or (row.state == _OPEN and row.tries <= earlier.tries):
                 return
+            self._keep_try(key, earlier)
             del self.entries[key]
             row = replace(row, generation=earlier.generation)
         self._record(key, row)
+
+    def _keep_try(self, key: Key, step: JournalEntry) -> None:
+        if step.state != _OPEN or step.tries:  # any other only keeps an idempotency key
+            row = self.rows[key]
+            horizons = self.horizons.get(key, (row, row))
+            earlier = Try(step.attempt, step.generation, step.state != _OPEN, horizons)
+            self.earlier_tries.setdefault(key, []).append(earlier)
 
     def _add_compensation(self, row: JournalEntry) -> None:
         key = (True, row.name)
@@ -166,6 +186,7 @@ class Fold:
         self.rows[_RESTART_KEY] = self._count
         self._generation = row.generation
         self._failures = []
+        self.earlier_tries.clear()
         self._forgotten_waits.clear()
 
     def _redrive(self, row: JournalEntry) -> None:
@@ -187,6 +208,7 @@ class Fold:
         for key, entry in self.entries.items():
             is_forgotten = self.rows[key] in forgotten
             if entry.kind == _STEP and (is_forgotten or entry.state == _OPEN):
+                self._keep_try(key, entry)
                 if not is_rewind and keeps_older_key(entry, row.generation):
                     kept[key] = JournalEntry(
                         _STEP, entry.name, _OPEN, row.at, row.attempt, generation=entry.generation

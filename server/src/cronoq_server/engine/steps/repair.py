@@ -7,6 +7,8 @@ here is a pure function of stored rows, so the runtime can use it to find the su
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -177,7 +179,11 @@ class _Outcomes:
         if entry.kind in WAITS:
             # Waits of one attempt opened together, and no step runs beside them.
             return self._step_row < row or self._wait_attempt < (entry.opened_in or entry.attempt)
-        successes, failures = self._journal.horizons.get(key, (row, row))
+        return self.precede_try(self._journal.horizons.get(key, (row, row)))
+
+    def precede_try(self, horizons: tuple[int, int]) -> bool:
+        """The same for one try of a step."""
+        successes, failures = horizons
         return self._success_row < successes or self._failure_row < failures
 
 
@@ -187,11 +193,42 @@ def _rewound(journal: Fold, calls: dict[Key, JournalEntry], rewind: Rewind) -> s
         return set(calls)
     found: set[Key] = set()
     outcomes = _Outcomes(journal)
+    by_first_attempt: defaultdict[int, _Outcomes] = defaultdict(lambda: _Outcomes(journal))
     for key in sorted(calls, key=journal.rows.__getitem__):
-        if _name_of(calls[key]) == rewind.entry or outcomes.precede(key):
+        if _name_of(calls[key]) == rewind.entry or (
+            outcomes.precede(key) and not _was_tried_beside(journal, key, by_first_attempt)
+        ):
             found.add(key)
             outcomes.add(key)
+            by_first_attempt[_first_attempt(journal, key)].add(key)
     return found
+
+
+def _first_attempt(journal: Fold, key: Key) -> int:
+    """The attempt of an entry's first record since it was last rewound or lost an outcome."""
+    entry = journal.entries[key]
+    attempt = entry.attempt
+    for earlier in reversed(journal.earlier_tries.get(key, ())):
+        if earlier.is_outcome or earlier.generation != entry.generation:
+            break
+        attempt = earlier.attempt
+    return attempt
+
+
+def _was_tried_beside(journal: Fold, key: Key, by_first_attempt: dict[int, _Outcomes]) -> bool:
+    """Whether earlier tries of a step show that it waits for none of these outcomes.
+
+    A try from before an entry's first attempt shows nothing: new code may have added that entry.
+    """
+    tries = journal.earlier_tries.get(key)
+    if not tries:
+        return False
+    for attempt, outcomes in by_first_attempt.items():
+        if outcomes.precede(key):
+            index = bisect_left(tries, attempt, key=lambda each: each.attempt)
+            if index == len(tries) or outcomes.precede_try(tries[index].horizons):
+                return False
+    return True
 
 
 def _never_woke(calls: dict[Key, JournalEntry], end: StatusChanged) -> set[Key]:
