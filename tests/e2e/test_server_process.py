@@ -206,6 +206,35 @@ async def test_hangup_reads_the_configuration_again(tmp_path: Path) -> None:
         assert (await tasks.Submit(tasks_pb2.SubmitRequest(), metadata=metadata)).id
 
 
+HANGUP_WHILE_IMPORTING = """
+import os, signal, sys
+from cronoq_server.cli import main
+def hang_up(event, arguments):
+    if event == "import" and arguments[0] == "grpc":
+        os.kill(os.getpid(), signal.SIGHUP)
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+sys.addaudithook(hang_up)
+sys.exit(main())
+"""
+
+
+async def test_hangup_during_the_start_is_a_reload() -> None:
+    """A supervisor may reload a server that it has only just started."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", HANGUP_WHILE_IMPORTING, *ANY_PORTS, stderr=asyncio.subprocess.PIPE
+    )
+    assert process.stderr is not None
+    awaited = {"settings_reloaded", "server_ready"}
+    try:
+        while awaited and (line := await process.stderr.readline()):
+            awaited.discard(json.loads(line)["action"])
+    finally:
+        if process.returncode is None:
+            process.terminate()
+        await process.communicate()
+    assert (awaited, process.returncode) == (set(), 0)
+
+
 async def test_log_is_text_on_a_terminal() -> None:
     """Its first line here is the warning about a misspelled variable."""
     screen, terminal = os.openpty()

@@ -585,6 +585,7 @@ async def _until_signal(
         loop.add_signal_handler(number, on_signal)
     if reread is not None:
         loop.add_signal_handler(signal.SIGHUP, _reload, server, reread)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # blocked by `cli.main`
     return await server.run(announce)
 
 

@@ -99,7 +99,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if sys.platform == "win32":
         print(f"cronoq-server: {UNSUPPORTED_SYSTEM}", file=sys.stderr)
         return WRONG_CONFIG
-    return _serve(config, lambda: configured(given), overrides, test_clock=given.test_clock)
+    # An early reload would kill the process. It stays pending until the server has its handler.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+    try:
+        return _serve(config, lambda: configured(given), overrides, test_clock=given.test_clock)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def configured(given: argparse.Namespace, warnings: list[str] | None = None) -> Config:
