@@ -33,7 +33,7 @@ EXPOSE 7070 7071 7072
 # server.metrics_addr to port 7072, which the check below asks as well as Prometheus does.
 # It asks whether the process lives, not whether it leads: standbys must not be restarted.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 \
-    CMD ["python", "-c", "import urllib.request as u; u.urlopen('http://127.0.0.1:7072/healthz', timeout=2)"]
+    CMD ["python", "-c", "import urllib.request as u; u.build_opener(u.ProxyHandler({})).open('http://127.0.0.1:7072/healthz', timeout=2)"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["cronoq-server"]
 CMD ["--config", "/etc/cronoq/cronoq.toml"]

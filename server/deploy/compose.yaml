@@ -18,7 +18,8 @@ x-server: &server
     database:
       condition: service_healthy
   environment:
-    DATABASE_URL: postgresql://cronoq:${POSTGRES_PASSWORD:?set it}@database/cronoq
+    DATABASE_URL: postgresql://cronoq@database/cronoq
+    PGPASSWORD: ${POSTGRES_PASSWORD:?set it}
     CRONOQ_ADMIN_TOKEN: ${CRONOQ_ADMIN_TOKEN:?set it}
     CRONOQ_WORKER_TOKEN: ${CRONOQ_WORKER_TOKEN:?set it}
   volumes:

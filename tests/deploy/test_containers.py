@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import configparser
 import json
+import os
 import re
 import subprocess
 import sys
@@ -24,6 +25,7 @@ COMPOSE = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))
 SERVERS = {name: one for name, one in COMPOSE["services"].items() if name != "database"}
 TOKENS = {
     "DATABASE_URL": "postgresql://cronoq@database/cronoq",
+    "PGPASSWORD": "a/b%41",
     "CRONOQ_ADMIN_TOKEN": "a" * 16,
     "CRONOQ_WORKER_TOKEN": "w" * 16,
 }
@@ -106,7 +108,9 @@ async def test_health_check_asks_whether_the_process_lives() -> None:
     def outcome(port: int) -> int:
         program = check[2].replace(":7072/", f":{port}/")
         assert program != check[2]
-        done = subprocess.run([sys.executable, "-c", program], capture_output=True)
+        # Docker passes its client's proxy settings on to containers. This proxy is unusable.
+        proxied = {**os.environ, "http_proxy": "unusable://127.0.0.1", "no_proxy": ""}
+        done = subprocess.run([sys.executable, "-c", program], capture_output=True, env=proxied)
         return done.returncode
 
     async with serving() as edge:
@@ -193,3 +197,16 @@ def test_unit_does_not_repeat_what_cannot_succeed() -> None:
     assert unit["RestartPreventExitStatus"] == str(cli.WRONG_CONFIG)
     assert "ExecStartPre" not in unit  # RestartPreventExitStatus does not apply to it
     assert "-HUP" in unit["ExecReload"]
+
+
+def test_unit_restarts_a_server_that_an_early_reload_killed() -> None:
+    """By default, systemd counts death by SIGHUP as a clean stop."""
+    assert Unit()["Service"]["RestartForceExitStatus"] == "SIGHUP"
+
+
+def test_compose_keeps_the_password_out_of_the_address() -> None:
+    """Compose cannot escape a `/` or `%` in it."""
+    password = COMPOSE["services"]["database"]["environment"]["POSTGRES_PASSWORD"]
+    for one in SERVERS.values():
+        assert one["environment"]["DATABASE_URL"] == TOKENS["DATABASE_URL"]
+        assert one["environment"]["PGPASSWORD"] == password
