@@ -231,3 +231,10 @@ def test_dashboard_variables_use_exported_labels() -> None:
         if one["type"] == "query":
             metric, label = re.fullmatch(r"label_values\((\w+), (\w+)\)", one["query"]).groups()  # type: ignore[union-attr]
             assert label in labels[metric]
+
+
+def test_dashboard_stats_show_the_present() -> None:
+    """The last value of a range query would show a leader after all servers have gone."""
+    stats = [panel for panel in DASHBOARD["panels"] if panel["type"] == "stat"]
+    modes = {(one.get("instant"), one.get("range")) for stat in stats for one in stat["targets"]}
+    assert modes == {(True, False)}
