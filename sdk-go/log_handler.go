@@ -107,10 +107,11 @@ func formatOf(next slog.Handler) lineFormat {
 }
 
 type logHandler struct {
-	next        slog.Handler // Nil for an AttemptLogHandler, which has a level instead.
-	level       slog.Leveler
-	format      lineFormat
-	derivations []func(slog.Handler) slog.Handler
+	next   slog.Handler // Nil for an AttemptLogHandler, which has a level instead.
+	level  slog.Leveler
+	format lineFormat
+	groups []string // Those of WithGroup.
+	bound  string   // The attributes of WithAttrs, formatted at once since their values may change.
 }
 
 func (h *logHandler) Enabled(ctx context.Context, level slog.Level) bool {
@@ -120,21 +121,26 @@ func (h *logHandler) Enabled(ctx context.Context, level slog.Level) bool {
 	return level >= h.level.Level() && AttemptFrom(ctx) != nil
 }
 
-func (h *logHandler) derive(derivation func(slog.Handler) slog.Handler) slog.Handler {
+func (h *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
 	derived := *h
-	derived.derivations = append(slices.Clip(h.derivations), derivation)
+	if h.format.hasAttributes {
+		var record slog.Record
+		record.AddAttrs(attrs...)
+		derived.bound += h.attributesOf(context.Background(), record)
+	}
 	if h.next != nil {
-		derived.next = derivation(h.next)
+		derived.next = h.next.WithAttrs(slices.Clone(attrs))
 	}
 	return &derived
 }
 
-func (h *logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return h.derive(func(from slog.Handler) slog.Handler { return from.WithAttrs(slices.Clone(attrs)) })
-}
-
 func (h *logHandler) WithGroup(name string) slog.Handler {
-	return h.derive(func(from slog.Handler) slog.Handler { return from.WithGroup(name) })
+	derived := *h
+	derived.groups = append(slices.Clip(h.groups), name)
+	if h.next != nil {
+		derived.next = h.next.WithGroup(name)
+	}
+	return &derived
 }
 
 func (h *logHandler) Handle(ctx context.Context, record slog.Record) error {
@@ -152,6 +158,15 @@ func (h *logHandler) line(ctx context.Context, record slog.Record) string {
 	if !h.format.hasAttributes {
 		return record.Message
 	}
+	message := ""
+	if attr := h.format.apply(nil, slog.String(slog.MessageKey, record.Message)); attr.Key != "" {
+		message = attr.Value.String()
+	}
+	return message + h.bound + h.attributesOf(ctx, record)
+}
+
+// attributesOf formats a record's attributes, each after a space.
+func (h *logHandler) attributesOf(ctx context.Context, record slog.Record) string {
 	var attributes strings.Builder
 	builtIns := 0
 	var text slog.Handler = slog.NewTextHandler(&attributes, &slog.HandlerOptions{
@@ -166,19 +181,15 @@ func (h *logHandler) line(ctx context.Context, record slog.Record) string {
 			return h.format.apply(groups, attr)
 		},
 	})
-	for _, derivation := range h.derivations {
-		text = derivation(text)
+	for _, name := range h.groups {
+		text = text.WithGroup(name)
 	}
 	record.Time, builtIns = time.Time{}, 2 // The level and the message come first.
 	_ = text.Handle(ctx, record)           // A strings.Builder does not fail.
-	message := ""
-	if attr := h.format.apply(nil, slog.String(slog.MessageKey, record.Message)); attr.Key != "" {
-		message = attr.Value.String()
-	}
 	if rest := strings.TrimSpace(attributes.String()); rest != "" {
-		return message + " " + rest
+		return " " + rest
 	}
-	return message
+	return ""
 }
 
 func (f lineFormat) apply(groups []string, attr slog.Attr) slog.Attr {

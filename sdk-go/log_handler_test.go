@@ -90,3 +90,18 @@ func TestLogHandler_KeepsTheSettingsOfTheInitialHandler(t *testing.T) {
 		t.Errorf("got %q", output.String())
 	}
 }
+
+// Like slog's own handlers, it reads a value in With, after which the program may change it.
+func TestLogHandler_ReadsValuesWhenTheyAreBound(t *testing.T) {
+	order := map[string]string{"state": "new"}
+	logger := slog.New(LogHandler(slog.NewTextHandler(io.Discard, nil))).
+		With("order", order).WithGroup("a").With("b", 1).WithGroup("c")
+	order["state"] = "paid"
+	result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		logger.InfoContext(ctx, "seen", "d", 2)
+		return nil
+	})
+	if want := "seen order=map[state:new] a.b=1 a.c.d=2"; result.Lines[0] != want {
+		t.Errorf("got %q", result.Lines)
+	}
+}
