@@ -37,3 +37,12 @@ it("does not silence a logger that writes to logStream alone", async () => {
   assert.deepEqual(await captured(setUp("process.stdout"), body), [error + info, "", [info]]);
   assert.deepEqual(await captured(setUp("null"), body), ["", "", [info]]);
 });
+
+it("recognises upper-case, syslog and custom numeric levels", async () => {
+  const lines = (...levels: unknown[]): string[] =>
+    levels.map((level) => JSON.stringify({ level }));
+  const severe = lines("ERROR", "WARN", "crit", "alert", "emerg", 45, 55);
+  const all = JSON.stringify([...severe, ...lines("INFO", "notice", 35, 3, 200, null)]);
+  const [, errors] = await captured(`for (const line of ${all}) logStream().write(line)`, "");
+  assert.equal(errors, severe.join(""));
+});

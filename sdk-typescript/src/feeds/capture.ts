@@ -19,7 +19,7 @@ const CONSOLE_LEVELS = [
 const JSON_LEVELS: readonly [LogLevel, readonly unknown[]][] = [
   ["debug", [10, 20, "trace", "debug", "verbose", "silly"]],
   ["warning", [40, "warn", "warning"]],
-  ["error", [50, 60, "error", "fatal"]],
+  ["error", [50, 60, "error", "fatal", "critical", "crit", "alert", "emerg"]],
 ];
 
 interface Capture {
@@ -135,7 +135,9 @@ export function logStream(destination?: { write(text: string): unknown } | null)
 function levelOf(line: string): LogLevel {
   try {
     const { level } = (line.startsWith("{") ? JSON.parse(line) : {}) as { level?: unknown };
-    return JSON_LEVELS.find(([, names]) => names.includes(level))?.[0] ?? "info";
+    // A custom number counts as the standard level below it.
+    const key = typeof level === "number" ? level - (level % 10) : String(level).toLowerCase();
+    return JSON_LEVELS.find(([, names]) => names.includes(key))?.[0] ?? "info";
   } catch {
     return "info";
   }
