@@ -19,7 +19,7 @@ pub(crate) struct Marks<'a> {
     /// The strings of the payload that `runs` marks as text.
     texts: Option<&'a BTreeSet<Vec<u8>>>,
     /// Whether the type has refused the payload, perhaps since serde's buffer converts nothing.
-    /// The reader then gives it number keys as text, and an enum's tag before its content.
+    /// The reader then gives it an enum's tag before its content.
     pub(crate) is_retry: bool,
 }
 

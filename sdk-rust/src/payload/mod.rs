@@ -19,6 +19,7 @@ mod lossless;
 mod marks;
 mod msgpack;
 mod node_buffers;
+mod number_keys;
 mod offsets;
 mod raw_bytes;
 pub(crate) mod read_typed;
@@ -352,6 +353,11 @@ fn read_checked(
     }
     if outcome.is_err() && !marks.is_retry {
         return read_checked(payload, syntax, marks.for_retry(), is_strict, read).or(outcome);
+    }
+    let rekeyed = outcome.is_err().then(|| number_keys::as_text(&reading, read)).flatten();
+    if let Some(payload) = &rekeyed {
+        reading.payload = payload;
+        (outcome, reading.seen) = watched::observe(|| reading.repeat(read));
     }
     outcome?;
     losses::check(&reading, read)?;

@@ -197,7 +197,6 @@ macro_rules! integers {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
             if !(self.is_key && self.is_text()) {
-                self.is_key = false;
                 return self.deserialize_any(visitor);
             }
             let digits = self.text()?;
@@ -215,11 +214,6 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         use Marker as M;
-        if self.marks.is_retry
-            && let Some(digits) = self.number_key()
-        {
-            return visitor.visit_string(digits);
-        }
         match self.marker()? {
             M::FixArray(_) | M::Array16 | M::Array32 => {
                 let count = rmp::decode::read_array_len(&mut self.rest)?;

@@ -299,3 +299,35 @@ fn a_buffered_map_reads_number_keys_as_text() {
     assert_eq!(read(0.5.into()).unwrap(), (yearly, [(3, 4)].into()));
     assert_eq!(read("2020".into()).unwrap_err().kind(), ErrorKind::Payload);
 }
+
+/// Whether such a map is beside the one that needs text, in the same buffer, or inside it.
+#[test]
+fn a_map_that_takes_number_keys_keeps_them() {
+    #[derive(Debug, PartialEq, serde::Deserialize)]
+    #[serde(untagged)]
+    enum Buffered<T> {
+        Only(T),
+    }
+    use Buffered::Only;
+    fn check<T: serde::de::DeserializeOwned + PartialEq + std::fmt::Debug + 'static>(
+        sent: &(impl serde::Serialize + 'static),
+        expected: &T,
+    ) {
+        let made = encode(&MsgpackCodec, sent).unwrap();
+        let found = decode::<T>(&MsgpackCodec.strict(), &made.payload, &made.content_type);
+        assert_eq!(&found.unwrap(), expected);
+    }
+    let numbers = || Value::Map(vec![(3.into(), 4.into())]);
+    let texts = || BTreeMap::from([("3".to_owned(), 4u8)]);
+    let pair = (numbers(), numbers());
+    check(&pair, &(Only(texts()), numbers()));
+    check(&pair, &Only((numbers(), texts())));
+    check(&BTreeMap::from([(1, numbers())]), &Only(BTreeMap::from([("1".to_owned(), numbers())])));
+    let many: Vec<_> = (0..500).map(|_| Only((texts(), numbers()))).collect();
+    check(&vec![pair; 500], &many);
+    let mut made = encode(&MsgpackCodec, &numbers()).unwrap().payload;
+    let read = |it: &[u8]| decode::<Buffered<BTreeMap<String, u8>>>(&MsgpackCodec, it, "");
+    assert!(read(&made).is_ok());
+    made.push(0);
+    assert!(read(&made).is_err(), "there is more behind the value");
+}
