@@ -293,6 +293,18 @@ def test_tasks_that_no_worker_fits_are_found_behind_a_backlog() -> None:
     assert not load(world).unserved
 
 
+def test_tasks_that_no_worker_fits_are_counted_among_many_resource_values(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each value makes a demand of its own, which must not hide the tasks after it."""
+    monkeypatch.setattr("cronoq_server.engine.insight.load.DEMANDS_MAX", 3)
+    world = World(PoolSettings("default"), resources=(CALLS,))
+    world.join(kinds=("work",))
+    for kind in ("work", "typo"):
+        world.add(*[spec(kind, resources=((f"calls:{n}", 1),)) for n in range(5)])
+    assert [(one.kind, one.count) for one in load(world).unserved] == [("typo", 5)]
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_served_and_unstartable_tasks_are_counted_wherever_they_are_queued(seed: int) -> None:
     """In any class and tenant, near a deadline, behind a value's limit, or paused."""

@@ -106,16 +106,19 @@ def _kinds(state: State, pool: str) -> list[str]:
 
 
 def _unserved(state: State, pool: str) -> list[UnservedView]:
-    reasons: dict[object, tuple[str, ...]] = {}
+    groups: dict[object, tuple[str, tuple[str, ...]]] = {}
+    tasks: dict[object, int] = {}
+    for demand in state.placement.unserved(pool):
+        key = (demand.kind, demand.labels)
+        if key in tasks:
+            tasks[key] += demand.refs
+        elif len(tasks) < DEMANDS_MAX:  # explaining costs far more than counting
+            tasks[key] = demand.refs
+            groups[key] = (demand.kind, in_plain_words(state.placement.why_unserved(demand)))
     counts: Counter[tuple[str, tuple[str, ...]]] = Counter()
-    for demand in islice(state.placement.demands(pool), DEMANDS_MAX):
-        if not demand.refs or demand.excluding:  # such a variant repeats its tasks' own demand
-            continue
-        key = (demand.kind, demand.labels, demand.is_possible)
-        if key not in reasons:
-            reasons[key] = in_plain_words(state.placement.unserved(demand))
-        if reasons[key]:
-            counts[demand.kind, reasons[key]] += demand.refs
+    for each, (kind, reasons) in groups.items():
+        if reasons:
+            counts[kind, reasons] += tasks[each]
     return [UnservedView(pool, *group, count) for group, count in counts.most_common(UNSERVED_MAX)]
 
 

@@ -164,6 +164,17 @@ class Gates:
             return []
         return [each for each in self if each.waiting and not each.gate.fits & connected]
 
+    def unserved(self) -> Iterator[Demand]:
+        """Yields the demands in use that lack only a suitable worker, whether they wait or not."""
+        connected, paused = self._workers.connected, self.paused_kinds
+        if not self._workers.members or all(gate.fits & connected for gate in self._gates.values()):
+            return
+        for each in self:
+            if each.gate.fits & connected or each.excluding:  # a variant repeats another demand
+                continue
+            if each.refs and each.is_possible and each.kind not in paused:
+                yield each
+
     def refresh(self) -> None:
         """Recomputes which gates are open, after slots or accounts changed."""
         bits = self._workers.reach.root

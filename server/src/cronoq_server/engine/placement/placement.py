@@ -387,15 +387,13 @@ class Placement:
         workers = self._by_name[pool_name].workers
         return bool(workers.fitting(frozenset(), kind) & workers.connected)
 
-    def unserved(self, demand: Demand) -> tuple[str, ...]:
-        """Returns why no connected worker fits a demand; empty if one does, or there are none."""
-        pool = self._pools[demand.pool]
-        workers = pool.workers
-        if not workers.members or not demand.is_possible or demand.fits & workers.connected:
-            return ()
-        if demand.kind in pool.gates.paused_kinds:
-            return ()
-        return tuple(_lacking_worker(pool, demand))
+    def unserved(self, pool_name: str) -> Iterable[Demand]:
+        """Returns the demands that no connected worker fits; none in a pool without workers."""
+        return self._by_name[pool_name].gates.unserved()
+
+    def why_unserved(self, demand: Demand) -> tuple[str, ...]:
+        """Returns why no connected worker fits a demand that is `unserved`."""
+        return tuple(_lacking_worker(self._pools[demand.pool], demand))
 
     def longest_waiting(self, pool_name: str, priority: int) -> WaitingTask | None:
         """Returns the task of a class that waits longest."""
