@@ -30,6 +30,12 @@ BASE = "[[pools]]\nname = 'a'\n[[resources]]\nname = 'gpu'\npermits = 1\n"
         (f"[limits]\nmax_message_bytes = 300000\n{BASE}", (), ("limits.max_message_bytes",)),
         (f"[server]\ngrpc_addr = '127.0.0.1:1'\n{BASE}", (), ("server.grpc_addr",)),
         (f"[store]\nkeep_finished_s = 9000\n{BASE}", (), ("store.keep_finished_s",)),
+        (f"[limits]\nrequest_timeout_s = 31\n{BASE}", ("limits.request_timeout_s",), ()),
+        (
+            f"[store]\ncommit_timeout_s = 1\n[limits]\nrequest_timeout_s = 30\n{BASE}",
+            (),
+            ("store.commit_timeout_s", "limits.request_timeout_s"),
+        ),
         (BASE.replace("'a'", "'a'\nmax = 1"), (), ("pools",)),
         (f"[[pools]]\nname = 'b'\n{BASE}", ("pools",), ()),
         (BASE.replace("permits = 1", "permits = 2"), ("resources",), ()),

@@ -64,7 +64,7 @@ def plan(now: Config, read: Config) -> Plan:
         tls=now.server.tls if _asks_clients_otherwise(now, read) else read.server.tls,
     )
     resources = now.resources if "resources" in waiting else read.resources
-    limits = {name: getattr(now.limits, name) for name in FIXED_LIMITS}
+    limits = {name: getattr(now.limits, name) for name in _kept_limits(now, read)}
     taken = dataclasses.replace(
         grown,
         server=server,
@@ -119,10 +119,21 @@ def _changes(now: Any, read: Any, path: str) -> Iterator[str]:
             yield here
 
 
+def _kept_limits(now: Config, read: Config) -> frozenset[str]:
+    """The limits that wait for a restart.
+
+    A submit that may wait for room is bounded only by the commit timeout in effect, so a shorter
+    request timeout would not hold for it.
+    """
+    if read.limits.request_timeout_s <= now.store.commit_timeout_s:
+        return FIXED_LIMITS | {"request_timeout_s"}
+    return FIXED_LIMITS
+
+
 def _is_live(path: str, now: Config, read: Config) -> bool:
     section, _, key = path.partition(".")
     if section == "limits":
-        return key not in FIXED_LIMITS
+        return key not in _kept_limits(now, read)
     if path.startswith("server.tls."):
         return not _asks_clients_otherwise(now, read)
     if path == "resources":
