@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"encoding/json"
 	"fmt"
 	"maps"
 	"reflect"
@@ -10,19 +11,21 @@ import (
 
 // checkStrictly compares an untyped value with the type that it was decoded into. It fails for a field
 // that is unknown or missing, and for a null that became a zero. Types that decode themselves are
-// their own judges.
+// their own judges of other values.
 func checkStrictly(value any, of reflect.Type, isMsgpack bool, path string) error {
 	info := infoOf(of)
 	switch kind := of.Kind(); {
-	case value == nil && !isNullable(kind) && (!info.readsJSON || of == timeType):
+	case value == nil && !isNullable(kind) && (!info.readsJSON || ignoresNull(of, isMsgpack)):
 		return fmt.Errorf("%s is null, but %s is wanted", path, of)
 	case value == nil, info.readsJSON, info.readsText, info.readsMsgpack && isMsgpack:
 	case kind == reflect.Pointer:
 		return checkStrictly(value, of.Elem(), isMsgpack, path)
 	case kind == reflect.Slice, kind == reflect.Array:
 		items, isList := value.([]any)
-		if isList && kind == reflect.Array && len(items) != of.Len() {
-			return fmt.Errorf("%s has %d items, but %s is wanted", path, len(items), of)
+		if kind == reflect.Array && (isList || isBytesOrText(value) && !info.readsBinary) {
+			if count := reflect.ValueOf(value).Len(); count != of.Len() {
+				return fmt.Errorf("%s has %d items, but %s is wanted", path, count, of)
+			}
 		}
 		for index, item := range items {
 			if err := checkStrictly(item, of.Elem(), isMsgpack, fmt.Sprintf("%s[%d]", path, index)); err != nil {
@@ -40,11 +43,34 @@ func checkStrictly(value any, of reflect.Type, isMsgpack bool, path string) erro
 		if isMsgpack {
 			fields = info.msgpackFields
 		}
+		if items, isList := value.([]any); isList { // MessagePack may have the fields by position.
+			pairs := make(map[string]any, len(items))
+			for index := range min(len(items), len(fields)) {
+				pairs[fields[index].name] = items[index]
+			}
+			value = pairs
+		}
 		if pairs, isMap := value.(map[string]any); isMap {
 			return checkFieldsStrictly(pairs, of, fields, isMsgpack, path)
 		}
 	}
 	return nil
+}
+
+// ignoresNull reports whether a type's UnmarshalJSON leaves a zero for null, although the type
+// writes its zero as another value, as a decimal does.
+func ignoresNull(of reflect.Type, isMsgpack bool) bool {
+	info := infoOf(of)
+	if !info.readsJSON || !(info.writesJSON || info.writesText) || info.readsMsgpack && isMsgpack || takesNothing(of) {
+		return false
+	}
+	defer func() { _ = recover() }() // A zero that cannot be written is no value to mistake for null.
+	value := reflect.New(of)
+	if json.Unmarshal([]byte("null"), value.Interface()) != nil || !value.Elem().IsZero() {
+		return false
+	}
+	text, err := json.Marshal(value.Interface())
+	return err == nil && string(text) != "null"
 }
 
 func isBytesOrText(value any) bool {

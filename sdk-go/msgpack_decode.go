@@ -38,6 +38,20 @@ func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
 	return msgpackReader{Decoder: decoder, forms: forms}
 }
 
+// DecodeValue is the library's, with an error where that panics: at a null for a time.Time.
+func (r msgpackReader) DecodeValue(into reflect.Value) (err error) {
+	defer func() {
+		switch cause := recover().(type) {
+		case nil:
+		case *reflect.ValueError:
+			err = fmt.Errorf("a value does not fit in %s, such as null for a time: %w", into.Type(), cause)
+		default:
+			panic(cause)
+		}
+	}()
+	return r.Decoder.DecodeValue(into)
+}
+
 func decodeMsgpack(
 	payload []byte, into any, forms msgpackForms, bytesForm string, texts map[string]bool,
 ) (hasKeptBase64 bool, err error) {

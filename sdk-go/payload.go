@@ -40,6 +40,7 @@ type Codec interface {
 }
 
 // Transform wraps bytes on their way out and unwraps them on their way in: compression, encryption.
+// It must not change the bytes that it is given, which may be read again.
 type Transform interface {
 	// Name is what the content type calls it; the reader finds its transform by this name.
 	Name() string
@@ -279,7 +280,7 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			return failure(ErrPayload, "payload in %s is not UTF-8", jsonType)
 		}
 		if string(bytes.TrimSpace(payload)) == "null" {
-			return decodeNull(into)
+			return decodeNull(into, false, isStrict)
 		}
 		err := decodeJSON(payload, into)
 		if err != nil && parameterOf(contentType, "bytes") == urlSafe && decodeURLSafeJSON(payload, into) {
@@ -300,7 +301,7 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		return decoded(err, into, jsonType)
 	case msgpackType:
 		if len(payload) == 1 && payload[0] == msgpcode.Nil {
-			return decodeNull(into)
+			return decodeNull(into, true, isStrict)
 		}
 		// Without the parameter, bytes get the letters of a string, which is right for text.
 		bytesForm, texts := parameterOf(contentType, "bytes"), markedTexts(payload, contentType, media)
@@ -371,8 +372,9 @@ func decodeNothing(into any) error {
 }
 
 // decodeNull refuses what encoding/json would silently take for a zero.
-func decodeNull(into any) error {
-	if own, hasOwn := into.(json.Unmarshaler); hasOwn {
+func decodeNull(into any, isMsgpack, isStrict bool) error {
+	isLost := isStrict && ignoresNull(reflect.TypeOf(into).Elem(), isMsgpack)
+	if own, hasOwn := into.(json.Unmarshaler); hasOwn && !isLost {
 		return decoded(own.UnmarshalJSON([]byte("null")), into, jsonType)
 	}
 	if target := reflect.ValueOf(into).Elem(); takesNothing(target.Type()) {
