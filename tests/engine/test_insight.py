@@ -40,6 +40,8 @@ def load(world: World, **asked):
         ("subtask 'pay-7' failed: no card 'x'", "subtask 'pay-#' failed: no card '#'"),
         ('no handler for kind "mail"', 'no handler for kind "mail"'),
         ("wait 'a' began while step 'b' is running", "wait 'a' began while step 'b' is running"),
+        ("the signal for 'a' is not decodable: 'x'", "the signal for 'a' is not decodable: '#'"),
+        ('the result of "a" is not decodable: "x"', 'the result of "a" is not decodable: "#"'),
         ("no doorstep 'x'", "no doorstep '#'"),
         (" \n", "(no message)"),
     ],

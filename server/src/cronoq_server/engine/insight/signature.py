@@ -25,7 +25,9 @@ _JSON = re.compile(r"""\{\s*['"]""")
 _CLASS = re.compile(r"[\w.]+: ")
 _ABOUT_CODE = re.compile(r"(?:Attribute|Import|ModuleNotFound|Name|Reference|Type)Error\b")
 """These errors quote names in the program, which tell causes apart."""
-_BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool) $")
+_BEFORE_NAME = re.compile(
+    r"\b(?:step|subtask|compensation|wait|signal|kind|pool|the signal for|the result of) $"
+)
 """So does a quotation that follows one of these words."""
 
 
