@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from cronoq import Attempt, Client, Permanent, Worker
+from cronoq.errors import InvalidFieldError
 from cronoq_server._proto import attention_pb2, tasks_pb2
 from cronoq_server.api import calls
 from cronoq_server.api.attention.alerter import Alerter
@@ -40,6 +43,20 @@ async def test_a_listing_spans_shards_and_alerts_keep_to_their_own(cluster: Clus
         "[shard cpu] Critical: Pool default has no workers",
         "[shard cpu] Critical: Shard web is unavailable",
     ]
+
+
+async def test_a_shard_that_is_down_concerns_only_its_own_pools(cluster: Cluster) -> None:
+    """A mistyped pool must not look healthy meanwhile."""
+    await cluster.stop("gpu")
+    await cluster.agree("gpu")
+    for name in ("cpu", "web"):
+        for pool, missing in (("default", []), ("llm", ["gpu"])):
+            request = attention_pb2.GetAttentionRequest(pool=pool)
+            found = await cluster.edges[name].admin.GetAttention(request)
+            assert [item.name for item in found.items] == found.unavailable_shards == missing
+    async with Client(str(cluster.servers["cpu"].address)) as client:
+        with pytest.raises(InvalidFieldError):
+            await client.attention(pool="unknown")
 
 
 async def test_a_forgotten_subtask_needs_no_attention_through_any_shard(cluster: Cluster) -> None:

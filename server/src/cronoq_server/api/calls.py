@@ -331,6 +331,11 @@ LIST_SERVERS = Call[task_pb2.Empty, admin_pb2.ListServersResponse](
 
 def survey(backend: Backend) -> Survey:
     """The calls that find what needs a person."""
+
+    def shard_of(pool: str) -> str:
+        shard = backend.shards.topology.of_pool(pool) if backend.shards else None
+        return shard.name if shard else ""
+
     return Survey(
         engine=backend.admission.engine,
         took_over_at=backend.insight.took_over_at,
@@ -342,7 +347,7 @@ def survey(backend: Backend) -> Survey:
         list_schedules=backend[LIST_RECURRING_PAGE],
         list_servers=backend[LIST_SERVERS],
         outboxes_of=lambda pool: backend.outboxes.of_pool(pool, backend.reader.default_pool),
-        shard_of=lambda pool: backend.shards.pool_owner(pool).name if backend.shards else "",
+        shard_of=shard_of,
     )
 
 

@@ -100,9 +100,10 @@ class Survey:
             request.max_failures or FAILURES_PAGE,
             with_outboxes=Operation.OUTBOXES in PERMISSIONS[who.role] and who.pools is None,
         )
-        found.items += map(conditions.of_missing_shard, missing_shards())
+        missing = self._missing_shards(pool)
+        found.items += map(conditions.of_missing_shard, missing)
         response = attention_pb2.GetAttentionResponse(
-            unavailable_shards=missing_shards(),
+            unavailable_shards=missing,
             notes=found.notes,
             more_failures=found.more_failures,
             since_unix_ns=since,
@@ -131,7 +132,7 @@ class Survey:
         found, now = Findings(), self.engine.wall()
         items, empty = found.items, task_pb2.Empty()
         pools = [one for one in (await self.list_pools(empty)).pools if pool in ("", one.name)]
-        if pool and not pools and not missing_shards():
+        if pool and not pools and not self._missing_shards(pool):
             raise validators.invalid("pool", f"there is no pool {pool!r}")
         load = await self.get_load(admin_pb2.GetLoadRequest(limit=VALUES_MAX))
         for shortage in load.memory_shortages:
@@ -173,6 +174,10 @@ class Survey:
         for outbox in await self.outboxes_of(pool) if with_outboxes else ():
             items += conditions.of_outbox(outbox)
         return found
+
+    def _missing_shards(self, pool: str) -> list[str]:
+        """The shards that did not answer; if a pool is named, only its own counts."""
+        return [name for name in missing_shards() if not pool or name == self.shard_of(pool)]
 
     async def _unforgotten(
         self, request: tasks_pb2.ListTasksRequest
