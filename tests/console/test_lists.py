@@ -39,6 +39,23 @@ async def test_tabs_count_the_tasks_of_the_filter(visit):
     assert not tab.complaints
 
 
+async def test_a_task_that_ends_between_two_counts_is_in_the_total_once(visit):
+    """It is counted as pending, and then again as cancelled."""
+    tab = await visit()
+    async with working(tab.edge, asyncio.Event()) as client:
+        waiting = [await client.submit(TaskSpec("later", delay=3600))]
+
+        async def cancel_first(route) -> None:
+            if waiting:
+                await client.cancel(waiting.pop().id)
+            await route.continue_()
+
+        await tab.page.route(re.compile("/v1/failures.*status=cancelled"), cancel_first)
+        await tab.go("tasks?kind=later", "Tasks")
+        assert await tab.page.locator(".tabs .badge").first.inner_text() == "1"
+        assert not waiting
+
+
 @pytest.mark.parametrize("device", DEVICES)
 async def test_an_action_changes_the_selected_tasks_that_it_applies_to(visit, axe, device):
     """A task that has changed since it was selected is reported; a new one is left alone."""

@@ -48,7 +48,13 @@ export function useCounts(listing, who) {
       counts[name] = await (status === PENDING && isWholePools ? backlog(filter.pool, signal) : scan({ ...filter, status }, signal, defer));
     }
     const all = Object.values(counts);
-    return { ...counts, All: { total: sum(all.map((one) => one.total)), isPartial: all.some((one) => one.isPartial) } };
+    counts.All = { total: sum(all.map((one) => one.total)), isPartial: all.some((one) => one.isPartial) };
+    // A task that moved on between two scans is in both, so count the total in one scan if that can finish.
+    if (counts.Pending.total + counts.Running.total > 0 && !counts.All.isPartial && counts.All.total < COUNT_MAX) {
+      const exact = await scan({ ...filter, status: Object.values(TABS).flat() }, signal, defer);
+      if (!exact.isPartial) counts.All = exact;
+    }
+    return counts;
   }, 5000);
 }
 
