@@ -192,3 +192,26 @@ def test_one_long_task_does_not_make_the_short_ones_long() -> None:
         world.complete(session, max(world.out[session]))
 
     assert world.scaled["default"] in (3, 4)
+
+
+@pytest.mark.parametrize(
+    "backlogs",
+    [[1] * 200, [1] * 200 + [300], [4] * 200, [1, 7] * 100, [300] + [1] * 200],
+    ids=["unlimited", "last", "all", "alternating", "first"],
+)
+@pytest.mark.parametrize("shared", [(), (("db", 1),)])
+def test_limits_count_among_many_resource_values(monkeypatch, backlogs, shared) -> None:
+    """A sample of the values gives about the same signal as all of them."""
+
+    def desired(most: int) -> int:
+        monkeypatch.setattr("cronoq_server.engine.insight.autoscale.DEMANDS_MAX", most)
+        scaling = AutoscaleSettings(max_step_up=10_000)
+        pool = PoolSettings("default", default_duration=3600 * SECOND, autoscale=scaling)
+        user = ResourceSettings("user", permits=20 if shared else 1, per_value=True)
+        world = World(pool, resources=(user, ResourceSettings("db", permits=10)))
+        specs = [spec(resources=(*shared, (f"user:{n}", 1))) for n in range(len(backlogs))]
+        world.add(*[one for one, count in zip(specs, backlogs, strict=True) for _ in range(count)])
+        world.advance(SECOND)
+        return world.scaled["default"]
+
+    assert desired(50) == pytest.approx(desired(1000), rel=0.2)

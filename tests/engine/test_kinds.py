@@ -486,3 +486,11 @@ def test_the_nearest_spelling_among_many(given, meant):
     """The error may be at either end."""
     names = ["send_mail", "images.tasks.resize", *(f"kind{n}" for n in range(1000))]
     assert Spellings(names).nearest(given) == meant
+
+
+def test_the_load_names_a_kind_behind_many_demands_of_another(monkeypatch):
+    """Each label, tenant or resource value makes a demand of its own."""
+    monkeypatch.setattr("cronoq_server.engine.insight.load.DEMANDS_MAX", 3)
+    world = World()
+    world.add(*[spec("many", labels=(("n", str(n)),)) for n in range(5)], spec("rare"))
+    assert world.ask(events.GetLoad(world.call(), 10)).kinds == ("many", "rare")

@@ -23,10 +23,11 @@ Rates are in thousandths per second, demand in thousandths of a slot.
 
 from __future__ import annotations
 
-from collections import deque
+from bisect import bisect
+from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import islice
+from itertools import accumulate
 
 from cronoq_server.engine.model import SECOND, AutoscaleSettings, Duration, Instant
 from cronoq_server.engine.placement import Demand, Resource
@@ -38,7 +39,12 @@ NONE_BELOW = 10
 """Demand under this many thousandths of a slot is none."""
 
 DEMANDS_MAX = 2000
-"""Combinations of resources that one sample looks at; further ones count as unlimited."""
+"""Combinations of resources that one sample examines; beyond that, some stand for others."""
+
+_PAUSE_PER_DEMAND: Duration = SECOND // 50_000
+"""Least time between samples for each demand of the pool, which bounds their share of the CPU."""
+
+_GOLDEN_RATIO = 1.618033988749895
 
 _RATE_WINDOW: Duration = 10 * SECOND
 """Time constant of the arrival rate's moving average."""
@@ -53,6 +59,7 @@ class Autoscaler:
 
     __slots__ = (
         "_arrived",
+        "_interval",
         "_max",
         "_raised_at",
         "_rate",
@@ -65,6 +72,7 @@ class Autoscaler:
     def __init__(self, settings: AutoscaleSettings, most: int | None, now: Instant) -> None:
         """Starts at the pool's minimum; `now` is a mono instant."""
         self._settings = settings
+        self._interval = settings.interval
         self._max = most
         self._sampled_at = now
         self._arrived = 0
@@ -75,7 +83,7 @@ class Autoscaler:
 
     def due_at(self) -> Instant:
         """When the next sample may be taken (mono)."""
-        return self._sampled_at + self._settings.interval
+        return self._sampled_at + self._interval
 
     @property
     def is_quiet(self) -> bool:
@@ -115,6 +123,8 @@ class Autoscaler:
         fresh, startable = float(arrived - self._arrived), float(backlog)
         drain_time = max(1, self._settings.drain_time)
         slot_time = min(max(service, stalled), drain_time)
+        demands = list(demands)
+        self._interval = max(self._settings.interval, len(demands) * _PAUSE_PER_DEMAND)
         for limit in _limits(demands, service, slot_time, drain_time):
             fresh -= max(0, limit.arrived - limit.rate * (now - self._sampled_at))
             startable -= max(0, limit.waiting - limit.starts)
@@ -187,11 +197,11 @@ class _Limit:
     rate: float = 0.0
     starts: float = 0.0
     waiting: int = 0
-    arrived: int = 0
+    arrived: float = 0.0
 
 
 def _limits(
-    demands: Iterable[Demand], service: Duration, slot_time: Duration, horizon: Duration
+    demands: list[Demand], service: Duration, slot_time: Duration, horizon: Duration
 ) -> Iterable[_Limit]:
     """Groups waiting tasks by their tightest resource, and resets the counts of arrivals."""
 
@@ -210,13 +220,31 @@ def _limits(
         return account.capacity // amount * horizon / max(1, slot_time)
 
     limits: dict[Resource, _Limit] = {}
-    for demand in islice(demands, DEMANDS_MAX):
-        if demand.waiting and demand.needs:
-            tightest = min(demand.needs, key=starts_of)
-            limit = limits.setdefault(tightest[0], _Limit())
-            limit.rate = max(limit.rate, rate_of(tightest))
-            limit.starts = max(limit.starts, starts_of(tightest))
-            limit.waiting += demand.waiting
-            limit.arrived += demand.arrived
+    for demand, tasks in _representatives([one for one in demands if one.waiting and one.needs]):
+        tightest, weight = min(demand.needs, key=starts_of), tasks / demand.waiting
+        accounts = 1 if tightest[0].template is None else weight  # each value has its own
+        limit = limits.setdefault(tightest[0], _Limit())
+        limit.rate = max(limit.rate, rate_of(tightest) * accounts)
+        limit.starts = max(limit.starts, starts_of(tightest) * accounts)
+        limit.waiting += tasks
+        limit.arrived += demand.arrived * weight
+    for demand in demands:
         demand.arrived = 0
     return limits.values()
+
+
+def _representatives(demands: list[Demand]) -> Iterable[tuple[Demand, int]]:
+    """At most `DEMANDS_MAX` of the demands, each with the waiting tasks that it stands for.
+
+    The waiting tasks are cut into equal parts, and one task stands for each. Its place in the part
+    varies, so that a regular pattern of submits does not bias the choice.
+    """
+    if len(demands) <= DEMANDS_MAX:
+        return [(one, one.waiting) for one in demands]
+    ends = list(accumulate([one.waiting for one in demands]))
+    tasks: Counter[Demand] = Counter()
+    for part in range(DEMANDS_MAX):
+        first = ends[-1] * part // DEMANDS_MAX
+        size = ends[-1] * (part + 1) // DEMANDS_MAX - first
+        tasks[demands[bisect(ends, first + int(part * _GOLDEN_RATIO % 1 * size))]] += size
+    return tasks.items()

@@ -100,7 +100,7 @@ def _tenant_view(
 
 
 def _kinds(state: State, pool: str) -> list[str]:
-    asked = (demand.kind for demand in islice(state.placement.demands(pool), DEMANDS_MAX))
+    asked = (demand.kind for demand in state.placement.demands(pool))
     succeeded = islice(state.capacity.pools[pool].means, KINDS_MAX)
     return list(dict.fromkeys(chain(asked, succeeded)))[:KINDS_MAX]
 
