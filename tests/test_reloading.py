@@ -201,3 +201,21 @@ async def test_a_pool_that_is_added_to_a_shard_is_reached_through_the_others() -
         )
         assert [task.id for task in listed.tasks] == [task_id]
         assert task_id >> 56 == 2
+
+
+@pytest.mark.parametrize("outbox", ["", "[[outboxes]]\nname = 'o'\nurl = 'postgresql:///o'\n"])
+def test_keys_are_not_retained_for_longer_than_the_running_store_allows(outbox: str) -> None:
+    """An outbox that needs the longer retention waits with it."""
+    text = "[store]\nretention_s = {0}\n[limits]\nkey_retention_s = {0}\n"
+    before = config.parse(text.format(10))
+    decided = plan(before, config.parse(text.format(600) + outbox))
+    assert decided.config == before
+    assert "limits.key_retention_s" in decided.waiting
+    assert ("outboxes" in decided.waiting) == bool(outbox)
+
+
+def test_reloaded_limits_fit_the_running_store() -> None:
+    """The file may already name the kind of store that the next start uses."""
+    before = config.parse("[store]\nkind = 'postgres'\nurl = 'postgresql:///o'\n")
+    decided = plan(before, config.parse("[limits]\nmax_key_len = 4000\n"))
+    assert decided.config.limits.max_key_len == 2692

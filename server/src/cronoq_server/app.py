@@ -282,7 +282,7 @@ class Server:
             ConfigError: It would remove all credentials; nothing has changed.
             OSError: A file is gone since it was checked; nothing has changed.
         """
-        config, taken, waiting = plan(self._config, within_store_limits(read))
+        config, taken, waiting = plan(self._config, read)
         endpoints = endpoints_of(localized(config).pools)
         if self.certificates is not None:
             self.certificates.replace(config.server.tls)

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from cronoq_server.config import Config, ConfigError, Problem, ResourceConfig
+from cronoq_server.config.contradictions import OUTBOX_KEY_RETENTION_S
+from cronoq_server.config.store_limits import within_store_limits
 
 FIXED_LIMITS: Final = frozenset(
     {
@@ -57,6 +59,7 @@ def plan(now: Config, read: Config) -> Plan:
             "keep or add one, or restart the server to turn authentication off"
         )
         raise ConfigError("reload", [Problem("auth", message)])
+    read = within_store_limits(read, now.store.kind)
     grown = _with_webhooks(_with_new_pools(now, read), read)
     waiting = tuple(path for path in _changes(grown, read, "") if not _is_live(path, now, read))
     server = dataclasses.replace(
@@ -71,7 +74,7 @@ def plan(now: Config, read: Config) -> Plan:
         auth=read.auth,
         limits=dataclasses.replace(read.limits, **limits),
         resources=resources,
-        outboxes=read.outboxes,
+        outboxes=now.outboxes if "outboxes" in waiting else read.outboxes,
         figures=read.figures,
         alerts=read.alerts,
     )
@@ -123,11 +126,14 @@ def _kept_limits(now: Config, read: Config) -> frozenset[str]:
     """The limits that wait for a restart.
 
     A submit that may wait for room is bounded only by the commit timeout in effect, so a shorter
-    request timeout would not hold for it.
+    request timeout would not hold for it. Keys must not outlast the store's retention in effect.
     """
+    kept = FIXED_LIMITS
     if read.limits.request_timeout_s <= now.store.commit_timeout_s:
-        return FIXED_LIMITS | {"request_timeout_s"}
-    return FIXED_LIMITS
+        kept |= {"request_timeout_s"}
+    if read.limits.key_retention_s > now.store.retention_s:
+        kept |= {"key_retention_s"}
+    return kept
 
 
 def _is_live(path: str, now: Config, read: Config) -> bool:
@@ -138,6 +144,8 @@ def _is_live(path: str, now: Config, read: Config) -> bool:
         return not _asks_clients_otherwise(now, read)
     if path == "resources":
         return _same_kinds(now.resources, read.resources)
+    if path == "outboxes" and "key_retention_s" in _kept_limits(now, read):
+        return now.limits.key_retention_s >= OUTBOX_KEY_RETENTION_S
     return section in ("alerts", "auth", "figures", "outboxes")
 
 

@@ -23,12 +23,12 @@ STORE_LIMITS: Final[dict[str, dict[str, int]]] = {
 }
 
 
-def within_store_limits(config: Config) -> Config:
-    """The configuration with limits that its store can honour.
+def within_store_limits(config: Config, kind: str = "") -> Config:
+    """The configuration with limits that its store, or one of the given kind, can honour.
 
     A higher limit is lowered rather than refused: it is harmless until a caller makes use of it.
     """
-    kind = config.store.kind
+    kind = kind or config.store.kind
     lowered = {
         name: most
         for name, most in STORE_LIMITS.get(kind, {}).items()
