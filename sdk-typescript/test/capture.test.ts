@@ -46,3 +46,11 @@ it("recognises upper-case, syslog and custom numeric levels", async () => {
   const [, errors] = await captured(`for (const line of ${all}) logStream().write(line)`, "");
   assert.equal(errors, severe.join(""));
 });
+
+it("warns once of winston beside other transports, and stores only its formatted lines", async () => {
+  const setUp = "const stream = logStream(null)";
+  const write = `stream.write({ message: "secret", [Symbol.for("message")]: "***" });`;
+  const [, errors, stored] = await captured(setUp, write.repeat(2));
+  assert.deepEqual([errors.match(/winston/g)?.length, stored], [1, ["***", "***"]]);
+  assert.deepEqual(await captured(setUp, "stream.write(Uint8Array.of(97))"), ["", "", ["a"]]);
+});

@@ -1,6 +1,7 @@
 /** Copies what a handler writes to the console or a logging library into its attempt's log. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { EOL } from "node:os";
 import { Writable } from "node:stream";
 import { format, stripVTControlCharacters } from "node:util";
 
@@ -117,19 +118,46 @@ function printedBy(print: () => void): string | undefined {
  */
 export function logStream(destination?: { write(text: string): unknown } | null): Writable {
   const current = (capture.current ??= new AsyncLocalStorage<WeakRef<Attempt>>());
+  let hasWarned = false;
   return new Writable({
+    // Without a destination the logger is likely to have other transports. In object mode winston
+    // writes its records, which is the only sign of it: its transport does not pipe.
+    objectMode: !destination,
     decodeStrings: false,
-    write(chunk: string | Buffer, _encoding, done) {
-      const text = chunk.toString();
+    write(chunk: unknown, _encoding, done) {
+      const attempt = current.getStore()?.deref();
+      if (isWinstonRecord(chunk) && attempt !== undefined && !hasWarned) {
+        hasWarned = true;
+        process.emitWarning(
+          "cronoq: beside a slow winston transport such as File, logStream can store lines in " +
+            "another task's log; make it the logger's only transport, and pass it a destination",
+        );
+      }
+      const text = textOf(chunk);
       const level = levelOf(text);
       if (destination === undefined && (level === "warning" || level === "error")) {
         process.stderr.write(text);
       }
       destination?.write(text);
-      current.getStore()?.deref()?.log(text.trimEnd(), level);
+      attempt?.log(text.trimEnd(), level);
       done(); // At once: a buffered write would lose its async context.
     },
   });
+}
+
+const WINSTON_LINE = Symbol.for("message");
+
+function isWinstonRecord(chunk: unknown): chunk is { [WINSTON_LINE]: unknown } {
+  return typeof chunk === "object" && chunk !== null && WINSTON_LINE in chunk;
+}
+
+function textOf(chunk: unknown): string {
+  if (isWinstonRecord(chunk)) {
+    return String(chunk[WINSTON_LINE]) + EOL;
+  }
+  return ArrayBuffer.isView(chunk)
+    ? Buffer.from(chunk.buffer, chunk.byteOffset, chunk.byteLength).toString()
+    : String(chunk);
 }
 
 function levelOf(line: string): LogLevel {
