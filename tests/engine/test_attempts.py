@@ -777,6 +777,33 @@ def test_last_progress_reaches_the_next_attempt() -> None:
     assert world.lease(session).progress == Progress(b"20", 0.2)
 
 
+@pytest.mark.parametrize("wait", [SECOND, 2 * TTL])
+def test_progress_that_arrives_after_a_timeout_reaches_the_retry(wait: int) -> None:
+    """EN-49: a worker holds progress back for up to a second, and a handler's cleanup adds more."""
+    retry = RetryPolicy(initial_backoff=wait, jitter=False)
+    world, session, _ = running(timeout=SECOND, retry=retry)
+    lease = world.lease(session).lease
+    world.advance(SECOND)
+    world.beat(session, lease, progress=((lease, Progress(b"last")),))
+    world.report(session, CancelledByWorker(lease))
+    world.advance(wait)
+    assert world.lease(session).progress == Progress(b"last")
+
+
+def test_a_hung_handler_does_not_overwrite_the_progress_of_a_later_attempt() -> None:
+    """EN-49: neither while that runs, nor after it has failed."""
+    world, session, task = running(slots=2, timeout=10 * SECOND)
+    old = world.lease(session).lease
+    for _ in range(3):
+        world.advance(10 * SECOND)
+        world.beat(session, *world.out[session])
+    new = max(world.out[session])
+    world.beat(session, old, new, progress=((new, Progress(b"new")), (old, Progress(b"old"))))
+    world.report(session, Failed(new, "x"))
+    world.beat(session, old, progress=((old, Progress(b"old")),))
+    assert world.view(task).progress == Progress(b"new")
+
+
 def test_progress_and_failure_in_one_step_are_both_kept() -> None:
     """EN-49: the last word before the failure is not lost."""
     world, session, task = running()

@@ -176,6 +176,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     that was deleted. `holder` is that of its session, while a new leader should expect the lease.
     Before the mono instant `kept_until`, it is renewed without a heartbeat.
     `released_from` names the branch that no longer waits for it, but stores its permits.
+    `attempt` is the number of the handler's attempt, or 0 if that is unknown.
     """
 
     pool: str
@@ -188,6 +189,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     holder: bytes = b""
     kept_until: Instant | None = None
     released_from: int = 0
+    attempt: int = 0
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):

@@ -67,7 +67,7 @@ def hold_permits(unit: UnitOfWork, task: Task, until: Instant | None = None) -> 
     """Takes a task's permits on behalf of its handler, and makes its tree wait for that."""
     held = hold_unknown(unit, task.spec.pool, task)
     held.session, held.lease, held.of_task = task.session, task.lease, task.id
-    held.kept_until = until
+    held.kept_until, held.attempt = until, task.attempt
     if task.session:
         held.holder = unit.state.workers.sessions[task.session].holder
     handler_aborted(unit, task, held)

@@ -462,6 +462,12 @@ def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
             attempt.task.progress = progress
             if unit.state.calls.watches:
                 unit.publish(attempt.task)
+        elif (held := session.stuck.get(lease)) is not None:
+            # A handler's last progress arrives after its timeout; the retry waits for its report.
+            task = unit.state.tasks.live.get(held.of_task)
+            if task is not None and task.status == Status.RETRYING and task.attempt == held.attempt:
+                task.progress = progress
+                unit.state.memory.reweigh(task)
     if session.protocol >= RESUMABLE_PROTOCOL:
         session.last_lease = event.last_lease
         session.beat_seen = event.number
