@@ -6,7 +6,7 @@ import pytest
 
 from cronoq_server.engine import events
 from cronoq_server.engine.effects import Done
-from cronoq_server.engine.model import EntryKind, RetryPolicy, Rewind, Status
+from cronoq_server.engine.model import EntryKind, Progress, RetryPolicy, Rewind, Status
 from tests.engine.harness import spec
 from tests.engine.journals import DONE, Journals, receive
 
@@ -64,3 +64,14 @@ def test_rewind_to_the_start_returns_to_the_last_restart():
 
     assert world.entries() == {"": (DONE, b"next")}
     assert world.lease(world.worker).generation == 2
+
+
+@pytest.mark.parametrize(("rewind", "expected"), [(None, Progress(b"40")), (Rewind(), None)])
+def test_a_redrive_from_the_start_forgets_the_progress(rewind, expected):
+    """A handler that resumes from its last progress would skip the work before it."""
+    world = Journals().start(protocol=6)
+    world.beat(world.worker, world.held, progress=((world.held, Progress(b"40")),))
+    world.give_up()
+    world.redrive(rewind)
+    assert world.lease(world.worker).progress == expected
+    assert world.ledger.changes[world.task].progress == expected

@@ -38,6 +38,7 @@ def reopen_journal(
     generation = stored.generation + (rewind is not None)
     from_start = rewind is not None and not rewind.entry
     if from_start:
+        task.progress = None
         extended = repair.restart is not None
     else:
         steps = (entry for entry in repair.forgotten if entry.kind == EntryKind.STEP)
