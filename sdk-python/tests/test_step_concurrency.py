@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import gc
 import logging
 import sys
@@ -297,6 +298,40 @@ async def test_an_abort_reaches_a_step_that_outlived_its_groups_cancellation(ser
         finally:
             release.set()
             stream.end()
+
+
+@pytest.mark.parametrize("where", ["caught step", "background step", "after the steps"])
+async def test_a_handler_does_not_succeed_with_a_step_that_a_stop_cut_off(server, where):
+    """The step would never run again. Outside steps, a handler that returns has succeeded."""
+    worker = Worker(endpoint=server.endpoint, drain_timeout=0)
+    began, background = asyncio.Event(), []
+
+    async def slow():
+        began.set()
+        await asyncio.Event().wait()
+
+    @worker.handler("echo")
+    async def handler(task: Attempt):
+        await task.step("quick", int)
+        with contextlib.suppress(asyncio.CancelledError):
+            if where == "background step":
+                background.append(asyncio.create_task(task.step("slow", slow)))
+                await began.wait()
+            else:
+                await (task.step("slow", slow) if where == "caught step" else slow())
+
+    async with worker:
+        stream = await server.stream()
+        await stream.accept(protocol_version=6)
+        await stream.lease(make_lease(1))
+        await stream.reports(1)
+        await asyncio.wait_for(began.wait(), PATIENCE_S)
+        stopping = asyncio.create_task(worker.stop())
+        await stream.expect("set_slots")
+        (report,) = await stream.reports(1)
+        stream.end()
+        await stopping
+    assert report.HasField("complete") if where == "after the steps" else report.fail.interrupted
 
 
 async def test_an_abort_cancels_a_step_in_a_failed_groups_body_once(server):

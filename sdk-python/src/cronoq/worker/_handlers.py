@@ -161,6 +161,9 @@ class Handler:
     def _returned(self, value: Any, attempt: Attempt, run: RunningAttempt) -> Outcome:
         if run.journal is not None and (verdict := run.journal.check()) is not None:
             return _explained(outcome_of_error(verdict, attempt, run), run)
+        if run.stop is not None and run.journal is not None and run.journal.changes.tried:
+            # WP-53: the stop has cut off a step, which a success would leave undone for good.
+            return _explained(outcome_of_error(asyncio.CancelledError(), attempt, run), run)
         return _explained(self._completed(run.task_id, value), run)
 
 
