@@ -56,6 +56,19 @@ def test_all_missed_occurrences_run_one_after_the_other() -> None:
     assert (len(keys), stored(world).skipped) == (6, 0)
 
 
+@pytest.mark.parametrize("tolerance", [SECOND, 2 * MINUTE, HOUR])
+def test_a_long_tolerance_loses_no_occurrence_of_an_outage(tolerance: int) -> None:
+    """SC-49: those that are still on time do not skip each other."""
+    world = World()
+    put(world, catch_up=CatchUp.ALL, template=spec(tolerance=tolerance))
+    world.crash(gap=TO_MINUTE + 2 * MINUTE + 30 * SECOND)
+    session = world.join(slots=9)
+    assert (len(occurrences(world)), stored(world).skipped) == (3, 0)
+    for made in occurrences(world):
+        assert (len(world.out[session]), world.lease(session).spec.key) == (1, made.key)
+        world.complete(session)
+
+
 def test_schedule_goes_on_after_a_leader_whose_clock_was_ahead() -> None:
     """EN-123: it is not silent until the true time has caught up."""
     world = World()

@@ -365,7 +365,8 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         missed = stored.processed_at + 1, kept_from - 1
         passed = times.between(*missed, 1) + times.latest(*missed, 1)
     skips, behind = spec.overlap == Overlap.SKIP, None
-    if skips and spec.catch_up == CatchUp.ALL and (due.late or _is_catching_up(unit.state, spec)):
+    piled_up = bool(due.late) or len(due.on_time) > 1  # a tolerance may exceed the interval
+    if skips and spec.catch_up == CatchUp.ALL and (piled_up or _is_catching_up(unit.state, spec)):
         skips, behind = False, EdgeCondition.ON_COMPLETE
     for instant in (*due.late, *due.on_time):
         nominal = times.nominal_of(instant)
