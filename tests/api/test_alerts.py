@@ -463,3 +463,22 @@ def test_each_loss_of_commits_has_its_own_alert() -> None:
     assert changes({1: "7 tasks"}, first.alert) == []
     (second,) = changes({1: "7 tasks", 2: "90 tasks"}, first.alert)
     assert (second.is_open, second.detail) == (True, "90 tasks")
+
+
+@pytest.mark.parametrize("lost_at", [2, 9], ids=["past", "clock-behind"])
+def test_an_open_alert_fires_once_more_after_a_loss(lost_at: int, monkeypatch) -> None:
+    """Its `cleared` may be among the lost commits. The repeat needs no room of its own."""
+    monkeypatch.setattr(alerts, "OPEN_MAX", 1)
+    config = configuration.parse(POOLS + ALERTS + "after_s = 0\nignore = ['store_loss']").alerts
+    down = conditions.of_missing_shard("gpu")
+    loss = Item(condition=Condition.STORE_LOSS, since_unix_ns=lost_at)
+
+    def changes(at: int, items: list[Item], *opened: OpenAlert) -> list[alerts.Change]:
+        return alerts.Tracker(Now(at, at)).changes(config, items, opened, Now(at, at))
+
+    (first,) = changes(1, [down])
+    assert changes(3, [loss], first.alert) == []
+    (again,) = changes(3, [down, loss], first.alert)
+    assert (again.is_open, again.alert.id) == (True, first.alert.id)
+    assert again.alert.since > first.alert.since
+    assert changes(4, [down, loss], again.alert) == []

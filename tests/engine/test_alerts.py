@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from cronoq_server.engine import SECOND, ErrorReason, OpenAlert, events
 from cronoq_server.engine.insight import silent
@@ -32,6 +33,17 @@ def test_an_alert_changes_once_across_failovers() -> None:
         assert not set_alert(world, is_open).changed
     (pool,) = world.snapshot().pools
     assert (pool.by_status[Status.READY], pool.by_status[Status.BLOCKED]) == (1, 1)
+
+
+def test_an_open_alert_fires_again_with_a_later_start() -> None:
+    """EN-310. The new row replaces the old one, so a failover does not repeat it."""
+    world, later = World(), replace(BEHIND, since=8)
+    set_alert(world, True)
+    for is_new in (True, False):
+        done = world.ask(events.SetAlert(world.call(), later, True, spec("alert")))
+        assert done.changed == is_new
+        world.crash()
+    assert world.ask(events.ListAlerts(world.call())) == (later,)
 
 
 def test_an_alert_without_room_stays_as_it_was() -> None:

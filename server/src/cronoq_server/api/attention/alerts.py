@@ -82,28 +82,40 @@ class Tracker:
             more_failures: Whether it stopped before it had seen all failures.
         """
         present: dict[str, tuple[OpenAlert, list[Item]]] = {}
+        lost_at = 0
         for item in items:
+            if item.condition == Condition.STORE_LOSS:
+                lost_at = max(lost_at, item.since_unix_ns)
             if item.condition not in config.ignore:
                 alert = _alert_of(item)
                 present.setdefault(alert.id, (alert, []))[1].append(item)
         self._present_since = {key: self._present_since.get(key, now) for key in present}
         open_ids = {alert.id for alert in opened}
         self._inherited = open_ids & (open_ids if self._inherited is None else self._inherited)
+        # An alert from before a loss may have cleared in the lost commits, so it fires again.
+        told = {
+            alert.id
+            for alert in opened
+            if alert.since >= lost_at or alert.condition == Condition.STORE_LOSS
+        }
         due = [
-            self._firing(*found)
+            self._firing(*found, lost_at)
             for key, found in present.items()
-            if key not in open_ids
+            if key not in told
             and now.mono - self._present_since[key].mono >= config.after_s * SECOND
         ]
         overflow = _with_id(TOO_MANY, "critical", "Too many conditions for an alert each")
         room = max(0, OPEN_MAX - len(open_ids - {overflow.id}))
         due.sort(key=lambda change: change.alert.severity != "critical")
-        due, unsent = due[:room], due[room:]
+        repeated = [change for change in due if change.alert.id in open_ids]
+        new = [change for change in due if change.alert.id not in open_ids]
+        due, unsent = new[:room] + repeated, new[room:]
         if unsent:
             present[overflow.id] = (overflow, [])
-            if overflow.id not in open_ids:
+            if overflow.id not in told:
                 detail = f"`cronoq attention` lists {counted(len(unsent), 'more condition')}."
-                due.append(Change(msgspec.structs.replace(overflow, since=now.wall), True, detail))
+                overflow = msgspec.structs.replace(overflow, since=max(now.wall, lost_at))
+                due.append(Change(overflow, True, detail))
         self._last_failure = {key: at for key, at in self._last_failure.items() if key in open_ids}
         for key, (alert, found) in present.items():
             if alert.condition == Condition.TASKS_FAILED:
@@ -124,9 +136,9 @@ class Tracker:
                 due.append(Change(alert, False))
         return due
 
-    def _firing(self, alert: OpenAlert, items: list[Item]) -> Change:
+    def _firing(self, alert: OpenAlert, items: list[Item], lost_at: Instant) -> Change:
         largest = max(items, key=lambda item: (item.severity == "critical", item.count))
-        since = self._present_since[alert.id].wall
+        since = max(self._present_since[alert.id].wall, lost_at)
         alert = msgspec.structs.replace(alert, severity=largest.severity, since=since)
         return Change(alert, True, _detail(largest, items), sum(item.count for item in items))
 

@@ -24,10 +24,13 @@ def list_alerts(unit: UnitOfWork, event: ListAlerts) -> None:
 def set_alert(unit: UnitOfWork, event: SetAlert) -> None:
     """Opens or closes an alert and admits its task, unless the alert is so already.
 
+    An open alert fires again if its `since` is later than the stored one.
     Only the pool's own bound applies: a server that is full must still be able to say so.
     """
     state, alert = unit.state, event.alert
-    if (alert.id in state.alerts.open) == event.is_open:
+    stored = state.alerts.open.get(alert.id)
+    is_renewed = stored is not None and alert.since > stored.since
+    if (stored is not None) == event.is_open and not is_renewed:
         unit.reply(event.call, Done(False))
         return
     if refusal := pool_refusal(state, event.spec.pool):
