@@ -38,7 +38,8 @@ func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
 	return msgpackReader{Decoder: decoder, forms: forms}
 }
 
-// DecodeValue is the library's, with an error where that panics: at a null for a time.Time.
+// DecodeValue is the library's, with an error where that panics: at a null for a time.Time, and at a
+// value that lacks the methods of its interface.
 func (r msgpackReader) DecodeValue(into reflect.Value) (err error) {
 	defer func() {
 		switch cause := recover().(type) {
@@ -46,7 +47,10 @@ func (r msgpackReader) DecodeValue(into reflect.Value) (err error) {
 		case *reflect.ValueError:
 			err = fmt.Errorf("a value does not fit in %s, such as null for a time: %w", into.Type(), cause)
 		default:
-			panic(cause)
+			if into.Kind() != reflect.Interface || into.Type().NumMethod() == 0 {
+				panic(cause)
+			}
+			err = fmt.Errorf("a value does not fit in %s: %v", into.Type(), cause)
 		}
 	}()
 	return r.Decoder.DecodeValue(into)

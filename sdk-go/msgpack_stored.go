@@ -63,7 +63,7 @@ func (r msgpackReader) readEitherForm(raw []byte, into reflect.Value) error {
 		return err
 	}
 	stored := reflect.New(into.Type()).Elem()
-	if newMsgpackReader(raw, eitherForms).DecodeValue(stored) != nil || writesAs(raw, stored) {
+	if !readLibraryForm(raw, stored) || writesAs(raw, stored) {
 		return err
 	}
 	var buffer bytes.Buffer
@@ -78,6 +78,13 @@ func (r msgpackReader) readEitherForm(raw []byte, into reflect.Value) error {
 	}
 	into.Set(stored)
 	return nil
+}
+
+// readLibraryForm reports whether the library can read a value. It panics at some that only UnmarshalJSON
+// can read, such as a field that is an interface with methods.
+func readLibraryForm(raw []byte, into reflect.Value) (isRead bool) {
+	defer func() { _ = recover() }()
+	return newMsgpackReader(raw, eitherForms).DecodeValue(into) == nil
 }
 
 // writesAs reports whether a value is written as these bytes today.

@@ -299,3 +299,30 @@ func TestMsgpackWritesArraysOfNamedBytes(t *testing.T) {
 		}
 	}
 }
+
+// ploughRun has an interface that only its own method can fill, as GeoJSON types do.
+type ploughRun struct {
+	Took fmt.Stringer `json:"took"`
+}
+
+func (l *ploughRun) UnmarshalJSON(text []byte) error {
+	var plain struct{ Took time.Duration }
+	err := json.Unmarshal(text, &plain)
+	l.Took = plain.Took
+	return err
+}
+
+// An interface with methods is read through UnmarshalJSON, and is an error without it.
+func TestMsgpackReadsInterfacesWithoutPanicking(t *testing.T) {
+	payload := []byte("\x81\xa4took\x07")
+	for _, contentType := range []string{msgpackType, msgpackType + ";" + plainFormParameter} {
+		var got ploughRun
+		if err := (MsgpackCodec{}).Decode(payload, contentType, &got); err != nil || got.Took != time.Duration(7) {
+			t.Errorf("%s: got %v, %v", contentType, got, err)
+		}
+		var bare struct{ Took fmt.Stringer }
+		if err := (MsgpackCodec{}).Decode(payload, contentType, &bare); !errors.Is(err, ErrPayload) {
+			t.Errorf("%s: got %v, %v", contentType, bare, err)
+		}
+	}
+}
