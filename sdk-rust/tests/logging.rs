@@ -169,3 +169,25 @@ async fn a_blocking_handler_keeps_the_spans_around_it() {
     let outcome = cronoq::testing::run_handler_blocking(handler, fake).await.unwrap();
     assert_eq!(outcome.value::<String>().unwrap(), "around");
 }
+
+/// A backfill does not return its warnings, so a program without a subscriber must see them too.
+#[tokio::test]
+async fn schedule_warnings_are_printed_without_a_subscriber() {
+    const CHILD: &str = "LOGGING_TEST_SCHEDULE";
+    if std::env::var_os(CHILD).is_none() {
+        let name = "schedule_warnings_are_printed_without_a_subscriber";
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", name]).env(CHILD, "1").output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(printed.matches("cronoq: schedule \"salt\": ").count(), 2, "{output:?}");
+        return;
+    }
+    let server = start_server().await;
+    let endpoint = server.endpoint().to_owned();
+    let client = Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap();
+    let hourly = cronoq::NewSchedule::cron("salt", "*/90 * * * *", TaskSpec::of("salt"));
+    client.save_schedule(&hourly).await.unwrap();
+    let start = std::time::UNIX_EPOCH + Duration::from_secs(1_600_000_000);
+    let end = start + Duration::from_secs(86_400);
+    client.backfill_schedule("salt", start, end, true).await.unwrap();
+}

@@ -6,6 +6,7 @@ use crate::client::Client;
 use crate::client::pages::{PageOptions, gathered, page, page_after};
 use crate::enums::Overlap;
 use crate::errors::{Error, Result};
+use crate::outage::{Severity, Tracked};
 use crate::proto;
 use crate::proto::preview_recurring_request::Schedule;
 use crate::schedule::NewSchedule;
@@ -35,6 +36,14 @@ impl From<&str> for ScheduleRef {
 impl From<String> for ScheduleRef {
     fn from(name: String) -> Self {
         Self { name, pool: None }
+    }
+}
+
+fn log_warnings(schedule: &str, warnings: &[String]) {
+    for warning in warnings {
+        let text = Tracked::new(warning);
+        tracing::warn!(schedule, "{text}");
+        text.print_if_unread(Severity::Warning, format_args!("schedule {schedule:?}: {warning}"));
     }
 }
 
@@ -95,9 +104,7 @@ impl Client {
             answer = add.await.map(|_| proto::PutRecurringResponse::default());
         }
         let warnings = answer.map_err(|error| explained_error(error, need))?.warnings;
-        for warning in &warnings {
-            tracing::warn!(schedule, "{warning}");
-        }
+        log_warnings(&schedule, &warnings);
         Ok(warnings)
     }
 
@@ -200,9 +207,7 @@ impl Client {
         let answer = self
             .ask("backfill_schedule", rpc!(admin, backfill_recurring), request, dry_run)
             .await?;
-        for warning in &answer.warnings {
-            tracing::warn!(schedule = name, "{warning}");
-        }
+        log_warnings(&name, &answer.warnings);
         Ok(BackfillOutcome { created: answer.created, next_at: maybe_instant(answer.next_unix_ns) })
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
+use crate::outage::{Severity, Tracked};
 use crate::payload::serde_methods::Name;
 
 /// Bounds the warnings, whose names come from payloads.
@@ -70,12 +71,9 @@ pub(crate) fn refuse_or_warn(
         warned.len() < WARNINGS_MAX && warned.insert((type_name, field.to_owned(), doubt))
     };
     if is_new {
-        tracing::warn!(
-            type_name,
-            field,
-            reason,
-            "a payload may be misread; a strict codec refuses it"
-        );
+        let text = Tracked::new("a payload may be misread; a strict codec refuses it");
+        tracing::warn!(type_name, field, reason, "{text}");
+        text.print_if_unread(Severity::Warning, format_args!("{text} (field {field:?}: {reason})"));
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use prost::Message;
 
 use crate::kinds::KindSpec;
 use crate::options::MESSAGE_ROOM;
+use crate::outage::{Severity, Tracked};
 use crate::proto;
 
 const DECLARATIONS_SINCE: u32 = 8;
@@ -52,10 +53,12 @@ impl Declarations {
         }
         self.has_warned = !self.problems.is_empty();
         if self.has_warned {
-            tracing::warn!(
-                reason = self.problems.join("; "),
-                "declaring failed, so other programs' tasks may lack this worker's options"
+            let reason = self.problems.join("; ");
+            let text = Tracked::new(
+                "declaring failed, so other programs' tasks may lack this worker's options",
             );
+            tracing::warn!(reason, "{text}");
+            text.print_if_unread(Severity::Warning, format_args!("{text}: {reason}"));
         }
     }
 
