@@ -387,6 +387,18 @@ describe("a real server", () => {
     assert.deepEqual(listed, ["poll-a 5400000", "poll-b 5400000", "poll-c 5400000"]);
   });
 
+  it("moves no occurrence in a round trip of bounds that are finer than a Date", async () => {
+    const startAt = BigInt(Date.UTC(2200, 0)) * 1_000_000n + 456_000n;
+    const bounds = { startAt, endAt: startAt + 86_400_000_000_000n };
+    for (const timing of [{ everyMs: 43_200_000 }, { everyMs: 86_400_000 }, { cron: "@daily" }]) {
+      await client.putSchedule({ ...bounds, ...timing, name: "fine", template: { kind: "tick" } });
+      const before = await client.previewSchedule("fine");
+      await client.putSchedule((await client.schedule("fine")).spec);
+      assert.deepEqual(await client.previewSchedule("fine"), before);
+    }
+    await client.removeSchedule("fine");
+  });
+
   it("warns of a doubtful cron expression", async () => {
     const logged: string[] = [];
     const logger = { ...CONSOLE, warn: (line: string) => logged.push(line) };

@@ -108,6 +108,17 @@ export function readSchedule(message: wire.RecurringInfo): ScheduleInfo {
   });
 }
 
+/** Rounds bounds as the server does (SC-61), so that putting them back moves no occurrence. */
+function readBounds(spec: wire.RecurringRequest): Pick<ScheduleSpec, "startAt" | "endAt"> {
+  const { endUnixNs: end, everyS, startUnixNs: start } = spec;
+  const millisecond = 1_000_000n;
+  const shift = (millisecond - ((start ?? 0n) % millisecond)) % millisecond;
+  return {
+    startAt: start === undefined ? undefined : instantOf(start + shift),
+    endAt: end === undefined ? undefined : instantOf(everyS === 0 ? end : end + shift),
+  };
+}
+
 /** Returns all that is known about a schedule. */
 export function readScheduleDetail(message: wire.RecurringDetail): ScheduleDetail {
   const { info, spec } = message;
@@ -120,8 +131,7 @@ export function readScheduleDetail(message: wire.RecurringDetail): ScheduleDetai
       name: spec.name,
       cron: spec.cron,
       everyMs: msUnlessZero(spec.everyS),
-      startAt: maybeInstant(spec.startUnixNs),
-      endAt: maybeInstant(spec.endUnixNs),
+      ...readBounds(spec),
       jitterMs: msUnlessZero(spec.jitterS),
       bothDays: spec.bothDays,
       template: readTemplate(spec.template, spec.kindDefaults),

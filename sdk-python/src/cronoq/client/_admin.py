@@ -144,6 +144,10 @@ def read_schedule(message: admin_pb2.RecurringInfo) -> ScheduleInfo:
 def read_schedule_spec(message: admin_pb2.RecurringRequest) -> ScheduleSpec:
     template = read_template(message.template)
     skips = message.HasField("kind_defaults") and not message.kind_defaults
+    # Rounded as the server rounds them (SC-61), so that a put of this spec moves no occurrence.
+    shift_ns = -message.start_unix_ns % 1000
+    start_ns = message.start_unix_ns + shift_ns
+    end_ns = message.end_unix_ns + (shift_ns if message.every_s else 0)
     return ScheduleSpec(
         name=message.name,
         cron=message.cron,
@@ -155,8 +159,8 @@ def read_schedule_spec(message: admin_pb2.RecurringRequest) -> ScheduleSpec:
         catch_up=CatchUp(message.catch_up) if message.catch_up else None,
         paused=message.paused,
         every=message.every_s or None,
-        start_at=instant_of(message.start_unix_ns) if message.HasField("start_unix_ns") else None,
-        end_at=instant_of(message.end_unix_ns) if message.HasField("end_unix_ns") else None,
+        start_at=instant_of(start_ns) if message.HasField("start_unix_ns") else None,
+        end_at=instant_of(end_ns) if message.HasField("end_unix_ns") else None,
         jitter=message.jitter_s or None,
         both_days=message.both_days,
     )
