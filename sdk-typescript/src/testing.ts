@@ -22,6 +22,7 @@ import { numberOf } from "./transport/convert.js";
 import { parseConfigured } from "./transport/endpoint.js";
 import { clamped } from "./util/clock.js";
 import { checkFields, type Shape } from "./util/fields.js";
+import { isError } from "./util/thrown.js";
 import type { FailureInfo } from "./views.js";
 import type { HandlerFunction } from "./worker/handlers.js";
 import type { Outcome } from "./worker/outcome.js";
@@ -140,7 +141,7 @@ function entriesOf(results: FakeAttempt["steps"], kind: EntryKind, codec: Codec)
         supersededBy: result.supersededBy ?? 0n,
       };
     }
-    if (result instanceof Error) {
+    if (isError(result)) {
       const errorType = result instanceof StepFailedError ? result.errorType : result.name;
       return { ...entry, message: result.message, errorType };
     }

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as delay } from "node:timers/promises";
+import { runInNewContext } from "node:vm";
 
 import { z } from "zod";
 
@@ -329,4 +330,12 @@ describe("the fencing token", () => {
     }, undefined);
     assert.deepEqual(tokens, [1n, 2n, 3n]);
   });
+});
+
+/** Under Jest, the errors of Node's own modules are of another realm. */
+it("fails a step that is scripted with an error of another realm", async () => {
+  const steps = { read: runInNewContext('new Error("no such file")') as unknown };
+  const handler = (_: unknown, attempt: Attempt) => attempt.step("read", () => 1);
+  assert.equal((await runTask(handler, undefined, { steps })).status, "dead_lettered");
+  assert.equal((await runHandler(handler, undefined, { steps })).failure, "no such file");
 });

@@ -18,7 +18,7 @@ import {
   NO_PAYLOAD,
 } from "../payloads/codecs.js";
 import { numberOf } from "../transport/convert.js";
-import { textOf } from "../util/thrown.js";
+import { isError, textOf } from "../util/thrown.js";
 import { JOURNAL_DEFAULTS } from "../worker/host.js";
 import type { Restarted, Suspension } from "../worker/outcome.js";
 
@@ -124,7 +124,7 @@ export class TestJournal {
     if (typeof value === "function") {
       return value as (payload?: unknown) => unknown;
     }
-    return () => (value instanceof Error ? Promise.reject(value) : value);
+    return () => (isError(value) ? Promise.reject(value) : value);
   }
 
   /** Stores a step's outcome, a failed try or a compensation. */

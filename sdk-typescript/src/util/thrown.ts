@@ -103,7 +103,8 @@ export function wrappedBy(thrown: unknown): unknown[] {
 
 /** Whether a value is an error, of any realm. */
 export function isError(value: unknown): value is Error {
-  return value instanceof Error || types.isNativeError(value);
+  // Under Jest, a DOMException of Node 20 passes neither of the first two checks.
+  return value instanceof Error || types.isNativeError(value) || value instanceof DOMException;
 }
 
 /** Getters and `toString` are user code too. */
