@@ -141,7 +141,7 @@ impl LogLayer {
     }
 
     fn line_of(&self, event: &Event<'_>) -> String {
-        let mut line = text_of(event);
+        let mut line = text_of(event, true);
         let spans = self.spans();
         let _ = ENTERED.try_with(|ids| {
             line.extend(ids.borrow().iter().filter_map(|id| spans.get(id)).map(String::as_str));
@@ -153,14 +153,14 @@ impl LogLayer {
 impl<S: Subscriber> Layer<S> for LogLayer {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, _context: Context<'_, S>) {
         if CURRENT.try_with(|_| ()).is_ok() {
-            let fields = text_of(attributes);
+            let fields = text_of(attributes, false);
             self.spans().insert(id.clone(), fields);
         }
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, _context: Context<'_, S>) {
         if CURRENT.try_with(|_| ()).is_ok() {
-            let added = text_of(values);
+            let added = text_of(values, false);
             self.spans().entry(id.clone()).and_modify(|fields| fields.push_str(&added));
         }
     }
@@ -193,16 +193,42 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 }
 
-fn text_of(values: &impl RecordFields) -> String {
+fn text_of(values: &impl RecordFields, is_event: bool) -> String {
     let (mut message, mut fields) = (String::new(), String::new());
     values.record(&mut |field: &Field, value: &dyn fmt::Debug| {
         // A value that fails to format leaves what it has written.
         let _ = match field.name() {
-            "message" => write!(message, "{value:?}"),
+            "message" if is_event => write!(message, "{value:?}"),
             // Added by the bridge from the `log` crate.
-            name if name.starts_with("log.") => Ok(()),
+            "log.target" | "log.module_path" | "log.file" | "log.line" => Ok(()),
             name => write!(fields, " {name}={value:?}"),
         };
     });
     message + &fields
+}
+
+#[cfg(test)]
+#[cfg(feature = "testing")]
+mod tests {
+    use tracing_subscriber::prelude::*;
+
+    use crate::testing::{FakeAttempt, run_handler};
+    use crate::{Attempt, HandlerError};
+
+    /// Only the fields of the bridge from the `log` crate are left out, and a span has no message.
+    #[tokio::test]
+    async fn the_layer_keeps_fields_whatever_their_names() -> crate::Result<()> {
+        // Unlike `log_layer()`, this does not turn on capturing for the other tests.
+        let _default =
+            tracing_subscriber::registry().with(super::LogLayer::default()).set_default();
+        let handler = async |_: Attempt, (): ()| {
+            tracing::info!(log.offset = 7, log.target = "bridge", "read");
+            let _span = tracing::info_span!("send", message = 42).entered();
+            tracing::info!(bytes = 1, "sent");
+            Ok::<_, HandlerError>(())
+        };
+        let outcome = run_handler(handler, FakeAttempt::default()).await?;
+        assert_eq!(outcome.lines, ["read log.offset=7", "sent bytes=1 message=42"]);
+        Ok(())
+    }
 }
