@@ -372,3 +372,20 @@ async def test_workers_are_connected_before_a_test_can_move_the_clock(monkeypatc
     monkeypatch.setattr(app, "worker", workers.get)
     async with app.running(worker=True):
         assert [worker.is_ready for worker in workers.values()] == [True, True]
+
+
+async def test_an_app_outlives_a_test_server(
+    cronoq_server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A web application never closes its clients, which must reach the next test's server."""
+    app = App()
+    async with start_test_server() as earlier:
+        monkeypatch.setenv("CRONOQ_ENDPOINT", earlier.endpoint)
+        client, blocking = app.client, app.blocking
+        await client.submit("earlier")
+        await asyncio.to_thread(blocking.client.submit, "earlier")
+    monkeypatch.setenv("CRONOQ_ENDPOINT", cronoq_server.endpoint)
+    assert blocking.is_closed
+    assert app.client is not client
+    await app.client.submit("later", key="k")
+    assert (await asyncio.to_thread(app.blocking.client.get, "k")).kind == "later"

@@ -221,6 +221,8 @@ class App:
         """The underlying client, created on first use."""
         if self._client is None:
             self._client = Client(**self.client_options())
+            if cleanups := self._test_cleanups(self._client):
+                cleanups.push_async_callback(self._close_if_current, self._client)
         return self._client
 
     @property
@@ -228,7 +230,18 @@ class App:
         """The calls of this app for programs without an event loop; close it when done."""
         if self._blocking is None or self._blocking.is_closed:
             self._blocking = BlockingApp(self)
+            if cleanups := self._test_cleanups(self._blocking.client._client):
+                cleanups.push_async_callback(asyncio.to_thread, self._blocking.close)
         return self._blocking
+
+    def _test_cleanups(self, client: Client) -> contextlib.AsyncExitStack | None:
+        """Those of a test server that the environment names; the next test's is another."""
+        clock = None if self._endpoint else FROZEN_CLOCKS.get(client._caller.connection.endpoint)
+        return clock.cleanups if clock else None
+
+    async def _close_if_current(self, client: Client) -> None:
+        if self._client is client:
+            await self.close()
 
     @overload
     async def submit(

@@ -7,6 +7,7 @@ check the test would hang instead of showing the bug.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 
 from cronoq._proto import task_pb2, tasks_pb2
@@ -28,6 +29,7 @@ class FrozenClock:
 
     def __init__(self) -> None:
         self.advances = 0
+        self.cleanups = contextlib.AsyncExitStack()  # These run before the server stops.
 
     async def stalled(
         self, caller: Caller, awaited: Sequence[int]

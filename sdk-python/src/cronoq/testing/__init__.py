@@ -361,7 +361,8 @@ async def start_test_server(
     try:
         server = TestServer(await _serving_endpoint(process, reading, stderr_lines))
         try:
-            yield server
+            async with server._clock.cleanups:
+                yield server
         finally:
             server.close()
     finally:

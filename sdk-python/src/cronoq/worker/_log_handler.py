@@ -52,6 +52,7 @@ class LogHandler(logging.Handler):
     It follows the context into asyncio tasks and `asyncio.to_thread`; other threads need
     `contextvars.copy_context().run` or `Attempt.log`. A record that a `QueueListener` or
     `MemoryHandler` passes on outside its attempt is not copied, with one warning on stderr.
+    As a loguru sink it needs `enqueue=False`, the default; otherwise it copies nothing.
     """
 
     # Once one exists, the error of every failed attempt goes to its log.
