@@ -16,6 +16,7 @@ from .root import app, session
 from .show import Output, duration
 
 TENANTS_NAMED = 3
+OTHER = "(other)"
 COMPARE_MAX_S = 365 * 86_400
 FAILURES = ("failed", "dead_lettered", "missed", "shed")
 
@@ -52,7 +53,8 @@ def errors(
         worst = group.tenants[:TENANTS_NAMED]
         named = [f"{one.tenant} ({max(one.attempts, one.failed)})" for one in worst]
         if more := len(group.tenants) + group.tenants_omitted - len(worst):
-            named.append(f"{more} more")
+            plus = "+" if any(one.tenant == OTHER for one in group.tenants) else ""
+            named.append(f"{more}{plus} more")
         counts = (group.attempts, group.failed, group.redriven, group.recovered)
         times = _local(group.first_at, group.last_at)
         example = group.example_ids[:1] or None

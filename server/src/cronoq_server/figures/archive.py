@@ -95,12 +95,15 @@ class Archive:
         config: The limits; a reload replaces them.
         figures: What has been added since the last write, by the start of its minute.
         errors: Likewise.
+        outcomes: Redrives and recoveries, by the minute of their error. They are kept apart and
+            added last, since only the errors decide which names an interval has room for.
     """
 
     def __init__(self, rows: Rows, config: FiguresConfig) -> None:
         self.config = config
         self.figures: defaultdict[int, Figures] = defaultdict(Figures)
         self.errors: defaultdict[int, Errors] = defaultdict(Errors)
+        self.outcomes: defaultdict[int, Errors] = defaultdict(Errors)
         self._rows = rows
         self._lock = asyncio.Lock()
         self._unsent: dict[Key, list[Figures | Errors]] = {}  # the rest of the current write
@@ -108,7 +111,7 @@ class Archive:
 
     def shed(self) -> None:
         """Bounds what waits for a write."""
-        for minutes in (self.figures, self.errors):
+        for minutes in (self.figures, self.errors, self.outcomes):
             for start in sorted(minutes)[:-UNWRITTEN_MAX]:
                 del minutes[start]
 
@@ -122,7 +125,8 @@ class Archive:
     async def _write(self, now: int) -> None:
         await self._send()
         self._stamp = _new_stamp()
-        for part, minutes in (("figures", self.figures), ("errors", self.errors)):
+        parts = (("figures", self.figures), ("errors", self.errors), ("errors", self.outcomes))
+        for part, minutes in parts:
             for start, interval in minutes.items():
                 for span in KEPT_S:
                     key = Key(part, span, start - start % span)
@@ -256,7 +260,8 @@ class Archive:
                     for interval in intervals:
                         assert isinstance(interval, part)
                         take(key.start, interval)
-            for start, added in (*self.figures.items(), *self.errors.items()):
+            unwritten = (*self.figures.items(), *self.errors.items(), *self.outcomes.items())
+            for start, added in unwritten:
                 if isinstance(added, part) and window.since <= start < window.before:
                     take(start, added)
 

@@ -211,13 +211,16 @@ class Errors(msgspec.Struct, array_like=True):
         may_create: bool = True,
         limits: tuple[int, int] = (GROUPS_MAX, TENANTS_MAX),
     ) -> None:
-        """Adds to one tenant of one group; `limits` are the most groups and tenants."""
+        """Adds to one tenant of one group; `limits` are the most groups and tenants.
+
+        Without `may_create`, hits for a name that is missing go to `(other)`, if that exists.
+        """
         groups_max, tenants_max = limits
-        if group not in self.groups and len(self.groups) >= groups_max:
+        if group not in self.groups and (len(self.groups) >= groups_max or not may_create):
             group = (group[0], OTHER, OTHER)
         tenants = self.groups.get(group, {})
         is_full = self.named >= tenants_max and len(tenants) >= TENANTS_MIN
-        if tenant and tenant not in tenants and is_full:
+        if tenant and tenant not in tenants and (is_full or not may_create):
             tenant = OTHER
         if tenant not in tenants:
             if not may_create:

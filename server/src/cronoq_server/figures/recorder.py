@@ -38,6 +38,8 @@ WRITE_EVERY_S: Final = 10.0
 WRITES_PER_PRUNE: Final = 60
 REPAIRS_PER_WRITE: Final = 500
 LAST_WRITE_WITHIN_S: Final = 3.0
+OUTCOME_LIMITS: Final = (10_000, 100_000)
+"""The most groups and tenants among the unwritten outcomes of one minute."""
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +116,13 @@ class Recorder:
             signature_of = cache(signature)  # for this collection only, so that it keeps no text
             for note in errors:
                 group = (note.pool, note.kind, signature_of(note.headline))
-                self.archive.errors[_minute(note.at)].count(group, note.tenant, _hits(note))
+                self._count(note.at, group, note.tenant, _hits(note))
+
+    def _count(self, at: Instant, group: Group, tenant: str, hits: Hits) -> None:
+        if hits.redriven or hits.recovered:
+            self.archive.outcomes[_minute(at)].count(group, tenant, hits, limits=OUTCOME_LIMITS)
+        else:
+            self.archive.errors[_minute(at)].count(group, tenant, hits)
 
     def sample(self, pools: Iterable[PoolView], wall: Instant) -> None:
         """Notes the backlogs of pools; of a run without ready tasks, only the first and last."""
@@ -177,7 +185,7 @@ class Recorder:
                 errors.append((past.ended_at, past.message, Hits(recovered=1)))
             for at, message, hits in errors:
                 group = (spec.pool, spec.kind, signature(message))
-                self.archive.errors[_minute(at)].count(group, spec.tenant, hits)
+                self._count(at, group, spec.tenant, hits)
 
     async def failed_series(self, since: Instant) -> set[Series]:
         """The pools and kinds with tasks that failed since about then. Raises `StoreError`."""

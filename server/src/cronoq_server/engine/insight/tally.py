@@ -94,7 +94,7 @@ class Tally:
         self.repaired: deque[int] = deque(maxlen=_REPAIRED_MAX)
         self._minutes: Minutes = {}
         self._errors: list[ErrorNote] = []
-        # The ends of redriven tasks that were missed or shed, which no attempt records.
+        # The ends of redriven tasks that failed without a start, which no attempt records.
         self._unstarted: dict[int, tuple[Instant, str]] = {}
 
     def take(self) -> tuple[Minutes, list[ErrorNote]]:
@@ -158,7 +158,8 @@ class Tally:
             self._at(wall)[task.spec.pool, task.spec.kind].redriven += 1
             if end.status in FAILURES:
                 self._error(Fate.REDRIVEN, task, end.message, end.at)
-            if end.status in (Status.MISSED, Status.SHED):
+            failed_start = end.status == Status.FAILED and not last_error(end.history)
+            if failed_start or end.status in (Status.MISSED, Status.SHED):
                 self._unstarted[task.id] = end.at, end.message
 
     def _at(self, wall: Instant) -> _ByKind:

@@ -20,8 +20,9 @@ function Tenants({ group }) {
     : html`<${Link} kind="name" href=${to.tasks({ tenant: one.tenant })}>${one.tenant}<//>`} <span class="dim">${count(Math.max(one.attempts, one.failed))}</span></div>`;
   const rest = group.tenants.slice(TENANTS_NAMED);
   const more = rest.length + group.tenants_omitted;
+  const plus = group.tenants.some((one) => one.tenant === OTHER) ? "+" : "";
   return html`${group.tenants.slice(0, TENANTS_NAMED).map(name)}
-    ${more > 0 && html`<details><summary>${count(more)} more</summary>${rest.map(name)}</details>`}`;
+    ${more > 0 && html`<details><summary>${count(more)}${plus} more</summary>${rest.map(name)}</details>`}`;
 }
 
 export function ErrorTable({ groups, missing }) {
