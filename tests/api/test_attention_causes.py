@@ -89,3 +89,16 @@ async def test_a_shard_that_ends_with_a_page_leaves_the_next_its_limit(monkeypat
         items = (await client.attention(max_failures=3)).items
         (item,) = (one for one in items if one.condition == "tasks_failed")
         assert (item.count, item.partial) == (2 * len(by_shard), False)
+
+
+async def test_resource_values_that_were_not_checked_are_noted(monkeypatch):
+    """Otherwise the busiest would look like all that are used up."""
+    monkeypatch.setattr(survey, "VALUES_MAX", 2)
+    config = "[[resources]]\nname = 'phone'\npermits = 1\nper_value = true\n"
+    async with serving(config) as edge, Client(str(edge.server.address)) as client:
+        await client.set_resource("phone", permits=0)
+        for value in "abc":
+            assert not (await client.attention()).notes
+            await client.submit("call", resources={f"phone:{value}": 1})
+        (note,) = (await client.attention()).notes
+        assert "resource phone" in note

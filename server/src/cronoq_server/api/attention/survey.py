@@ -163,6 +163,7 @@ class Survey:
             found.notes.append("Your role cannot list tasks, so failures are not shown.")
         items += retries
         items += conditions.of_resources(load.resources, pool)
+        found.notes += _unchecked_values(load.resources)
         of_servers = conditions.of_servers((await self.list_servers(empty)).servers)
         if pool:
             losses = (one for one in of_servers if one.condition == Condition.STORE_LOSS)
@@ -286,6 +287,20 @@ async def _listed(
             return listed
     found.notes.append(f"Only the first {len(listed):,} {entries} were checked.")
     return listed
+
+
+def _unchecked_values(resources: Iterable[admin_pb2.Resource]) -> list[str]:
+    """A note for each resource that has more waiting tasks than its listed values have."""
+    rest: Counter[str] = Counter()
+    for one in resources:
+        if one.per_value:
+            name, colon, _ = one.name.partition(":")
+            rest[name] += -one.waiting if colon else one.waiting
+    return [
+        f"More values of resource {name} may be used up: only the busiest were checked."
+        for name, waiting in rest.items()
+        if waiting > 0
+    ]
 
 
 def _merge(total: tasks_pb2.FailureGroup, part: tasks_pb2.FailureGroup) -> None:
