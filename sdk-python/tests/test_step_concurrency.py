@@ -14,6 +14,7 @@ from scripted_server import PATIENCE_S, make_lease
 
 from cronoq import Attempt, Cancel, Permanent, Retryable, Step, StepFailedError, Worker
 from cronoq._proto import workers_pb2
+from cronoq.steps._execution import Withdrawn
 from cronoq.testing import run_handler, run_handler_blocking
 
 
@@ -302,7 +303,10 @@ async def test_an_abort_reaches_a_step_that_outlived_its_groups_cancellation(ser
 
 @pytest.mark.parametrize("where", ["caught step", "background step", "after the steps"])
 async def test_a_handler_does_not_succeed_with_a_step_that_a_stop_cut_off(server, where):
-    """The step would never run again. Outside steps, a handler that returns has succeeded."""
+    """The step would never run again. Outside steps, a handler that returns has succeeded.
+
+    A withdrawn step, such as an agent's tool whose error a hook has handled, is not cut off.
+    """
     worker = Worker(endpoint=server.endpoint, drain_timeout=0)
     began, background = asyncio.Event(), []
 
@@ -310,8 +314,13 @@ async def test_a_handler_does_not_succeed_with_a_step_that_a_stop_cut_off(server
         began.set()
         await asyncio.Event().wait()
 
+    def withdraw():
+        raise Withdrawn
+
     @worker.handler("echo")
     async def handler(task: Attempt):
+        with contextlib.suppress(Withdrawn):
+            await task.step("withdrawn", withdraw)
         await task.step("quick", int)
         with contextlib.suppress(asyncio.CancelledError):
             if where == "background step":

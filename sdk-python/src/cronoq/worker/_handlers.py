@@ -161,10 +161,17 @@ class Handler:
     def _returned(self, value: Any, attempt: Attempt, run: RunningAttempt) -> Outcome:
         if run.journal is not None and (verdict := run.journal.check()) is not None:
             return _explained(outcome_of_error(verdict, attempt, run), run)
-        if run.stop is not None and run.journal is not None and run.journal.changes.tried:
+        if run.stop is not None and _has_unfinished_step(run):
             # WP-53: the stop has cut off a step, which a success would leave undone for good.
             return _explained(outcome_of_error(asyncio.CancelledError(), attempt, run), run)
         return _explained(self._completed(run.task_id, value), run)
+
+
+def _has_unfinished_step(run: RunningAttempt) -> bool:
+    """Whether a step has begun and has no outcome. A withdrawn one no longer counts as called."""
+    if (journal := run.journal) is None:
+        return False
+    return any(("step", name) in journal.called for name in journal.changes.tried)
 
 
 async def _work_ended(attempt: Attempt, run: RunningAttempt) -> None:
