@@ -42,6 +42,8 @@ def load(world: World, **asked):
         ("wait 'a' began while step 'b' is running", "wait 'a' began while step 'b' is running"),
         ("the signal for 'a' is not decodable: 'x'", "the signal for 'a' is not decodable: '#'"),
         ('the result of "a" is not decodable: "x"', 'the result of "a" is not decodable: "#"'),
+        ("the result of 'Ann Lee' is positive", "the result of '#' is positive"),
+        ("lost the signal for 'Ann Lee'", "lost the signal for '#'"),
         ("no doorstep 'x'", "no doorstep '#'"),
         (" \n", "(no message)"),
     ],

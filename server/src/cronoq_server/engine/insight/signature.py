@@ -25,10 +25,10 @@ _JSON = re.compile(r"""\{\s*['"]""")
 _CLASS = re.compile(r"[\w.]+: ")
 _ABOUT_CODE = re.compile(r"(?:Attribute|Import|ModuleNotFound|Name|Reference|Type)Error\b")
 """These errors quote names in the program, which tell causes apart."""
-_BEFORE_NAME = re.compile(
-    r"\b(?:step|subtask|compensation|wait|signal|kind|pool|the signal for|the result of) $"
-)
+_BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool) $")
 """So does a quotation that follows one of these words."""
+_BEFORE_ENTRY, _AFTER_ENTRY = ("the signal for ", "the result of "), " is not decodable: "
+"""The SDKs name a journal entry between these. Either half alone may be about a user's data."""
 
 
 def headline(message: str) -> str:
@@ -76,5 +76,7 @@ def _without_values(line: str) -> str:
 
 
 def _emptied(quoted: re.Match[str]) -> str:
-    is_name = _BEFORE_NAME.search(quoted.string, 0, quoted.start())
+    before, after = quoted.string[: quoted.start()], quoted.string[quoted.end() :]
+    is_entry = before.endswith(_BEFORE_ENTRY) and after.startswith(_AFTER_ENTRY)
+    is_name = is_entry or _BEFORE_NAME.search(before)
     return quoted[0] if is_name else f"{quoted[0][0]}#{quoted[0][-1]}"
