@@ -215,3 +215,17 @@ def test_limits_count_among_many_resource_values(monkeypatch, backlogs, shared) 
         return world.scaled["default"]
 
     assert desired(50) == pytest.approx(desired(1000), rel=0.2)
+
+
+@pytest.mark.parametrize("organisations", [2, 5])
+def test_a_value_that_many_demands_share_counts_once(monkeypatch, organisations) -> None:
+    """A sampled demand stands for others, but they need the same permits."""
+    monkeypatch.setattr("cronoq_server.engine.insight.autoscale.DEMANDS_MAX", 50)
+    scaling = AutoscaleSettings(max_step_up=10_000)
+    pool = PoolSettings("default", default_duration=3600 * SECOND, autoscale=scaling)
+    org = ResourceSettings("org", permits=5, per_value=True)
+    world = World(pool, resources=(org, ResourceSettings("user", permits=20, per_value=True)))
+    needs = [((f"org:{n % organisations}", 1), (f"user:{n}", 1)) for n in range(500)]
+    world.add(*[spec(resources=one) for one in needs])
+    world.advance(SECOND)
+    assert world.scaled["default"] == pytest.approx(5 * organisations, rel=0.2)

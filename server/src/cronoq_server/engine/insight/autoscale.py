@@ -220,17 +220,33 @@ def _limits(
         return account.capacity // amount * horizon / max(1, slot_time)
 
     limits: dict[Resource, _Limit] = {}
-    for demand, tasks in _representatives([one for one in demands if one.waiting and one.needs]):
-        tightest, weight = min(demand.needs, key=starts_of), tasks / demand.waiting
-        accounts = 1 if tightest[0].template is None else weight  # each value has its own
+    limited = [one for one in demands if one.waiting and one.needs]
+    for demand, tasks in _representatives(limited):
+        tightest = min(demand.needs, key=starts_of)
         limit = limits.setdefault(tightest[0], _Limit())
-        limit.rate = max(limit.rate, rate_of(tightest) * accounts)
-        limit.starts = max(limit.starts, starts_of(tightest) * accounts)
+        limit.rate = max(limit.rate, rate_of(tightest))
+        limit.starts = max(limit.starts, starts_of(tightest))
         limit.waiting += tasks
-        limit.arrived += demand.arrived * weight
+        limit.arrived += demand.arrived * tasks / demand.waiting
+    if len(limited) > DEMANDS_MAX:
+        _add_unsampled_values(limits, limited)
     for demand in demands:
         demand.arrived = 0
     return limits.values()
+
+
+def _add_unsampled_values(limits: dict[Resource, _Limit], demands: list[Demand]) -> None:
+    """A value that stands for more tasks than it has also stands for the accounts of those."""
+    own = {account: 0 for account in limits if account.template is not None}
+    for demand in demands:
+        for account, _ in demand.needs:
+            if account in own:
+                own[account] += demand.waiting
+    for account, tasks in own.items():
+        limit = limits[account]
+        accounts = max(1, limit.waiting / tasks)
+        limit.rate *= accounts
+        limit.starts *= accounts
 
 
 def _representatives(demands: list[Demand]) -> Iterable[tuple[Demand, int]]:
