@@ -47,10 +47,16 @@ it("recognises upper-case, syslog and custom numeric levels", async () => {
   assert.equal(errors, severe.join(""));
 });
 
-it("warns once of winston beside other transports, and stores only its formatted lines", async () => {
-  const setUp = "const stream = logStream(null)";
-  const write = `stream.write({ message: "secret", [Symbol.for("message")]: "***" });`;
+it("warns once of winston beside other transports, and keeps its line ending", async () => {
+  // winston lifts the listener limit, and applies its `eol` only outside object mode.
+  const setUp = "const stream = logStream(null).setMaxListeners(Infinity)";
+  const write = `stream.write(stream.writableObjectMode ? {} : "a;");`;
   const [, errors, stored] = await captured(setUp, write.repeat(2));
-  assert.deepEqual([errors.match(/winston/g)?.length, stored], [1, ["***", "***"]]);
-  assert.deepEqual(await captured(setUp, "stream.write(Uint8Array.of(97))"), ["", "", ["a"]]);
+  assert.deepEqual([errors.match(/winston/g)?.length, stored], [1, ["a;", "a;"]]);
+  const unlimited = `(await import("node:events")).setMaxListeners(Infinity)`;
+  const other = await captured(
+    `${unlimited}; const stream = logStream(null)`,
+    "stream.write(Uint8Array.of(97))",
+  );
+  assert.deepEqual(other, ["", "", ["a"]]);
 });

@@ -1,7 +1,7 @@
 /** Copies what a handler writes to the console or a logging library into its attempt's log. */
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { EOL } from "node:os";
+import { EventEmitter } from "node:events";
 import { Writable } from "node:stream";
 import { format, stripVTControlCharacters } from "node:util";
 
@@ -120,20 +120,18 @@ export function logStream(destination?: { write(text: string): unknown } | null)
   const current = (capture.current ??= new AsyncLocalStorage<WeakRef<Attempt>>());
   let hasWarned = false;
   return new Writable({
-    // Without a destination the logger is likely to have other transports. In object mode winston
-    // writes its records, which is the only sign of it: its transport does not pipe.
-    objectMode: !destination,
     decodeStrings: false,
-    write(chunk: unknown, _encoding, done) {
+    write(chunk: string | Buffer, _encoding, done) {
       const attempt = current.getStore()?.deref();
-      if (isWinstonRecord(chunk) && attempt !== undefined && !hasWarned) {
+      // Without a destination the logger is likely to have other transports.
+      if (!destination && attempt !== undefined && !hasWarned && isUsedByWinston(this)) {
         hasWarned = true;
         process.emitWarning(
           "cronoq: beside a slow winston transport such as File, logStream can store lines in " +
             "another task's log; make it the logger's only transport, and pass it a destination",
         );
       }
-      const text = textOf(chunk);
+      const text = chunk.toString();
       const level = levelOf(text);
       if (destination === undefined && (level === "warning" || level === "error")) {
         process.stderr.write(text);
@@ -145,19 +143,9 @@ export function logStream(destination?: { write(text: string): unknown } | null)
   });
 }
 
-const WINSTON_LINE = Symbol.for("message");
-
-function isWinstonRecord(chunk: unknown): chunk is { [WINSTON_LINE]: unknown } {
-  return typeof chunk === "object" && chunk !== null && WINSTON_LINE in chunk;
-}
-
-function textOf(chunk: unknown): string {
-  if (isWinstonRecord(chunk)) {
-    return String(chunk[WINSTON_LINE]) + EOL;
-  }
-  return ArrayBuffer.isView(chunk)
-    ? Buffer.from(chunk.buffer, chunk.byteOffset, chunk.byteLength).toString()
-    : String(chunk);
+/** winston's transport does not pipe; the only sign of it is that it lifts the listener limit. */
+function isUsedByWinston(stream: Writable): boolean {
+  return stream.getMaxListeners() === Infinity && EventEmitter.defaultMaxListeners !== Infinity;
 }
 
 function levelOf(line: string): LogLevel {
