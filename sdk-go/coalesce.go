@@ -207,6 +207,7 @@ type poolBatcher struct {
 	inFlight    int
 	parked      []parkedTask
 	parkedCount int
+	bypassAt    time.Time
 	isOld       bool   // The server has no SubmitMany.
 	lastError   *Error // Why the server is unavailable, if it is.
 	failures    int

@@ -159,6 +159,14 @@ func (p *sequencePlace) mayHaveSequence(ctx context.Context, c *caller) bool {
 	return p.isUnknown() || p.sequence()[1] != ""
 }
 
+// findSequence returns the task's tenant and sequence, and whether they are known.
+func (p *sequencePlace) findSequence(ctx context.Context, c *caller) ([2]string, bool) {
+	p.mayHaveSequence(ctx, c)
+	p.pool.mu.Lock()
+	defer p.pool.mu.Unlock()
+	return p.sequence(), !p.isUnknown()
+}
+
 // noteFailure records that the task will not be sent again.
 func (p *sequencePlace) noteFailure(err error) {
 	if p == nil || err == nil {

@@ -7,7 +7,7 @@ import (
 )
 
 // How requests with sequenced tasks are sent (SR-02 to SR-04 of docs/internals/worker-protocol.md). One
-// is in flight per pool, its resends included, so no task can overtake an earlier one.
+// is in flight per pool, its resends included, so no task can overtake an earlier one of its sequence.
 
 // resendWindow bounds the first resend after a refusal. Otherwise a pool that makes room for one task at
 // a time would be sent the rest of the request for each.
@@ -19,7 +19,7 @@ func (c *poolBatcher) sendInOrder(left *batch) {
 	for len(left.members) > 0 && !c.caller.isClosed() {
 		if isFull {
 			first := left.cut(1)
-			isFull = !c.submitAlone(first.members[0], first.tasks[0])
+			isFull = !c.submitWithBypass(first, left)
 			continue
 		}
 		part := left.cut(window)

@@ -417,6 +417,68 @@
     - {admit: a, count: 2, refuse_once: {"1": invalid_field}, full: ["2"]}
     - {await: sent, expect: {outcomes: [{type: invalid_field}, {task_id: "2"}]}}
 
+- name: bypass
+  title: A request that waits for room holds back only its own sequences
+  levels: [client]
+  rules: [SR-02, SR-09]
+  peers: *current
+  steps:
+    - client: {deadline: 30}
+    - send: submit_many
+      with:
+        tasks:
+          - {kind: work, key: "1", sequence: s}
+          - {kind: work, key: "2", sequence: t}
+          - {kind: work, key: "3", sequence: u}
+      as: first
+    - {admit: a, count: 1, full: ["1", "2"]}
+    - {call: a, method: SubmitTasks, request: {mode: one}, as: parked}
+    - send: submit_many
+      with:
+        tasks:
+          - {kind: work, key: "4", sequence: s}
+          - {kind: work, key: "5", sequence: t}
+          - {kind: work, key: "6", sequence: v}
+          - {kind: work, key: "7", sequence: u, supersede: waiting}
+      as: second
+    - {admit: a, count: 1, in_order: true, full: ["6"], tasks: [{key: "7"}]}
+    - send: submit_many
+      with:
+        tasks:
+          - {kind: work, key: "8", sequence: v} # Behind the one that was just refused.
+          - {kind: work, key: "9", sequence: w}
+          - {kind: work, key: "10", sequence: x, deps: [{key: "9"}]}
+          - {kind: work, key: "11", sequence: s, tenant: acme}
+      as: third
+    - {admit: a, count: 1, in_order: true, end_first: [{code: UNAVAILABLE}], tasks: [{key: "11"}]}
+    - {answer: parked, with: {ids: [1]}}
+    - {admit: a, count: 7, in_order: true}
+    - {await: first, expect: &all-in {outcomes: {each: *in}}}
+    - {await: second, expect: *all-in}
+    - {await: third, expect: *all-in}
+
+- name: supersede-in-a-full-pool
+  title: On a real server a task supersedes in a full pool while other sequences wait for room
+  levels: [core, client]
+  rules: [SR-09]
+  cluster: {}
+  steps:
+    - client: {max_tasks_per_batch: 2, deadline: 30}
+    - &latest {ask: submit, with: {task: {kind: work, pool: blocking, sequence: latest, supersede: waiting}}, expect: *in}
+    - send: submit_many
+      with:
+        tasks:
+          - &waits {kind: work, pool: blocking, sequence: s}
+          - {<<: *waits, sequence: t}
+          - {<<: *waits, sequence: u}
+          - *waits
+          - {<<: *waits, sequence: v}
+      as: sent
+    - *latest
+    - *latest
+    - worker: {pool: blocking, slots: 4}
+    - {await: sent, expect: *all-in}
+
 - name: failover
   title: A sequence that is submitted while the leader is killed keeps its order
   levels: [resume, client]

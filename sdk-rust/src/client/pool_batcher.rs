@@ -10,7 +10,10 @@
 //! full pool is sent again alone, as a call that parks.
 //!
 //! Requests with sequenced tasks have a queue of their own. One of them is in flight per pool, until
-//! each of its sequenced tasks is admitted, refused permanently or abandoned, so none is overtaken.
+//! each of its sequenced tasks is admitted, refused permanently or abandoned, so none is overtaken
+//! within its sequence.
+
+mod bypass;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -106,6 +109,7 @@ struct State {
     sequenced: Lane,
     parked: VecDeque<(Member, proto::TaskSpec)>,
     parked_count: usize,
+    bypass_at: Option<Instant>,
     /// The server has no `SubmitMany`.
     is_old: bool,
     /// Why the server is unavailable, if it is.
@@ -208,16 +212,7 @@ impl PoolBatcher {
         if entries.is_empty() || self.caller.is_closed() {
             return;
         }
-        let lost = Error::new(ErrorKind::Unavailable, "the runtime of the request has ended");
-        let mut batch = Batch::default();
-        for (member, task) in entries {
-            if member.may_exist() && !member.is_keyed {
-                member.settle(Err(lost.clone().with_advice(MAY_EXIST)));
-            } else {
-                batch.size += task.encoded_len() + TASK_ROOM;
-                batch.entries.push((Member { goes_alone: false, ..member }, task));
-            }
-        }
+        let batch = resendable(entries);
         self.state().lane(is_sequenced).queue.push_front(batch);
     }
 
@@ -349,11 +344,11 @@ impl PoolBatcher {
     }
 
     /// Makes a request until none of its members is left.
-    async fn send(self: &Arc<Self>, unsettled: &mut Unsettled) {
-        let Unsettled { alone, batch, later } = unsettled;
+    async fn send(self: &Arc<Self>, unsettled: &mut Unsettled, has_bypass: bool) {
         let mut delays = Delays::new(&self.caller.options);
         let mut window = RESEND_WINDOW;
         loop {
+            let Unsettled { alone, batch, later } = unsettled;
             if self.state().is_old
                 && later.is_empty()
                 && !batch.entries.iter().any(|(_, task)| is_sequenced(task))
@@ -363,7 +358,12 @@ impl PoolBatcher {
             }
             let needs_pause = self.try_send(batch).await;
             alone.extend(batch.entries.extract_if(.., |(member, _)| member.goes_alone));
-            self.send_alone(alone).await;
+            if has_bypass && alone.front().is_some_and(|(member, _)| member.met_full_pool()) {
+                Box::pin(self.send_with_bypass(unsettled)).await;
+            } else {
+                self.send_alone(alone).await;
+            }
+            let Unsettled { batch, later, .. } = unsettled;
             if batch.entries.is_empty() && later.is_empty() {
                 return;
             }
@@ -543,6 +543,21 @@ impl PoolBatcher {
     }
 }
 
+/// Fails the tasks of a dropped request that are not safe to repeat, and returns the others.
+fn resendable(entries: Vec<(Member, proto::TaskSpec)>) -> Batch {
+    let lost = Error::new(ErrorKind::Unavailable, "the runtime of the request has ended");
+    let mut batch = Batch::default();
+    for (member, task) in entries {
+        if member.may_exist() && !member.is_keyed {
+            member.settle(Err(lost.clone().with_advice(MAY_EXIST)));
+        } else {
+            batch.size += task.encoded_len() + TASK_ROOM;
+            batch.entries.push((Member { goes_alone: false, ..member }, task));
+        }
+    }
+    batch
+}
+
 fn is_too_large(error: &Error) -> bool {
     matches!(error.reason(), Some(ErrorReason::TooLarge | ErrorReason::BatchTooLarge))
 }
@@ -618,7 +633,7 @@ struct Flight {
 
 impl Flight {
     async fn send(mut self) {
-        self.batcher.send(&mut self.unsettled).await;
+        self.batcher.send(&mut self.unsettled, self.is_sequenced).await;
     }
 }
 

@@ -67,6 +67,10 @@ impl Member {
         matches!(*self.stage.lock(), Stage::MayExist)
     }
 
+    pub(crate) fn met_full_pool(&self) -> bool {
+        matches!(*self.stage.lock(), Stage::Refused(_))
+    }
+
     pub(crate) fn settle(self, outcome: Result<Admitted>) {
         if let (Some(place), Err(error)) = (&self.place, &outcome) {
             place.note_failure(error);

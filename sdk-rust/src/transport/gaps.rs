@@ -145,6 +145,16 @@ impl SequencePlace {
         pool.is_unknown(&self.task) || pool.sequence(&self.task).is_some()
     }
 
+    /// Whether only the declarations can tell its sequence.
+    pub(crate) fn is_unknown(&self) -> bool {
+        lock(&self.pool).is_unknown(&self.task)
+    }
+
+    /// Its tenant and sequence, if it is known to have one.
+    pub(crate) fn sequence(&self) -> Option<[String; 2]> {
+        lock(&self.pool).sequence(&self.task)
+    }
+
     /// The task will not be sent again.
     pub(crate) fn note_failure(&self, error: &Error) {
         lock(&self.pool).record(&self.task, error);

@@ -99,12 +99,13 @@ export class SequencePlace {
   }
 
   /** Its tenant and sequence; empty if it is not known to have one. */
-  get #key(): string {
+  get key(): string {
     const name = this.#ownSequence || (this.#defaults?.sequence ?? "");
     return name && `${this.#tenant}\0${name}`;
   }
 
-  get #isUnknown(): boolean {
+  /** Whether only the declarations can tell its sequence. */
+  get isUnknown(): boolean {
     return this.pool.declared === undefined && this.#ownSequence === "";
   }
 
@@ -121,23 +122,23 @@ export class SequencePlace {
   /** Looks it up if need be, but only once for its pool, and briefly. */
   async mayHaveSequence(caller: Caller, endsAt: number): Promise<boolean> {
     const { budget } = this.pool;
-    if (this.#isUnknown && !this.pool.wasAsked && budget.leftMs > 0) {
+    if (this.isUnknown && !this.pool.wasAsked && budget.leftMs > 0) {
       const now = monotonicMs();
       const waitMs = Math.min(budget.leftMs, (endsAt - now) / 4);
       const error = await this.pool.lookUp(caller, waitMs);
       // A timer may fire early.
       budget.leftMs = error instanceof DeadlineError ? 0 : now + waitMs - monotonicMs();
     }
-    return this.#isUnknown || this.#key !== "";
+    return this.isUnknown || this.key !== "";
   }
 
   /** The task will not be sent again. */
   noteFailure(error: unknown): void {
-    const [pool, key, gap] = [this.pool, this.#key, { index: this.#index, error }];
+    const [pool, key, gap] = [this.pool, this.key, { index: this.#index, error }];
     if (gap.index < pool.firstGap.index) {
       pool.firstGap = gap;
     }
-    if (this.#isUnknown) {
+    if (this.isUnknown) {
       pool.unplaced.push([this, error]);
     } else if (key !== "" && gap.index < (pool.gaps.get(key) ?? NO_GAP).index) {
       pool.gaps.set(key, gap);
@@ -147,7 +148,7 @@ export class SequencePlace {
   /** Returns the error of a task that must not be sent. In doubt, it must not. */
   refusal(): Error | undefined {
     const holds = this.#holds || this.#defaults?.holdOnFailure === true;
-    const known = holds ? this.pool.gaps.get(this.#key) : undefined;
+    const known = holds ? this.pool.gaps.get(this.key) : undefined;
     const { error, index } = this.needsLookup ? this.pool.firstGap : (known ?? NO_GAP);
     if (index >= this.#index) {
       return undefined;

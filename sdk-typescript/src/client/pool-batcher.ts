@@ -37,6 +37,7 @@ import {
   TaskSplitter,
 } from "../transport/submit-columns.js";
 import { clamped, monotonicMs } from "../util/clock.js";
+import { Bypass } from "./bypass.js";
 import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
 import { type Part, PendingSubmit, type Resend } from "./pending-submit.js";
 import { findOrder, hasSequence, orderedResend, sendInOrder } from "./sequence-order.js";
@@ -105,11 +106,13 @@ export class PoolBatcher {
   #expiry: NodeJS.Timeout | undefined;
   #expiresAt = Infinity;
   readonly #onRoom: () => void;
+  readonly #bypass: Bypass<Member>;
 
   constructor(caller: Caller, onRoom: () => void) {
     this.#onRoom = onRoom;
     const { maxMessageBytes, maxTasksPerBatch } = caller.settings;
     this.#caller = caller;
+    this.#bypass = new Bypass<Member>(caller, this.#lanes[1], (part) => this.#try(part), onRoom);
     this.#countMax = maxTasksPerBatch;
     this.#sizeMax = maxMessageBytes / 2;
     this.#taskSizeMax = maxMessageBytes - MESSAGE_ROOM;
@@ -279,7 +282,9 @@ export class PoolBatcher {
     const { members } = batch;
     lane.inFlight += 1;
     try {
-      await (lane.isOrdered ? this.#sendInOrder(members) : this.#sendUnordered(batch));
+      await (lane.isOrdered
+        ? this.#sendInOrder(members, this.#bypass)
+        : this.#sendUnordered(batch));
     } catch (error) {
       // A defect: those who wait must hear of it rather than wait for ever.
       members.forEach((member) => {
@@ -308,12 +313,16 @@ export class PoolBatcher {
     }
   }
 
-  #sendInOrder(members: readonly Member[]): Promise<void> {
+  #sendInOrder(members: readonly Member[], bypass?: Bypass<Member>): Promise<void> {
     const backoff = new BackoffSeries(this.#caller.settings);
     return sendInOrder(members, {
       countMax: this.#countMax,
       send: (part) => this.#try(part),
-      sendAlone: (member) => this.#submitOne(member),
+      sendAlone: async (member, rest) => {
+        const parked = this.#submitOne(member);
+        await bypass?.during(parked, [member, ...rest]);
+        return await parked;
+      },
       pause: () => this.#caller.pause(backoff.nextDelay(this.#lastError)),
     });
   }

@@ -2,7 +2,7 @@
  * Keeps sequenced tasks in order through refusals and lost requests.
  *
  * A pool has one request with sequenced tasks in flight, its resends included, and those go on from
- * its front. So no task can overtake an earlier one (SR-02 to SR-04 of
+ * its front. So no task can overtake an earlier one of its sequence (SR-02 to SR-04 of
  * docs/internals/worker-protocol.md).
  */
 
@@ -24,7 +24,7 @@ export interface Sender<Member> {
   /** Sends a request once. */
   send(part: Part<Member>): Promise<Resend>;
   /** Sends a task in a call that waits for room; true if it was admitted. */
-  sendAlone(member: Member): Promise<boolean>;
+  sendAlone(member: Member, rest: readonly Member[]): Promise<boolean>;
   /** Waits out the next backoff. */
   pause(): Promise<void>;
 }
@@ -95,7 +95,7 @@ async function admitFirst<Member extends Pending>(
     member.refusal = refusal;
   }
   let first = left.shift();
-  while (first !== undefined && (first.isDone || !(await sender.sendAlone(first)))) {
+  while (first !== undefined && (first.isDone || !(await sender.sendAlone(first, left)))) {
     first = left.shift();
   }
 }

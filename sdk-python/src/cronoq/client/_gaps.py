@@ -91,19 +91,19 @@ class SequencePlace(msgspec.Struct, eq=False):
     async def may_have_sequence(self, caller: Caller, left_s: float) -> bool:
         """Looks it up if need be, but only once for its pool, and briefly."""
         budget = self.pool.budget
-        if self._is_unknown() and not self.pool.was_asked and budget.left_s > 0:
+        if self.is_unknown() and not self.pool.was_asked and budget.left_s > 0:
             wait_s = min(budget.left_s, left_s / 4)
             ends_at = time.monotonic() + wait_s
             await self.pool.look_up(caller, wait_s)
             budget.left_s = ends_at - time.monotonic()
-        return self._is_unknown() or bool(self.sequence[1])
+        return self.is_unknown() or bool(self.sequence[1])
 
     def note_failure(self, error: Exception) -> None:
         """The task will not be sent again."""
         pool, gap, sequence = self.pool, (self.index, error), self.sequence
         if self.index < pool.first_gap[0]:
             pool.first_gap = gap
-        if self._is_unknown():
+        if self.is_unknown():
             pool.unplaced.append((self, error))
         elif sequence[1] and self.index <= pool.gaps.get(sequence, gap)[0]:
             pool.gaps[sequence] = gap
@@ -128,7 +128,8 @@ class SequencePlace(msgspec.Struct, eq=False):
             return error  # This task may have been in the same unanswered request.
         return PredecessorRefusedError(f"task {index} of this list and sequence was refused")
 
-    def _is_unknown(self) -> bool:
+    def is_unknown(self) -> bool:
+        """Whether only the declarations can tell its sequence."""
         return self.pool.declared is None and self.kind is not None and not self.own_sequence
 
     def _defaults(self) -> tasks_pb2.SequenceDefaults:

@@ -9,7 +9,8 @@ Rules a change must keep: a caller that gave up before its request went out is n
 request is sent again only for tasks with a key, unless nothing was executed; a task for a full pool
 is sent again alone, as a call that waits for capacity. Tasks with a sequence keep their order: only
 one request with such tasks is in flight, from its first try to its last, and they travel only in
-the call that older servers lack.
+the call that older servers lack. While it waits for capacity, queued tasks of other sequences
+bypass it (SR-09 of docs/internals/worker-protocol.md).
 """
 
 from __future__ import annotations
@@ -66,6 +67,10 @@ COLUMNS_FROM = 4
 # Refused tasks of sequences are sent again in requests of this many. If each try admits only one
 # task, the cost would otherwise be quadratic.
 RESEND_MAX = 32
+# The pause after a bypass is this multiple of its duration, so that a long queue stays cheap.
+BYPASS_PAUSE_FACTOR = 10
+BYPASS_PAUSE_MIN_S = 0.05
+BYPASS_PAUSE_MAX_S = 1.0
 
 
 class SubmitCall(asyncio.Future[None]):
@@ -125,6 +130,23 @@ class _Batch:
         """Drops the members that have an outcome, or whose caller gave up."""
         self.members = [m for m in self.members if m.outcome is None and not m.call.done()]
 
+    def take_free(self, held: set[tuple[str, str]]) -> list[Member]:
+        """Removes the tasks that may bypass, and adds the sequences of the others to `held`."""
+        self.keep_open()
+        staying, has_dependent = set(), False
+        for member in reversed(self.members):
+            has_deps = bool(member.template.message.deps)
+            has_dependent |= has_deps
+            if member.queue_full or has_deps or (has_dependent and member.key):
+                staying.add(member)
+        held |= _sequences(staying)
+        members, self.members = self.members, []
+        free: list[Member] = []
+        for member in members:
+            stays = member in staying or (member.place or member).sequence in held
+            (self.members if stays else free).append(member)
+        return free
+
 
 class PoolBatcher:
     """Joins the submits of one event loop to one pool into requests."""
@@ -142,6 +164,8 @@ class PoolBatcher:
         self._parked: collections.deque[Member] = collections.deque()
         self._parked_count = self._parked_bytes = 0
         self._was_unparked = asyncio.Event()
+        self._bypassing: _Batch | None = None
+        self._bypass_at = 0.0
         self._knows_many = self._knows_columns = True
         self._has_left = asyncio.Event()
         self._last_error: CronoqError | None = None
@@ -272,7 +296,7 @@ class PoolBatcher:
                     return
                 await self._try(batch)
                 if batch.is_sequenced and batch.members and batch.members[0].queue_full:
-                    await self._submit_alone(batch.members[0])
+                    await self._submit_with_bypass(batch.members[0])
                     batch.keep_open()
                 elif batch.members and batch.needs_backoff:
                     await asyncio.sleep(backoff.next_delay(self._last_error))
@@ -284,6 +308,76 @@ class PoolBatcher:
             if not self._in_flight and not self._queue:
                 self._last_error = None  # It says nothing about later submits.
             self._schedule()
+
+    async def _submit_with_bypass(self, member: Member) -> None:
+        """Sends a task alone, and lets other sequences pass while it waits."""
+        parked = self._spawn(self._submit_alone(member))
+        while True:
+            pause_s = max(0.0, self._bypass_at - self._loop.time())
+            await asyncio.wait([parked], timeout=pause_s)
+            if parked.done():
+                return parked.result()
+            began, is_decided = self._loop.time(), True
+            # Behind a sequenced request, nothing else leaves the queue.
+            if self._bypassing is None and self._queue and self._queue[0].is_sequenced:
+                part = self._bypassing = _Batch()
+                self._in_flight.add(part)
+                try:
+                    is_decided = await self._bypass(part)
+                finally:
+                    self._in_flight.remove(part)
+                    self._bypassing = None
+                self._drop_empty()
+            now = self._loop.time()
+            pause_s = (now - began) * BYPASS_PAUSE_FACTOR if is_decided else BYPASS_PAUSE_MAX_S
+            self._bypass_at = now + min(max(pause_s, BYPASS_PAUSE_MIN_S), BYPASS_PAUSE_MAX_S)
+
+    async def _bypass(self, part: _Batch) -> bool:
+        """Tries the queued tasks that are first in their sequences; False after a failure."""
+        queued = list(self._queue)
+        ahead = [member for batch in self._in_flight for member in batch.members]
+        if not await self._find_sequences(ahead):
+            return False
+        held, is_decided = _sequences(ahead), True
+        for batch in queued:
+            if not await self._find_sequences(batch.members):
+                return False
+            part.members, part.is_sequenced = batch.take_free(held), True
+            kept = len(batch.members)
+            await self._try(part)
+            left, part.members = part.members, []
+            if left:
+                held |= _sequences(left)
+                is_decided &= left[0].queue_full is not None
+                # Tasks that have joined meanwhile must stay behind these.
+                self._put_back(batch, left, kept)
+        return is_decided
+
+    def _put_back(self, batch: _Batch, left: list[Member], index: int) -> None:
+        batch.is_sequenced = True
+        batch.members[index:index] = left
+        if len(batch.members) > self._count_max:
+            count = index + len(left)
+            front, batch.members = batch.members[:count], batch.members[count:]
+            self._queue.insert(self._queue.index(batch), _Batch(front, is_sequenced=True))
+
+    def _drop_empty(self) -> None:
+        count = len(self._queue)
+        self._queue = collections.deque(batch for batch in self._queue if batch.members)
+        if self._open is not None and not self._open.members:
+            self._open = None
+        if len(self._queue) < count:
+            self._has_left.set()
+            self._schedule()
+
+    async def _find_sequences(self, members: list[Member]) -> bool:
+        """False if the sequence of a task stays unknown."""
+        for member in members:
+            if member.place is not None and member.place.is_unknown() and not member.call.done():
+                await member.find_order(self._caller)
+                if member.outcome is None and member.place.is_unknown():
+                    return False
+        return True
 
     async def _try(self, batch: _Batch) -> None:
         """Sends once and leaves in the batch what has to be sent again."""
@@ -430,6 +524,8 @@ class PoolBatcher:
 
     def _divide(self, batch: _Batch, count: int) -> None:
         """Keeps `count` members; the others go next, in requests of that size."""
+        if batch is self._bypassing:
+            return  # Its tasks return to their own place in the queue.
         members, batch.members = batch.members, batch.members[:count]
         for start in reversed(range(count, len(members), count)):
             self._queue.appendleft(_Batch(members[start : start + count], is_sequenced=True))
@@ -517,6 +613,11 @@ class PoolBatcher:
         for task in tuple(self._running):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
+
+
+def _sequences(members: Iterable[Member]) -> set[tuple[str, str]]:
+    found = {(m.place or m).sequence for m in members if m.outcome is None and not m.call.done()}
+    return {sequence for sequence in found if sequence[1]}
 
 
 def _fail_newer(batch: _Batch, error: UnsupportedError) -> None:

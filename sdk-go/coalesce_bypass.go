@@ -1,0 +1,145 @@
+package cronoq
+
+import (
+	"errors"
+	"slices"
+	"time"
+)
+
+// How queued tasks of other sequences pass a request that waits for room (SR-09 of
+// docs/internals/worker-protocol.md).
+
+const (
+	// The pause after a bypass is this multiple of its duration, so that a long queue stays cheap.
+	bypassPauseFactor = 10
+	bypassPauseMin    = 50 * time.Millisecond
+	bypassPauseMax    = time.Second
+)
+
+// heldSequences has the tenant and name of each sequence with a task that waits.
+type heldSequences map[[2]string]bool
+
+func (h heldSequences) add(sequences ...[2]string) {
+	for _, sequence := range sequences {
+		h[sequence] = sequence[1] != ""
+	}
+}
+
+// submitWithBypass sends the first task of a request alone, and reports whether it was admitted.
+func (c *poolBatcher) submitWithBypass(first, rest *batch) bool {
+	if !c.isOrdered {
+		return c.submitAlone(first.members[0], first.tasks[0])
+	}
+	parked := make(chan bool, 1)
+	go func() { parked <- c.submitAlone(first.members[0], first.tasks[0]) }()
+	for {
+		select {
+		case isAdmitted := <-parked:
+			return isAdmitted
+		case <-time.After(time.Until(c.bypassAt)):
+		}
+		began, pause := time.Now(), bypassPauseMax
+		if c.bypass(first, rest) {
+			pause = min(max(time.Since(began)*bypassPauseFactor, bypassPauseMin), pause)
+		}
+		c.bypassAt = time.Now().Add(pause)
+	}
+}
+
+// bypass tries the queued tasks that are first in their sequences. It returns false after a failure.
+func (c *poolBatcher) bypass(first, rest *batch) bool {
+	c.mu.Lock()
+	queue := slices.Clone(c.queue)
+	c.mu.Unlock()
+	if len(queue) == 0 {
+		return true
+	}
+	held, isDecided := heldSequences{}, true
+	if !c.hold(held, first) || !c.hold(held, rest) {
+		return false
+	}
+	for _, queued := range queue {
+		c.mu.Lock()
+		c.dropSettled(queued)
+		kept := queued.cut(len(queued.members))
+		c.mu.Unlock()
+		sequences, isKnown := c.sequencesOf(kept)
+		if !isKnown {
+			c.putBack(queued, kept)
+			return false
+		}
+		free := kept.takeFree(sequences, held)
+		if full, isError := errors.AsType[*Error](c.try(free)); isError && errors.Is(full, ErrQueueFull) {
+			c.markFull(free, full)
+		} else if len(free.members) > 0 {
+			isDecided = false
+		}
+		c.hold(held, free)
+		free.prepend(kept)
+		c.putBack(queued, free)
+	}
+	return isDecided
+}
+
+// hold adds the sequences of a request, and reports whether all are known.
+func (c *poolBatcher) hold(held heldSequences, ahead *batch) bool {
+	sequences, isKnown := c.sequencesOf(ahead)
+	held.add(sequences...)
+	return isKnown
+}
+
+// sequencesOf returns each task's sequence, unless one stays unknown. An abandoned task has none.
+func (c *poolBatcher) sequencesOf(b *batch) (sequences [][2]string, isKnown bool) {
+	sequences = make([][2]string, len(b.members))
+	for index, waiting := range b.members {
+		if hasEnded(waiting.ctx) {
+			continue
+		}
+		if waiting.place == nil {
+			sequences[index] = [2]string{b.tasks[index].GetTenant(), b.tasks[index].GetSequence()}
+		} else if sequences[index], isKnown = waiting.place.findSequence(waiting.ctx, c.caller); !isKnown {
+			return nil, false
+		}
+	}
+	return sequences, true
+}
+
+// takeFree removes the tasks that may bypass, and holds the sequences of the others.
+func (b *batch) takeFree(sequences [][2]string, held heldSequences) *batch {
+	stays, hasDependent := make([]bool, len(b.members)), false
+	for index, waiting := range slices.Backward(b.members) {
+		hasDeps := len(b.tasks[index].GetDeps()) > 0
+		hasDependent = hasDependent || hasDeps
+		if waiting.queueFull != nil || hasDeps || (hasDependent && waiting.isKeyed) {
+			stays[index] = true
+			held.add(sequences[index])
+		}
+	}
+	free := &batch{}
+	b.keep(func(index int) bool {
+		if stays[index] || held[sequences[index]] {
+			return true
+		}
+		free.members, free.tasks = append(free.members, b.members[index]), append(free.tasks, b.tasks[index])
+		return false
+	})
+	return free
+}
+
+// putBack returns tasks to their queued request, before those that have joined it meanwhile.
+func (c *poolBatcher) putBack(queued, left *batch) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	index := slices.Index(c.queue, queued)
+	switch count := len(left.members) + len(queued.members); {
+	case count > c.caller.options.MaxTasksPerBatch:
+		c.queue = slices.Insert(c.queue, index, left)
+	case count > 0:
+		queued.prepend(left)
+	default:
+		c.queue = slices.Delete(c.queue, index, index+1)
+		if queued == c.open {
+			c.open = nil
+		}
+	}
+}

@@ -1,0 +1,162 @@
+//! Lets queued tasks of other sequences pass a request that waits for room (SR-09 of
+//! `docs/internals/worker-protocol.md`).
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Batch, PoolBatcher, Unsettled};
+use crate::client::submit_member::Member;
+use crate::proto;
+use crate::transport::calls::out_of_time;
+
+/// The pause after a bypass is this multiple of its duration, so that a long queue stays cheap.
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+type Entry = (Member, proto::TaskSpec);
+/// The tenant and name of each sequence with a task that waits.
+type Held = HashSet<[String; 2]>;
+
+/// An abandoned task counts only in a list, whose later tasks must see the gap.
+fn sequence_of((member, task): &Entry) -> Option<[String; 2]> {
+    match &member.place {
+        Some(place) => place.sequence(),
+        None if member.is_gone() => None,
+        None => (!task.sequence.is_empty()).then(|| [task.tenant.clone(), task.sequence.clone()]),
+    }
+}
+
+/// The tasks of a queued request during a bypass. Those that are left return when this is dropped.
+struct Taken<'a> {
+    batcher: &'a PoolBatcher,
+    /// The request's index in the queue, and afterwards that of the next one.
+    index: &'a mut usize,
+    kept: Vec<Entry>,
+    free: Batch,
+}
+
+impl Taken<'_> {
+    /// Frees the tasks that may bypass, and holds the sequences of the others.
+    fn divide(&mut self, held: &mut Held) {
+        let (mut staying, mut has_dependent) = (Vec::new(), false);
+        for entry @ (member, task) in self.kept.iter().rev() {
+            let has_deps = !task.deps.is_empty();
+            has_dependent |= has_deps;
+            let stays = member.met_full_pool() || has_deps || (has_dependent && member.is_keyed);
+            if stays {
+                held.extend(sequence_of(entry));
+            }
+            staying.push(stays);
+        }
+        self.free.entries.extend(self.kept.extract_if(.., |entry| {
+            staying.pop() == Some(false)
+                && sequence_of(entry).is_none_or(|one| !held.contains(&one))
+        }));
+    }
+}
+
+impl Drop for Taken<'_> {
+    fn drop(&mut self) {
+        let mut entries = std::mem::take(&mut self.kept);
+        if self.batcher.caller.is_closed() {
+            return;
+        }
+        entries.append(&mut super::resendable(std::mem::take(&mut self.free.entries)).entries);
+        let queue = &mut self.batcher.state().sequenced.queue;
+        let queued = &mut queue[*self.index];
+        let count = entries.len() + queued.entries.len();
+        if count > self.batcher.caller.options.max_tasks_per_batch {
+            let size = queued.size;
+            queue.insert(*self.index, Batch { entries, size });
+            *self.index += 2;
+        } else if count > 0 {
+            queued.entries.splice(..0, entries);
+            *self.index += 1;
+        } else {
+            queue.remove(*self.index);
+        }
+    }
+}
+
+impl PoolBatcher {
+    /// Sends the tasks that go alone, and lets other sequences pass while they wait.
+    pub(super) async fn send_with_bypass(self: &Arc<Self>, unsettled: &mut Unsettled) {
+        let Unsettled { alone, batch, later } = unsettled;
+        if !self.find_sequences(alone.make_contiguous()).await {
+            return self.send_alone(alone).await;
+        }
+        let held: Held = alone.iter().filter_map(sequence_of).collect();
+        let ended = Notify::new();
+        let parked = async {
+            self.send_alone(alone).await;
+            ended.notify_one();
+        };
+        let bypasses = async {
+            let mut next = self.state().bypass_at.unwrap_or_else(Instant::now);
+            while timeout_at(next, ended.notified()).await.is_err() {
+                let began = Instant::now();
+                let is_decided = self.bypass(held.clone(), [&batch.entries, later]).await;
+                let pause = if is_decided { began.elapsed() * PAUSE_FACTOR } else { PAUSE_MAX };
+                next = Instant::now() + pause.clamp(PAUSE_MIN, PAUSE_MAX);
+                self.state().bypass_at = Some(next);
+            }
+        };
+        tokio::join!(parked, bypasses);
+    }
+
+    /// Tries the queued tasks that are first in their sequences; false after a failure.
+    async fn bypass(self: &Arc<Self>, mut held: Held, ahead: [&[Entry]; 2]) -> bool {
+        let count = self.state().sequenced.queue.len();
+        if count == 0 {
+            return true;
+        }
+        for entries in ahead {
+            if !self.find_sequences(entries).await {
+                return false;
+            }
+            held.extend(entries.iter().filter_map(sequence_of));
+        }
+        let (mut index, mut is_decided) = (0, true);
+        for _ in 0..count {
+            let kept = std::mem::take(&mut self.state().sequenced.queue[index].entries);
+            let mut taken =
+                Taken { batcher: self, index: &mut index, kept, free: Batch::default() };
+            for (member, _) in taken.kept.extract_if(.., |(member, _)| member.is_gone()) {
+                member.settle(Err(out_of_time("submit", None)));
+            }
+            if !self.find_sequences(&taken.kept).await {
+                return false;
+            }
+            taken.divide(&mut held);
+            self.try_send(&mut taken.free).await;
+            let left = &mut taken.free.entries;
+            is_decided &= left.first().is_none_or(|(member, _)| member.met_full_pool());
+            held.extend(left.iter().filter_map(sequence_of));
+            for (member, task) in left.drain(..) {
+                if member.may_exist() {
+                    member.will_resend();
+                }
+                taken.kept.push((Member { goes_alone: false, ..member }, task));
+            }
+        }
+        is_decided
+    }
+
+    /// False if the sequence of a task stays unknown.
+    async fn find_sequences(&self, entries: &[Entry]) -> bool {
+        for (member, _) in entries {
+            if let Some(place) = &member.place
+                && place.may_have_sequence(&self.caller, member.ends_at).await
+                && place.is_unknown()
+            {
+                return false;
+            }
+        }
+        true
+    }
+}

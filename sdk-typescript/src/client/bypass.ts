@@ -1,0 +1,141 @@
+/**
+ * Lets queued tasks of other sequences pass a request that waits for room (SR-09 of
+ * docs/internals/worker-protocol.md).
+ */
+
+import { monotonicMs } from "../util/clock.js";
+import type { Caller } from "./calls.js";
+import type { Part, PendingSubmit, Resend } from "./pending-submit.js";
+
+// The pause after a bypass is this multiple of its duration, so that a long queue stays cheap.
+const PAUSE_FACTOR = 10;
+const PAUSE_MIN_MS = 50;
+const PAUSE_MAX_MS = 1000;
+
+type Pending = PendingSubmit<unknown>;
+
+interface Lane<Member> {
+  readonly queue: (Part<Member> & { size: number })[];
+  open: Part<Member> | undefined;
+}
+
+/** A task's tenant and sequence; empty if it has none. */
+function sequenceOf({ place, task: { spec } }: Pending): string {
+  return place?.key ?? (spec.sequence && `${spec.tenant}\0${spec.sequence}`);
+}
+
+function hold(held: Set<string>, members: Iterable<Pending>): void {
+  for (const member of members) {
+    if (!member.isDone) {
+      held.add(sequenceOf(member));
+    }
+  }
+  held.delete("");
+}
+
+/** Removes the tasks that may bypass, and holds the sequences of the others. */
+function takeFree<Member extends Pending>(batch: Part<Member>, held: Set<string>): Member[] {
+  const members = batch.members.splice(0).filter((member) => !member.isDone);
+  const staying = new Set<Member>();
+  let hasDependent = false;
+  for (const member of [...members].reverse()) {
+    const hasDeps = member.task.spec.deps.length > 0;
+    hasDependent ||= hasDeps;
+    if (member.refusal !== undefined || hasDeps || (hasDependent && member.isKeyed)) {
+      staying.add(member);
+    }
+  }
+  hold(held, staying);
+  const free: Member[] = [];
+  for (const member of members) {
+    (staying.has(member) || held.has(sequenceOf(member)) ? batch.members : free).push(member);
+  }
+  return free;
+}
+
+/** The bypass of one pool's sequenced requests. */
+export class Bypass<Member extends Pending> {
+  #nextAt = 0;
+
+  constructor(
+    readonly caller: Caller,
+    readonly lane: Lane<Member>,
+    readonly send: (part: Part<Member>) => Promise<Resend>,
+    readonly onRoom: () => void,
+  ) {}
+
+  /** Runs until the parked call has ended; `ahead` has the tasks of its request. */
+  async during(parked: Promise<unknown>, ahead: readonly Member[]): Promise<void> {
+    const call = { hasEnded: false, wake: (): void => undefined };
+    const onEnd = (): void => {
+      call.hasEnded = true;
+      call.wake();
+    };
+    parked.then(onEnd, onEnd);
+    while (!call.hasEnded) {
+      const began = monotonicMs();
+      if (began < this.#nextAt) {
+        const woken = new Promise<void>((resolve) => (call.wake = resolve));
+        const timer = setTimeout(call.wake, Math.ceil(this.#nextAt - began));
+        await woken;
+        clearTimeout(timer);
+        continue;
+      }
+      const isDecided = this.lane.queue.length === 0 || (await this.#tryQueued(ahead));
+      const pauseMs = isDecided ? (monotonicMs() - began) * PAUSE_FACTOR : PAUSE_MAX_MS;
+      this.#nextAt = monotonicMs() + Math.min(Math.max(pauseMs, PAUSE_MIN_MS), PAUSE_MAX_MS);
+    }
+  }
+
+  /** Tries the queued tasks that are first in their sequences; false after a failure. */
+  async #tryQueued(ahead: readonly Member[]): Promise<boolean> {
+    if (!(await this.#findSequences(ahead))) {
+      return false;
+    }
+    const held = new Set<string>();
+    hold(held, ahead);
+    let isDecided = true;
+    for (const batch of [...this.lane.queue]) {
+      const kept = { members: batch.members.splice(0) };
+      const free: Part<Member> = { members: [] };
+      try {
+        if (!(await this.#findSequences(kept.members))) {
+          return false;
+        }
+        free.members = takeFree(kept, held);
+        const resend = await this.send(free);
+        isDecided &&= free.members.length === 0 || resend === "when_room";
+        hold(held, free.members);
+      } finally {
+        this.#putBack(batch, [...kept.members, ...free.members]);
+      }
+    }
+    return isDecided;
+  }
+
+  /** False if the sequence of a task stays unknown. */
+  async #findSequences(members: readonly Member[]): Promise<boolean> {
+    const isUnknown = ({ isDone, place }: Member): boolean => !isDone && place?.isUnknown === true;
+    for (const { endsAt, place } of members.filter(isUnknown)) {
+      await place?.mayHaveSequence(this.caller, endsAt);
+    }
+    return !members.some(isUnknown);
+  }
+
+  /** Returns tasks to their queued request, before those that have joined it meanwhile. */
+  #putBack(batch: Lane<Member>["queue"][number], members: Member[]): void {
+    const { lane } = this;
+    const count = members.length + batch.members.length;
+    if (count > this.caller.settings.maxTasksPerBatch) {
+      lane.queue.splice(lane.queue.indexOf(batch), 0, { members, size: batch.size });
+    } else if (count > 0) {
+      batch.members = [...members, ...batch.members];
+    } else {
+      lane.queue.splice(lane.queue.indexOf(batch), 1);
+      if (batch === lane.open) {
+        lane.open = undefined;
+      }
+      this.onRoom();
+    }
+  }
+}
