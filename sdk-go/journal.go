@@ -73,6 +73,7 @@ type journal struct {
 	stepErrors        int     // Steps that ended the attempt, by a failure or a snooze.
 	failedStep        string  // The first step that failed the attempt.
 	undecodableSignal string
+	siblings          siblings
 }
 
 // recordCounts counts what this attempt has added to the journal.

@@ -3,6 +3,7 @@ package cronoq
 import (
 	"context"
 	"errors"
+	"slices"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -15,6 +16,26 @@ type openStep struct {
 	name       string
 	after      uint32 // The records that were durable when it began.
 	isWithheld bool   // Its failure is recorded, and must be delivered.
+}
+
+const siblingBytesMax = 8 * 1024 // A server keeps no more.
+
+// siblings are the steps that have begun and that no record has named (WP-81).
+type siblings []string
+
+// take removes a step, and as many others as its record can name.
+func (s *siblings) take(step string) (names []string) {
+	room := siblingBytesMax
+	*s = slices.DeleteFunc(*s, func(name string) bool {
+		if name == step {
+			return true
+		}
+		if room -= len(name) + 1; room >= 0 {
+			names = append(names, name)
+		}
+		return room >= 0
+	})
+	return names
 }
 
 // beginStep returns either the recorded entry, or a step that the caller runs and then ends.
@@ -45,6 +66,7 @@ func (j *journal) beginStep(
 	}
 	j.running[name] = true
 	j.changes.noteBegun(name)
+	j.siblings = append(j.siblings, name)
 	return nil, &openStep{journal: j, name: name, after: j.records.confirmed}, nil
 }
 
@@ -64,6 +86,7 @@ func (s *openStep) record(step *pb.StepRecord) error {
 	step.Lease, step.Name = run.message.GetLease(), s.name
 	s.mu.Lock()
 	step.Overlaps, step.Withheld = s.records.sent-s.after, s.failures.withheldSteps() // WP-81
+	step.Siblings = s.siblings.take(s.name)
 	if s.isWithheld = step.Failure != nil && !step.WillRetry; s.isWithheld {
 		s.failures.withheld = append(s.failures.withheld, stepKey(s.name))
 	}

@@ -52,6 +52,38 @@
     - no_fact: step_ran
       like: {name: never}
 
+- name: rewind-beside-a-retry
+  title: Going back to a step keeps a sibling whose try left no record, but no later step
+  levels: [client, steps]
+  rules: [WP-81]
+  cluster: {}
+  steps:
+    - workflows: {}
+    - start: order
+      calls:
+        - {op: step, name: first}
+        - op: group
+          branches:
+            - [*slow]
+            - - op: step
+                name: debit
+                does: {act: by_run, counter: debit, runs: [{act: fail, retry_after: 0.01}, {act: complete}]}
+        - *bad
+    - fact: step_ran
+      like: {name: debit}
+    - ask: finish_attempt
+      with: {task_id: "{order.task_id}", behaviour: {act: complete}}
+    - reaches: order
+      status: failed
+    - on_task: redrive
+      task: order
+      with: {from_entry: slow, dry_run: true}
+      expect: {forgotten: [{name: slow}, {name: bad}]}
+    - on_task: redrive
+      task: order
+      with: {from_entry: first, dry_run: true}
+      expect: {forgotten: [{name: first}, {name: slow}, {name: debit}, {name: bad}]}
+
 - name: stop-beside-a-step
   title: A worker's stop cancels no running sibling, and ends the attempt as suspended
   levels: [steps]

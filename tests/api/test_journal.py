@@ -15,6 +15,12 @@ WORKER = Authenticator(AuthConfig(tokens=(TOKEN,))).identify(f"Bearer {TOKEN.tok
 READER = journal.JournalReader(SpecReader(LimitsConfig(), ["own"]), WORKER, "own")
 
 
+def test_siblings_beyond_the_limit_are_dropped():
+    """They are only a hint, so the record stands."""
+    names = tuple(f"{index:0255}" for index in range(40))
+    assert READER.record(workers_pb2.StepRecord(name="a", siblings=names)).siblings == names[:32]
+
+
 async def test_a_task_records_waits_and_wakes(edge, web):
     """The worker and an operator both see the step, the signal and the subtask."""
     task_id = await edge.submit(key="k", priority=task_pb2.PRIORITY_HIGH)

@@ -367,6 +367,110 @@ def test_rewind_places_a_repeated_step_by_its_earlier_try(repeated_by, overlaps,
     assert forgotten(world.redrive(Rewind("label"))) == [*names, "ship"]
 
 
+def fail_and_retry(world):
+    """Ends an attempt without a record, and starts the next."""
+    world.fail(world.worker)
+    world.redrive()
+
+
+@pytest.mark.parametrize("failure", [None, "down"])
+def test_rewind_keeps_a_step_that_only_a_sibling_has_named(failure):
+    """EN-173: the debit began after the order, and before the label and its print."""
+    world = start(retry=ONCE)
+    world.record("order")
+    world.record("label", failure=failure, siblings=("debit",))
+    world.record("print")
+    fail_and_retry(world)
+    world.record("debit")
+    world.record("ship")
+    world.give_up()
+
+    assert "debit" in forgotten(world.redrive(Rewind("order"), dry_run=True))
+    assert forgotten(world.redrive(Rewind("print"), dry_run=True)) == ["print", "ship"]
+    assert forgotten(world.redrive(Rewind("label"))) == ["label", "print", "ship"]
+
+
+def test_siblings_stay_siblings_when_they_are_rewound_in_turn():
+    """EN-173: after the first attempt, each runs only beside the replay of the other."""
+    world = start()
+    world.record("label")
+    world.record("debit", overlaps=1)
+    for name in ("label", "debit") * 3:
+        world.give_up()
+        assert forgotten(world.redrive(Rewind(name))) == [name]
+        world.record(name)
+
+
+@pytest.mark.parametrize("is_replayed", [False, True])
+def test_rewind_keeps_a_sibling_whose_failure_was_replayed_beside_the_entry(is_replayed):
+    """EN-173: if the debit could have run beside the label's last try but did not, it follows."""
+    world = start(retry=ONCE)
+    world.record("debit", failure="down", siblings=("label",))
+    world.fail(world.worker) if is_replayed else world.give_up(["debit"])
+    world.redrive()
+    world.record("label", withheld=int(is_replayed))
+    world.give_up(["debit"])
+    world.redrive()
+    world.record("debit")
+    world.give_up()
+
+    assert ("debit" in forgotten(world.redrive(Rewind("label")))) != is_replayed
+
+
+@pytest.mark.parametrize("between", ["step", "wait"])
+def test_sibling_that_new_code_runs_after_a_forgotten_entry_is_forgotten(between):
+    """EN-173: a name counts only against the steps of its attempt."""
+    world = start(retry=ONCE)
+    world.record("label", siblings=("debit",))
+    fail_and_retry(world)
+    world.record("new") if between == "step" else world.suspend(sleep("new", 0))
+    fail_and_retry(world)
+    world.record("debit")
+    world.give_up()
+
+    assert forgotten(world.redrive(Rewind("label"))) == ["label", "new", "debit"]
+
+
+@pytest.mark.parametrize("fails_again", [False, True])
+def test_former_siblings_that_one_attempt_ran_in_turn_are_rewound_together(fails_again):
+    """EN-173: both failed side by side, and new code passes the account to the debit."""
+    world = start()
+    world.record("account", failure="down", will_retry=True, tries=1)
+    world.record("debit", failure="down", will_retry=True, tries=1, overlaps=1)
+    world.suspend()
+    world.record("account")
+    if fails_again:
+        world.record("debit", failure="down", will_retry=True, tries=2)
+        world.suspend()
+    world.record("debit")
+    world.give_up()
+
+    answer = world.redrive(Rewind("account"))
+    assert (forgotten(answer), answer.warnings) == (["account", "debit"], ())
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_rewind_warns_of_a_step_that_it_cannot_place(is_named):
+    """EN-173: the debit may have begun before the label's receipt, but not the shipping."""
+    world = start(retry=ONCE)
+    world.record("order")
+    world.record("pack")
+    world.record("label", siblings=("debit",) if is_named else ())
+    fail_and_retry(world)
+    world.record("debit")
+    world.record("ship")
+    world.give_up()
+    found = tuple(world.ledger.find([world.task], []).values())
+    bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
+
+    assert not world.redrive(Rewind("order"), dry_run=True).warnings
+    single = world.redrive(Rewind("label"), dry_run=True)
+    many = world.ask(replace(bulk, histories=world.ledger.histories(), rewind=Rewind("label")))
+
+    assert len(single.warnings) == len(many.warnings) == (0 if is_named else 1)
+    assert all(warning.endswith(": debit") for warning in single.warnings)
+
+
 def test_rewind_keeps_a_sibling_of_an_earlier_try_of_the_entry():
     """EN-173: the two steps succeed in different attempts, and neither in the one they shared."""
     world = start()

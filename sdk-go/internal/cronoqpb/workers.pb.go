@@ -2779,7 +2779,10 @@ type StepRecord struct {
 	// With `failure`: its code and details. Absent: none.
 	FailureInfo *FailureInfo `protobuf:"bytes,14,opt,name=failure_info,json=failureInfo,proto3" json:"failure_info,omitempty"`
 	// With `compensation`: whether it gets the defaults that its kind has when it is registered.
-	KindDefaults  bool `protobuf:"varint,15,opt,name=kind_defaults,json=kindDefaults,proto3" json:"kind_defaults,omitempty"`
+	KindDefaults bool `protobuf:"varint,15,opt,name=kind_defaults,json=kindDefaults,proto3" json:"kind_defaults,omitempty"`
+	// Other steps that have begun in this attempt and have no earlier record, so that they cannot depend
+	// on this record or later ones. Naming each once is enough; at most 8 KiB. Empty: none.
+	Siblings      []string `protobuf:"bytes,16,rep,name=siblings,proto3" json:"siblings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2917,6 +2920,13 @@ func (x *StepRecord) GetKindDefaults() bool {
 		return x.KindDefaults
 	}
 	return false
+}
+
+func (x *StepRecord) GetSiblings() []string {
+	if x != nil {
+		return x.Siblings
+	}
+	return nil
 }
 
 // Ends an attempt and continues the task with an empty journal and a fresh budget.
@@ -3617,7 +3627,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x0fCompleteColumns\x12\x16\n" +
 	"\x06leases\x18\x01 \x03(\x04R\x06leases\x12\x18\n" +
 	"\aoutputs\x18\x02 \x03(\fR\aoutputs\x12!\n" +
-	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\xa2\x04\n" +
+	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\xc8\x04\n" +
 	"\n" +
 	"StepRecord\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x12\n" +
@@ -3638,7 +3648,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\fcompensation\x18\f \x01(\v2\x13.cronoq.v1.TaskSpecR\fcompensation\x12\x1c\n" +
 	"\x06before\x18\r \x01(\tB\x04\xa0\x9f\x19\bR\x06before\x12?\n" +
 	"\ffailure_info\x18\x0e \x01(\v2\x16.cronoq.v1.FailureInfoB\x04\xa0\x9f\x19\bR\vfailureInfo\x12-\n" +
-	"\rkind_defaults\x18\x0f \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\fkindDefaultsB\n" +
+	"\rkind_defaults\x18\x0f \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\fkindDefaults\x12$\n" +
+	"\bsiblings\x18\x10 \x03(\tB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bsiblingsB\n" +
 	"\n" +
 	"\b_failureB\r\n" +
 	"\v_duration_s\"\\\n" +

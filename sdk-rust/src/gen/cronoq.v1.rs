@@ -4717,6 +4717,10 @@ pub struct StepRecord {
     /// With `compensation`: whether it gets the defaults that its kind has when it is registered.
     #[prost(bool, tag="15")]
     pub kind_defaults: bool,
+    /// Other steps that have begun in this attempt and have no earlier record, so that they cannot depend
+    /// on this record or later ones. Naming each once is enough; at most 8 KiB. Empty: none.
+    #[prost(string, repeated, tag="16")]
+    pub siblings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Ends an attempt and continues the task with an empty journal and a fresh budget.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

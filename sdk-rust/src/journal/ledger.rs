@@ -9,15 +9,20 @@ use crate::failure_info::{Coding, StepError};
 use crate::journal::error::JournalError;
 use crate::proto;
 
+/// A server keeps no more.
+const SIBLING_BYTES_MAX: usize = 8 * 1024;
+
 #[derive(Default)]
 pub(crate) struct Ledger {
     /// Steps, compensations and waits that have begun.
     calls: u32,
     pub(crate) records: u32,
     pub(crate) record_bytes: u64,
-    pub(crate) receipts: u32,
+    receipts: u32,
     /// A step's outcome or a compensation has its receipt.
     has_progress: bool,
+    /// Steps that have begun and that no record has named.
+    siblings: Vec<String>,
     /// Failed steps that the handler has not received yet.
     withheld: Vec<String>,
     /// Failures that the handler has received since the last call began.
@@ -40,10 +45,29 @@ impl Ledger {
         self.unhandled_waits.clear();
     }
 
+    /// A step's function is about to run. Returns the number of receipts so far.
+    pub(crate) fn begin_step(&mut self, step: &str) -> u32 {
+        self.siblings.push(step.to_owned());
+        self.receipts
+    }
+
+    /// Removes a step, and as many others as its record can name.
+    fn take_siblings(&mut self, step: &str) -> Vec<String> {
+        self.siblings.retain(|name| name != step);
+        let mut bytes = 0;
+        let fits = |name: &&String| {
+            bytes += name.len() + 1;
+            bytes <= SIBLING_BYTES_MAX
+        };
+        let count = self.siblings.iter().take_while(fits).count();
+        self.siblings.drain(..count).collect()
+    }
+
     /// Counts a record that is about to be sent, and fills in its order (WP-81).
     pub(crate) fn add_record(&mut self, record: &mut proto::StepRecord, receipts_before: u32) {
         record.overlaps = self.records - receipts_before;
         record.withheld = u32::try_from(self.withheld.len()).unwrap_or(u32::MAX);
+        record.siblings = self.take_siblings(&record.name);
         self.records += 1;
         let bytes = record.output.len()
             + record.failure.as_ref().map_or(0, String::len)

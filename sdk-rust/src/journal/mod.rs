@@ -339,7 +339,7 @@ impl Journal {
             return Err(state.decide(Ending::Suspended(proto::Suspend::default()))); // WP-57
         }
         state.entries.changes.note_begun(call.name);
-        let receipts = self.ledger().receipts;
+        let receipts = self.ledger().begin_step(call.name);
         Ok(Begun::New(NewStep { durable: state.running.begin(call.name), receipts, failed_tries }))
     }
 

@@ -35,6 +35,7 @@ interface OpenedWait {
 
 const NAME = /^[^\p{Cc}\p{Cs}]{1,256}$/u;
 const NO_WAITS: Suspension = { type: "suspended", waits: [], first: "", size: 0 };
+const SIBLING_BYTES_MAX = 8 * 1024; // A server keeps no more.
 const WITHHELD_WARNING_MS = 30_000;
 const USE_SUBTASKS = "to run branches that wait, give each its own subtask";
 
@@ -54,6 +55,8 @@ export class Journal implements DeliveryListener {
   readonly failures: FailureTracker;
   readonly entries: JournalEntries;
   readonly changes: Changes;
+  /** Steps that have begun and that no record has named (WP-81). */
+  readonly siblings = new Set<string>();
   readonly #used = new Set<string>();
   /** Waits that were made and not awaited yet. */
   readonly #unawaited = new Set<JournalWait>();
@@ -371,6 +374,7 @@ export class Journal implements DeliveryListener {
       withheld: this.failures.withheld,
       compensation: fields.compensation,
       before: fields.before ?? "",
+      siblings: this.#takeSiblings(fields.name ?? ""),
     };
     this.#records += 1;
     this.#recordedBytes +=
@@ -383,6 +387,22 @@ export class Journal implements DeliveryListener {
     }
     this.failures.hasProgressed ||= !record.willRetry;
     return position;
+  }
+
+  /** Removes a step, and as many others as its record can name. */
+  #takeSiblings(step: string): string[] {
+    this.siblings.delete(step);
+    const names: string[] = [];
+    let room = SIBLING_BYTES_MAX;
+    for (const name of this.siblings) {
+      room -= Buffer.byteLength(name) + 1;
+      if (room < 0) {
+        break;
+      }
+      names.push(name);
+      this.siblings.delete(name);
+    }
+    return names;
   }
 
   // --- waiting ----------------------------------------------------------------------------------

@@ -154,8 +154,9 @@ class StepTry {
   }
 
   async run(): Promise<Positioned> {
-    const { changes, delivery } = this.#journal;
+    const { changes, delivery, siblings } = this.#journal;
     changes.unfinished.add(this.#step.name);
+    siblings.add(this.#step.name);
     delivery.began(this.#running);
     const disarm = this.#armTimeout();
     try {

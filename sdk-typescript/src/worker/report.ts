@@ -103,6 +103,7 @@ export function roomOf(outcome: Outcome | Recorded): number {
         failure.length +
         contentType.length +
         errorType.length +
+        outcome.record.siblings.reduce((sum, sibling) => sum + sibling.length + 2, 0) +
         outcome.record.before.length;
       return output.length + BYTES_PER_CHARACTER * characters + 2 * REPORT_ROOM;
     }

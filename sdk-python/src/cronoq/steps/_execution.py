@@ -147,6 +147,7 @@ class StepExecution:
                 running.is_last_try = running.tries >= policy.max_attempts
             self._running = journal.running.by_name[self._name] = running
             journal.changes.note_begun(self._name)
+            journal.siblings.note_begun(self._name)
             if journal.run.stop is not None:
                 running.cancel()
             return True

@@ -33,6 +33,7 @@ from ._changes import Changes
 from ._lease import LeaseState, Stop
 from ._meaning import drop_tracebacks, meaning_of
 from ._running_steps import CancelWatch, RunningSteps
+from ._siblings import Siblings
 
 JOURNALS_SINCE = 5
 WORKFLOWS_SINCE = 6  # Step retries, `first`, compensation and restarts.
@@ -120,6 +121,7 @@ class Journal:
         self.waits: dict[str, Entry] = {}
         self.winners: dict[str, Entry] = {}
         self.changes = Changes(run.message.tried)
+        self.siblings = Siblings()
         self.called: set[Key] = set()
         self.calls = self.confirmed = 0
         self.dropped_wait: str | None = None
@@ -253,6 +255,7 @@ class Journal:
         """Reports a record with its place among the others (WP-81)."""
         with self.lock:
             record.overlaps = self._sent - confirmed_before
+            record.siblings = self.siblings.take(record.name)
             if self._withheld:
                 record.withheld = sum(what == "step" for what, _ in self._withheld)
             if record.failure and not record.will_retry:
@@ -267,6 +270,7 @@ class Journal:
         """A record is durable."""
         with self.lock:
             self.confirmed += 1
+            self.siblings.note_receipt()
             self._has_new_outcome |= is_outcome
 
     # --- verdicts -------------------------------------------------------------------------------

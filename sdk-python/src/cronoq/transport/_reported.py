@@ -99,6 +99,7 @@ class StepRecord(msgspec.Struct):
     before: str = ""
     failure_info: FailureInfo | None = None
     kind_defaults: bool = False
+    siblings: Sequence[str] = ()
 
 
 def after_abort(outcome: Outcome) -> Outcome:

@@ -57,6 +57,8 @@ def size_of(outcome: Outcome | StepRecord) -> int:
         case StepRecord():
             size = len(outcome.output) + len(outcome.content_type)
             size += 4 * (len(outcome.name) + len(outcome.error_type) + len(outcome.before))
+            if outcome.siblings:
+                size += sum(4 * len(one) + 4 for one in outcome.siblings)
             if outcome.compensation is not None:
                 size += outcome.compensation.ByteSize()
             size += _size_of_failure(outcome.failure_info)
@@ -178,6 +180,8 @@ def _fill_record(record: workers_pb2.StepRecord, lease: int, outcome: StepRecord
     record.before = outcome.before
     record.overlaps = outcome.overlaps
     record.withheld = outcome.withheld
+    if outcome.siblings:
+        record.siblings.extend(outcome.siblings)
     if outcome.duration_s is not None:
         record.duration_s = outcome.duration_s
     if outcome.compensation is not None:

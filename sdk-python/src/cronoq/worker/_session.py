@@ -513,6 +513,7 @@ class WorkerSession:
                 continue  # Lost, or reported already by a stop that could not wait for it.
             if isinstance(outcome, StepRecord):
                 if run.stop is not aborted:
+                    outcome.siblings = tuple(outcome.siblings)  # A measured report must not grow.
                     reports.append((lease, run.task_id, outcome))
                     if run.feeds is not None:
                         run.feeds.hurry()

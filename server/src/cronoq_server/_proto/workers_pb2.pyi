@@ -1465,6 +1465,7 @@ class StepRecord(_message.Message):
     BEFORE_FIELD_NUMBER: _builtins.int
     FAILURE_INFO_FIELD_NUMBER: _builtins.int
     KIND_DEFAULTS_FIELD_NUMBER: _builtins.int
+    SIBLINGS_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """The lease, which stays active."""
     name: _builtins.str
@@ -1505,6 +1506,12 @@ class StepRecord(_message.Message):
     def failure_info(self) -> _task_pb2.FailureInfo:
         """With `failure`: its code and details. Absent: none."""
 
+    @_builtins.property
+    def siblings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Other steps that have begun in this attempt and have no earlier record, so that they cannot depend
+        on this record or later ones. Naming each once is enough; at most 8 KiB. Empty: none.
+        """
+
     def __init__(
         self,
         *,
@@ -1523,10 +1530,11 @@ class StepRecord(_message.Message):
         before: _builtins.str = ...,
         failure_info: _task_pb2.FailureInfo | None = ...,
         kind_defaults: _builtins.bool = ...,
+        siblings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "compensation", b"compensation", "duration_s", b"duration_s", "failure", b"failure", "failure_info", b"failure_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "before", b"before", "compensation", b"compensation", "content_type", b"content_type", "duration_s", b"duration_s", "error_type", b"error_type", "failure", b"failure", "failure_info", b"failure_info", "kind_defaults", b"kind_defaults", "lease", b"lease", "name", b"name", "output", b"output", "overlaps", b"overlaps", "tries", b"tries", "will_retry", b"will_retry", "withheld", b"withheld"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "before", b"before", "compensation", b"compensation", "content_type", b"content_type", "duration_s", b"duration_s", "error_type", b"error_type", "failure", b"failure", "failure_info", b"failure_info", "kind_defaults", b"kind_defaults", "lease", b"lease", "name", b"name", "output", b"output", "overlaps", b"overlaps", "siblings", b"siblings", "tries", b"tries", "will_retry", b"will_retry", "withheld", b"withheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__duration_s: _TypeAlias = _typing.Literal["duration_s"]  # noqa: Y015
     _WhichOneofArgType__duration_s: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s"]  # noqa: Y015

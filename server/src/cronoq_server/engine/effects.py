@@ -80,6 +80,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         may_overlap: Whether one is about other occurrences of its schedule.
         may_lack_slot: Whether one is about a fixed start that cannot be booked.
         may_repeat_failure: Whether one is about a kept failure that may end a task.
+        may_repeat_sibling: Whether one is about steps that may have begun beside the named entry.
     """
 
     changed: bool
@@ -96,6 +97,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     may_overlap: bool = False
     may_lack_slot: bool = False
     may_repeat_failure: bool = False
+    may_repeat_sibling: bool = False
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):

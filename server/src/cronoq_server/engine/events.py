@@ -713,6 +713,7 @@ class Recorded(msgspec.Struct, frozen=True, gc=False):
     before: str = ""
     failure_info: FailureInfo | None = None
     kind_defaults: bool = False
+    siblings: tuple[str, ...] = ()
 
 
 class RecordRefused(msgspec.Struct, frozen=True, gc=False):

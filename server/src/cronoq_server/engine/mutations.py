@@ -81,6 +81,7 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
         before: Of a change whose answer is true, the call that follows the new code.
         failure: The code and details of a failed step or subtask.
         last_id: Of a restart, the highest task id at that time; 0 if version 0.5 wrote it.
+        siblings: Other steps that had begun in this attempt and had no record yet (WP-81).
     """
 
     kind: int
@@ -112,6 +113,7 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
     before: str = ""
     failure: FailureInfo | None = None
     last_id: int = 0
+    siblings: tuple[str, ...] = ()
 
 
 class JournalAppended(msgspec.Struct, frozen=True, gc=False):

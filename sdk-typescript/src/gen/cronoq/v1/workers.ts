@@ -701,6 +701,11 @@ export interface StepRecord {
     | undefined;
   /** With `compensation`: whether it gets the defaults that its kind has when it is registered. */
   kindDefaults: boolean;
+  /**
+   * Other steps that have begun in this attempt and have no earlier record, so that they cannot depend
+   * on this record or later ones. Naming each once is enough; at most 8 KiB. Empty: none.
+   */
+  siblings: string[];
 }
 
 /** Ends an attempt and continues the task with an empty journal and a fresh budget. */
@@ -4580,6 +4585,7 @@ function createBaseStepRecord(): StepRecord {
     before: "",
     failureInfo: undefined,
     kindDefaults: false,
+    siblings: [],
   };
 }
 
@@ -4632,6 +4638,9 @@ export const StepRecord: MessageFns<StepRecord> = {
     }
     if (message.kindDefaults !== false) {
       writer.uint32(120).bool(message.kindDefaults);
+    }
+    for (const v of message.siblings) {
+      writer.uint32(130).string(v!);
     }
     return writer;
   },
@@ -4769,6 +4778,14 @@ export const StepRecord: MessageFns<StepRecord> = {
             message.kindDefaults = reader.bool();
             continue;
           }
+          case 16: {
+            if (tag !== 130) {
+              break;
+            }
+
+            message.siblings.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4805,6 +4822,7 @@ export const StepRecord: MessageFns<StepRecord> = {
       ? FailureInfo.fromPartial(object.failureInfo)
       : undefined;
     message.kindDefaults = object.kindDefaults ?? false;
+    message.siblings = object.siblings?.map((e) => e) || [];
     return message;
   },
 };

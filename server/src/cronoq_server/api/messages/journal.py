@@ -36,6 +36,8 @@ from cronoq_server.runtime.refusals import Refused
 WAITS_MAX = 10_000
 """More waits than any configuration allows; the engine applies `max_waits`."""
 
+SIBLING_BYTES_MAX = 8 * 1024
+
 _WAITS = (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
 
 PART_BYTES = 256 * 1024
@@ -89,6 +91,7 @@ class JournalReader:
             compensation=compensation,
             before=before,
             failure_info=failure_info,
+            siblings=_siblings(message.siblings) if message.siblings else (),
             kind_defaults=message.kind_defaults,
         )
 
@@ -142,6 +145,16 @@ class JournalReader:
             raise validators.invalid(f"{field}.pool", text)
         # Without the reader's defaults: the engine takes what is unset from the starter.
         return replace(spec, pool=pool, priority=message.priority)
+
+
+def _siblings(names: Sequence[str]) -> tuple[str, ...]:
+    """Drops names beyond the limit; a shortened one could be that of another step."""
+    kept, room = [], SIBLING_BYTES_MAX
+    for name in names:
+        if (room := room - len(name.encode()) - 1) < 0:
+            break
+        kept.append(name)
+    return tuple(kept)
 
 
 def _failed(lease: int, refused: Refused) -> Failed:

@@ -37,8 +37,7 @@ class Try(NamedTuple):
     """A record of a step that was replaced or forgotten; see `Fold.horizons`."""
 
     attempt: int
-    generation: int
-    is_outcome: bool
+    last_attempt: int  # that could replay it; a failed try has only its own
     horizons: tuple[int, int]
 
 
@@ -53,6 +52,8 @@ class Fold:
         horizons: For steps that began beside others, the rows from which on successes, and failed
             steps, had not reached the handler. Any other step began after all earlier rows.
         earlier_tries: For steps that were retried or redriven, their former records, oldest first.
+        unrecorded_tries: By a step's name and an attempt in which it began but left no record, the
+            first row that names it as a sibling.
     """
 
     __slots__ = (
@@ -67,6 +68,7 @@ class Fold:
         "entries",
         "horizons",
         "rows",
+        "unrecorded_tries",
     )
 
     def __init__(self, rows: Iterable[JournalEntry] = ()) -> None:
@@ -74,6 +76,7 @@ class Fold:
         self.rows: dict[Key, int] = {}
         self.horizons: dict[Key, tuple[int, int]] = {}
         self.earlier_tries: dict[Key, list[Try]] = {}
+        self.unrecorded_tries: dict[tuple[str, int], int] = {}
         self._count = 0
         self._generation = 0
         self._last_attempt = 0  # that recorded a step or wait
@@ -110,16 +113,16 @@ class Fold:
         if earlier is not None:
             if earlier.state != _OPEN or (row.state == _OPEN and row.tries <= earlier.tries):
                 return
-            self._keep_try(key, earlier)
+            self._keep_try(key, earlier, row.attempt)
             del self.entries[key]
             row = replace(row, generation=earlier.generation)
         self._record(key, row)
 
-    def _keep_try(self, key: Key, step: JournalEntry) -> None:
+    def _keep_try(self, key: Key, step: JournalEntry, attempt: int) -> None:
         if step.state != _OPEN or step.tries:  # any other only keeps an idempotency key
             row = self.rows[key]
             horizons = self.horizons.get(key, (row, row))
-            earlier = Try(step.attempt, step.generation, step.state != _OPEN, horizons)
+            earlier = Try(step.attempt, step.attempt if step.state == _OPEN else attempt, horizons)
             self.earlier_tries.setdefault(key, []).append(earlier)
 
     def _add_compensation(self, row: JournalEntry) -> None:
@@ -137,6 +140,10 @@ class Fold:
             self._forgotten_waits.clear()
         self.entries[key] = row
         self.rows[key] = number
+        if row.siblings or self.unrecorded_tries:
+            for name in row.siblings:
+                self.unrecorded_tries.setdefault((name, row.attempt), number)
+            self.unrecorded_tries.pop((row.name, row.attempt), None)
         if row.overlaps or row.withheld:
             horizon = _from_end(self._records, row.overlaps, number)
             failures = min(horizon, _from_end(self._failures, row.withheld, number))
@@ -187,6 +194,7 @@ class Fold:
         self._generation = row.generation
         self._failures = []
         self.earlier_tries.clear()
+        self.unrecorded_tries.clear()
         self._forgotten_waits.clear()
 
     def _redrive(self, row: JournalEntry) -> None:
@@ -208,7 +216,7 @@ class Fold:
         for key, entry in self.entries.items():
             is_forgotten = self.rows[key] in forgotten
             if entry.kind == _STEP and (is_forgotten or entry.state == _OPEN):
-                self._keep_try(key, entry)
+                self._keep_try(key, entry, row.attempt)
                 if not is_rewind and keeps_older_key(entry, row.generation):
                     kept[key] = JournalEntry(
                         _STEP, entry.name, _OPEN, row.at, row.attempt, generation=entry.generation

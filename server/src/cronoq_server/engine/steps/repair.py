@@ -22,7 +22,7 @@ from cronoq_server.engine.model import (
     Status,
 )
 from cronoq_server.engine.mutations import JournalEntry, StatusChanged, Unhandled
-from cronoq_server.engine.steps.fold import WAITS, Fold, Key
+from cronoq_server.engine.steps.fold import WAITS, Fold, Key, Try
 
 _FAILURES = (EntryState.FAILED, EntryState.TIMED_OUT)
 _NEVER = 1 << 63
@@ -46,6 +46,7 @@ class Repair(msgspec.Struct, frozen=True):
         restart: The entry of the last restart, if any.
         repeats_failure: Whether the handler will replay to the same recorded failure.
         doubtful_failure: The name of a kept failure that the handler may not have acted on.
+        possible_siblings: Finished steps that are forgotten, but may have begun beside the entry.
     """
 
     forgotten: tuple[JournalEntry, ...] = ()
@@ -59,6 +60,7 @@ class Repair(msgspec.Struct, frozen=True):
     restart: JournalEntry | None = None
     repeats_failure: bool = False
     doubtful_failure: str = ""
+    possible_siblings: tuple[str, ...] = ()
 
 
 def not_redrivable(task_id: int, cause: str, message: str) -> Refusal:
@@ -122,6 +124,7 @@ def plan_repair(
         restart=next((e for e in entries.values() if e.kind == EntryKind.RESTART), None),
         repeats_failure=end.status == Status.FAILED and bool(failures) and not keys,
         doubtful_failure=_doubtful_failure(journal, calls, end, kept_failures),
+        possible_siblings=_possible_siblings(journal, calls, named, rewind.entry) if rewind else (),
     )
 
 
@@ -187,48 +190,91 @@ class _Outcomes:
         return self._success_row < successes or self._failure_row < failures
 
 
+class _RetriedOutcomes:
+    """Like `_Outcomes`, but a step that ran again is placed by its earlier tries.
+
+    A replay delivers outcomes at once, so a step's record follows all those of earlier attempts.
+    """
+
+    def __init__(self, journal: Fold) -> None:
+        self._journal = journal
+        self._all, self._waits = _Outcomes(journal), _Outcomes(journal)
+        self._steps_by_attempt: dict[int, _Outcomes] = defaultdict(lambda: _Outcomes(journal))
+
+    def add(self, key: Key) -> None:
+        entry = self._journal.entries[key]
+        self._all.add(key)
+        if entry.kind in WAITS:
+            self._waits.add(key)
+        else:
+            self._steps_by_attempt[entry.attempt].add(key)
+
+    def precede(self, key: Key) -> bool:
+        """Whether an entry began after one of the outcomes, and no try ran beside that."""
+        if not self._all.precede(key):
+            return False
+        if self._journal.entries[key].kind != EntryKind.STEP or self._waits.precede(key):
+            return True
+        return any(
+            outcomes.precede(key) and not self._was_tried_beside(key, outcomes, attempt)
+            for attempt, outcomes in reversed(self._steps_by_attempt.items())
+        )
+
+    def _was_tried_beside(self, key: Key, outcomes: _Outcomes, attempt: int) -> bool:
+        """Tries before the outcomes' attempt show nothing: new code may have ordered the steps.
+
+        An outcome that this attempt replayed does count. It was forgotten since, and they were
+        not, so they had not followed it.
+        """
+        step = self._journal.entries[key]
+        if row := self._journal.unrecorded_tries.get((step.name, attempt)):
+            return not outcomes.precede_try((row, row))
+        tried = _try_since(self._journal, key, attempt)
+        return tried is not None and not outcomes.precede_try(tried.horizons)
+
+
 def _rewound(journal: Fold, calls: dict[Key, JournalEntry], rewind: Rewind) -> set[Key]:
     """The named entries, and all that began after the handler received one of them."""
     if not rewind.entry:
         return set(calls)
     found: set[Key] = set()
-    outcomes = _Outcomes(journal)
-    by_first_attempt: defaultdict[int, _Outcomes] = defaultdict(lambda: _Outcomes(journal))
+    outcomes = _RetriedOutcomes(journal)
     for key in sorted(calls, key=journal.rows.__getitem__):
-        if _name_of(calls[key]) == rewind.entry or (
-            outcomes.precede(key) and not _was_tried_beside(journal, key, by_first_attempt)
-        ):
+        if _name_of(calls[key]) == rewind.entry or outcomes.precede(key):
             found.add(key)
             outcomes.add(key)
-            by_first_attempt[_first_attempt(journal, key)].add(key)
     return found
 
 
-def _first_attempt(journal: Fold, key: Key) -> int:
-    """The attempt of an entry's first record since it was last rewound or lost an outcome."""
-    entry = journal.entries[key]
-    attempt = entry.attempt
-    for earlier in reversed(journal.earlier_tries.get(key, ())):
-        if earlier.is_outcome or earlier.generation != entry.generation:
-            break
-        attempt = earlier.attempt
-    return attempt
+def _possible_siblings(
+    journal: Fold, calls: dict[Key, JournalEntry], rewound: set[Key], name: str
+) -> tuple[str, ...]:
+    """The finished steps that are rewound only because a later attempt recorded them.
 
-
-def _was_tried_beside(journal: Fold, key: Key, by_first_attempt: dict[int, _Outcomes]) -> bool:
-    """Whether earlier tries of a step show that it waits for none of these outcomes.
-
-    A try from before an entry's first attempt shows nothing: new code may have added that entry.
+    Nobody reports a try that began while the named step awaited its receipt and left no record.
     """
-    tries = journal.earlier_tries.get(key)
-    if not tries:
-        return False
-    for attempt, outcomes in by_first_attempt.items():
-        if outcomes.precede(key):
-            index = bisect_left(tries, attempt, key=lambda each: each.attempt)
-            if index == len(tries) or outcomes.precede_try(tries[index].horizons):
-                return False
-    return True
+    named: Key = (True, name)
+    if named not in rewound:
+        return ()
+    attempt = journal.entries[named].attempt
+    # A step is not in doubt if it follows a rewound entry, or any entry of a later attempt.
+    others, found = _RetriedOutcomes(journal), []
+    for key in sorted(calls, key=journal.rows.__getitem__):
+        entry = calls[key]
+        if key in rewound and entry.kind == EntryKind.STEP and entry.state == EntryState.DONE:
+            tried = _try_since(journal, key, attempt) or entry
+            if tried.attempt != attempt and not others.precede(key):
+                found.append(entry.name)
+        if key != named and (key in rewound or entry.attempt > attempt):
+            others.add(key)
+    return tuple(found)
+
+
+def _try_since(journal: Fold, key: Key, attempt: int) -> Try | None:
+    """The first of a step's former records that this attempt or a later one made or replayed."""
+    tries = journal.earlier_tries.get(key, ())
+    index = bisect_left(tries, attempt, key=lambda each: each.last_attempt)
+    return tries[index] if index < len(tries) else None
 
 
 def _never_woke(calls: dict[Key, JournalEntry], end: StatusChanged) -> set[Key]:

@@ -48,6 +48,11 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         yield "some tasks may run beside others of their schedule, whatever its overlap"
     if done.may_lack_slot:
         yield "some fixed starts get no reserved slot, as their pool is fully booked at that time"
+    if done.may_repeat_sibling:
+        yield (
+            "some finished steps may have begun beside the entry, "
+            "but run again with new idempotency keys"
+        )
     if done.may_repeat_failure:
         yield (
             "some tasks keep a failure that their handlers may have begun to act on; "

@@ -47,7 +47,7 @@ from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.deferral import enter
 from cronoq_server.engine.steps.keys import restore_keys
-from cronoq_server.engine.steps.registrations import skipped_warning, stale_refusal
+from cronoq_server.engine.steps.registrations import listed, skipped_warning, stale_refusal
 from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits, winners
 from cronoq_server.engine.steps.repair import (
     Repair,
@@ -166,6 +166,7 @@ def redrive_stored(
         _OVERLAP_WARNING if may_overlap else "",
         _SLOT_WARNING if may_lack_slot else "",
         kept_failure,
+        _sibling_warning(repair.possible_siblings),
     )
     answer = Redriven(
         changed=True,
@@ -184,6 +185,7 @@ def redrive_stored(
         may_overlap=may_overlap,
         may_lack_slot=may_lack_slot,
         may_repeat_failure=bool(kept_failure),
+        may_repeat_sibling=bool(repair.possible_siblings),
     )
     if not dry_run:
         if lineage is not None:
@@ -194,6 +196,15 @@ def redrive_stored(
         if may_overlap:  # `needs_turn` could not see its subtasks before they were live
             unit.give_turn(unit.state.tasks.live.get(stored.task_id))
     return answer
+
+
+def _sibling_warning(names: tuple[str, ...]) -> str:
+    if not names:
+        return ""
+    return (
+        "the journal does not show whether these steps began beside the entry or after it; "
+        f"they run again with new idempotency keys: {listed(list(names))}"
+    )
 
 
 def _kept_failure_warning(plans: list[_Plan]) -> str:
