@@ -3,7 +3,7 @@
 import pytest
 
 from cronoq import MissPolicy, TaskSpec
-from cronoq_server.figures.intervals import TENANTS_MAX
+from cronoq_server.figures.intervals import GROUPS_MAX, TENANTS_MAX
 from tests.cli.test_cli import Terminal
 from tests.figures.past import THREE, Scene, scene
 
@@ -39,6 +39,27 @@ async def test_a_number_of_tenants_is_marked_if_some_have_no_name(capsys):
         await expire_few_then_many(now)
         shown = await Terminal(now.edge, capsys).type("errors", "--since", THREE.isoformat())
         assert (shown.count("+ more"), shown.count(" 7 more")) == (1, 1)
+
+
+async def test_a_tenants_errors_are_partial_if_some_have_no_name():
+    """An empty answer would say that the tenant was not hit."""
+    async with scene() as now:
+        await expire_few_then_many(now)
+        last = [f"t{MANY - 1}"]
+        assert (await now.client.errors(tenants=last)).partial
+        assert not (await now.client.errors(tenants=last, kinds=["few"])).partial
+        assert not (await now.client.errors()).partial
+
+
+async def test_a_kinds_errors_are_partial_if_some_have_no_group():
+    """A tenant that had no errors still gets a complete answer."""
+    async with scene() as now:
+        kinds = [f"k{number}" for number in range(GROUPS_MAX + 1)]
+        tasks = await now.client.submit_many(TaskSpec(kind, expires_in=1) for kind in kinds)
+        await now.clock.advance(seconds=2)
+        await now.client.wait_many(tasks)
+        assert (await now.client.errors(kinds=kinds[-1:])).partial
+        assert not (await now.client.errors(kinds=kinds[-1:], tenants=["acme"])).partial
 
 
 @pytest.mark.parametrize("on_miss", [MissPolicy.SKIP, MissPolicy.FAIL])

@@ -343,8 +343,10 @@ type ListErrorsResponse struct {
 	BeforeUnixNs int64 `protobuf:"varint,4,opt,name=before_unix_ns,json=beforeUnixNs,proto3" json:"before_unix_ns,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,5,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Errors of the selected tenants or kinds may be missing, since some count as `(other)`.
+	Partial       bool `protobuf:"varint,6,opt,name=partial,proto3" json:"partial,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListErrorsResponse) Reset() {
@@ -410,6 +412,13 @@ func (x *ListErrorsResponse) GetUnavailableShards() []string {
 		return x.UnavailableShards
 	}
 	return nil
+}
+
+func (x *ListErrorsResponse) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
 }
 
 // Selects stored figures. An empty list allows all.
@@ -1267,13 +1276,14 @@ const file_cronoq_v1_figures_proto_rawDesc = "" +
 	"\fTenantErrors\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\battempts\x18\x02 \x01(\x04R\battempts\x12\x16\n" +
-	"\x06failed\x18\x03 \x01(\x04R\x06failed\"\xe3\x01\n" +
+	"\x06failed\x18\x03 \x01(\x04R\x06failed\"\xfd\x01\n" +
 	"\x12ListErrorsResponse\x12-\n" +
 	"\x06groups\x18\x01 \x03(\v2\x15.cronoq.v1.ErrorGroupR\x06groups\x12%\n" +
 	"\x0egroups_omitted\x18\x02 \x01(\x04R\rgroupsOmitted\x12\"\n" +
 	"\rsince_unix_ns\x18\x03 \x01(\x03R\vsinceUnixNs\x12$\n" +
 	"\x0ebefore_unix_ns\x18\x04 \x01(\x03R\fbeforeUnixNs\x12-\n" +
-	"\x12unavailable_shards\x18\x05 \x03(\tR\x11unavailableShards\"\xed\x01\n" +
+	"\x12unavailable_shards\x18\x05 \x03(\tR\x11unavailableShards\x12\x18\n" +
+	"\apartial\x18\x06 \x01(\bR\apartial\"\xed\x01\n" +
 	"\x11GetFiguresRequest\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x12\x14\n" +
 	"\x05kinds\x18\x02 \x03(\tR\x05kinds\x12'\n" +

@@ -43,10 +43,16 @@ class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ErrorReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The largest groups of a window, which the server has widened to whole intervals."""
+    """The largest groups of a window, which the server has widened to whole intervals.
+
+    Attributes:
+        partial: Errors of the selected tenants or kinds may be missing, since some count as
+            `(other)`.
+    """
 
     groups: Sequence[ErrorGroup]
     groups_omitted: int
+    partial: bool = False
     since: datetime
     before: datetime
     unavailable_shards: Sequence[str]

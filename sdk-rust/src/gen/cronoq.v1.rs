@@ -182,6 +182,9 @@ pub struct ListErrorsResponse {
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="5")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Errors of the selected tenants or kinds may be missing, since some count as `(other)`.
+    #[prost(bool, tag="6")]
+    pub partial: bool,
 }
 /// Selects stored figures. An empty list allows all.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

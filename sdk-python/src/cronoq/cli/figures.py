@@ -78,6 +78,11 @@ def errors(
         head = (*counts, "pool", "kind", "first", "last", "tenants", "example", "signature")
         here.output.table(head, map(row, report.groups))
         _close(here.output, report.since, report.before, report.groups_omitted)
+    if report.partial:
+        here.output.warn(
+            "errors may be missing: there were too many to record each tenant and kind; "
+            "`cronoq failures` finds the tasks that are still failed"
+        )
     here.output.missing(report.unavailable_shards)
 
 

@@ -191,12 +191,15 @@ class ListErrorsResponse(_message.Message):
     SINCE_UNIX_NS_FIELD_NUMBER: _builtins.int
     BEFORE_UNIX_NS_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
     groups_omitted: _builtins.int
     """Groups that were left out."""
     since_unix_ns: _builtins.int
     """Start of the widened window, in Unix nanoseconds."""
     before_unix_ns: _builtins.int
     """Its end, in Unix nanoseconds."""
+    partial: _builtins.bool
+    """Errors of the selected tenants or kinds may be missing, since some count as `(other)`."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___ErrorGroup]:
         """The groups, largest first."""
@@ -213,10 +216,11 @@ class ListErrorsResponse(_message.Message):
         since_unix_ns: _builtins.int = ...,
         before_unix_ns: _builtins.int = ...,
         unavailable_shards: _abc.Iterable[_builtins.str] | None = ...,
+        partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_unix_ns", b"before_unix_ns", "groups", b"groups", "groups_omitted", b"groups_omitted", "since_unix_ns", b"since_unix_ns", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_unix_ns", b"before_unix_ns", "groups", b"groups", "groups_omitted", b"groups_omitted", "partial", b"partial", "since_unix_ns", b"since_unix_ns", "unavailable_shards", b"unavailable_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

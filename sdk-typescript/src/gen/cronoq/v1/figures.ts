@@ -90,6 +90,8 @@ export interface ListErrorsResponse {
   beforeUnixNs: bigint;
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
+  /** Errors of the selected tenants or kinds may be missing, since some count as `(other)`. */
+  partial: boolean;
 }
 
 /** Selects stored figures. An empty list allows all. */
@@ -707,7 +709,7 @@ export const TenantErrors: MessageFns<TenantErrors> = {
 };
 
 function createBaseListErrorsResponse(): ListErrorsResponse {
-  return { groups: [], groupsOmitted: 0n, sinceUnixNs: 0n, beforeUnixNs: 0n, unavailableShards: [] };
+  return { groups: [], groupsOmitted: 0n, sinceUnixNs: 0n, beforeUnixNs: 0n, unavailableShards: [], partial: false };
 }
 
 export const ListErrorsResponse: MessageFns<ListErrorsResponse> = {
@@ -735,6 +737,9 @@ export const ListErrorsResponse: MessageFns<ListErrorsResponse> = {
     }
     for (const v of message.unavailableShards) {
       writer.uint32(42).string(v!);
+    }
+    if (message.partial !== false) {
+      writer.uint32(48).bool(message.partial);
     }
     return writer;
   },
@@ -792,6 +797,14 @@ export const ListErrorsResponse: MessageFns<ListErrorsResponse> = {
             message.unavailableShards.push(reader.string());
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.partial = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -820,6 +833,7 @@ export const ListErrorsResponse: MessageFns<ListErrorsResponse> = {
       ? BigInt(object.beforeUnixNs)
       : 0n;
     message.unavailableShards = object.unavailableShards?.map((e) => e) || [];
+    message.partial = object.partial ?? false;
     return message;
   },
 };

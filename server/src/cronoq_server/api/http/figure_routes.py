@@ -72,6 +72,9 @@ class ErrorGroups(Answer, kw_only=True):
 
     groups: list[ErrorGroup]
     groups_omitted: Counted
+    partial: Annotated[
+        bool, Meta(description="Errors of the selected tenants or kinds may count as `(other)`.")
+    ]
     since_unix_ns: Digits
     before_unix_ns: Digits
     unavailable_shards: Shards

@@ -28,7 +28,16 @@ from cronoq_server.engine import (
 )
 from cronoq_server.figures.archive import DAY, HOUR, KEPT_S, MINUTE, Pace, Part, Window
 from cronoq_server.figures.backlog import LOOKS_BACK_S, outlook
-from cronoq_server.figures.intervals import Counts, Errors, Figures, Group, Hits, Sample, Series
+from cronoq_server.figures.intervals import (
+    OTHER,
+    Counts,
+    Errors,
+    Figures,
+    Group,
+    Hits,
+    Sample,
+    Series,
+)
 from cronoq_server.figures.recorder import Recorder
 from cronoq_server.runtime.refusals import NOT_LEADER, Refused, unreachable
 from cronoq_server.stores.base import StoreError
@@ -69,10 +78,16 @@ class FigureCalls:
             raise validators.invalid("limit", text, messages.GROUPS_MAX)
         recorder = self._recording()
         window = _widened(recorder, _window(recorder, request, DAY))
-        total = Errors()
+        total, is_partial = Errors(), False
 
         def take(_start: int, errors: Errors) -> None:
+            nonlocal is_partial
             for group, by_tenant in errors.groups.items():
+                has_unnamed = OTHER in by_tenant
+                if tenants and has_unnamed and is_wanted(*group[:2]):
+                    is_partial = True
+                if request.kinds and group[1] == OTHER and is_wanted(group[0], request.kinds[0]):
+                    is_partial |= not tenants or has_unnamed or not tenants.isdisjoint(by_tenant)
                 for tenant, hits in by_tenant.items() if is_wanted(*group[:2]) else ():
                     if not tenants or tenant in tenants:
                         _count(total, group, tenant, hits)
@@ -82,6 +97,7 @@ class FigureCalls:
         response = figures_pb2.ListErrorsResponse(
             groups=[messages.error_group(*one) for one in largest],
             groups_omitted=len(total.groups) - len(largest),
+            partial=is_partial,
             since_unix_ns=window.since * SECOND,
             before_unix_ns=window.before * SECOND,
         )

@@ -25,8 +25,8 @@ function Tenants({ group }) {
     ${more > 0 && html`<details><summary>${count(more)}${plus} more</summary>${rest.map(name)}</details>`}`;
 }
 
-export function ErrorTable({ groups, missing }) {
-  return html`<${Table} label="Errors" missing=${missing} rows=${groups} id=${(one) => JSON.stringify([one.pool, one.kind, one.signature])} empty="No errors in this time." columns=${[
+export function ErrorTable({ groups, missing, partial }) {
+  return html`<${Table} label="Errors" missing=${missing} rows=${groups} id=${(one) => JSON.stringify([one.pool, one.kind, one.signature])} empty=${partial ? "None are recorded by name." : "No errors in this time."} columns=${[
     ["Error", (one) => html`<span class="name" title=${visible(one.signature)}>${one.signature}</span>
       ${one.example_ids.length > 0 && html`<div class="dim small">Examples: ${one.example_ids.slice(0, 3).map((id) => html`<${Named} of="task" name=${id}/> `)}</div>`}`, "text bare"],
     ["Kind", kindOf],

@@ -60,7 +60,8 @@ export function History({ who, values }) {
     ${view && html`<p class="dim">From <${Time} ns=${view.since_unix_ns} other=${view.before_unix_ns}/> to <${Time} ns=${view.before_unix_ns} other=${view.since_unix_ns}/>.
       ${given.tenant && " Only errors are recorded by tenant."}</p>`}
     ${figures && html`<${Course} view=${figures} kind=${given.kind}/>`}
-    ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups} missing=${errors?.unavailable_shards}/>
+    ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups} missing=${errors?.unavailable_shards} partial=${errors?.partial}/>
+      ${errors?.partial && html`<p class="note warn">Errors may be missing: there were too many to record each tenant and kind. The task list has those that are still failed.</p>`}
       <p class="dim small">${errors?.groups_omitted > 0 && `${count(errors.groups_omitted)} smaller groups are left out. `}
         Failed counts each time that a task ended with the error, also after a redrive. Redriven and Recovered include what has happened since.</p></section>`}
     ${seesFigures && (figures || !figuresTrouble) && html`<section class="card">
