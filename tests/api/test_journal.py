@@ -21,6 +21,12 @@ def test_siblings_beyond_the_limit_are_dropped():
     assert READER.record(workers_pb2.StepRecord(name="a", siblings=names)).siblings == names[:32]
 
 
+def test_a_sibling_with_a_line_break_is_dropped():
+    """No step has such a name, and it would be stored as two."""
+    record = workers_pb2.StepRecord(name="a", siblings=["b\nc", "d"])
+    assert READER.record(record).siblings == ("d",)
+
+
 async def test_a_task_records_waits_and_wakes(edge, web):
     """The worker and an operator both see the step, the signal and the subtask."""
     task_id = await edge.submit(key="k", priority=task_pb2.PRIORITY_HIGH)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 from msgspec.structs import replace
 
@@ -469,6 +471,36 @@ def test_rewind_warns_of_a_step_that_it_cannot_place(is_named):
 
     assert len(single.warnings) == len(many.warnings) == (0 if is_named else 1)
     assert all(warning.endswith(": debit") for warning in single.warnings)
+
+
+def test_rewind_warns_of_a_sibling_that_no_record_had_room_for():
+    """EN-173: one step of a wide fan-out succeeds per attempt; the last was not named at first."""
+    names = tuple(f"{index:0255}" for index in range(35))
+    world = start(retry=ONCE)
+    for index, name in enumerate(names):
+        world.record(name, siblings=names[index + 1 :][:32])
+        fail_and_retry(world)
+    world.suspend(sleep("pause", 0))
+    world.record("ship")
+    world.give_up()
+
+    (warning,) = world.redrive(Rewind(names[0])).warnings
+    assert warning.endswith(f": {names[33]}, {names[34]}")
+
+
+def test_folding_a_journal_does_not_index_its_siblings():
+    """Every attempt of a wide fan-out names them again, and fetches the journal."""
+    world = start(retry=ONCE)
+    for index in range(10):
+        world.record(f"step-{index}", siblings=tuple(map(str, range(1000))))
+        fail_and_retry(world)
+    rows = world.ledger.journals[world.task]
+    tracemalloc.start()
+    try:
+        fold(rows)
+        assert tracemalloc.get_traced_memory()[1] < 300_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_rewind_keeps_a_sibling_of_an_earlier_try_of_the_entry():

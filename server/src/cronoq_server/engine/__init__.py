@@ -166,6 +166,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.engine.mutations import (
+    SIBLING_BYTES_MAX,
     Hold,
     JournalEntry,
     KeysReplaced,
@@ -198,6 +199,7 @@ __all__ = [
     "NEVER",
     "SCHEDULE_TAG",
     "SECOND",
+    "SIBLING_BYTES_MAX",
     "YEAR",
     "Admitted",
     "AutoscaleSettings",

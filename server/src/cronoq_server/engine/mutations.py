@@ -30,6 +30,9 @@ from cronoq_server.engine.model import (
 HISTORY_MAX = 20
 """Past attempts kept with a task."""
 
+SIBLING_BYTES_MAX = 8 * 1024
+"""Of the names in `JournalEntry.siblings`, with one more byte for each."""
+
 SMALL_PAYLOAD_BYTES = 1024
 """A payload up to this size always stays with its live task in memory."""
 
@@ -81,7 +84,8 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
         before: Of a change whose answer is true, the call that follows the new code.
         failure: The code and details of a failed step or subtask.
         last_id: Of a restart, the highest task id at that time; 0 if version 0.5 wrote it.
-        siblings: Other steps that had begun in this attempt and had no record yet (WP-81).
+        siblings: Other steps that had begun in this attempt and had no record yet (WP-81), one
+            per line. Each attempt of a fan-out repeats them, and only a rewind needs them apart.
     """
 
     kind: int
@@ -113,7 +117,7 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
     before: str = ""
     failure: FailureInfo | None = None
     last_id: int = 0
-    siblings: tuple[str, ...] = ()
+    siblings: str = ""
 
 
 class JournalAppended(msgspec.Struct, frozen=True, gc=False):

@@ -16,6 +16,7 @@ from cronoq_server.api.messages.failures import failure_message, read_failure
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.engine import (
     SECOND,
+    SIBLING_BYTES_MAX,
     YEAR,
     EntryKind,
     EntryState,
@@ -35,8 +36,6 @@ from cronoq_server.runtime.refusals import Refused
 
 WAITS_MAX = 10_000
 """More waits than any configuration allows; the engine applies `max_waits`."""
-
-SIBLING_BYTES_MAX = 8 * 1024
 
 _WAITS = (EntryKind.SLEEP, EntryKind.RECEIVE, EntryKind.SUBTASK)
 
@@ -153,7 +152,8 @@ def _siblings(names: Sequence[str]) -> tuple[str, ...]:
     for name in names:
         if (room := room - len(name.encode()) - 1) < 0:
             break
-        kept.append(name)
+        if "\n" not in name:  # It separates the stored names.
+            kept.append(name)
     return tuple(kept)
 
 

@@ -21,9 +21,6 @@ TOTAL_BYTES_MAX = 32 * 1024 * 1024
 _ROW_BYTES = 350
 """About what a row takes in memory besides its texts; more than it takes on the wire."""
 
-_TEXT_BYTES = 50
-"""The same for a text in a tuple, besides its characters."""
-
 
 class JournalCache:
     """Whole journals by task, the least recently written first."""
@@ -39,10 +36,7 @@ class JournalCache:
         if number == 1:
             rows, size = [], 0
         texts = row.name + row.content_type + row.message + row.signal + row.first + row.error_type
-        texts += row.before
-        if row.siblings:
-            texts += "".join(row.siblings)
-            size += _TEXT_BYTES * len(row.siblings)
+        texts += row.before + row.siblings
         size += _ROW_BYTES + size_of(row) + len(texts) * (1 if texts.isascii() else 4)
         if len(rows) + 1 != number or size > JOURNAL_BYTES_MAX:
             return

@@ -52,8 +52,6 @@ class Fold:
         horizons: For steps that began beside others, the rows from which on successes, and failed
             steps, had not reached the handler. Any other step began after all earlier rows.
         earlier_tries: For steps that were retried or redriven, their former records, oldest first.
-        unrecorded_tries: By a step's name and an attempt in which it began but left no record, the
-            first row that names it as a sibling.
     """
 
     __slots__ = (
@@ -64,11 +62,11 @@ class Fold:
         "_last_attempt",
         "_records",
         "_rejoined",
+        "_siblings",
         "earlier_tries",
         "entries",
         "horizons",
         "rows",
-        "unrecorded_tries",
     )
 
     def __init__(self, rows: Iterable[JournalEntry] = ()) -> None:
@@ -76,7 +74,8 @@ class Fold:
         self.rows: dict[Key, int] = {}
         self.horizons: dict[Key, tuple[int, int]] = {}
         self.earlier_tries: dict[Key, list[Try]] = {}
-        self.unrecorded_tries: dict[tuple[str, int], int] = {}
+        # By attempt: row, name and siblings of its records, from the first that has siblings.
+        self._siblings: dict[int, list[tuple[int, str, str]]] = {}
         self._count = 0
         self._generation = 0
         self._last_attempt = 0  # that recorded a step or wait
@@ -105,6 +104,17 @@ class Fold:
                 self._redrive(row)
             else:
                 self._add_wait(row)
+
+    def unrecorded_tries(self, attempt: int) -> dict[str, int]:
+        """The steps that began in an attempt but left no record, and the first row to name each."""
+        found: dict[str, int] = {}
+        for number, step, siblings in self._siblings.get(attempt, ()):
+            for name in siblings.split("\n"):
+                # Sharing the entry's string saves a copy per attempt.
+                if entry := self.entries.get((True, name)):
+                    found.setdefault(entry.name, number)
+            found.pop(step, None)
+        return found
 
     def _add_step(self, row: JournalEntry) -> None:
         key = (True, row.name)
@@ -140,10 +150,8 @@ class Fold:
             self._forgotten_waits.clear()
         self.entries[key] = row
         self.rows[key] = number
-        if row.siblings or self.unrecorded_tries:
-            for name in row.siblings:
-                self.unrecorded_tries.setdefault((name, row.attempt), number)
-            self.unrecorded_tries.pop((row.name, row.attempt), None)
+        if row.siblings or row.attempt in self._siblings:
+            self._siblings.setdefault(row.attempt, []).append((number, row.name, row.siblings))
         if row.overlaps or row.withheld:
             horizon = _from_end(self._records, row.overlaps, number)
             failures = min(horizon, _from_end(self._failures, row.withheld, number))
@@ -194,7 +202,7 @@ class Fold:
         self._generation = row.generation
         self._failures = []
         self.earlier_tries.clear()
-        self.unrecorded_tries.clear()
+        self._siblings.clear()
         self._forgotten_waits.clear()
 
     def _redrive(self, row: JournalEntry) -> None:

@@ -77,7 +77,7 @@ def _row(unit: UnitOfWork, task: Task, report: Recorded, generation: int) -> Jou
         spec=report.compensation,
         before=report.before,
         failure=report.failure_info,
-        siblings=report.siblings,
+        siblings="\n".join(report.siblings),
     )
 
 

@@ -21,7 +21,7 @@ from cronoq_server.engine.model import (
     Rewind,
     Status,
 )
-from cronoq_server.engine.mutations import JournalEntry, StatusChanged, Unhandled
+from cronoq_server.engine.mutations import SIBLING_BYTES_MAX, JournalEntry, StatusChanged, Unhandled
 from cronoq_server.engine.steps.fold import WAITS, Fold, Key, Try
 
 _FAILURES = (EntryState.FAILED, EntryState.TIMED_OUT)
@@ -200,6 +200,7 @@ class _RetriedOutcomes:
         self._journal = journal
         self._all, self._waits = _Outcomes(journal), _Outcomes(journal)
         self._steps_by_attempt: dict[int, _Outcomes] = defaultdict(lambda: _Outcomes(journal))
+        self._unrecorded_tries: dict[int, dict[str, int]] = {}
 
     def add(self, key: Key) -> None:
         entry = self._journal.entries[key]
@@ -227,7 +228,9 @@ class _RetriedOutcomes:
         not, so they had not followed it.
         """
         step = self._journal.entries[key]
-        if row := self._journal.unrecorded_tries.get((step.name, attempt)):
+        if attempt not in self._unrecorded_tries:
+            self._unrecorded_tries[attempt] = self._journal.unrecorded_tries(attempt)
+        if row := self._unrecorded_tries[attempt].get(step.name):
             return not outcomes.precede_try((row, row))
         tried = _try_since(self._journal, key, attempt)
         return tried is not None and not outcomes.precede_try(tried.horizons)
@@ -258,6 +261,9 @@ def _possible_siblings(
         return ()
     attempt = journal.entries[named].attempt
     # A step is not in doubt if it follows a rewound entry, or any entry of a later attempt.
+    # In a fan-out too wide for a record, it only seems to follow steps, so just waits count.
+    room = SIBLING_BYTES_MAX - len(journal.entries[named].siblings.encode()) - 1
+    is_full = any(len(entry.name.encode()) >= room for entry in calls.values())
     others, found = _RetriedOutcomes(journal), []
     for key in sorted(calls, key=journal.rows.__getitem__):
         entry = calls[key]
@@ -265,6 +271,8 @@ def _possible_siblings(
             tried = _try_since(journal, key, attempt) or entry
             if tried.attempt != attempt and not others.precede(key):
                 found.append(entry.name)
+        if is_full and entry.kind not in WAITS:
+            continue
         if key != named and (key in rewound or entry.attempt > attempt):
             others.add(key)
     return tuple(found)
