@@ -32,6 +32,7 @@ from cronoq.outcomes import (
 from cronoq.transport._convert import read_failure
 from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_message
 
+from ._anyio_threads import tracked_anyio_call, warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 from ._meaning import describe, meaning_of, message_of
@@ -57,6 +58,10 @@ REPLACE_CALL: contextvars.ContextVar[
 
 class Withdrawn(Exception):
     """Ends a step without deciding it. The integration that raises it may call it again."""
+
+
+class CancelledError(Exception):
+    """Stands for a function's own `asyncio.CancelledError`, which task groups would ignore."""
 
 
 class StepExecution:
@@ -196,6 +201,9 @@ class StepExecution:
                         self._value = await self._finish_call(self._value)
             except CALL_ERRORS as error:
                 self._error = error
+            except asyncio.CancelledError as error:
+                if not self._take_as_failed_try(error):
+                    raise
             finally:
                 INSIDE.reset(token)
             receipt = running.receipt = asyncio.get_running_loop().create_future()
@@ -252,11 +260,25 @@ class StepExecution:
                     self._value = asyncio.run(self._finish_call(self._value))
         except CALL_ERRORS as error:
             self._error = error
+        except asyncio.CancelledError as error:
+            if not self._take_as_failed_try(error):
+                raise
         finally:
             INSIDE.reset(token)
         receipt = self._running.receipt = threading.Event()
         if self._record():
             receipt.wait()
+
+    def _take_as_failed_try(self, error: asyncio.CancelledError) -> bool:
+        """Applies the step's retries if nobody cancelled it, as when a library cancels a future."""
+        task = self._running.task
+        if self._policy is None or self._journal.run.stop is not None:
+            return False
+        if task is not None and task.cancelling():
+            return False
+        self._error = CancelledError(f"raised by the function of step {self._name!r}")
+        self._error.__cause__ = error
+        return True
 
     def _invoke(self) -> Any:
         replace, call = REPLACE_CALL.get(), self._call
@@ -268,13 +290,17 @@ class StepExecution:
         if (call := thread_call_of(awaitable)) is not None:
             # A thread learns of the timeout from `is_cancelled`, and its late value counts.
             return await asyncio.wrap_future(start_in_thread(run, call))
+        if (tracked := tracked_anyio_call(run, awaitable)) is not None:
+            return await tracked
         if running.timeout_s is None:
             return await awaitable
         try:
             async with asyncio.timeout(running.timeout_s) as limit:
                 return await awaitable
-        except Exception:
+        except Exception as error:
             if limit.expired():
+                if isinstance(error.__context__, asyncio.CancelledError):
+                    warn_if_abandoned(run, error.__context__)
                 running.has_expired = True
                 await threads_ended(run, running)
             raise

@@ -25,6 +25,7 @@ from cronoq._codec.payload import Codec
 from cronoq.attempt import CURRENT, Attempt, Interceptor
 from cronoq.errors import PayloadError
 from cronoq.outcomes import Suspended
+from cronoq.steps._anyio_threads import warn_if_abandoned
 from cronoq.steps._attempt_threads import threads_ended
 from cronoq.steps._meaning import describe, drop_tracebacks
 from cronoq.steps._running import RunningAttempt
@@ -124,6 +125,8 @@ class Handler:
                     value = await self._function(*arguments)
         # Whatever a handler raises is its attempt's end, never the worker's.
         except _HANDLER_ENDS as error:
+            if isinstance(error, asyncio.CancelledError):
+                warn_if_abandoned(run, error)
             await _work_ended(attempt, run)
             return _explained(outcome_of_error(error, attempt, run), run, error)
         finally:

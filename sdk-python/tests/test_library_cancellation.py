@@ -1,0 +1,95 @@
+"""Cancellations that come from a library, and those that leave a library's thread running."""
+
+import asyncio
+import threading
+
+import anyio.to_thread
+import pytest
+
+from cronoq import Attempt, Step, StepFailedError
+from cronoq.testing import run_handler, run_task
+
+
+@pytest.mark.parametrize("form", ["async", "timed", "thread", "blocking"])
+async def test_a_cancelled_error_from_the_function_is_a_failed_try(form):
+    """Nobody has cancelled the step, so its retries and the fallback apply."""
+    step, tries = Step("pay", retries=4, timeout=60 if form == "timed" else None), []
+
+    async def pay():
+        tries.append(None)
+        response = asyncio.get_running_loop().create_future()
+        response.get_loop().call_soon(response.cancel)
+        await response
+
+    async def handler(task: Attempt):
+        call = (asyncio.to_thread, lambda: asyncio.run(pay())) if form == "thread" else (pay,)
+        try:
+            await task.step(step, *call)
+        except StepFailedError as error:
+            return error.error_type
+
+    def blocking(task: Attempt):
+        try:
+            task.step_blocking(step, pay)
+        except StepFailedError as error:
+            return error.error_type
+
+    outcome = await run_task(blocking if form == "blocking" else handler)
+    assert (outcome.value(), len(tries)) == ("CancelledError", 5)
+
+
+async def test_a_cancelled_step_uses_no_try():
+    """A cancellation from outside still fails the attempt."""
+
+    async def handler(task: Attempt):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await task.step(Step("pay", retries=0), asyncio.Event().wait)
+
+    outcome = await run_handler(handler)
+    assert ("was cancelled" in outcome.failure, outcome.journal) == (True, {})
+
+
+async def test_the_late_value_of_an_anyio_thread_is_recorded():
+    """The call still runs under the limiter that it was given."""
+    limiter = anyio.CapacityLimiter(1)
+
+    async def handler(task: Attempt):
+        def bid():
+            return [task.wait_cancelled(30), limiter.borrowed_tokens]
+
+        step = Step("bid", timeout=0.001)
+        return await task.step(step, anyio.to_thread.run_sync, bid, limiter=limiter)
+
+    assert (await run_handler(handler)).value() == [True, 1]
+
+
+@pytest.mark.parametrize("is_step", [True, False])
+@pytest.mark.parametrize("abandons", [True, False])
+async def test_a_cancelled_anyio_thread_is_awaited_or_reported(is_step, abandons, caplog):
+    """Neither happens if the caller asked to abandon it."""
+    may_end, is_unwound = threading.Event(), asyncio.Event()
+
+    def bid(caller):
+        caller.get_loop().call_soon_threadsafe(caller.cancel)
+        may_end.wait(30)
+
+    async def handler(task: Attempt):
+        run_sync, caller = anyio.to_thread.run_sync, asyncio.current_task()
+        try:
+            if is_step:
+                await task.step("bid", run_sync, bid, caller, abandon_on_cancel=abandons)
+            else:
+                await run_sync(bid, caller, abandon_on_cancel=abandons)
+        finally:
+            is_unwound.set()
+
+    running = asyncio.create_task(run_handler(handler))
+    await is_unwound.wait()
+    for _ in range(20):
+        await asyncio.sleep(0)
+    has_waited = not running.done()
+    may_end.set()
+    await asyncio.wait([running])
+    assert has_waited == (is_step and not abandons)
+    assert ("may still be running" in caplog.text) == (not is_step and not abandons)
