@@ -255,8 +255,11 @@ def _configured(state: State, name: str) -> tuple[int, int, int]:
 
 def sample_pools(unit: UnitOfWork) -> None:
     """Samples each pool that is due, and emits its desired slots if they changed."""
-    now = unit.now
-    for name, pool in unit.state.capacity.pools.items():
+    now, capacity = unit.now, unit.state.capacity
+    if capacity.is_sampling_suspended:
+        capacity.resume_sampling(now.mono)
+    has_sampled_backlog = False
+    for name, pool in capacity.pools.items():
         autoscaler = pool.autoscaler
         if now.mono < autoscaler.due_at():
             continue
@@ -280,6 +283,23 @@ def sample_pools(unit: UnitOfWork) -> None:
         )
         if changed:
             unit.effects.append(Scaled(name, autoscaler.desired))
+        has_sampled_backlog |= pool.counts[Status.READY] > 0
+    if has_sampled_backlog and all(_is_steady(unit, pool) for pool in capacity.pools.values()):
+        capacity.suspend_sampling()
+
+
+def _is_steady(unit: UnitOfWork, pool: Pool) -> bool:
+    """Whether samples change nothing until the next step, as when tasks wait for a worker."""
+    if pool.counts[Status.RUNNING] or pool.bookings.total:
+        return False
+    if not pool.autoscaler.is_steady(unit.now.mono):
+        return False
+    return not any(
+        account.is_bucket and account.available < account.capacity
+        for demand in unit.state.placement.demands(pool.settings.name)
+        if demand.waiting
+        for account, _ in demand.needs
+    )
 
 
 def _attempt_ages(state: State, pool: Pool, mono: Instant) -> tuple[int, Duration]:
@@ -302,6 +322,8 @@ def _attempt_ages(state: State, pool: Pool, mono: Instant) -> tuple[int, Duratio
 
 def next_sample(state: State) -> int:
     """When a sample may change something (mono), or never."""
+    if state.capacity.is_sampling_suspended:
+        return NEVER
     first = NEVER
     for pool in state.capacity.pools.values():
         has_work = pool.counts[Status.READY] or pool.counts[Status.RUNNING] or pool.bookings.total

@@ -11,6 +11,7 @@ from cronoq_server.engine.core.timers import ExpiryList
 from cronoq_server.engine.model import (
     Duration,
     EngineSettings,
+    Instant,
     PoolSettings,
     ResourceSettings,
     TaskSpec,
@@ -53,6 +54,7 @@ class Capacity:
         self._removals: dict[str, int] = {}
         self._paused_kinds: dict[tuple[str, str], None] = {}
         self._pending = 0
+        self._steady: tuple[Pool, ...] = ()
         self.pools: Final[Mapping[str, Pool]] = self._pools
         self.configured: Final[Mapping[str, ResourceRules]] = self._configured
         self.overrides: Final[Mapping[str, ResourceResized]] = self._overrides
@@ -70,6 +72,21 @@ class Capacity:
     def pending(self) -> int:
         """Pending tasks over all pools."""
         return self._pending
+
+    @property
+    def is_sampling_suspended(self) -> bool:
+        """Whether the autoscalers need no sample before the next step."""
+        return bool(self._steady)
+
+    def suspend_sampling(self) -> None:
+        """Notes that time alone changes the load of no pool."""
+        self._steady = tuple(self._pools.values())
+
+    def resume_sampling(self, mono: Instant) -> None:
+        """Brings the autoscalers to where the omitted samples would have."""
+        for pool in self._steady:
+            pool.autoscaler.skip_samples(mono)
+        self._steady = ()
 
     def count_pending(self, pool: Pool, change: int) -> None:
         """Notes that a pool has so many more pending tasks."""

@@ -90,6 +90,20 @@ class Autoscaler:
         """Whether samples would change nothing as long as nothing arrives."""
         return not self._rate and self.desired == self._settings.min
 
+    def is_steady(self, now: Instant) -> bool:
+        """Whether it was sampled at `now`, and more samples of that load would change nothing."""
+        if self._sampled_at != now or self._rate or len(self._window) != 1:
+            return False
+        return self._window[0][1] == self.desired
+
+    def skip_samples(self, now: Instant) -> None:
+        """Has the effect of the samples due before `now`, for a load that was steady until then."""
+        interval = max(1, self._interval)
+        skipped = (now - 1 - self._sampled_at) // interval
+        if skipped > 0:
+            self._sampled_at += skipped * interval
+            self._remember(self.desired, self._sampled_at)
+
     def desired_with(self, running: int) -> int:
         """The desired slots, including attempts that started or were recovered since the sample."""
         return max(self.desired, self._bounded(running))
