@@ -62,6 +62,10 @@ class Clock(Protocol):
         finally:
             alarm.cancel()
 
+    async def sleep_between_sweeps(self, interval: Duration) -> None:
+        """Pauses periodic work whose every round also does what an omitted one would have."""
+        await self.sleep_until(after(self.now(), interval))
+
 
 def after(now: Now, delay: Duration) -> Now:
     """The instant `delay` nanoseconds from now, by the monotonic clock alone."""

@@ -4,17 +4,18 @@ Rules a change must keep:
 
 1. Time passes only when it is advanced, and the wall obeys the same rules as a real one.
 2. Advancing stops at every alarm on the way, and continues once the resulting work has settled.
+   On request it omits sweeps that only other sweeps follow.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
-from cronoq_server.runtime.clock import Alarm, Clock, SteadyWall
+from cronoq_server.runtime.clock import Clock, SteadyWall, after
 
 MANUAL_START: Final[Instant] = 1_700_000_000_000_000_000
 """The wall instant (Unix nanoseconds) at which a manual clock stands by default."""
@@ -57,6 +58,7 @@ class ManualClock(Clock):
     def __init__(self, wall: Instant = MANUAL_START, mono: Instant = SECOND) -> None:
         self.alarms: dict[_ManualAlarm, None] = {}
         self.busy_checks: list[Callable[[], Awaitable[bool]]] = []
+        self._sweeps: dict[_ManualAlarm, Duration] = {}
         self._raw = wall
         self._mono = mono
         self._steady = SteadyWall()
@@ -70,13 +72,24 @@ class ManualClock(Clock):
         """See `Clock.now`."""
         return Now(self._steady.read(self._raw, self._mono), self._mono)
 
-    def call_at(self, at: Now, ring: Callable[[], object]) -> Alarm:
+    def call_at(self, at: Now, ring: Callable[[], object]) -> _ManualAlarm:
         """See `Clock.call_at`."""
         alarm = _ManualAlarm(self, at, ring)
         self.alarms[alarm] = None
         if self._is_due(alarm):
             asyncio.get_running_loop().call_soon(self._ring_due)
         return alarm
+
+    async def sleep_between_sweeps(self, interval: Duration) -> None:
+        """See `Clock.sleep_between_sweeps`."""
+        awake = asyncio.Event()
+        alarm = self.call_at(after(self.now(), interval), awake.set)
+        self._sweeps[alarm] = interval
+        try:
+            await awake.wait()
+        finally:
+            del self._sweeps[alarm]
+            alarm.cancel()
 
     def set_wall(self, by: int) -> None:
         """Moves the wall clock forward, or back if negative, by this many nanoseconds."""
@@ -96,6 +109,7 @@ class ManualClock(Clock):
         minutes: float = 0,
         seconds: float = 0,
         pause: Callable[[], Awaitable[None]] = settle,
+        omits_sweeps: bool = False,
     ) -> None:
         """Lets time pass, stopping at each alarm on the way until everything has come to rest.
 
@@ -105,13 +119,16 @@ class ManualClock(Clock):
             minutes: Minutes.
             seconds: Seconds.
             pause: Awaited at each stop; it must `settle`.
+            omits_sweeps: Whether only the last sweep before another alarm or the end runs.
         """
         by += round((hours * 3600 + minutes * 60 + seconds) * SECOND)
         end = self._mono + by
         await settle()
         settles = await self._await_rest()
         while True:
-            step = min(max(0, end - self._mono), self._next_alarm())
+            if omits_sweeps:
+                self._postpone_sweeps(end)
+            step = min(max(0, end - self._mono), self._time_to_first(self.alarms))
             self._pass(step)
             self._ring_due()
             await pause()
@@ -132,10 +149,17 @@ class ManualClock(Clock):
             await settle()
         return True
 
-    def _next_alarm(self) -> Duration:
+    def _postpone_sweeps(self, end: Instant) -> None:
+        """Moves each by whole intervals, so that it keeps its phase."""
+        until = min(end, self._mono + self._time_to_first(self.alarms.keys() - self._sweeps))
+        for alarm, interval in self._sweeps.items():
+            omitted = max(0, (until - 1 - alarm.at.mono) // interval)
+            alarm.at = after(alarm.at, omitted * interval)
+
+    def _time_to_first(self, alarms: Iterable[_ManualAlarm]) -> Duration:
         """Time until the next alarm; not less than 1 ns. Half speed may make it an early look."""
         now = self.now()
-        left = [min(a.at.mono - now.mono, a.at.wall - now.wall) for a in self.alarms]
+        left = [min(a.at.mono - now.mono, a.at.wall - now.wall) for a in alarms]
         return max(1, min(left, default=1 << 62))
 
     def _pass(self, by: Duration) -> None:

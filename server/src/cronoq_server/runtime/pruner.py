@@ -13,7 +13,7 @@ import msgspec
 
 from cronoq_server.engine.events import Prune
 from cronoq_server.engine.model import SECOND, Duration, Instant, TaskFilter
-from cronoq_server.runtime.clock import Clock, after
+from cronoq_server.runtime.clock import Clock
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.stores.base import FinishedQuery, PruneProgress, Store, StoreError
@@ -59,7 +59,7 @@ class Pruner:
     async def run(self) -> NoReturn:
         """Prunes until it is cancelled; what fails is tried again an interval later."""
         while True:
-            await self._clock.sleep_until(after(self._clock.now(), self._settings.interval))
+            await self._clock.sleep_between_sweeps(self._settings.interval)
             try:
                 if isinstance(self._store, PruneProgress):
                     await self._catch_up(self._store)

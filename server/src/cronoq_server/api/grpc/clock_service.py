@@ -80,7 +80,7 @@ class ClockService:
                     ignored.update(running)
                     left_s -= loop.time() - began
 
-            await self._clock.advance(round(seconds * SECOND), pause=pause)
+            await self._clock.advance(round(seconds * SECOND), pause=pause, omits_sweeps=True)
             await self._rest()
         return task_pb2.Empty()
 
