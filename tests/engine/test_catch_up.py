@@ -3,7 +3,7 @@
 import pytest
 
 from cronoq_server.engine.events import PauseSchedule
-from cronoq_server.engine.model import SECOND, Overlap, Status
+from cronoq_server.engine.model import SECOND, MissPolicy, Overlap, Status
 from cronoq_server.engine.schedules.cron import CatchUp
 from cronoq_server.engine.schedules.recurring import STEP_OCCURRENCES_MAX
 from cronoq_server.engine.tasks.readiness import STEP_TIMERS_MAX
@@ -67,6 +67,43 @@ def test_a_long_tolerance_loses_no_occurrence_of_an_outage(tolerance: int) -> No
     for made in occurrences(world):
         assert (len(world.out[session]), world.lease(session).spec.key) == (1, made.key)
         world.complete(session)
+
+
+@pytest.mark.parametrize("most", [1, 2, 100])
+def test_a_long_tolerance_loses_no_occurrence_behind_a_backlog(most: int) -> None:
+    """SC-49: neither those beyond `catch_up_max` nor one that comes due meanwhile."""
+    world = World(catch_up_max=most)
+    put(world, catch_up=CatchUp.ALL, template=spec(tolerance=HOUR))
+    world.crash(gap=TO_MINUTE + 2 * MINUTE + 30 * SECOND)
+    world.advance(MINUTE)
+    assert (len(occurrences(world)), stored(world).skipped) == (4, 0)
+    session = world.join()
+    for _ in range(3):
+        world.complete(session)
+    world.advance(30 * SECOND)
+    assert stored(world).skipped == 1
+
+
+@pytest.mark.parametrize("most", [1, 2, 100])
+@pytest.mark.parametrize("tolerance", [SECOND, 2 * MINUTE, HOUR])
+def test_latest_does_not_skip_an_occurrence_for_an_older_one(tolerance: int, most: int) -> None:
+    """SC-42: only one can run under overlap `skip`, and it is the newest."""
+    world = World(catch_up_max=most)
+    put(world, template=spec(tolerance=tolerance))
+    world.crash(gap=TO_MINUTE + 4 * MINUTE)
+    newest = world.wall
+    world.advance(SECOND)
+    assert [made.start_at for made in occurrences(world)] == [newest]
+    assert stored(world).skipped == 4
+
+
+def test_latest_still_records_a_miss_beside_an_occurrence_on_time() -> None:
+    """SC-42: one that its miss policy ends at once displaces nothing."""
+    world = World()
+    put(world, template=spec(on_miss=MissPolicy.SKIP))
+    world.crash(gap=TO_MINUTE + 4 * MINUTE)
+    world.step()
+    assert [world.status(made.key) for made in occurrences(world)] == [Status.MISSED, Status.READY]
 
 
 def test_schedule_goes_on_after_a_leader_whose_clock_was_ahead() -> None:

@@ -64,6 +64,7 @@ from cronoq_server.engine.schedules import progress
 from cronoq_server.engine.schedules.cron import (
     Calendar,
     CatchUp,
+    Due,
     Fold,
     Gap,
     decide_due,
@@ -73,7 +74,7 @@ from cronoq_server.engine.schedules.cron import (
 )
 from cronoq_server.engine.schedules.redriven import release_all
 from cronoq_server.engine.schedules.skips import covered, with_skip
-from cronoq_server.engine.schedules.starts import miss_if_late, tolerance_of
+from cronoq_server.engine.schedules.starts import DEFAULT_TOLERANCE, miss_if_late, tolerance_of
 from cronoq_server.engine.schedules.table import Schedule
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, Timetable, stored_timetable
 from cronoq_server.engine.sequences.options import options_refusal
@@ -383,6 +384,10 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
             skipped, reason = skipped + 1, _SKIPPED_FOR_OVERLAP
             passed.append(instant)
             continue
+        if _yields_to_newer(spec, due, instant, as_of):
+            skipped, reason = skipped + 1, _SKIPPED_AS_MISSED
+            passed.append(instant)
+            continue
         if spec.catch_up == CatchUp.NONE and is_overdrawn(unit.state):
             skipped, reason = skipped + 1, _SKIPPED_FOR_MEMORY
             passed.append(instant)
@@ -420,13 +425,22 @@ def _is_of_another(state: State, stored: StoredSchedule, task_id: int) -> bool:
 
 
 def _is_catching_up(state: State, spec: ScheduleSpec) -> bool:
-    """Whether the oldest live occurrence is one that had been missed."""
+    """Whether the oldest live occurrence was created late, even if within a long tolerance."""
     alive = state.schedules.occurrences.get(spec.name)
     if not alive:
         return False
     oldest = state.tasks.live[next(iter(alive))]
-    start = oldest.spec.start_at
-    return start is not None and oldest.created_at > start + tolerance_of(oldest.spec)
+    start, tolerance = oldest.spec.start_at, min(tolerance_of(oldest.spec), DEFAULT_TOLERANCE)
+    return start is not None and oldest.created_at > start + tolerance
+
+
+def _yields_to_newer(spec: ScheduleSpec, due: Due, instant: Instant, as_of: Instant) -> bool:
+    """Whether `latest` leaves an occurrence out, as a newer one would be skipped for it (SC-42)."""
+    if spec.catch_up != CatchUp.LATEST or spec.overlap != Overlap.SKIP or not due.on_time:
+        return False
+    if instant in due.late and spec.template.on_miss in (MissPolicy.SKIP, MissPolicy.FAIL):
+        return False  # it ends at once
+    return instant < due.on_time[-1] or (due.next_at is not None and due.next_at <= as_of)
 
 
 def _key_base(schedule: Schedule) -> str:
