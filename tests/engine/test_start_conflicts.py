@@ -4,8 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.effects import DelayIgnored
-from cronoq_server.engine.model import SECOND, ErrorReason, PoolSettings, Status, Supersede
+from cronoq_server.engine.effects import DelayIgnored, MissPolicyIgnored
+from cronoq_server.engine.filters import SCHEDULE_TAG
+from cronoq_server.engine.model import (
+    SECOND,
+    ErrorReason,
+    MissPolicy,
+    PoolSettings,
+    Status,
+    Supersede,
+)
 from tests.engine.harness import World, spec
 from tests.engine.test_redrive import redrive, refused
 
@@ -62,3 +70,20 @@ def test_a_delay_beyond_the_fixed_start_is_reported(delay):
     world, task = World(), spec(start_in=5 * SECOND, delay=delay)
     world.add(task)
     assert (DelayIgnored(task.kind) in world.taken[-1].step.effects) == (delay > 5 * SECOND)
+
+
+@pytest.mark.parametrize(
+    ("task", "is_reported"),
+    [
+        (spec(delay=SECOND, on_miss=MissPolicy.SKIP), True),
+        (spec(on_miss=MissPolicy.FAIL), True),
+        (spec(delay=SECOND), False),
+        (spec(start_in=SECOND, on_miss=MissPolicy.SKIP), False),
+        (spec(on_miss=MissPolicy.SKIP, tags=((SCHEDULE_TAG, "s"),)), False),
+    ],
+)
+def test_a_miss_policy_without_a_fixed_start_is_reported(task, is_reported):
+    """Triggers and backfills are not: their template's policy is for due occurrences."""
+    world = World()
+    world.add(task)
+    assert (MissPolicyIgnored(task.kind) in world.taken[-1].step.effects) == is_reported

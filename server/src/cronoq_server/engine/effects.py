@@ -762,6 +762,12 @@ class DelayIgnored(msgspec.Struct, frozen=True, gc=False):
     kind: str
 
 
+class MissPolicyIgnored(msgspec.Struct, frozen=True, gc=False):
+    """A task of this kind is to end if it misses its fixed start, but has none."""
+
+    kind: str
+
+
 class ReadJournal(msgspec.Struct, frozen=True, gc=False):
     """Asks for a journal's first rows; the event `JournalRead` with this number brings them."""
 
@@ -807,6 +813,7 @@ Effect: TypeAlias = (
     | ParentForgotten
     | SupersedeIgnored
     | DelayIgnored
+    | MissPolicyIgnored
     | ReadJournal
     | Watching
 )

@@ -21,6 +21,7 @@ from cronoq_server.engine.effects import (
     Joined,
     JournalNearlyFull,
     KindDeclared,
+    MissPolicyIgnored,
     NotJoined,
     ParentForgotten,
     Publish,
@@ -70,6 +71,7 @@ class EffectDelivery:
             Joined: to_session,
             JournalNearlyFull: _warn_of_journal,
             KindDeclared: _audit_declaration,
+            MissPolicyIgnored: functools.lru_cache(1024)(_warn_of_on_miss),  # once for each kind
             NotJoined: to_session,
             ParentForgotten: functools.lru_cache(1024)(_warn_of_parent),  # once for a fan-out
             Publish: watchers.publish,
@@ -132,6 +134,15 @@ def _warn_of_delay(effect: DelayIgnored) -> None:
         "a task of kind %r is due at its fixed start; its later delay or not_before has no effect",
         effect.kind,
         extra={"action": "delay_ignored"},
+    )
+
+
+def _warn_of_on_miss(effect: MissPolicyIgnored) -> None:
+    log.warning(
+        "a task of kind %r has no fixed start, so on_miss and tolerance have no effect; "
+        "set start_at or start_in, or use expires_in",
+        effect.kind,
+        extra={"action": "on_miss_ignored"},
     )
 
 

@@ -22,11 +22,12 @@ from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.linking import key_arrived, link
 from cronoq_server.engine.dependencies.planning import PlannedTask
-from cronoq_server.engine.effects import Admitted, DelayIgnored
+from cronoq_server.engine.effects import Admitted, DelayIgnored, MissPolicyIgnored
 from cronoq_server.engine.events import Found, Submit, SubmitMode
 from cronoq_server.engine.memory.limits import is_full, memory_refusal, takes_far_future
 from cronoq_server.engine.memory.table import weigh_specs
 from cronoq_server.engine.model import (
+    MissPolicy,
     Overflow,
     Refusal,
     Status,
@@ -57,6 +58,7 @@ from cronoq_server.engine.tasks.validation import task_refusal, validate_batch
 PARKED_GONE_MIN: Final = 64
 """Abandoned calls tolerated in a pool's queue of parked calls before it is compacted."""
 
+_ENDING_POLICIES = frozenset((MissPolicy.SKIP, MissPolicy.FAIL))
 _SUBMITTED = int(Total.SUBMITTED)
 
 
@@ -263,6 +265,8 @@ def new_tasks(unit: UnitOfWork, ids: Sequence[int], specs: Sequence[TaskSpec]) -
             arm_instants(state, task)
             if overrides_delay(task):
                 unit.effects.append(DelayIgnored(task.spec.kind))
+        if task.spec.on_miss in _ENDING_POLICIES and task.miss_at is None and not task.schedule:
+            unit.effects.append(MissPolicyIgnored(task.spec.kind))
         if task.spec.sequence:
             admit(unit, task)
             if task.spec.inherited is not None:
