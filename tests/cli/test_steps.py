@@ -64,6 +64,18 @@ async def test_a_redrive_warns_of_a_failed_compensation_that_it_forgets(me, shop
     assert "release" not in me.errors
 
 
+async def test_a_single_redrive_warns_of_a_failed_compensation_until_it_is_repaired(shop):
+    """The server does, so that programs hear of it as they do in a bulk redrive."""
+    trip = await shop.failed_trip()
+    refund, _ = await shop.client.list(starter=trip).first()
+    (warning,) = (await shop.client.redrive(trip, from_start=True, dry_run=True)).warnings
+    assert f"task {refund.id}" in warning
+    shop.broken.clear()
+    await shop.client.redrive(refund.id)
+    await shop.client.wait(refund.id)
+    assert not (await shop.client.redrive(trip, from_start=True, dry_run=True)).warnings
+
+
 async def test_a_bulk_redrive_does_not_warn_of_a_repaired_compensation(me, shop):
     """The journal keeps the failure, so only the compensation's task shows the repair."""
     refund, _ = await shop.client.list(starter=await shop.failed_trip()).first()

@@ -52,6 +52,7 @@ from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reo
 from cronoq_server.engine.steps.repair import (
     Repair,
     changed_meanwhile,
+    failed_compensations,
     not_redrivable,
     plan_repair,
     repeated_steps,
@@ -161,6 +162,7 @@ def redrive_stored(
         "" if lineage is None else lineage.warning,
         "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
         skipped_warning(repair.forgotten),
+        _failed_compensation_warning(repair, histories),
         *left_behind,
         _overwrite_warning(unit.state, stored),
         _OVERLAP_WARNING if may_overlap else "",
@@ -204,6 +206,17 @@ def _sibling_warning(names: tuple[str, ...]) -> str:
     return (
         "the journal does not show whether these steps began beside the entry or after it; "
         f"they run again with new idempotency keys: {listed(list(names))}"
+    )
+
+
+def _failed_compensation_warning(repair: Repair, histories: Histories) -> str:
+    failed = failed_compensations(repair.forgotten)
+    owed = [f"task {task_id}" for task_id in failed if task_id not in histories.repaired]
+    if not owed:
+        return ""
+    return (
+        "compensations that had failed or were cancelled are forgotten, "
+        f"and cannot be redriven afterwards: {listed(owed)}"
     )
 
 
