@@ -224,15 +224,15 @@ def _fill_fields(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
 
 def _field_error(spec: TaskSpec, cause: Exception) -> InvalidFieldError:
     """Finds the field at fault by trying each alone, so that valid specs pay nothing for it."""
+    prefix = "" if spec.kind == "" else f"task of kind {spec.kind!r}: "
     for name in TaskSpec.__struct_fields__:
         value = getattr(spec, name)
         try:
             _fill_fields(task_pb2.TaskSpec(), TaskSpec(**{name: value}))
         except Exception as error:  # noqa: BLE001 - the caller's values may raise anything
             problem = _EXPECTED.get(name, error)
-            text = f"task of kind {spec.kind!r}: {name}: {problem}"
-            return InvalidFieldError(text, details={"field": name})
-    return InvalidFieldError(f"task of kind {spec.kind!r}: {cause}")
+            return InvalidFieldError(f"{prefix}{name}: {problem}", details={"field": name})
+    return InvalidFieldError(f"{prefix}{cause}")
 
 
 def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
