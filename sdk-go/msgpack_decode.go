@@ -47,7 +47,9 @@ func (r msgpackReader) DecodeValue(into reflect.Value) (err error) {
 		case *reflect.ValueError:
 			err = fmt.Errorf("a value does not fit in %s, such as null for a time: %w", into.Type(), cause)
 		default:
-			if into.Kind() != reflect.Interface || into.Type().NumMethod() == 0 {
+			_, isText := cause.(string) // As the panics of reflect are.
+			isInField := isText && into.Kind() == reflect.Struct && !infoOf(into.Type()).readsMsgpack
+			if !isInField && (into.Kind() != reflect.Interface || into.Type().NumMethod() == 0) {
 				panic(cause)
 			}
 			err = fmt.Errorf("a value does not fit in %s: %v", into.Type(), cause)

@@ -324,5 +324,8 @@ func TestMsgpackReadsInterfacesWithoutPanicking(t *testing.T) {
 		if err := (MsgpackCodec{}).Decode(payload, contentType, &bare); !errors.Is(err, ErrPayload) {
 			t.Errorf("%s: got %v, %v", contentType, bare, err)
 		}
+		if err := (MsgpackCodec{}).Decode([]byte("\x91\x07"), contentType, &bare); !errors.Is(err, ErrPayload) {
+			t.Errorf("%s, as an array: got %v, %v", contentType, bare, err)
+		}
 	}
 }
