@@ -31,8 +31,8 @@ func (c JSONCodec) encode(value any) ([]byte, string, error) {
 	}
 	payload, err := marshalJSON(value)
 	var held skippedMethods
-	if err == nil && skipped.hasInterface && bytes.Contains(payload, []byte("{}")) {
-		held.addInterfaces(reflect.ValueOf(value))
+	if err == nil && skipped.needsWalk && bytes.Contains(payload, []byte("{}")) {
+		held.addLosses(reflect.ValueOf(value))
 	}
 	if err == nil {
 		err = refuseOrWarn(or(skipped.problem, held.problem), of, c.Strict)

@@ -40,6 +40,8 @@ type typeInfo struct {
 	embedsDifferently         bool
 	jsonFields, msgpackFields []jsonField
 	timeIndex                 []int // Of an embedded time.Time.
+	binaryIndex               []int // Of an embedded field with MarshalBinary.
+	hasPrivateData            bool
 }
 
 var typeInfos sync.Map
@@ -67,6 +69,7 @@ func infoOf(of reflect.Type) *typeInfo {
 	if of.Kind() == reflect.Struct {
 		info.jsonFields, info.msgpackFields = fieldsOf(of, "json"), fieldsOf(of, "msgpack")
 		info.timeIndex = embeddedTime(of, nil)
+		info.binaryIndex, info.hasPrivateData = embeddedBinary(of), hasPrivateData(of)
 		hasHidden := len(collectFields(of, "msgpack", nil, []reflect.Type{of})) > len(info.msgpackFields)
 		for field := range of.Fields() {
 			isNamed := !strings.HasPrefix(field.Tag.Get("json")+",", ",") || field.Tag.Get("msgpack") != ""

@@ -12,14 +12,14 @@ import (
 // encoding/json skips a MarshalJSON or MarshalText with a pointer receiver where a value has no address:
 // in a map, or in what was passed by value. A big.Int there becomes {}.
 
-// skippedMethods says what to do about them for one type. For the contents of interfaces, see addInterfaces.
+// skippedMethods says what to do about them for one type. For the contents of interfaces, see addLosses.
 type skippedMethods struct {
 	// needsAddress is set if an address changes only values that would be lost. Readers may rely on
 	// the form of any other.
 	needsAddress bool
 	problem      error
 	isLossy      bool // The problem is that a value becomes {}.
-	hasInterface bool
+	needsWalk    bool // Its values may hold an interface or an opaque struct.
 }
 
 var skippedByType sync.Map
@@ -34,7 +34,7 @@ func skippedMethodsOf(of reflect.Type) (found skippedMethods) {
 	seen := map[placedType]bool{}
 	skipped := findSkipped(placedType{of, false}, seen)
 	for part := range seen {
-		found.hasInterface = found.hasInterface || part.of.Kind() == reflect.Interface
+		found.needsWalk = found.needsWalk || part.of.Kind() == reflect.Interface || infoOf(part.of).isOpaqueInJSON()
 	}
 	found.needsAddress = len(skipped) > 0 && (of.Kind() == reflect.Struct || of.Kind() == reflect.Array)
 	for _, part := range skipped {
@@ -51,9 +51,9 @@ func skippedMethodsOf(of reflect.Type) (found skippedMethods) {
 	return found
 }
 
-// addInterfaces notes what would become {} in the interfaces of a value that encoding/json has accepted.
-func (s *skippedMethods) addInterfaces(value reflect.Value) {
-	if !value.IsValid() || !skippedMethodsOf(value.Type()).hasInterface {
+// addLosses notes what would become {} in a value that encoding/json has accepted.
+func (s *skippedMethods) addLosses(value reflect.Value) {
+	if !value.IsValid() || !skippedMethodsOf(value.Type()).needsWalk {
 		return
 	}
 	switch value.Kind() {
@@ -62,20 +62,24 @@ func (s *skippedMethods) addInterfaces(value reflect.Value) {
 			s.addHeld(value.Interface())
 		}
 	case reflect.Pointer:
-		s.addInterfaces(value.Elem())
+		s.addLosses(value.Elem())
 	case reflect.Map:
 		for pair := value.MapRange(); pair.Next(); {
-			s.addInterfaces(pair.Value())
+			s.addLosses(pair.Value())
 		}
 	case reflect.Struct:
-		for _, field := range infoOf(value.Type()).jsonFields {
+		info := infoOf(value.Type())
+		if s.problem == nil && info.isOpaqueInJSON() {
+			s.problem = opaqueError(value.Type())
+		}
+		for _, field := range info.jsonFields {
 			if part, err := value.FieldByIndexErr(field.index); err == nil && !field.isOmitted(part) {
-				s.addInterfaces(part)
+				s.addLosses(part)
 			}
 		}
 	default:
 		for index := range value.Len() {
-			s.addInterfaces(value.Index(index))
+			s.addLosses(value.Index(index))
 		}
 	}
 }
@@ -93,7 +97,7 @@ func (s *skippedMethods) addHeld(value any) {
 		if own.isLossy {
 			s.problem = own.problem
 		}
-		s.addInterfaces(reflect.ValueOf(value))
+		s.addLosses(reflect.ValueOf(value))
 	}
 }
 

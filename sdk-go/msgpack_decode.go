@@ -107,6 +107,8 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return err
 	case isBase64(r.bytesForm) && info.hasOnlyLayout && isMsgpackMap(code): // The library would keep the letters.
 		return r.readStruct(into)
+	case info.binaryIndex != nil && info.readsBinary && !info.readsMsgpack && msgpcode.IsBin(code):
+		return guardNilBinary(into, r.DecodeValue)
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
 	case info.readsJSON, info.readsText, info.embedsDifferently && r.forms != jsonForms:

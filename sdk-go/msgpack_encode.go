@@ -33,6 +33,8 @@ type msgpackWriter struct {
 	*msgpack.Encoder
 	// usedJSON is set when a value's MarshalJSON was called and a reader may need to know; see jsonFormType.
 	usedJSON bool
+	// loss describes the first struct that was written without its data.
+	loss error
 }
 
 func newMsgpackWriter(buffer *bytes.Buffer) *msgpackWriter {
@@ -43,11 +45,14 @@ func newMsgpackWriter(buffer *bytes.Buffer) *msgpackWriter {
 	return &msgpackWriter{Encoder: encoder}
 }
 
-// encodeMsgpack returns a value's bytes and their content type.
-func encodeMsgpack(value any) ([]byte, string, error) {
+// encode returns a value's bytes and their content type.
+func (c MsgpackCodec) encode(value any) ([]byte, string, error) {
 	var buffer bytes.Buffer
 	writer := newMsgpackWriter(&buffer)
 	if err := writer.write(reflect.ValueOf(value), 0); err != nil {
+		return nil, "", err
+	}
+	if err := refuseOrWarn(writer.loss, reflect.TypeOf(value), c.Strict); err != nil {
 		return nil, "", err
 	}
 	contentType := msgpackType
@@ -82,7 +87,13 @@ func (w *msgpackWriter) write(value reflect.Value, depth int) error {
 	case info.writesMsgpack, info.writesBinary && !info.writesJSON && !info.writesText:
 		pointer := reflect.New(of)
 		pointer.Elem().Set(value)
-		return w.EncodeValue(pointer.Elem())
+		if info.writesMsgpack || info.binaryIndex == nil {
+			return w.EncodeValue(pointer.Elem())
+		}
+		if w.loss == nil {
+			w.loss = checkBinaryFields(value)
+		}
+		return guardNilBinary(pointer.Elem(), w.EncodeValue)
 	case info.writesJSON:
 		w.usedJSON = w.usedJSON || !(info.writesText || info.writesBinary)
 		if info.timeIndex != nil {
@@ -202,7 +213,11 @@ func (w *msgpackWriter) writeMap(pairs reflect.Value, depth int) error {
 }
 
 func (w *msgpackWriter) writeStruct(record reflect.Value, depth int) error {
-	fields := infoOf(record.Type()).msgpackFields
+	info := infoOf(record.Type())
+	fields := info.msgpackFields
+	if len(fields) == 0 && info.hasPrivateData && w.loss == nil {
+		w.loss = opaqueError(record.Type())
+	}
 	values, count := make([]reflect.Value, len(fields)), 0
 	for index := range fields {
 		if value, err := record.FieldByIndexErr(fields[index].index); err == nil && !fields[index].isOmitted(value) {

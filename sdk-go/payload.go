@@ -85,11 +85,11 @@ type MsgpackCodec struct {
 }
 
 // Encode returns value as MessagePack, bytes as they are.
-func (MsgpackCodec) Encode(value any) ([]byte, string, error) {
+func (c MsgpackCodec) Encode(value any) ([]byte, string, error) {
 	if raw, isBytes := value.([]byte); isBytes {
 		return raw, bytesType, nil
 	}
-	return encodeAs(encodeMsgpack, value)
+	return encodeAs(c.encode, value)
 }
 
 // Decode puts the value in payload into what into points to.

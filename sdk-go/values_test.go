@@ -179,7 +179,7 @@ func TestMsgpack_RefusesIntegersThatOverflowTheirTarget(t *testing.T) {
 		{map[int]int{300: 1}, new(map[uint8]int), false},
 		{[]any{map[string]any{"other": []int{1}, "cents": uint64(1 << 63)}}, new([]*order), false},
 	} {
-		payload, _, _ := encodeMsgpack(each.value)
+		payload, _, _ := MsgpackCodec{}.encode(each.value)
 		err := MsgpackCodec{}.Decode(payload, "", each.into)
 		if (err == nil) != each.fits {
 			t.Errorf("%v into %T: got %v", each.value, each.into, err)

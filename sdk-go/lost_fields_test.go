@@ -1,0 +1,68 @@
+package cronoq
+
+import (
+	"errors"
+	"net/url"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/emptypb"
+)
+
+type privateMoney struct{ cents int }
+
+type titledLink struct {
+	*url.URL
+	Title string
+}
+
+type selfWrittenLink titledLink
+
+func (l selfWrittenLink) MarshalBinary() ([]byte, error) { return []byte(l.Title), nil }
+
+// A strict codec refuses a value whose fields it would drop, and any other codec still sends it.
+func TestCodecs_StrictRefusesLostFields(t *testing.T) {
+	type lot struct {
+		Next    *lot
+		Price   *privateMoney
+		Reserve privateMoney `json:",omitzero"`
+		Tags    map[string]struct{}
+	}
+	link := &url.URL{Host: "example.com"}
+	for index, one := range []struct {
+		value             any
+		inJSON, inMsgpack bool
+	}{
+		{privateMoney{5}, true, true},
+		{lot{Next: &lot{Price: &privateMoney{5}}}, true, true},
+		{map[string]any{"a": []privateMoney{{5}}}, true, true},
+		{map[int]*time.Location{1: time.UTC}, true, true},
+		{&url.URL{User: url.User("ann")}, true, false},
+		{titledLink{link, "vase"}, false, true},
+		{struct{ titledLink }{titledLink{link, "vase"}}, false, true},
+		{[]any{selfWrittenLink{link, "vase"}, selfWrittenLink{}, struct{ *url.URL }{link}}, false, false},
+		{[]any{lot{Tags: map[string]struct{}{"a": {}}}, link, time.Time{}, &emptypb.Empty{}, &sync.Mutex{}}, false, false},
+	} {
+		for codec, isRefused := range map[Codec]bool{
+			JSONCodec{}: false, JSONCodec{Strict: true}: one.inJSON,
+			MsgpackCodec{}: false, MsgpackCodec{Strict: true}: one.inMsgpack,
+		} {
+			if _, _, err := codec.Encode(one.value); errors.Is(err, ErrPayload) != isRefused {
+				t.Errorf("case %d with %#v: got %v", index, codec, err)
+			}
+		}
+	}
+}
+
+// The binary methods of a nil embedded pointer must not crash the caller.
+func TestMsgpack_NilEmbeddedBinaryIsAnError(t *testing.T) {
+	var codec MsgpackCodec
+	if _, _, err := codec.Encode(titledLink{}); !errors.Is(err, ErrPayload) {
+		t.Errorf("writing: got %v", err)
+	}
+	payload, contentType, _ := codec.Encode(titledLink{URL: &url.URL{Host: "example.com"}})
+	if err := codec.Decode(payload, contentType, new(titledLink)); !errors.Is(err, ErrPayload) {
+		t.Errorf("reading: got %v", err)
+	}
+}
