@@ -27,6 +27,7 @@ const MSGPACK_INT64 = 0xd3;
 const { isRawJSON } = JSON as { isRawJSON?: (value: unknown) => value is { rawJSON: string } };
 
 let hasWarnedOfIterable = false;
+let hasWarnedOfInstance = false;
 
 type Fields = Record<string, unknown>;
 
@@ -274,10 +275,34 @@ function enumerable(value: object, key: string | number): object {
   if (tag !== "Object" && Object.keys(value).length === 0 && !types.isBoxedPrimitive(value)) {
     throw refusal(`a value of type ${tag}`, key);
   }
-  if (tag === "Object" && Symbol.iterator in value && Object.keys(value).length === 0) {
-    warnOfIterable(key);
+  if (tag === "Object" && Object.keys(value).length === 0) {
+    if (Symbol.iterator in value) {
+      warnOfIterable(key);
+    } else {
+      warnOfInstance(value, key);
+    }
   }
   return value;
+}
+
+/** Private fields cannot be seen, but a class needs methods or getters to make use of them. */
+function warnOfInstance(value: object, key: string | number): void {
+  if (!hasWarnedOfInstance && inheritsMembers(value)) {
+    hasWarnedOfInstance = true;
+    const where = key === "" ? "" : ` at '${key}'`;
+    process.emitWarning(
+      `cronoq: an instance without public fields${where} is sent as {}; give its class a toJSON`,
+    );
+  }
+}
+
+/** Leaves out the root prototype, which may be that of another realm. */
+function inheritsMembers(value: object): boolean {
+  const parent = Reflect.getPrototypeOf(value);
+  if (parent === null || Reflect.getPrototypeOf(parent) === null) {
+    return false;
+  }
+  return Reflect.ownKeys(parent).some((name) => name !== "constructor") || inheritsMembers(parent);
 }
 
 /** It may just be empty, and iterating it to find out could use it up. */
