@@ -143,6 +143,8 @@ impl Waiting {
                 tokio::select! {
                     biased;
                     outcome = &mut *answer => return outcome,
+                    // Closing drops the requests in flight, but not the queued ones.
+                    closed = batcher.caller.while_open(std::future::pending()) => return Ok(closed),
                     // This runtime may be the one that is ending.
                     () = orphaned => tokio::task::yield_now().await,
                 }
