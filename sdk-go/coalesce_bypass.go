@@ -16,13 +16,24 @@ const (
 	bypassPauseMax    = time.Second
 )
 
-// heldSequences has the tenant and name of each sequence with a task that waits.
-type heldSequences map[[2]string]bool
+// heldSequences has the sequences with a task that waits.
+type heldSequences struct {
+	exact map[[2]string]bool // By tenant and name.
+	names map[string]bool
+}
 
 func (h heldSequences) add(sequences ...[2]string) {
 	for _, sequence := range sequences {
-		h[sequence] = sequence[1] != ""
+		if sequence[1] != "" {
+			h.exact[sequence], h.names[sequence[1]] = true, true
+		}
 	}
+}
+
+// has lets an empty tenant match every tenant, since the server may fill in the credential's.
+func (h heldSequences) has(sequence [2]string) bool {
+	tenant, name := sequence[0], sequence[1]
+	return h.names[name] && (tenant == "" || h.exact[sequence] || h.exact[[2]string{"", name}])
 }
 
 // submitWithBypass sends the first task of a request alone, and reports whether it was admitted.
@@ -54,7 +65,7 @@ func (c *poolBatcher) bypass(first, rest *batch) bool {
 	if len(queue) == 0 {
 		return true
 	}
-	held, isDecided := heldSequences{}, true
+	held, isDecided := heldSequences{map[[2]string]bool{}, map[string]bool{}}, true
 	if !c.hold(held, first) || !c.hold(held, rest) {
 		return false
 	}
@@ -117,7 +128,7 @@ func (b *batch) takeFree(sequences [][2]string, held heldSequences) *batch {
 	}
 	free := &batch{}
 	b.keep(func(index int) bool {
-		if stays[index] || held[sequences[index]] {
+		if stays[index] || held.has(sequences[index]) {
 			return true
 		}
 		free.members, free.tasks = append(free.members, b.members[index]), append(free.tasks, b.tasks[index])

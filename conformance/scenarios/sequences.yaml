@@ -430,8 +430,10 @@
           - {kind: work, key: "1", sequence: s}
           - {kind: work, key: "2", sequence: t}
           - {kind: work, key: "3", sequence: u}
+          - {kind: work, key: "21", sequence: "y", tenant: acme}
+          - {kind: work, key: "22", sequence: z, tenant: acme}
       as: first
-    - {admit: a, count: 1, full: ["1", "2"]}
+    - {admit: a, count: 1, full: ["1", "2", "21", "22"]}
     - {call: a, method: SubmitTasks, request: {mode: one}, as: parked}
     - send: submit_many
       with:
@@ -448,14 +450,27 @@
           - {kind: work, key: "8", sequence: v} # Behind the one that was just refused.
           - {kind: work, key: "9", sequence: w}
           - {kind: work, key: "10", sequence: x, deps: [{key: "9"}]}
-          - {kind: work, key: "11", sequence: s, tenant: acme}
+          - {kind: work, key: "23", sequence: s, tenant: acme} # The credential may be acme's.
+          - {kind: work, key: "24", sequence: "y"}
+          - {kind: work, key: "25", sequence: z, tenant: acme}
+          - {kind: work, key: "11", sequence: z, tenant: other}
       as: third
     - {admit: a, count: 1, in_order: true, end_first: [{code: UNAVAILABLE}], tasks: [{key: "11"}]}
     - {answer: parked, with: {ids: [1]}}
-    - {admit: a, count: 7, in_order: true}
+    - {admit: a, count: 12, in_order: true}
     - {await: first, expect: &all-in {outcomes: {each: *in}}}
     - {await: second, expect: *all-in}
     - {await: third, expect: *all-in}
+    # Closing ends both the request in flight and the tasks that are queued behind it.
+    - {send: submit, with: {task: {kind: work, key: "31", sequence: s}}, as: head}
+    - {call: a, method: SubmitTasks, as: unanswered}
+    - {send: submit, with: {task: {kind: work, key: "32", sequence: s}}, as: queued}
+    - {send: get, with: {target: {id: "1"}}, as: later}
+    - {call: a, method: Get, answer: {id: 1, status: ready}}
+    - {await: later}
+    - ask: close_client
+    - {await: head, fails: {type: closed}}
+    - {await: queued, fails: {type: closed}}
 
 - name: supersede-in-a-full-pool
   title: On a real server a task supersedes in a full pool while other sequences wait for room

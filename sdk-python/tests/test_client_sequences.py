@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import functools
 import random
 
@@ -34,18 +35,19 @@ class Sequences:
         self.admitted: list[int] = []
         self.refuse = refuse
         self.check = lambda _request: None
-        self.in_flight = self.most_in_flight = 0
+        self.in_flight: collections.Counter[str] = collections.Counter()  # Requests by sequence.
+        self.most_in_flight = 0
         server.on("SubmitTasks", self.submit)
 
     async def submit(self, request):
         """A call in the mode ONE waits until there is room."""
-        self.in_flight += 1
-        self.most_in_flight = max(self.most_in_flight, self.in_flight)
+        names = request.sequences or ["declared"] * len(request.keys)
+        self.in_flight.update(set(names))
+        self.most_in_flight = max(self.most_in_flight, *self.in_flight.values())
         await asyncio.sleep(0)
-        self.in_flight -= 1
+        self.in_flight.subtract(set(names))
         self.check(request)
         response, stopped = tasks_pb2.SubmitColumnsResponse(), set()
-        names = request.sequences or ["declared"] * len(request.keys)
         for index, (key, name) in enumerate(zip(request.keys, names, strict=True)):
             status = LATER if name in stopped else None
             if request.mode == tasks_pb2.SUBMIT_MODE_MANY:
@@ -66,7 +68,7 @@ def numbered(count: int, sequences: int = 1) -> list[TaskSpec]:
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_order_survives_refusals_and_failovers(server: ScriptedServer, seed: int) -> None:
-    """Also a server with a smaller limit on requests; only one request is ever in flight."""
+    """Also a server with a smaller limit on requests; one request per sequence is in flight."""
     rng = random.Random(seed)
     peer = Sequences(server, lambda _: rng.choice([None] * 30 + [FULL, SHARD_DOWN]))
 

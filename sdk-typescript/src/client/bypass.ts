@@ -19,22 +19,32 @@ interface Lane<Member> {
   open: Part<Member> | undefined;
 }
 
-/** A task's tenant and sequence; empty if it has none. */
+/** By the name of a sequence, the tenants with a task that waits. */
+type Held = Map<string, Set<string>>;
+
+/** The name of a task's sequence; empty if it has none. */
 function sequenceOf({ place, task: { spec } }: Pending): string {
-  return place?.key ?? (spec.sequence && `${spec.tenant}\0${spec.sequence}`);
+  return spec.sequence || (place?.key.slice(spec.tenant.length + 1) ?? "");
 }
 
-function hold(held: Set<string>, members: Iterable<Pending>): void {
+function hold(held: Held, members: Iterable<Pending>): void {
   for (const member of members) {
-    if (!member.isDone) {
-      held.add(sequenceOf(member));
+    const name = sequenceOf(member);
+    if (!member.isDone && name !== "") {
+      held.set(name, (held.get(name) ?? new Set<string>()).add(member.task.spec.tenant));
     }
   }
-  held.delete("");
+}
+
+/** An empty tenant matches every tenant, since the server may fill in the credential's. */
+function isHeld(held: Held, member: Pending): boolean {
+  const { tenant } = member.task.spec;
+  const tenants = held.get(sequenceOf(member));
+  return tenants !== undefined && (tenant === "" || tenants.has(tenant) || tenants.has(""));
 }
 
 /** Removes the tasks that may bypass, and holds the sequences of the others. */
-function takeFree<Member extends Pending>(batch: Part<Member>, held: Set<string>): Member[] {
+function takeFree<Member extends Pending>(batch: Part<Member>, held: Held): Member[] {
   const members = batch.members.splice(0).filter((member) => !member.isDone);
   const staying = new Set<Member>();
   let hasDependent = false;
@@ -48,7 +58,7 @@ function takeFree<Member extends Pending>(batch: Part<Member>, held: Set<string>
   hold(held, staying);
   const free: Member[] = [];
   for (const member of members) {
-    (staying.has(member) || held.has(sequenceOf(member)) ? batch.members : free).push(member);
+    (staying.has(member) || isHeld(held, member) ? batch.members : free).push(member);
   }
   return free;
 }
@@ -92,7 +102,7 @@ export class Bypass<Member extends Pending> {
     if (!(await this.#findSequences(ahead))) {
       return false;
     }
-    const held = new Set<string>();
+    const held: Held = new Map();
     hold(held, ahead);
     let isDecided = true;
     for (const batch of [...this.lane.queue]) {

@@ -115,6 +115,26 @@ class Member(EncodedTask, eq=False):
             self.settle(refusal)
 
 
+class _Held:
+    """The sequences with a task that waits."""
+
+    def __init__(self) -> None:
+        self._exact: set[tuple[str, str]] = set()
+        self._names: set[str] = set()
+
+    def add(self, members: Iterable[Member]) -> None:
+        new = {(m.place or m).sequence for m in members if m.outcome is None and not m.call.done()}
+        self._exact |= new
+        self._names.update(name for _, name in new if name)
+
+    def has(self, tenant: str, name: str) -> bool:
+        """An empty tenant matches every tenant, since the server may fill in the credential's."""
+        exact = self._exact
+        return name in self._names and (
+            not tenant or (tenant, name) in exact or ("", name) in exact
+        )
+
+
 class _Batch:
     """The tasks of one request, in order."""
 
@@ -130,7 +150,7 @@ class _Batch:
         """Drops the members that have an outcome, or whose caller gave up."""
         self.members = [m for m in self.members if m.outcome is None and not m.call.done()]
 
-    def take_free(self, held: set[tuple[str, str]]) -> list[Member]:
+    def take_free(self, held: _Held) -> list[Member]:
         """Removes the tasks that may bypass, and adds the sequences of the others to `held`."""
         self.keep_open()
         staying, has_dependent = set(), False
@@ -139,11 +159,11 @@ class _Batch:
             has_dependent |= has_deps
             if member.queue_full or has_deps or (has_dependent and member.key):
                 staying.add(member)
-        held |= _sequences(staying)
+        held.add(staying)
         members, self.members = self.members, []
         free: list[Member] = []
         for member in members:
-            stays = member in staying or (member.place or member).sequence in held
+            stays = member in staying or held.has(*(member.place or member).sequence)
             (self.members if stays else free).append(member)
         return free
 
@@ -338,7 +358,8 @@ class PoolBatcher:
         ahead = [member for batch in self._in_flight for member in batch.members]
         if not await self._find_sequences(ahead):
             return False
-        held, is_decided = _sequences(ahead), True
+        held, is_decided = _Held(), True
+        held.add(ahead)
         for batch in queued:
             if not await self._find_sequences(batch.members):
                 return False
@@ -347,7 +368,7 @@ class PoolBatcher:
             await self._try(part)
             left, part.members = part.members, []
             if left:
-                held |= _sequences(left)
+                held.add(left)
                 is_decided &= left[0].queue_full is not None
                 # Tasks that have joined meanwhile must stay behind these.
                 self._put_back(batch, left, kept)
@@ -613,11 +634,6 @@ class PoolBatcher:
         for task in tuple(self._running):
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
-
-
-def _sequences(members: Iterable[Member]) -> set[tuple[str, str]]:
-    found = {(m.place or m).sequence for m in members if m.outcome is None and not m.call.done()}
-    return {sequence for sequence in found if sequence[1]}
 
 
 def _fail_newer(batch: _Batch, error: UnsupportedError) -> None:

@@ -1,7 +1,7 @@
 //! Lets queued tasks of other sequences pass a request that waits for room (SR-09 of
 //! `docs/internals/worker-protocol.md`).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +19,25 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 type Entry = (Member, proto::TaskSpec);
-/// The tenant and name of each sequence with a task that waits.
-type Held = HashSet<[String; 2]>;
+
+/// By the name of a sequence, the tenants with a task that waits.
+#[derive(Clone, Default)]
+struct Held(HashMap<String, HashSet<String>>);
+
+impl Held {
+    fn extend(&mut self, sequences: impl IntoIterator<Item = [String; 2]>) {
+        for [tenant, name] in sequences {
+            self.0.entry(name).or_default().insert(tenant);
+        }
+    }
+
+    /// An empty tenant matches every tenant, since the server may fill in the credential's.
+    fn contains(&self, [tenant, name]: &[String; 2]) -> bool {
+        self.0
+            .get(name)
+            .is_some_and(|all| tenant.is_empty() || all.contains(tenant) || all.contains(""))
+    }
+}
 
 /// An abandoned task counts only in a list, whose later tasks must see the gap.
 fn sequence_of((member, task): &Entry) -> Option<[String; 2]> {
@@ -90,7 +107,8 @@ impl PoolBatcher {
         if !self.find_sequences(alone.make_contiguous()).await {
             return self.send_alone(alone).await;
         }
-        let held: Held = alone.iter().filter_map(sequence_of).collect();
+        let mut held = Held::default();
+        held.extend(alone.iter().filter_map(sequence_of));
         let ended = Notify::new();
         let parked = async {
             self.send_alone(alone).await;
