@@ -50,46 +50,41 @@ async def test_a_cancelled_step_uses_no_try():
     assert ("was cancelled" in outcome.failure, outcome.journal) == (True, {})
 
 
-async def test_the_late_value_of_an_anyio_thread_is_recorded():
-    """The call still runs under the limiter that it was given."""
-    limiter = anyio.CapacityLimiter(1)
+async def test_a_hung_anyio_thread_does_not_defeat_the_timeout(caplog):
+    """The fallback runs, with a warning about the thread."""
+    may_end = threading.Event()
 
     async def handler(task: Attempt):
-        def bid():
-            return [task.wait_cancelled(30), limiter.borrowed_tokens]
+        step = Step("bid", timeout=0.001, retries=0)
+        try:
+            return await task.step(step, anyio.to_thread.run_sync, may_end.wait, 30)
+        except StepFailedError as error:
+            return error.error_type
 
-        step = Step("bid", timeout=0.001)
-        return await task.step(step, anyio.to_thread.run_sync, bid, limiter=limiter)
-
-    assert (await run_handler(handler)).value() == [True, 1]
+    outcome = await run_handler(handler)
+    may_end.set()
+    assert outcome.value() == "TimeoutError"
+    assert "may still be running" in caplog.text
 
 
 @pytest.mark.parametrize("is_step", [True, False])
 @pytest.mark.parametrize("abandons", [True, False])
-async def test_a_cancelled_anyio_thread_is_awaited_or_reported(is_step, abandons, caplog):
-    """Neither happens if the caller asked to abandon it."""
-    may_end, is_unwound = threading.Event(), asyncio.Event()
+async def test_a_cancelled_anyio_thread_is_reported(is_step, abandons, caplog):
+    """The attempt ends without it, and warns unless the caller asked to abandon it."""
+    may_end, ended = threading.Event(), []
 
     def bid(caller):
         caller.get_loop().call_soon_threadsafe(caller.cancel)
-        may_end.wait(30)
+        ended.append(may_end.wait(30))
 
     async def handler(task: Attempt):
         run_sync, caller = anyio.to_thread.run_sync, asyncio.current_task()
-        try:
-            if is_step:
-                await task.step("bid", run_sync, bid, caller, abandon_on_cancel=abandons)
-            else:
-                await run_sync(bid, caller, abandon_on_cancel=abandons)
-        finally:
-            is_unwound.set()
+        if is_step:
+            await task.step("bid", run_sync, bid, caller, abandon_on_cancel=abandons)
+        else:
+            await run_sync(bid, caller, abandon_on_cancel=abandons)
 
-    running = asyncio.create_task(run_handler(handler))
-    await is_unwound.wait()
-    for _ in range(20):
-        await asyncio.sleep(0)
-    has_waited = not running.done()
+    await asyncio.wait([asyncio.create_task(run_handler(handler))])
+    assert not ended
     may_end.set()
-    await asyncio.wait([running])
-    assert has_waited == (is_step and not abandons)
-    assert ("may still be running" in caplog.text) == (not is_step and not abandons)
+    assert ("may still be running" in caplog.text) == (not abandons)

@@ -32,7 +32,7 @@ from cronoq.outcomes import (
 from cronoq.transport._convert import read_failure
 from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_message
 
-from ._anyio_threads import tracked_anyio_call, warn_if_abandoned
+from ._anyio_threads import warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 from ._meaning import describe, meaning_of, message_of
@@ -290,8 +290,6 @@ class StepExecution:
         if (call := thread_call_of(awaitable)) is not None:
             # A thread learns of the timeout from `is_cancelled`, and its late value counts.
             return await asyncio.wrap_future(start_in_thread(run, call))
-        if (tracked := tracked_anyio_call(run, awaitable)) is not None:
-            return await tracked
         if running.timeout_s is None:
             return await awaitable
         try:
