@@ -47,3 +47,16 @@ def test_omitted_samples_do_not_change_the_signal(seed: int) -> None:
     """EN-150, EN-151: neither the rate of the next burst nor the stabilization window."""
     expected = signal_changes(seed, steps_every_second=True)
     assert signal_changes(seed, steps_every_second=False) == expected
+
+
+def test_a_key_expires_on_time_beside_a_steady_backlog() -> None:
+    """A step forgets keys only after its submits, so the memory store needs one before them."""
+    world = World(key_retention=300 * SECOND, store_remembers=False)
+    world.add(spec())
+    world.cancel(world.add(spec(key="report")))
+    expiry = world.mono + 300 * SECOND
+    world.advance(120 * SECOND)
+    assert world.wake_at.mono == expiry + 1
+    world.advance(200 * SECOND)
+    assert world.wake_at.mono == NEVER
+    assert not world.submit(spec(key="report")).duplicates

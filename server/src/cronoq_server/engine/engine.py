@@ -400,6 +400,10 @@ class Engine:
         if state.workers.expects_idle_heartbeats:  # Otherwise idle time would count as a pause.
             mono = min(mono, unit.now.mono + LISTENING_GAP)
         mono = min(mono, state.workers.timeouts.next(), changes.next_sample(state))
+        if state.capacity.is_sampling_suspended and not state.settings.store_remembers:
+            since = state.tasks.retained_since
+            if since is not None:  # Its key is free only after a step.
+                mono = min(mono, since + state.settings.key_retention + 1)
         if state.workers.undecided:
             mono = min(mono, state.workers.undecided[0].until)
         if state.kinds.outdated:

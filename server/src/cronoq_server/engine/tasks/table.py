@@ -99,6 +99,11 @@ class Tasks:
             ended.kept_from = mono
             self._retention.append((mono, task_id))
 
+    @property
+    def retained_since(self) -> Instant | None:
+        """When the oldest retention began (mono), or earlier; None if there is none."""
+        return self._retention[0][0] if self._retention else None
+
     def take_expired(self, horizon: Instant, most: int) -> Iterator[Finished]:
         """Yields the tasks whose retention is over, oldest first; each stays until `forget`."""
         retention = self._retention
