@@ -58,6 +58,7 @@ type member struct {
 	mayExist       bool   // A request with the task is unanswered, or was lost.
 	place          *sequencePlace
 	isOrdered      bool // It has a sequence, or may get one from its kind.
+	foundNoRoom    bool // It was refused itself, and not for a task before it.
 	hasOwnCall     bool // It is being sent alone, by a call that ends with its context.
 }
 
@@ -205,6 +206,7 @@ type poolBatcher struct {
 	open        *batch
 	isScheduled bool
 	inFlight    int
+	setAside    int // Requests that wait in the order of a kind's sequence; not counted in inFlight.
 	parked      []parkedTask
 	parkedCount int
 	bypassAt    time.Time
@@ -364,6 +366,15 @@ func (c *poolBatcher) send(sending *batch) {
 	c.schedule()
 }
 
+// addSetAside frees a request's place in the lane, since it may wait long for room, or takes it back.
+func (c *poolBatcher) addSetAside(count int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.setAside += count
+	c.inFlight -= count
+	c.schedule()
+}
+
 func (c *poolBatcher) sendUnordered(sending *batch) {
 	series := c.caller.newDelays()
 	for len(sending.members) > 0 && !c.caller.isClosed() {
@@ -376,7 +387,9 @@ func (c *poolBatcher) sendUnordered(sending *batch) {
 		}
 		err := c.try(sending)
 		if sending.hasOrdered() {
+			c.addSetAside(1)
 			c.sendInOrder(sending)
+			c.addSetAside(-1)
 			break
 		}
 		if len(sending.members) > 0 && !c.caller.pause(context.Background(), series.next(err)) {
@@ -570,5 +583,5 @@ func (c *poolBatcher) backlog() int {
 func (c *poolBatcher) isIdle() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.queue) == 0 && c.inFlight == 0 && c.parkedCount == 0 && !c.isScheduled
+	return len(c.queue) == 0 && c.inFlight+c.setAside == 0 && c.parkedCount == 0 && !c.isScheduled
 }

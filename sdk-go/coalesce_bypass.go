@@ -62,21 +62,22 @@ func (c *poolBatcher) bypass(first, rest *batch) bool {
 	c.mu.Lock()
 	queue := slices.Clone(c.queue)
 	c.mu.Unlock()
-	if len(queue) == 0 {
-		return true
-	}
 	held, isDecided := heldSequences{map[[2]string]bool{}, map[string]bool{}}, true
-	if !c.hold(held, first) || !c.hold(held, rest) {
+	if !c.hold(held, first) {
 		return false
 	}
-	for _, queued := range queue {
+	for index, queued := range slices.Insert(queue, 0, rest) {
+		putBack := c.putBack
+		if index == 0 {
+			putBack = (*batch).prepend
+		}
 		c.mu.Lock()
 		c.dropSettled(queued)
 		kept := queued.cut(len(queued.members))
 		c.mu.Unlock()
 		sequences, isKnown := c.sequencesOf(kept)
 		if !isKnown {
-			c.putBack(queued, kept)
+			putBack(queued, kept)
 			return false
 		}
 		free := kept.takeFree(sequences, held)
@@ -87,7 +88,7 @@ func (c *poolBatcher) bypass(first, rest *batch) bool {
 		}
 		c.hold(held, free)
 		free.prepend(kept)
-		c.putBack(queued, free)
+		putBack(queued, free)
 	}
 	return isDecided
 }
@@ -121,7 +122,7 @@ func (b *batch) takeFree(sequences [][2]string, held heldSequences) *batch {
 	for index, waiting := range slices.Backward(b.members) {
 		hasDeps := len(b.tasks[index].GetDeps()) > 0
 		hasDependent = hasDependent || hasDeps
-		if waiting.queueFull != nil || hasDeps || (hasDependent && waiting.isKeyed) {
+		if waiting.foundNoRoom || hasDeps || (hasDependent && waiting.isKeyed) {
 			stays[index] = true
 			held.add(sequences[index])
 		}

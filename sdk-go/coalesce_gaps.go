@@ -164,6 +164,10 @@ func (p *sequencePlace) findSequence(ctx context.Context, c *caller) ([2]string,
 	p.mayHaveSequence(ctx, c)
 	p.pool.mu.Lock()
 	defer p.pool.mu.Unlock()
+	if p.isUnknown() { // The next bypass asks again.
+		p.pool.wasAsked = false
+		p.pool.budget.Store(int64(lookupWait))
+	}
 	return p.sequence(), !p.isUnknown()
 }
 

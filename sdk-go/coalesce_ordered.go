@@ -80,6 +80,7 @@ func (c *poolBatcher) holdBack(waiting *member, err *Error, earlier error) error
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	waiting.mayExist = waiting.isKeyed
+	waiting.foundNoRoom = errors.Is(err, ErrQueueFull)
 	if earlier == nil || errors.Is(earlier, ErrPredecessorRefused) {
 		return err
 	}

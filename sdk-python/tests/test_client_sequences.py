@@ -209,3 +209,52 @@ async def test_submits_go_on_after_all_tasks_were_cancelled(
             task.cancel()
         await asyncio.wait([submit])
         assert (await client.submit(last)).id == 3
+
+
+def stay_full(server: ScriptedServer) -> asyncio.Queue[None]:
+    """Only task 9 has room. The result gets an item for each call that parks."""
+    peer = Sequences(server, lambda number: None if number == 9 else FULL)
+    parked: asyncio.Queue[None] = asyncio.Queue()
+
+    async def park(_request):
+        parked.put_nowait(None)
+        await asyncio.Event().wait()
+
+    async def submit(request):
+        return await (park if request.mode == tasks_pb2.SUBMIT_MODE_ONE else peer.submit)(request)
+
+    server.on("Submit", park)
+    server.on("SubmitTasks", submit)
+    return parked
+
+
+async def test_a_task_bypasses_once_its_predecessor_is_given_up(server, client) -> None:
+    """Both were in the request that still waits for room."""
+    parked = stay_full(server)
+    head, before, last = (
+        asyncio.create_task(client.submit("k", key=key, sequence=sequence))
+        for key, sequence in [("0", "s"), ("1", "t"), ("9", "t")]
+    )
+    await parked.get()
+    before.cancel()
+    assert (await last).id == 10
+    assert head.cancel()
+
+
+@pytest.mark.parametrize(("lists", "failures"), [(2, 0), (1, 1)])
+async def test_a_task_bypasses_declared_sequences(server, client, lists, failures) -> None:
+    """Also if they take every place for a request, or if their first lookup has failed."""
+    parked, waiting = stay_full(server), []
+
+    async def defaults(_request):
+        if len(server.requests("GetSequenceDefaults")) <= failures:
+            raise Refusal(UNAVAILABLE)
+        return tasks_pb2.SequenceDefaultsResponse(kinds=[{"kind": "k", "sequence": "declared"}])
+
+    server.on("GetSequenceDefaults", defaults)
+    for _ in range(lists):
+        specs = [TaskSpec("k", key=str(n)) for n in range(4)]
+        waiting.append(asyncio.create_task(client.submit_many(specs)))
+        await parked.get()
+    assert (await client.submit("other", key="9", sequence="t" if failures else "")).id == 10
+    assert all(call.cancel() for call in waiting)

@@ -51,7 +51,7 @@ function takeFree<Member extends Pending>(batch: Part<Member>, held: Held): Memb
   for (const member of [...members].reverse()) {
     const hasDeps = member.task.spec.deps.length > 0;
     hasDependent ||= hasDeps;
-    if (member.refusal !== undefined || hasDeps || (hasDependent && member.isKeyed)) {
+    if (member.foundNoRoom || hasDeps || (hasDependent && member.isKeyed)) {
       staying.add(member);
     }
   }
@@ -74,8 +74,8 @@ export class Bypass<Member extends Pending> {
     readonly onRoom: () => void,
   ) {}
 
-  /** Runs until the parked call has ended; `ahead` has the tasks of its request. */
-  async during(parked: Promise<unknown>, ahead: readonly Member[]): Promise<void> {
+  /** Runs until the parked call for `first` has ended; `rest` has the other tasks of its request. */
+  async during(parked: Promise<unknown>, first: Member, rest: Member[]): Promise<void> {
     const call = { hasEnded: false, wake: (): void => undefined };
     const onEnd = (): void => {
       call.hasEnded = true;
@@ -91,22 +91,22 @@ export class Bypass<Member extends Pending> {
         clearTimeout(timer);
         continue;
       }
-      const isDecided = this.lane.queue.length === 0 || (await this.#tryQueued(ahead));
+      const isDecided = await this.#tryQueued(first, rest);
       const pauseMs = isDecided ? (monotonicMs() - began) * PAUSE_FACTOR : PAUSE_MAX_MS;
       this.#nextAt = monotonicMs() + Math.min(Math.max(pauseMs, PAUSE_MIN_MS), PAUSE_MAX_MS);
     }
   }
 
   /** Tries the queued tasks that are first in their sequences; false after a failure. */
-  async #tryQueued(ahead: readonly Member[]): Promise<boolean> {
-    if (!(await this.#findSequences(ahead))) {
+  async #tryQueued(first: Member, rest: Member[]): Promise<boolean> {
+    if (!(await this.#findSequences([first]))) {
       return false;
     }
     const held: Held = new Map();
-    hold(held, ahead);
+    hold(held, [first]);
     let isDecided = true;
-    for (const batch of [...this.lane.queue]) {
-      const kept = { members: batch.members.splice(0) };
+    for (const batch of [undefined, ...this.lane.queue]) {
+      const kept = { members: (batch?.members ?? rest).splice(0) };
       const free: Part<Member> = { members: [] };
       try {
         if (!(await this.#findSequences(kept.members))) {
@@ -117,7 +117,12 @@ export class Bypass<Member extends Pending> {
         isDecided &&= free.members.length === 0 || resend === "when_room";
         hold(held, free.members);
       } finally {
-        this.#putBack(batch, [...kept.members, ...free.members]);
+        const left = [...kept.members, ...free.members];
+        if (batch === undefined) {
+          left.forEach((member) => rest.push(member));
+        } else {
+          this.#putBack(batch, left);
+        }
       }
     }
     return isDecided;
@@ -129,7 +134,9 @@ export class Bypass<Member extends Pending> {
     for (const { endsAt, place } of members.filter(isUnknown)) {
       await place?.mayHaveSequence(this.caller, endsAt);
     }
-    return !members.some(isUnknown);
+    const unknown = members.filter(isUnknown);
+    unknown.forEach(({ place }) => place?.allowLookup());
+    return unknown.length === 0;
   }
 
   /** Returns tasks to their queued request, before those that have joined it meanwhile. */

@@ -132,6 +132,12 @@ export class SequencePlace {
     return this.isUnknown || this.key !== "";
   }
 
+  /** Lets an optional lookup that has failed be made again. */
+  allowLookup(): void {
+    this.pool.wasAsked = false;
+    this.pool.budget.leftMs = LOOKUP_WAIT_MS;
+  }
+
   /** The task will not be sent again. */
   noteFailure(error: unknown): void {
     const [pool, key, gap] = [this.pool, this.key, { index: this.#index, error }];

@@ -28,6 +28,8 @@ export class PendingSubmit<Batcher> {
   isDone = false;
   /** Why the server did not take the task, until it is sent again. */
   refusal: CronoqError | undefined;
+  /** It was refused itself, and not for a task before it. */
+  foundNoRoom = false;
   /** A request with the task is unanswered, or was lost. */
   mayExist = false;
   place: SequencePlace | undefined;

@@ -301,7 +301,11 @@ export class PoolBatcher {
     while (batch.members.length > 0) {
       const resend = this.#knowsMany ? await this.#try(batch) : "smaller";
       if (this.#knowsMany && batch.members.some(hasSequence)) {
-        await this.#sendInOrder(batch.members.splice(0));
+        // It may wait long for room, so it gives up its place in the lane.
+        const [lane] = this.#lanes;
+        lane.inFlight -= 1;
+        this.#schedule();
+        await this.#sendInOrder(batch.members.splice(0)).finally(() => (lane.inFlight += 1));
       } else if (resend === "smaller") {
         // Each task may still fit alone.
         for (const member of batch.members.splice(0)) {
@@ -320,7 +324,7 @@ export class PoolBatcher {
       send: (part) => this.#try(part),
       sendAlone: async (member, rest) => {
         const parked = this.#submitOne(member);
-        await bypass?.during(parked, [member, ...rest]);
+        await bypass?.during(parked, member, rest);
         return await parked;
       },
       pause: () => this.#caller.pause(backoff.nextDelay(this.#lastError)),
@@ -462,6 +466,7 @@ export class PoolBatcher {
       const error = statusError(outcome?.value, `tasks[${index}].`);
       const isFull = error instanceof QueueFullError;
       member.refusal = isFull ? error : undefined;
+      member.foundNoRoom = isFull;
       if (isFull) {
         await findOrder([member], this.#caller);
       }

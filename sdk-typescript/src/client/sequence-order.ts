@@ -24,7 +24,7 @@ export interface Sender<Member> {
   /** Sends a request once. */
   send(part: Part<Member>): Promise<Resend>;
   /** Sends a task in a call that waits for room; true if it was admitted. */
-  sendAlone(member: Member, rest: readonly Member[]): Promise<boolean>;
+  sendAlone(member: Member, rest: Member[]): Promise<boolean>;
   /** Waits out the next backoff. */
   pause(): Promise<void>;
 }

@@ -53,6 +53,10 @@ class PoolSequences:
         self.first_gap: tuple[float, Exception | None] = (math.inf, None)
         self.unplaced: list[tuple[SequencePlace, Exception]] = []
 
+    def allow_lookup(self) -> None:
+        """Lets an optional lookup that has failed be made again."""
+        self.was_asked, self.budget.left_s = False, LOOKUP_WAIT_S
+
     async def look_up(self, caller: Caller, timeout_s: float) -> CronoqError | None:
         """Asks once what the kinds declare; returns the error if that is still unknown."""
         self.was_asked = True

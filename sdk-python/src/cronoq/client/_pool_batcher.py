@@ -89,6 +89,7 @@ class Member(EncodedTask, eq=False):
     outcome: int | Exception | None = None
     duplicate: bool = False
     queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
+    found_no_room: bool = False  # It was refused itself, and not for a task before it.
     may_exist: bool = False  # A request with the task is unanswered, or was lost.
     place: SequencePlace | None = None
     is_ordered: bool = False  # Its kind gives it a sequence, or may do so.
@@ -157,7 +158,7 @@ class _Batch:
         for member in reversed(self.members):
             has_deps = bool(member.template.message.deps)
             has_dependent |= has_deps
-            if member.queue_full or has_deps or (has_dependent and member.key):
+            if member.found_no_room or has_deps or (has_dependent and member.key):
                 staying.add(member)
         held.add(staying)
         members, self.members = self.members, []
@@ -273,7 +274,7 @@ class PoolBatcher:
             self._loop.call_soon(self._pump)
 
     def _may_send(self) -> bool:
-        if not self._queue:
+        if not self._queue or self._bypassing is not None:
             return False
         if self._queue[0].is_sequenced and any(batch.is_sequenced for batch in self._in_flight):
             return False
@@ -316,7 +317,7 @@ class PoolBatcher:
                     return
                 await self._try(batch)
                 if batch.is_sequenced and batch.members and batch.members[0].queue_full:
-                    await self._submit_with_bypass(batch.members[0])
+                    await self._submit_with_bypass(batch)
                     batch.keep_open()
                 elif batch.members and batch.needs_backoff:
                     await asyncio.sleep(backoff.next_delay(self._last_error))
@@ -329,41 +330,43 @@ class PoolBatcher:
                 self._last_error = None  # It says nothing about later submits.
             self._schedule()
 
-    async def _submit_with_bypass(self, member: Member) -> None:
-        """Sends a task alone, and lets other sequences pass while it waits."""
-        parked = self._spawn(self._submit_alone(member))
+    async def _submit_with_bypass(self, batch: _Batch) -> None:
+        """Sends the first task alone, and lets other sequences pass while it waits."""
+        parked = self._spawn(self._submit_alone(batch.members[0]))
         while True:
             pause_s = max(0.0, self._bypass_at - self._loop.time())
             await asyncio.wait([parked], timeout=pause_s)
             if parked.done():
                 return parked.result()
             began, is_decided = self._loop.time(), True
-            # Behind a sequenced request, nothing else leaves the queue.
-            if self._bypassing is None and self._queue and self._queue[0].is_sequenced:
+            if self._bypassing is None and not self._may_send():
                 part = self._bypassing = _Batch()
                 self._in_flight.add(part)
                 try:
-                    is_decided = await self._bypass(part)
+                    is_decided = await self._bypass(part, batch)
                 finally:
                     self._in_flight.remove(part)
                     self._bypassing = None
                 self._drop_empty()
+                self._schedule()
             now = self._loop.time()
             pause_s = (now - began) * BYPASS_PAUSE_FACTOR if is_decided else BYPASS_PAUSE_MAX_S
             self._bypass_at = now + min(max(pause_s, BYPASS_PAUSE_MIN_S), BYPASS_PAUSE_MAX_S)
 
-    async def _bypass(self, part: _Batch) -> bool:
-        """Tries the queued tasks that are first in their sequences; False after a failure."""
+    async def _bypass(self, part: _Batch, own: _Batch) -> bool:
+        """Tries the waiting tasks that are first in their sequences; False after a failure."""
         queued = list(self._queue)
         ahead = [member for batch in self._in_flight for member in batch.members]
         if not await self._find_sequences(ahead):
             return False
         held, is_decided = _Held(), True
-        held.add(ahead)
-        for batch in queued:
+        held.add(set(ahead).difference(own.members[1:]))
+        for batch in own, *queued:
             if not await self._find_sequences(batch.members):
                 return False
+            parked = [batch.members.pop(0)] if batch is own else []
             part.members, part.is_sequenced = batch.take_free(held), True
+            batch.members[:0] = parked
             kept = len(batch.members)
             await self._try(part)
             left, part.members = part.members, []
@@ -389,7 +392,6 @@ class PoolBatcher:
             self._open = None
         if len(self._queue) < count:
             self._has_left.set()
-            self._schedule()
 
     async def _find_sequences(self, members: list[Member]) -> bool:
         """False if the sequence of a task stays unknown."""
@@ -397,6 +399,7 @@ class PoolBatcher:
             if member.place is not None and member.place.is_unknown() and not member.call.done():
                 await member.find_order(self._caller)
                 if member.outcome is None and member.place.is_unknown():
+                    member.place.pool.allow_lookup()
                     return False
         return True
 
@@ -525,6 +528,7 @@ class PoolBatcher:
             sequence = (member.place or member).sequence
             if isinstance(error, QueueFullError):
                 member.queue_full = full[sequence] = error
+                member.found_no_room = True
                 if member.is_sequenced or member.is_ordered:
                     again.append(member)
                 else:
