@@ -113,3 +113,14 @@ def test_tokens_are_rounded_down(tokens, shown) -> None:
     unused = {"permits": 0, "held": 0, "waiting": 0, "overridden": False, "per_value": False}
     bucket = ResourceInfo(name="a", kind="token_bucket", rate=1, burst=3, tokens=tokens, **unused)
     assert f"{shown} tokens left" in resource_row(bucket)
+
+
+async def test_a_cut_list_of_tenants_says_so(capsys) -> None:
+    """One that just fits does not."""
+    async with serving() as edge:
+        for tenant in "abc":
+            await edge.submit(tenant=tenant)
+        me = Terminal(edge, capsys)
+        for limit, rows in ((2, 2), (3, 3), (1000, 3)):
+            shown = await me.type("tenants", "--limit", str(limit))
+            assert (shown.count("default"), "stopped at" in me.errors) == (rows, limit == 2)

@@ -22,6 +22,7 @@ from .show import Output, duration
 
 T = TypeVar("T")
 TENANTS_NAMED = 3
+TENANTS_MAX = 1000
 
 
 def _show(
@@ -64,7 +65,7 @@ def failures(context: typer.Context, chosen: TaskFilter) -> None:
 def tenants(
     context: typer.Context,
     text: Annotated[str, typer.Argument(help="Part of a tenant's name.")] = "",
-    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum rows.")] = 20,
+    limit: Annotated[int, typer.Option(min=1, max=TENANTS_MAX, help="Maximum rows.")] = 20,
 ) -> None:
     """Show which tenants cause the load, the busiest first."""
 
@@ -74,8 +75,14 @@ def tenants(
 
     here = session(context)
     counts = ("pending", "running", "succeeded", "failed")
-    found = here.run(lambda client: client.tenants(text, limit=limit))
+    asked = min(limit + 1, TENANTS_MAX)
+    found = here.run(lambda client: client.tenants(text, limit=asked))
+    is_cut = len(found) == asked
+    del found[limit:]
     _show(here.output, found, ("tenant", "pool", *counts, "recent slot time", "total"), row)
+    if is_cut:
+        advice = "raise --limit or " if limit < TENANTS_MAX else ""
+        here.output.warn(f"stopped at row {limit}; {advice}give part of a name to see others")
     if not here.output.as_json:
         here.output.error("totals count since the leader took over; a redrive does not lower them")
 
