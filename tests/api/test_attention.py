@@ -114,7 +114,7 @@ async def test_failures_are_counted_over_pages_within_the_span(monkeypatch) -> N
         assert (pay.count, dict(pay.tenants), pay.without_tenant) == (3, {"acme": 2}, 1)
         assert (whole.more_failures, whole.notes) == (
             False,
-            ["1 more of tasks_failed are not listed."],
+            ["The list has only 1 of 2 failure groups."],
         )
         clock.stand_still(180 * SECOND)
         assert await titles(edge, span_s=60) == []

@@ -36,6 +36,11 @@ TAKEOVER_SHOWN: Final = 3600 * SECOND
 _MARGIN_BYTES: Final = 16 * 1024
 
 _ORDER: Final[dict[str, int]] = {condition: place for place, condition in enumerate(Condition)}
+_NOUNS: Final[dict[str, str]] = {
+    Condition.SEQUENCE_HELD: "held sequence",
+    Condition.TASKS_FAILED: "failure group",
+    Condition.TASKS_RETRYING: "retry group",
+}
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -329,4 +334,8 @@ def _fill(response: attention_pb2.GetAttentionResponse, items: Iterable[Item], r
     kept.sort(key=lambda index: (ordered[index].severity != "critical", index))
     response.items.extend(ordered[index] for index in kept)
     for condition, count in (seen - Counter(item.condition for item in response.items)).items():
-        response.notes.append(f"{count:,} more of {condition} are not listed.")
+        total, noun = seen[condition], _NOUNS.get(condition, f"{condition} item")
+        whole = conditions.counted(total, noun)
+        if any(item.partial for item in ordered if item.condition == condition):
+            whole = f"at least {whole}"
+        response.notes.append(f"The list has only {total - count:,} of {whole}.")

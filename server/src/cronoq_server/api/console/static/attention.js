@@ -13,6 +13,8 @@ const FAILURES_MAX = 50_000;
 // However many failures there are, a new cause shows within two minutes.
 const FAILURES_REST_MAX_MS = 120_000;
 const SHOWN = 6;
+// The server lists no more items of one condition.
+const ITEMS_MAX = 200;
 
 const isFailed = (item) => item.condition === "tasks_failed";
 const total = (items) => items.reduce((sum, item) => sum + item.count, 0);
@@ -76,7 +78,7 @@ function Item({ item, look, changed }) {
 
 function Items({ items, noun }) {
   return html`<ul class="items">${items.slice(0, SHOWN)}</ul>
-    ${items.length > SHOWN && html`<details><summary>${counted(items.length - SHOWN, `more ${noun}`)}</summary><ul class="items">${items.slice(SHOWN)}</ul></details>`}`;
+    ${items.length > SHOWN && html`<details><summary>Show ${counted(items.length - SHOWN, `more ${noun}`)}</summary><ul class="items">${items.slice(SHOWN)}</ul></details>`}`;
 }
 
 // Counting many failures is costly, so it is done apart from the frequent poll, and only if that found many.
@@ -109,6 +111,8 @@ export function Attention({ values, pool }) {
     sections.get(section).items.push(html`<${Item} key=${key} item=${item} look=${look} changed=${again}/>`);
   }
   const isCounting = found?.more_failures && !all;
+  // The notes come from the frequent poll, which knows nothing of older failures.
+  const isCut = all && failures.length >= ITEMS_MAX;
   const choose = (chosen) => { location.hash = `${pool ? "#/pool" : "#/"}${query({ name: pool, hours: chosen })}`; };
   return html`<section class="card" aria-label="Needs attention">
     <div class="head"><h2>Needs attention</h2><${Choice} label="Last" value=${hours} options=${PERIODS} onChange=${choose}/></div>
@@ -116,6 +120,7 @@ export function Attention({ values, pool }) {
     ${[...sections].map(([section, { noun, items }]) => html`<${Items} key=${section} noun=${noun} items=${items}/>`)}
     ${isCounting && html`<p class="dim">Counting… ${counted(total(failures), "failure")} so far.</p>`}
     ${all?.more_failures && html`<p class="dim">Counted the newest ${counted(total(failures), "failure")}; there may be more.</p>`}
+    ${isCut && html`<p class="dim">The list stops at the ${ITEMS_MAX} largest failure groups.</p>`}
     ${!error && !found && html`<p class="dim">Checking…</p>`}
     ${!error && found && !sections.size && !(all ?? found).more_failures && html`<p class="note good">Nothing needs attention.</p>`}
     ${found?.notes.map((note) => html`<p class="dim">${note}</p>`)}
