@@ -4,6 +4,7 @@ import asyncio
 import io
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -11,6 +12,8 @@ import sys
 import pytest
 
 from cronoq.cli import app as cli
+from cronoq.cli.inputs import payload_of
+from cronoq.cli.ndjson import open_lines
 from cronoq.cli.show import Output
 from cronoq_server._proto import workers_pb2
 from tests.cli.test_cli import Terminal, terminal  # noqa: F401
@@ -105,3 +108,38 @@ async def test_a_reader_may_stop_early(terminal: Terminal, line):  # noqa: F811
             subprocess.run, command + line.format(task).split(), stdout=pipe, stderr=subprocess.PIPE
         )
     assert (ended.returncode, b"Broken" in ended.stderr) == (0, False)
+
+
+@pytest.mark.parametrize("is_ndjson", [False, True])
+async def test_a_pause_in_a_non_blocking_pipe_is_not_its_end(monkeypatch, is_ndjson):
+    """Another process that shares the pipe may have set that mode."""
+    read, write = os.pipe()
+    os.set_blocking(read, False)
+    with os.fdopen(read, encoding="utf-8") as source, os.fdopen(write, "wb", buffering=0) as sink:
+
+        def resume(*_):
+            sink.write(b"two\n")
+            sink.close()
+
+        sink.write(b"one\n")
+        monkeypatch.setattr(sys, "stdin", source)
+        monkeypatch.setattr(select, "select", resume)
+        if is_ndjson:
+            with open_lines(None, None) as lines:
+                assert list(lines) == ["one\n", "two\n"]
+        else:
+            assert payload_of("-", None)[0] == "one\ntwo\n"
+
+
+def test_a_closed_input_is_a_usage_error(monkeypatch):
+    """Python has no `sys.stdin` then."""
+    monkeypatch.setattr(sys, "stdin", None)
+    assert cli.run(["submit", "echo", "-"]) == 2
+
+
+def test_an_argument_keeps_its_bytes_in_a_latin_1_locale(monkeypatch):
+    """`--raw` and `--encoding` apply to the bytes that the shell passed."""
+    monkeypatch.setattr(os, "fsencode", lambda text: text.encode("latin-1"))
+    assert payload_of("\xe9", None, raw=True)[0] == b"\xe9"
+    assert payload_of("\xe9", None, encoding="latin-1")[0] == "\xe9"
+    assert payload_of("\xe9", None)[0] == "\xe9"

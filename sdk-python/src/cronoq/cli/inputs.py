@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
+import os
+import select
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any, cast, get_args
+from typing import Annotated, Any, BinaryIO, cast, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -28,6 +31,32 @@ Supersedes = Annotated[
 ]
 Holds = Annotated[bool, typer.Option(help="Stop its sequence if it fails.")]
 ENCODING_HINT = "name its encoding, such as --encoding windows-1252"
+
+
+class _WaitingReader(io.RawIOBase):
+    """Waits for data on a descriptor in non-blocking mode."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._file = io.FileIO(descriptor, closefd=False)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any, /) -> int:
+        while (count := self._file.readinto(buffer)) is None:
+            select.select([self._file], [], [])
+        return count
+
+
+def standard_input() -> BinaryIO:
+    """Standard input. In a non-blocking pipe, Python's own reader takes a pause for the end."""
+    if not sys.stdin:
+        raise typer.BadParameter("standard input is closed")
+    source = sys.stdin.buffer
+    with contextlib.suppress(io.UnsupportedOperation):  # It has no descriptor.
+        if os.name == "posix" and not source.seekable() and not os.get_blocking(source.fileno()):
+            return io.BufferedReader(_WaitingReader(source.fileno()))
+    return source
 
 
 def encoding_of(start: bytes, given: str | None) -> str:
@@ -56,12 +85,14 @@ def payload_of(
     if value is not None and file is not None:
         raise typer.BadParameter("a payload and --file exclude each other")
     if value == "-" or str(file) == "-":
-        source, name = sys.stdin.buffer.read(), "standard input"
+        source, name = standard_input().read(), "standard input"
     elif file is not None:
         try:
             source, name = file.read_bytes(), str(file)
         except OSError as error:
             raise typer.BadParameter(f"--file: {error}") from error
+    elif value is not None and (raw or encoding):
+        source, name = os.fsencode(value), "the payload"  # Python has decoded it by the locale.
     elif value is not None:
         source, name = value.encode(errors="surrogateescape"), "the payload"
     else:

@@ -21,7 +21,7 @@ from cronoq.kinds import DECLARABLE, Declared, KindInfo
 from cronoq.spec import RetryPolicy
 
 from .connection import Misconfigured
-from .inputs import encoding_of
+from .inputs import encoding_of, standard_input
 from .root import FAILED, NOT_FOUND, UNAVAILABLE, CommandSession, app, session
 from .show import dumped, json_escaped
 from .sources import load_source
@@ -291,7 +291,7 @@ def _declared(here: CommandSession, pool: str) -> list[KindInfo]:
 
 
 def _read_export(source: Path) -> list[KindSchemas]:
-    raw = sys.stdin.buffer.read() if str(source) == "-" else source.read_bytes()
+    raw = standard_input().read() if str(source) == "-" else source.read_bytes()
     try:
         # PowerShell's `>` writes UTF-16.
         found = msgspec.json.decode(raw.decode(encoding_of(raw, None)), type=_Export).kinds

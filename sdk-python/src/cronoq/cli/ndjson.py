@@ -30,7 +30,7 @@ from cronoq.errors import CronoqError
 from cronoq.spec import Dep, EdgeCond, MissPolicy, Priority, RetryPolicy, TaskSpec, TaskStatus
 from cronoq.transport._convert import fill_spec
 
-from .inputs import ENCODING_HINT, compact, encoding_of, instant, target, words
+from .inputs import ENCODING_HINT, compact, encoding_of, instant, standard_input, target, words
 from .kind_hints import KindHints
 from .show import Output, failure_lines
 
@@ -58,7 +58,7 @@ def open_lines(file: Path | None, encoding: str | None) -> Iterator[TextIO]:
         is_stdin = file is None or str(file) == "-"
         source: Any
         with _interruptible():
-            source = sys.stdin.buffer if is_stdin else stack.enter_context(open(str(file), "rb"))
+            source = standard_input() if is_stdin else stack.enter_context(open(str(file), "rb"))
             start = source.peek(4)
         text = io.TextIOWrapper(source, encoding_of(start, encoding), "surrogateescape")
         stack.callback(text.detach)
