@@ -50,7 +50,7 @@ export interface Parser<T> {
 /** Requests the raw bytes, regardless of content type. */
 export const BYTES: Parser<Uint8Array> = shared("bytes", () => ({
   parse(value: unknown): Uint8Array {
-    if (value instanceof Uint8Array) {
+    if (types.isUint8Array(value)) {
       return value;
     }
     throw new PayloadError("payload is not bytes");
@@ -290,10 +290,10 @@ function notConfigured(transform: string): PayloadError {
 }
 
 function bytesOf(value: unknown): Encoded | undefined {
-  if (value instanceof Uint8Array) {
+  if (types.isUint8Array(value)) {
     return { payload: value, contentType: BYTES_TYPE };
   }
-  if (value instanceof ArrayBuffer) {
+  if (types.isArrayBuffer(value)) {
     return { payload: new Uint8Array(value), contentType: BYTES_TYPE };
   }
   return undefined;

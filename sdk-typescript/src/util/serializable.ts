@@ -1,5 +1,7 @@
 /** Lets `JSON.stringify` take what the client returns, whose ids are `bigint`. */
 
+import { types } from "node:util";
+
 import { shared } from "./shared.js";
 
 const toJSON = shared(
@@ -27,7 +29,7 @@ export function isView(value: unknown): boolean {
  */
 export function jsonReplacer(this: unknown, key: string, value: unknown): unknown {
   const original = (this as Record<string, unknown>)[key]; // A Buffer's toJSON has run already.
-  if (original instanceof Uint8Array) {
+  if (types.isUint8Array(original)) {
     return jsonOf(original);
   }
   return typeof value === "bigint" ? String(value) : value;
@@ -37,7 +39,7 @@ function jsonOf(value: unknown): unknown {
   if (typeof value === "bigint") {
     return String(value);
   }
-  if (value instanceof Uint8Array) {
+  if (types.isUint8Array(value)) {
     return Buffer.from(value).toString("base64");
   }
   if (Array.isArray(value)) {
