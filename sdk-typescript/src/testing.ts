@@ -163,7 +163,7 @@ export interface TestServerOptions {
   readonly args?: readonly string[] | undefined;
   /** Real time after which a wait fails whose task's retry needs an `advance`, ms; 5000. */
   readonly stallMs?: number | undefined;
-  /** Ends the wait for its start. */
+  /** Ends the wait for its start, and the server, even after it has started. */
   readonly signal?: AbortSignal | undefined;
 }
 
