@@ -17,6 +17,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -40,6 +41,7 @@ type Options struct {
 // Server is a server in memory with a manual clock.
 type Server struct {
 	endpoint string
+	token    string
 	command  *exec.Cmd
 	conn     *grpc.ClientConn
 	clock    pb.TestingClient
@@ -82,7 +84,8 @@ func Start(ctx context.Context, options Options) (*Server, error) {
 		read.Close()
 		return nil, fmt.Errorf("cronoqtest: %w", err)
 	}
-	made := &Server{command: command, ended: make(chan struct{})}
+	token := strings.TrimSpace(os.Getenv("CRONOQ_TOKEN"))
+	made := &Server{command: command, token: token, ended: make(chan struct{})}
 	found := make(chan string, 1)
 	go made.follow(read, found)
 	return made.connected(ctx, found)
@@ -134,6 +137,14 @@ func (s *Server) connected(ctx context.Context, found <-chan string) (*Server, e
 	return s, nil
 }
 
+// withToken adds the credential that a server with authentication requires.
+func (s *Server) withToken(ctx context.Context) context.Context {
+	if s.token == "" {
+		return ctx
+	}
+	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+s.token)
+}
+
 // Endpoint is where it listens, for clients and workers.
 func (s *Server) Endpoint() string { return s.endpoint }
 
@@ -143,20 +154,20 @@ func (s *Server) Advance(ctx context.Context, by time.Duration) error {
 	if by < 0 {
 		return errors.New("cronoqtest: time goes forward only")
 	}
-	_, err := s.clock.Advance(ctx, &pb.AdvanceRequest{Seconds: by.Seconds()})
+	_, err := s.clock.Advance(s.withToken(ctx), &pb.AdvanceRequest{Seconds: by.Seconds()})
 	return err
 }
 
 // Settle returns when the server has done everything that is due. Handlers may still run.
 func (s *Server) Settle(ctx context.Context) error {
-	_, err := s.clock.Settle(ctx, &pb.Empty{})
+	_, err := s.clock.Settle(s.withToken(ctx), &pb.Empty{})
 	return err
 }
 
 // SettleAttempts is [Server.Settle] that also waits until no attempt runs. It fails if some still do after
 // the timeout, in real time; zero is 10 s.
 func (s *Server) SettleAttempts(ctx context.Context, timeout time.Duration) error {
-	answer, err := s.clock.SettleAttempts(ctx, &pb.SettleAttemptsRequest{TimeoutS: timeout.Seconds()})
+	answer, err := s.clock.SettleAttempts(s.withToken(ctx), &pb.SettleAttemptsRequest{TimeoutS: timeout.Seconds()})
 	if running := answer.GetRunning(); running > 0 {
 		return fmt.Errorf("cronoqtest: %d attempts still run", running)
 	}

@@ -13,7 +13,7 @@ import (
 
 const patience = 60 * time.Second
 
-func start(t *testing.T) *Server {
+func start(t *testing.T, args ...string) *Server {
 	t.Helper()
 	path := os.Getenv("CRONOQ_SERVER")
 	if path == "" {
@@ -24,7 +24,7 @@ func start(t *testing.T) *Server {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
-	server, err := Start(ctx, Options{Command: path})
+	server, err := Start(ctx, Options{Command: path, Args: args})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,4 +114,19 @@ func TestServer_AdvancesThroughSleepsAndWaitsForAttempts(t *testing.T) {
 		server.SettleAttempts(ctx, patience), server.Advance(ctx, 24*time.Hour), server.SettleAttempts(ctx, patience))
 	info, _ := client.Get(ctx, task.Ref())
 	expect(t, err, "succeeded", info.Status)
+}
+
+// TestServer_SendsTheTokenOfTheEnvironment moves the clock of a server with authentication.
+func TestServer_SendsTheTokenOfTheEnvironment(t *testing.T) {
+	config := t.TempDir() + "/cronoq.toml"
+	text := `auth.tokens = [{name = "test", token_env = "CRONOQ_TOKEN", role = "admin"}]`
+	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("CRONOQ_TOKEN", strings.Repeat("t", 32))
+	server, ctx := start(t, "--config", config), t.Context()
+	err := errors.Join(server.Advance(ctx, time.Second), server.Settle(ctx), server.SettleAttempts(ctx, 0))
+	if err != nil {
+		t.Fatal(err)
+	}
 }

@@ -94,3 +94,15 @@ def test_tests_get_a_server_from_a_fixture(is_there: bool, tmp_path: Path) -> No
         assert "1 passed, 1 error" in run.stdout
         assert "cronoq_server: " in run.stdout
         assert "No such file or directory" in run.stdout
+
+
+async def test_the_clock_is_moved_with_the_token_of_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A server with authentication refuses an anonymous advance."""
+    config = tmp_path / "cronoq.toml"
+    text = 'auth.tokens = [{name = "test", token_env = "CRONOQ_TOKEN", role = "admin"}]'
+    config.write_text(text, encoding="utf-8")
+    monkeypatch.setenv("CRONOQ_TOKEN", "t" * 32)
+    async with start_test_server(command=COMMAND, args=["--config", str(config)]) as server:
+        await server.advance(1)

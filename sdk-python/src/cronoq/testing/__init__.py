@@ -25,7 +25,7 @@ from cronoq._proto import task_pb2, testing_pb2, workers_pb2
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.client._frozen_clock import FROZEN_CLOCKS, FrozenClock
 from cronoq.failures import FailureInfo
-from cronoq.options import ClientOptions, Seconds, seconds
+from cronoq.options import ClientOptions, Seconds, or_environment, seconds
 from cronoq.spec import NO_PAYLOAD, TaskSpec
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._calls import Caller, Response
@@ -256,7 +256,8 @@ class TestServer:
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
-        options = ClientOptions(endpoint=endpoint)
+        _, token = or_environment(endpoint, None)
+        options = ClientOptions(endpoint=endpoint, token=token)
         self._connection = Connection(options, parse_configured(endpoint, tls=False))
         self._caller = Caller(options, self._connection)
         self._clock = FROZEN_CLOCKS[self._connection.endpoint] = FrozenClock()
