@@ -1,4 +1,4 @@
-import { Client, TaskUnknownError, Worker, newKey } from "cronoq";
+import { Client, InvalidRequestError, TaskUnknownError, Worker, newKey } from "cronoq";
 import express from "express";
 
 const endpoint = process.env.CRONOQ_ENDPOINT ?? "127.0.0.1:7070";
@@ -17,7 +17,7 @@ web.get("/counts/:key", async (request, response) => {
     const { id, status } = await client.get(request.params.key);
     response.json({ status, words: status === "succeeded" ? await client.result(id) : null });
   } catch (error) {
-    if (!(error instanceof TaskUnknownError)) throw error;
+    if (!(error instanceof TaskUnknownError || error instanceof InvalidRequestError)) throw error;
     response.sendStatus(404);
   }
 });

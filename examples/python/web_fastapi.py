@@ -2,6 +2,7 @@ from fastapi import FastAPI, HTTPException
 from tasks import app, count_words
 
 from cronoq import TaskUnknownError, new_key
+from cronoq.errors import InvalidRequestError
 
 web = FastAPI(lifespan=app.worker_lifespan)
 
@@ -16,7 +17,7 @@ async def create(text: str):
 async def show(key: str):
     try:
         task = await app.client.get(key)
-    except TaskUnknownError:
+    except (TaskUnknownError, InvalidRequestError):
         raise HTTPException(404) from None
     words = await app.client.result(task) if task.status == "succeeded" else None
     return {"status": task.status.name.lower(), "words": words}

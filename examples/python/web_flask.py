@@ -2,6 +2,7 @@ from flask import Flask, abort, request
 from tasks import app, count_words
 
 from cronoq import TaskUnknownError, new_key
+from cronoq.errors import InvalidRequestError
 
 web = Flask(__name__)
 
@@ -16,7 +17,7 @@ def create():
 def show(key):
     try:
         task = app.blocking.client.get(key)
-    except TaskUnknownError:
+    except (TaskUnknownError, InvalidRequestError):
         abort(404)
     words = app.blocking.client.result(task) if task.status == "succeeded" else None
     return {"status": task.status.name.lower(), "words": words}

@@ -98,6 +98,7 @@ async def counts_words(*commands, cwd, env):
         processes = [stack.enter_context(background(*one, cwd=cwd, env=env)) for one in commands]
         async with web:
             assert (await page_with(web, "/counts/nobody")).status_code == 404
+            assert (await web.get("/counts/" + "k" * 5000)).status_code == 404
             posted = await web.post("/counts", params={"text": "one two three"})
             assert posted.status_code == 202
             assert (await page_with(web, posted.json()["url"], "succeeded")).json()["words"] == 3
