@@ -20,6 +20,9 @@ type skippedMethods struct {
 	problem      error
 	isLossy      bool // The problem is that a value becomes {}.
 	needsWalk    bool // Its values may hold an interface or an opaque struct.
+	// walkedFields returns the fields of a struct that need a walk. It is lazy, since types can be recursive.
+	walkedFields func() []jsonField
+	isOpaque     bool
 }
 
 var skippedByType sync.Map
@@ -36,6 +39,12 @@ func skippedMethodsOf(of reflect.Type) (found skippedMethods) {
 	for part := range seen {
 		found.needsWalk = found.needsWalk || part.of.Kind() == reflect.Interface || infoOf(part.of).isOpaqueInJSON()
 	}
+	found.isOpaque = infoOf(of).isOpaqueInJSON()
+	found.walkedFields = sync.OnceValue(func() []jsonField {
+		return slices.DeleteFunc(slices.Clone(infoOf(of).jsonFields), func(field jsonField) bool {
+			return !skippedMethodsOf(field.of).needsWalk
+		})
+	})
 	found.needsAddress = len(skipped) > 0 && (of.Kind() == reflect.Struct || of.Kind() == reflect.Array)
 	for _, part := range skipped {
 		found.needsAddress = found.needsAddress && isLostWithoutAddress(part)
@@ -53,7 +62,11 @@ func skippedMethodsOf(of reflect.Type) (found skippedMethods) {
 
 // addLosses notes what would become {} in a value that encoding/json has accepted.
 func (s *skippedMethods) addLosses(value reflect.Value) {
-	if !value.IsValid() || !skippedMethodsOf(value.Type()).needsWalk {
+	if !value.IsValid() || (isNullable(value.Kind()) && value.IsNil()) {
+		return
+	}
+	own := skippedMethodsOf(value.Type())
+	if !own.needsWalk {
 		return
 	}
 	switch value.Kind() {
@@ -68,11 +81,10 @@ func (s *skippedMethods) addLosses(value reflect.Value) {
 			s.addLosses(pair.Value())
 		}
 	case reflect.Struct:
-		info := infoOf(value.Type())
-		if s.problem == nil && info.isOpaqueInJSON() {
+		if s.problem == nil && own.isOpaque {
 			s.problem = opaqueError(value.Type())
 		}
-		for _, field := range info.jsonFields {
+		for _, field := range own.walkedFields() {
 			if part, err := value.FieldByIndexErr(field.index); err == nil && !field.isOmitted(part) {
 				s.addLosses(part)
 			}

@@ -14,14 +14,34 @@ import (
 
 // Finds structs that are written without their data. Their form stays, since readers may rely on it.
 
-// hasPrivateData reports whether a struct has unexported fields that are more than bookkeeping.
+// hasPrivateData reports whether a struct that encodes no field has any that are more than bookkeeping.
 func hasPrivateData(of reflect.Type) bool {
+	if implements[proto.Message](of) || isBookkeeping(of) {
+		return false
+	}
 	for field := range of.Fields() {
-		if !field.IsExported() && field.Name != "_" && field.Type.Size() > 0 && field.Tag.Get("json") != "-" {
-			return !implements[proto.Message](of) && !implements[sync.Locker](of)
+		isLeftOut := field.Name == "_" || field.Tag.Get("json") == "-" || field.Tag.Get("msgpack") == "-"
+		if !isLeftOut && !isBookkeeping(field.Type) && (field.Type.Kind() != reflect.Struct || hasPrivateData(field.Type)) {
+			return true
 		}
 	}
 	return false
+}
+
+// isBookkeeping reports whether a type's values mean nothing in another process.
+func isBookkeeping(of reflect.Type) bool {
+	if of.Kind() == reflect.Pointer {
+		of = of.Elem()
+	}
+	switch {
+	case of.Size() == 0, of.Kind() == reflect.Func, of.Kind() == reflect.Chan, of.PkgPath() == "context":
+		return true
+	case of.PkgPath() == "sync":
+		return of != reflect.TypeFor[sync.Map]()
+	}
+	// A struct that only embeds its lock, such as a set, is no lock itself.
+	return of.Kind() == reflect.Struct && implements[sync.Locker](of) &&
+		!slices.ContainsFunc(reflect.VisibleFields(of), func(field reflect.StructField) bool { return field.Anonymous })
 }
 
 func (i *typeInfo) isOpaqueInJSON() bool {

@@ -29,12 +29,23 @@ func TestCodecs_StrictRefusesLostFields(t *testing.T) {
 		Reserve privateMoney `json:",omitzero"`
 		Tags    map[string]struct{}
 	}
+	type guard struct {
+		Cache int `json:"-"`
+		lock  *sync.Mutex
+		done  chan bool
+	}
+	type set struct {
+		sync.Mutex
+		items map[int]bool
+	}
 	link := &url.URL{Host: "example.com"}
 	for index, one := range []struct {
 		value             any
 		inJSON, inMsgpack bool
 	}{
 		{privateMoney{5}, true, true},
+		{&set{items: map[int]bool{1: true}}, true, true},
+		{[]any{guard{lock: &sync.Mutex{}, done: nil}, struct{ guard }{}, &sync.Once{}, &sync.WaitGroup{}}, false, false},
 		{lot{Next: &lot{Price: &privateMoney{5}}}, true, true},
 		{map[string]any{"a": []privateMoney{{5}}}, true, true},
 		{map[int]*time.Location{1: time.UTC}, true, true},
