@@ -14,6 +14,12 @@ class Money {
   }
 }
 
+class Ping {
+  describe(): string {
+    return "ping";
+  }
+}
+
 class Euros extends Money {}
 
 class Price extends Money {
@@ -26,7 +32,7 @@ it("warns once of an instance with only private fields", (context) => {
   const warn = context.mock.method(process, "emitWarning", () => undefined);
   const codecs = [new JsonCodec(), new MsgpackCodec()];
   for (const codec of codecs) {
-    codec.encode([{}, Object.create(null), runInNewContext("({})"), new Price()]);
+    codec.encode([{}, Object.create(null), runInNewContext("({})"), new Price(), new Ping()]);
   }
   assert.equal(warn.mock.callCount(), 0);
   for (const codec of codecs) {

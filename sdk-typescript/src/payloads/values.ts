@@ -28,6 +28,7 @@ const { isRawJSON } = JSON as { isRawJSON?: (value: unknown) => value is { rawJS
 
 let hasWarnedOfIterable = false;
 let hasWarnedOfInstance = false;
+const statelessPrototypes = new WeakSet<object>();
 
 type Fields = Record<string, unknown>;
 
@@ -285,9 +286,9 @@ function enumerable(value: object, key: string | number): object {
   return value;
 }
 
-/** Private fields cannot be seen, but a class needs methods or getters to make use of them. */
+/** Private fields cannot be seen, but a class needs `this` to make use of them. */
 function warnOfInstance(value: object, key: string | number): void {
-  if (!hasWarnedOfInstance && inheritsMembers(value)) {
+  if (!hasWarnedOfInstance && mayHaveState(value)) {
     hasWarnedOfInstance = true;
     const where = key === "" ? "" : ` at '${key}'`;
     process.emitWarning(
@@ -297,12 +298,30 @@ function warnOfInstance(value: object, key: string | number): void {
 }
 
 /** Leaves out the root prototype, which may be that of another realm. */
-function inheritsMembers(value: object): boolean {
+function mayHaveState(value: object): boolean {
   const parent = Reflect.getPrototypeOf(value);
-  if (parent === null || Reflect.getPrototypeOf(parent) === null) {
+  if (
+    parent === null ||
+    Reflect.getPrototypeOf(parent) === null ||
+    statelessPrototypes.has(parent)
+  ) {
     return false;
   }
-  return Reflect.ownKeys(parent).some((name) => name !== "constructor") || inheritsMembers(parent);
+  if (Reflect.ownKeys(parent).some((name) => usesThis(parent, name)) || mayHaveState(parent)) {
+    return true;
+  }
+  statelessPrototypes.add(parent);
+  return false;
+}
+
+function usesThis(prototype: object, name: string | symbol): boolean {
+  const descriptor = Reflect.getOwnPropertyDescriptor(prototype, name);
+  const member: unknown = descriptor?.get ?? descriptor?.value;
+  return (
+    name !== "constructor" &&
+    typeof member === "function" &&
+    /\bthis\b|\[native code\]/.test(Function.prototype.toString.call(member))
+  );
 }
 
 /** It may just be empty, and iterating it to find out could use it up. */
