@@ -60,7 +60,8 @@ async def test_a_redrive_warns_of_a_failed_compensation_that_it_forgets(me, shop
     trip = await shop.failed_trip()
     refund, _ = await shop.client.list(starter=trip).first()
     await me.type("redrive", str(trip), "--from-start", "--dry-run")
-    assert f"cronoq redrive {refund.id}" in me.errors
+    assert f"refund (task {refund.id})" in me.errors
+    assert me.errors.count("compensation") == 1
     assert "release" not in me.errors
 
 

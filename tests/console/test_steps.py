@@ -67,7 +67,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await expect(page.get_by_role("button", name="Redrive now")).to_be_disabled()
         await page.keyboard.press("Escape")
         rewind = page.get_by_role("button", name="from the start")
-        owed = page.get_by_text("Compensations that failed")
+        owed = page.get_by_text("Compensations that")
         await rewind.click()
         await expect(owed).to_be_visible()
         await page.keyboard.press("Escape")

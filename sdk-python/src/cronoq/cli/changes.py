@@ -216,6 +216,8 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
         )
     )
     for entry in done.forgotten:
+        if entry.task_id and done.warnings:
+            continue  # A server that sends warnings has one for this.
         if entry.kind == EntryKind.COMPENSATION and entry.state == EntryState.FAILED:
             hint = f"; unless it was repaired, run `cronoq redrive {entry.task_id}` first"
             if not dry_run:

@@ -210,13 +210,14 @@ def _sibling_warning(names: tuple[str, ...]) -> str:
 
 
 def _failed_compensation_warning(repair: Repair, histories: Histories) -> str:
-    failed = failed_compensations(repair.forgotten)
-    owed = [f"task {task_id}" for task_id in failed if task_id not in histories.repaired]
+    failed = set(failed_compensations(repair.forgotten)) - histories.repaired
+    owed = [f"{e.name} (task {e.subtask})" for e in repair.forgotten if e.subtask in failed]
     if not owed:
         return ""
     return (
         "compensations that had failed or were cancelled are forgotten, "
-        f"and cannot be redriven afterwards: {listed(owed)}"
+        f"and cannot be redriven afterwards: {listed(owed)}; "
+        "redrive them first, or submit them again"
     )
 
 

@@ -18,7 +18,8 @@ function List({ title, items, total = items.length, level = "" }) {
 
 // A compensation's entry keeps its first outcome, so only its task shows a repair.
 async function withOwed(plan, signal) {
-  const failed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed");
+  const isReported = (one) => one.task_id && plan.warnings?.length; // An older shard sends no warnings.
+  const failed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed" && !isReported(one));
   const tasks = await Promise.all(failed.slice(0, CHECKED).map((one) => one.task_id && call(`/v1/tasks/${one.task_id}`, { signal }).catch(() => null)));
   return { ...plan, owed: failed.filter((_, index) => tasks[index]?.status !== "succeeded") };
 }
