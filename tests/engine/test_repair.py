@@ -454,7 +454,7 @@ def test_former_siblings_that_one_attempt_ran_in_turn_are_rewound_together(fails
 @pytest.mark.parametrize("is_named", [False, True])
 def test_rewind_warns_of_a_step_that_it_cannot_place(is_named):
     """EN-173: the debit may have begun before the label's receipt, but not the shipping."""
-    world = start(retry=ONCE)
+    world = Journals().start(protocol=8, retry=ONCE)
     world.record("order")
     world.record("pack")
     world.record("label", siblings=("debit",) if is_named else ())
@@ -501,6 +501,23 @@ def test_folding_a_journal_does_not_index_its_siblings():
         assert tracemalloc.get_traced_memory()[1] < 300_000
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("fails_twice", [False, True])
+def test_rewind_warns_of_a_step_that_an_older_worker_may_have_run_beside_a_chain(fails_twice):
+    """EN-173: it names no siblings, so the debit only seems to follow the print."""
+    world = start(retry=ONCE)
+    world.record("label")
+    if fails_twice:
+        fail_and_retry(world)
+    world.record("print")
+    fail_and_retry(world)
+    world.record("debit")
+    world.record("ship")
+    world.give_up()
+
+    (warning,) = world.redrive(Rewind("label")).warnings
+    assert warning.endswith(": print, debit" if fails_twice else ": debit")
 
 
 def test_rewind_keeps_a_sibling_of_an_earlier_try_of_the_entry():

@@ -33,6 +33,9 @@ HISTORY_MAX = 20
 SIBLING_BYTES_MAX = 8 * 1024
 """Of the names in `JournalEntry.siblings`, with one more byte for each."""
 
+SIBLINGS_UNKNOWN = "\n"
+"""`JournalEntry.siblings` from a worker that is too old to name any."""
+
 SMALL_PAYLOAD_BYTES = 1024
 """A payload up to this size always stays with its live task in memory."""
 

@@ -10,7 +10,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import JournalView
 from cronoq_server.engine.events import GetJournal, JournalUnreadable, Recorded
 from cronoq_server.engine.model import EntryKind, EntryState, ErrorReason, Outcome
-from cronoq_server.engine.mutations import JournalEntry
+from cronoq_server.engine.mutations import SIBLINGS_UNKNOWN, JournalEntry
 from cronoq_server.engine.steps.journal import CHANGES_PROTOCOL, UNREADABLE, no_room, size_of
 from cronoq_server.engine.steps.subtasks import subtask_problem, with_kind_defaults
 from cronoq_server.engine.workers.attempts import end_from_outside
@@ -24,6 +24,8 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
         report = replace(report, compensation=spec)
     journal = state.steps.journals.get(task.id)
     row = _row(unit, task, report, 0 if journal is None else journal.generation)
+    if session.protocol < CHANGES_PROTOCOL and not row.siblings:
+        row = replace(row, siblings=SIBLINGS_UNKNOWN)
     problem = no_room(state.settings, journal, 1 if spec is None else 3, size_of(row))
     if spec is not None:
         problem = problem or subtask_problem(state, task, spec, 0)

@@ -21,7 +21,13 @@ from cronoq_server.engine.model import (
     Rewind,
     Status,
 )
-from cronoq_server.engine.mutations import SIBLING_BYTES_MAX, JournalEntry, StatusChanged, Unhandled
+from cronoq_server.engine.mutations import (
+    SIBLING_BYTES_MAX,
+    SIBLINGS_UNKNOWN,
+    JournalEntry,
+    StatusChanged,
+    Unhandled,
+)
 from cronoq_server.engine.steps.fold import WAITS, Fold, Key, Try
 
 _FAILURES = (EntryState.FAILED, EntryState.TIMED_OUT)
@@ -265,16 +271,19 @@ def _possible_siblings(
     room = SIBLING_BYTES_MAX - len(journal.entries[named].siblings.encode()) - 1
     is_full = any(len(entry.name.encode()) >= room for entry in calls.values())
     others, found = _RetriedOutcomes(journal), []
+    # The records of a worker that names no siblings place only the steps of their own attempt.
+    local: dict[int, _RetriedOutcomes] = defaultdict(lambda: _RetriedOutcomes(journal))
     for key in sorted(calls, key=journal.rows.__getitem__):
         entry = calls[key]
         if key in rewound and entry.kind == EntryKind.STEP and entry.state == EntryState.DONE:
             tried = _try_since(journal, key, attempt) or entry
-            if tried.attempt != attempt and not others.precede(key):
+            is_placed = tried.attempt == attempt or local[tried.attempt].precede(key)
+            if not is_placed and not others.precede(key):
                 found.append(entry.name)
         if is_full and entry.kind not in WAITS:
             continue
         if key != named and (key in rewound or entry.attempt > attempt):
-            others.add(key)
+            (local[entry.attempt] if entry.siblings == SIBLINGS_UNKNOWN else others).add(key)
     return tuple(found)
 
 
