@@ -85,6 +85,9 @@ func Start(ctx context.Context, options Options) (*Server, error) {
 		return nil, fmt.Errorf("cronoqtest: %w", err)
 	}
 	token := strings.TrimSpace(os.Getenv("CRONOQ_TOKEN"))
+	if strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }) {
+		token = "" // gRPC cannot send it, and a server without authentication needs none.
+	}
 	made := &Server{command: command, token: token, ended: make(chan struct{})}
 	found := make(chan string, 1)
 	go made.follow(read, found)

@@ -130,3 +130,11 @@ func TestServer_SendsTheTokenOfTheEnvironment(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+// TestServer_OmitsAMalformedToken moves the clock of a server without authentication despite a placeholder.
+func TestServer_OmitsAMalformedToken(t *testing.T) {
+	t.Setenv("CRONOQ_TOKEN", "…")
+	if err := start(t).Settle(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+}

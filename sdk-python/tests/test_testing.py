@@ -106,3 +106,12 @@ async def test_the_clock_is_moved_with_the_token_of_the_environment(
     monkeypatch.setenv("CRONOQ_TOKEN", "t" * 32)
     async with start_test_server(command=COMMAND, args=["--config", str(config)]) as server:
         await server.advance(1)
+
+
+async def test_a_malformed_token_of_the_environment_is_not_sent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A placeholder must not break the tests of a server without authentication."""
+    monkeypatch.setenv("CRONOQ_TOKEN", "change me")
+    async with start_test_server(command=COMMAND) as server:
+        await server.advance(1)

@@ -257,7 +257,10 @@ class TestServer:
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
         _, token = or_environment(endpoint, None)
-        options = ClientOptions(endpoint=endpoint, token=token)
+        try:
+            options = ClientOptions(endpoint=endpoint, token=token)
+        except ValueError:  # A malformed token is no obstacle without authentication.
+            options = ClientOptions(endpoint=endpoint)
         self._connection = Connection(options, parse_configured(endpoint, tls=False))
         self._caller = Caller(options, self._connection)
         self._clock = FROZEN_CLOCKS[self._connection.endpoint] = FrozenClock()
