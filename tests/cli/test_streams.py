@@ -143,3 +143,12 @@ def test_an_argument_keeps_its_bytes_in_a_latin_1_locale(monkeypatch):
     assert payload_of("\xe9", None, raw=True)[0] == b"\xe9"
     assert payload_of("\xe9", None, encoding="latin-1")[0] == "\xe9"
     assert payload_of("\xe9", None)[0] == "\xe9"
+
+
+@pytest.mark.parametrize("line", ["erase", "cancel", "reschedule --priority low"])
+async def test_a_closed_input_confirms_nothing(terminal: Terminal, monkeypatch, line):  # noqa: F811
+    """It is treated like any input that is not a terminal."""
+    await terminal.type("submit", "mail", "--tenant", "acme", "--delay", "1h")
+    monkeypatch.setattr(sys, "stdin", None)
+    await terminal.type(*line.split(), "--tenant", "acme")
+    assert (terminal.code, "pass --yes" in terminal.errors) == (2, True)

@@ -341,7 +341,7 @@ def _change_all(
             found += f", of which {counts['refused']} would be refused"
         if counts["repeated_steps"]:
             found += f", and {counted(counts['repeated_steps'], 'finished step')} would run again"
-        if not sys.stdin.isatty():
+        if not (sys.stdin and sys.stdin.isatty()):
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
         typer.confirm(f"{found}. Continue?", abort=True, err=True)

@@ -70,7 +70,7 @@ def erase(
         report = run(Erasure.count)
         if not dry_run:
             found = f"found {_in_words(report.counts)}"
-            if not sys.stdin.isatty():
+            if not (sys.stdin and sys.stdin.isatty()):
                 output.error(f"{found}; pass --yes to continue")
                 raise typer.Exit(WRONG)
             typer.confirm(f"{found}. Erase them?", abort=True, err=True)

@@ -90,7 +90,7 @@ def _reschedule_all(
     if asks and done.matched:
         output.missing(done.unavailable_shards)
         found = f"{counted(_movable(done), 'task')} would be rescheduled"
-        if not sys.stdin.isatty():
+        if not (sys.stdin and sys.stdin.isatty()):
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
         typer.confirm(f"{found}. Continue?", abort=True, err=True)
