@@ -7,13 +7,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
 use crate::errors::{Error, ErrorKind, Result};
 use crate::proto;
 use crate::proto::testing_client::TestingClient;
 use crate::testing::fake_attempt::failed;
-use crate::transport::connection::{call_error, dial};
+use crate::transport::connection::{bearer, call_error, dial, request_of};
 use crate::transport::endpoint::parse_configured;
 use crate::transport::options::ConnectOptions;
 use crate::worker::options::WorkerOptions;
@@ -25,6 +26,7 @@ pub struct TestServer {
     child: Child,
     endpoint: String,
     clock: TestingClient<Channel>,
+    credential: Option<AsciiMetadataValue>,
 }
 
 impl fmt::Debug for TestServer {
@@ -62,8 +64,11 @@ impl TestServer {
             return Err(failed("the server ended without serving"));
         };
         let options = ConnectOptions::of_worker(&WorkerOptions::default())?;
+        let credential = options.token.as_deref().and_then(bearer);
         match dial(&options, &parse_configured(&endpoint, false)?).await {
-            Ok(channel) => Ok(Self { child, endpoint, clock: TestingClient::new(channel) }),
+            Ok(channel) => {
+                Ok(Self { child, endpoint, clock: TestingClient::new(channel), credential })
+            }
             Err(error) => {
                 end(&mut child);
                 Err(error)
@@ -81,13 +86,13 @@ impl TestServer {
     /// for at most 2 seconds of real time.
     pub async fn advance(&self, by: Duration) -> Result<()> {
         let request = proto::AdvanceRequest { seconds: by.as_secs_f64() };
-        let answer = self.clock.clone().advance(request).await;
+        let answer = self.clock.clone().advance(self.with_token(request)).await;
         answer.map(|_| ()).map_err(|status| call_error(&status, None))
     }
 
     /// Returns when everything that is due has been done.
     pub async fn settle(&self) -> Result<()> {
-        let answer = self.clock.clone().settle(proto::Empty {}).await;
+        let answer = self.clock.clone().settle(self.with_token(proto::Empty {})).await;
         answer.map(|_| ()).map_err(|status| call_error(&status, None))
     }
 
@@ -96,13 +101,17 @@ impl TestServer {
     pub async fn settle_attempts(&self, timeout: Duration) -> Result<()> {
         // On the wire 0 means the default.
         let request = proto::SettleAttemptsRequest { timeout_s: timeout.as_secs_f64().max(1e-9) };
-        let answer = self.clock.clone().settle_attempts(request).await;
+        let answer = self.clock.clone().settle_attempts(self.with_token(request)).await;
         match answer.map_err(|status| call_error(&status, None))?.into_inner().running {
             0 => Ok(()),
             running => {
                 Err(Error::new(ErrorKind::Deadline, format!("attempts still running: {running}")))
             }
         }
+    }
+
+    fn with_token<T>(&self, message: T) -> tonic::Request<T> {
+        request_of(message, self.credential.as_ref())
     }
 }
 

@@ -113,3 +113,23 @@ async fn a_schedule_that_has_left_the_code_is_reported() -> cronoq::Result<()> {
     soon(async { while warnings().await.is_empty() {} }).await;
     Ok(())
 }
+
+/// A server with authentication refuses an anonymous advance. Runs itself in a child process.
+#[tokio::test]
+async fn the_clock_is_moved_with_the_token_of_the_environment() -> cronoq::Result<()> {
+    if std::env::var_os("CRONOQ_TEST_CHILD").is_some() {
+        let Some(bench) = Bench::new().await else { return Ok(()) };
+        bench.server.advance(std::time::Duration::from_secs(1)).await?;
+        bench.server.settle().await?;
+        return bench.server.settle_attempts(PATIENCE).await;
+    }
+    let tokens = r#"[{name = "test", token_env = "CRONOQ_TOKEN", role = "admin"}]"#;
+    let output = Command::new(std::env::current_exe().unwrap())
+        .arg("the_clock_is_moved_with_the_token_of_the_environment")
+        .envs([("CRONOQ_TEST_CHILD", "1"), ("CRONOQ_AUTH__TOKENS", tokens)])
+        .env("CRONOQ_TOKEN", "t".repeat(32))
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+    Ok(())
+}
