@@ -206,7 +206,7 @@ type poolBatcher struct {
 	open        *batch
 	isScheduled bool
 	inFlight    int
-	setAside    int // Requests that wait in the order of a kind's sequence; not counted in inFlight.
+	setAside    int // Requests that wait in the order of a kind's sequence; they are part of inFlight.
 	parked      []parkedTask
 	parkedCount int
 	bypassAt    time.Time
@@ -316,8 +316,11 @@ func (c *poolBatcher) maySend() bool {
 		return c.inFlight == 0
 	}
 	isFull := len(c.queue[0].members) >= c.caller.options.MaxTasksPerBatch
-	return c.inFlight < submitsInFlight || (isFull && c.inFlight < fullSubmitsInFlight)
+	return c.placesTaken() < submitsInFlight || (isFull && c.placesTaken() < fullSubmitsInFlight)
 }
+
+// placesTaken leaves out only so many requests that are set aside, since each parks a call.
+func (c *poolBatcher) placesTaken() int { return c.inFlight - min(c.setAside, parkedMax) }
 
 func (c *poolBatcher) pump() {
 	// Yield, so that concurrent submits can join this request.
@@ -371,7 +374,6 @@ func (c *poolBatcher) addSetAside(count int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.setAside += count
-	c.inFlight -= count
 	c.schedule()
 }
 
@@ -576,12 +578,12 @@ func (c *poolBatcher) submitAlone(waiting *member, task *pb.TaskSpec) bool {
 func (c *poolBatcher) backlog() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return max(0, c.inFlight+len(c.queue)-fullSubmitsInFlight)
+	return max(0, c.placesTaken()+len(c.queue)-fullSubmitsInFlight)
 }
 
 // isIdle is true while nothing is in flight.
 func (c *poolBatcher) isIdle() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.queue) == 0 && c.inFlight+c.setAside == 0 && c.parkedCount == 0 && !c.isScheduled
+	return len(c.queue) == 0 && c.inFlight == 0 && c.parkedCount == 0 && !c.isScheduled
 }

@@ -38,8 +38,10 @@ func (h heldSequences) has(sequence [2]string) bool {
 
 // submitWithBypass sends the first task of a request alone, and reports whether it was admitted.
 func (c *poolBatcher) submitWithBypass(first, rest *batch) bool {
-	if !c.isOrdered {
-		return c.submitAlone(first.members[0], first.tasks[0])
+	nextAt := &c.bypassAt
+	if !c.isOrdered { // Several requests may wait here, each at its own pace.
+		own := time.Now().Add(bypassPauseMin)
+		nextAt = &own
 	}
 	parked := make(chan bool, 1)
 	go func() { parked <- c.submitAlone(first.members[0], first.tasks[0]) }()
@@ -47,21 +49,24 @@ func (c *poolBatcher) submitWithBypass(first, rest *batch) bool {
 		select {
 		case isAdmitted := <-parked:
 			return isAdmitted
-		case <-time.After(time.Until(c.bypassAt)):
+		case <-time.After(time.Until(*nextAt)):
 		}
 		began, pause := time.Now(), bypassPauseMax
 		if c.bypass(first, rest) {
 			pause = min(max(time.Since(began)*bypassPauseFactor, bypassPauseMin), pause)
 		}
-		c.bypassAt = time.Now().Add(pause)
+		*nextAt = time.Now().Add(pause)
 	}
 }
 
 // bypass tries the queued tasks that are first in their sequences. It returns false after a failure.
 func (c *poolBatcher) bypass(first, rest *batch) bool {
-	c.mu.Lock()
-	queue := slices.Clone(c.queue)
-	c.mu.Unlock()
+	var queue []*batch
+	if c.isOrdered { // Otherwise the queue does not wait for this request.
+		c.mu.Lock()
+		queue = slices.Clone(c.queue)
+		c.mu.Unlock()
+	}
 	held, isDecided := heldSequences{map[[2]string]bool{}, map[string]bool{}}, true
 	if !c.hold(held, first) {
 		return false

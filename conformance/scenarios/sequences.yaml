@@ -472,6 +472,101 @@
     - {await: head, fails: {type: closed}}
     - {await: queued, fails: {type: closed}}
 
+- name: bypass-within-a-request
+  title: A task passes the waiting head of its own request once its predecessor has failed
+  levels: [client]
+  rules: [SR-09]
+  peers: *current
+  steps:
+    - client: {deadline: 60}
+    - send: submit_many
+      with:
+        tasks:
+          - {kind: work, key: "1", sequence: s}
+          - {kind: work, key: "2", sequence: s}
+          - {kind: work, key: "3", sequence: t}
+          - {kind: work, key: "4", sequence: t}
+          - {kind: work, key: "5", sequence: t}
+          - {kind: work, key: "6", sequence: t}
+      as: sent
+    - {admit: a, count: 2, park: true, full: ["1", "5"], refuse_once: {"3": invalid_field}, tasks: [{key: "4"}]}
+    - &make-room {admit: a, count: 0, unpark: true}
+    - {admit: a, count: 3, in_order: true}
+    - {await: sent, expect: {outcomes: [*in, *in, &invalid {type: invalid_field}, *in, *in, *in]}}
+
+- name: bypass-within-a-declared-request
+  title: A task also passes the head of its request if their kinds declare the sequences
+  levels: [client, kinds]
+  rules: [SR-08, SR-09]
+  peers: *declaring
+  timed: true
+  steps:
+    - client: {deadline: 60}
+    - send: submit_many
+      with: {tasks: [{kind: work, key: "1"}, {kind: work, key: "2"}, {kind: other, key: "3"}, {kind: other, key: "4"}, {kind: other, key: "5"}]}
+      as: sent
+    - &head-is-full {admit: a, any_call: true, count: 1, declared: {work: s, other: t}, full: ["1"], refuse_once: {"3": invalid_field, "4": invalid_field}}
+    - &lookup {call: a, method: GetSequenceDefaults, answer: {kinds: [{kind: work, sequence: s}, {kind: other, sequence: t}]}}
+    - {<<: *head-is-full, count: 2, park: true, tasks: [{key: "5"}]}
+    - *make-room
+    - {admit: a, any_call: true, count: 1, tasks: [{key: "2"}]}
+    - {await: sent, expect: {outcomes: [*in, *in, *invalid, *invalid, *in]}}
+
+- name: bypass-of-declared-lists
+  title: Two lists that wait in a kind's sequence do not hold back a task of another kind
+  levels: [client, kinds]
+  rules: [SR-08, SR-09]
+  peers: *declaring
+  timed: true
+  steps:
+    - client: {deadline: 60}
+    - for_each: [{}, {}]
+      steps: &list-waits
+        - {send: submit_many, with: {tasks: [{kind: other, key: "5"}, {kind: work, key: "1"}, {kind: work, key: "2"}, {kind: work, key: "6"}]}}
+        - *head-is-full
+        - *lookup
+        - {<<: *head-is-full, count: 0, park: true, tasks: []}
+    - {send: submit, with: {task: {kind: other, key: "7"}}, as: passing}
+    - {admit: a, any_call: true, count: 1, tasks: [{key: "7"}]}
+    - {await: passing, expect: *in}
+
+- name: bypass-after-a-failed-lookup
+  title: A lookup that has failed is repeated, and then other sequences pass the list
+  levels: [client, kinds]
+  rules: [SR-08, SR-09]
+  peers: *declaring
+  timed: true
+  steps:
+    - client: {deadline: 60}
+    - {send: submit_many, with: {tasks: [{kind: work, key: "5", sequence: u}, {kind: work, key: "1"}]}, as: sent}
+    - *head-is-full
+    - *no-lookup
+    - {admit: a, any_call: true, count: 0, park: true, tasks: []}
+    - {send: submit_many, with: {tasks: [{kind: work, key: "6", sequence: s}, {kind: work, key: "7", sequence: t}]}, as: next}
+    - *lookup
+    - {admit: a, any_call: true, count: 1, tasks: [{key: "7"}]}
+    - *make-room
+    - {admit: a, any_call: true, count: 1, tasks: [{key: "6"}]}
+    - {await: sent, expect: *all-in}
+    - {await: next, expect: *all-in}
+
+- name: declared-lists-are-bounded
+  title: At most 64 lists that wait in a kind's sequence give up their place among the requests in flight
+  levels: [client, kinds]
+  rules: [SR-09]
+  languages: [go, typescript, rust]
+  because: In Python such a list keeps its place.
+  peers: *declaring
+  timed: true
+  steps:
+    - client: {deadline: 60}
+    - for_each: [{}, {}, {}, {}, {}, {}] # 66 lists: two more keep their places.
+      steps: [{for_each: [{}, {}, {}, {}, {}, {}, {}, {}, {}, {}, {}], steps: *list-waits}]
+    - {ask: submit, with: {task: {kind: other, key: "8"}, call_deadline: 0.2}, fails: {type: deadline}}
+    - {send: submit, with: {task: {kind: other, key: "7"}}}
+    - *make-room
+    - {admit: a, any_call: true, count: 3, tasks: [{key: "2"}, {key: "6"}, {key: "7"}]}
+
 - name: supersede-in-a-full-pool
   title: On a real server a task supersedes in a full pool while other sequences wait for room
   levels: [core, client]

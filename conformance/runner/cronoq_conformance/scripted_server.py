@@ -290,12 +290,12 @@ class Peer(grpc.GenericRpcHandler):
         """Sends GOAWAY on every connection and closes the port; open calls go on."""
         return asyncio.ensure_future(self.stop(3600))
 
-    async def next_call(self, name: str) -> Exchange:
-        """Returns the next call of a method that no step has taken."""
+    async def next_call(self, *names: str) -> Exchange:
+        """Returns the next call of one of these methods that no step has taken."""
         async with self._more:
-            queue = self._waiting[name]
-            await self._more.wait_for(lambda: bool(queue))
-            return queue.popleft()
+            queues = [self._waiting[name] for name in names]
+            await self._more.wait_for(lambda: any(queues))
+            return next(queue for queue in queues if queue).popleft()
 
     def waiting(self, name: str) -> int:
         """Returns how many calls of a method no step has taken."""

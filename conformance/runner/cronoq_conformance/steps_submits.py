@@ -102,17 +102,31 @@ async def admit(runner: Runner, name: Any, fields: Fields) -> None:
     The first requests end as `end_first` lists. `refuse_once` maps keys to reasons, and tasks in
     `full` get room only in mode ONE. With `in_order`, each sequence must be admitted by rising
     key, and no request may come while another is open. `declared` is the sequence of
-    tasks that name none.
+    tasks that name none, or maps their kinds to sequences. With `park`, the step also waits for
+    a call for one task and leaves it open, until a step has `unpark`. With `any_call`, tasks may
+    also come in SubmitMany, and park in Submit.
     """
     peer, admission = runner.peers[name], Admission(fields)
     endings = list(fields.get("end_first", ()))
-    while admission.left > 0:
-        exchange = await peer.next_call("SubmitTasks")
+    must_park = fields.get("park", False)
+    older = ("SubmitMany", "Submit") if fields.get("any_call") else ()
+    if fields.get("unpark"):
+        parked = runner.exchanges["parked"]
+        await parked.write({"id": 1} if "task" in runner.saved["parked"] else {"ids": [1]})
+        parked.end({})
+    while admission.left > 0 or must_park:
+        exchange = await peer.next_call("SubmitTasks", *older)
         request = await exchange.next()
         check(fields.get("request", {}), request)
-        rows = rows_of(request)
-        if "declared" in fields:
-            rows = [{"sequence": fields["declared"], **row} for row in rows]
+        if must_park and (request.get("mode") == "one" or "task" in request):
+            runner.exchanges["parked"], runner.saved["parked"] = exchange, request
+            must_park = False
+            continue
+        rows = request.get("tasks") or rows_of(request)
+        if isinstance(declared := fields.get("declared"), Mapping):
+            rows = [{"sequence": declared[row["kind"]], **row} for row in rows]
+        elif declared:
+            rows = [{"sequence": declared, **row} for row in rows]
         if fields.get("in_order"):
             await _round_trip(runner, peer)
             if peer.waiting("SubmitTasks"):
@@ -120,12 +134,22 @@ async def admit(runner: Runner, name: Any, fields: Fields) -> None:
         if endings:
             exchange.end(endings.pop(0))
         else:
-            await exchange.write_message(admission.answer(rows, request.get("mode", "many")))
+            response = admission.answer(rows, request.get("mode", "many"))
+            await exchange.write_message(_as_outcomes(response) if "tasks" in request else response)
             exchange.end({})
     if "tasks" in fields:
         check({"unordered": fields["tasks"]}, admission.admitted)
     if fields.get("in_order"):
         _check_order(admission.admitted)
+
+
+def _as_outcomes(columns: tasks_pb2.SubmitColumnsResponse) -> tasks_pb2.SubmitManyResponse:
+    rows = tasks_pb2.SubmitManyResponse()
+    for index, task_id in enumerate(columns.ids):
+        rows.outcomes.add(response={"id": task_id, "duplicate": index in columns.duplicates})
+    for error in columns.errors:
+        rows.outcomes[error.index].error.CopyFrom(error.status)
+    return rows
 
 
 async def _round_trip(runner: Runner, peer: Peer) -> None:

@@ -95,11 +95,18 @@ pub(crate) struct Waiting {
 struct Lane {
     queue: VecDeque<Batch>,
     in_flight: usize,
+    /// Requests in flight that wait in the order of a kind's sequence.
+    set_aside: usize,
 }
 
 impl Lane {
     fn len(&self) -> usize {
         self.queue.len() + self.in_flight
+    }
+
+    /// Leaves out only so many requests that are set aside, since each parks a call.
+    fn places_taken(&self) -> usize {
+        self.in_flight - self.set_aside.min(PARKED_MAX)
     }
 }
 
@@ -198,7 +205,8 @@ impl PoolBatcher {
     /// the scheduler or to keep their order.
     pub(super) fn backlog(&self) -> usize {
         let state = self.state();
-        state.plain.len().saturating_sub(FULL_SUBMITS_IN_FLIGHT)
+        (state.plain.queue.len() + state.plain.places_taken())
+            .saturating_sub(FULL_SUBMITS_IN_FLIGHT)
             + state.sequenced.len().saturating_sub(FULL_SUBMITS_IN_FLIGHT)
     }
 
@@ -300,7 +308,8 @@ impl PoolBatcher {
         }
         state.plain.queue.front().is_some_and(|next| {
             let is_full = next.entries.len() >= self.caller.options.max_tasks_per_batch;
-            state.plain.in_flight < if is_full { FULL_SUBMITS_IN_FLIGHT } else { SUBMITS_IN_FLIGHT }
+            state.plain.places_taken()
+                < if is_full { FULL_SUBMITS_IN_FLIGHT } else { SUBMITS_IN_FLIGHT }
         })
     }
 
@@ -338,7 +347,12 @@ impl PoolBatcher {
                 if !batch.entries.is_empty() {
                     state.lane(is_sequenced).in_flight += 1;
                     let unsettled = Unsettled { batch, ..Unsettled::default() };
-                    flights.push(Flight { batcher: Arc::clone(self), is_sequenced, unsettled });
+                    flights.push(Flight {
+                        batcher: Arc::clone(self),
+                        is_sequenced,
+                        is_set_aside: false,
+                        unsettled,
+                    });
                 }
             }
         }
@@ -346,7 +360,8 @@ impl PoolBatcher {
     }
 
     /// Makes a request until none of its members is left.
-    async fn send(self: &Arc<Self>, unsettled: &mut Unsettled, has_bypass: bool) {
+    async fn send(self: &Arc<Self>, flight: &mut Flight) {
+        let unsettled = &mut flight.unsettled;
         let mut delays = Delays::new(&self.caller.options);
         let mut window = RESEND_WINDOW;
         loop {
@@ -360,8 +375,15 @@ impl PoolBatcher {
             }
             let needs_pause = self.try_send(batch).await;
             alone.extend(batch.entries.extract_if(.., |(member, _)| member.goes_alone));
-            if has_bypass && alone.front().is_some_and(|(member, _)| member.met_full_pool()) {
-                Box::pin(self.send_with_bypass(unsettled)).await;
+            if alone.front().is_some_and(|(member, _)| member.met_full_pool()) {
+                if !flight.is_sequenced && !flight.is_set_aside {
+                    // It may wait long for room, so it gives up its place in the lane.
+                    flight.is_set_aside = true;
+                    let mut state = self.state();
+                    state.plain.set_aside += 1;
+                    self.schedule(&state);
+                }
+                Box::pin(self.send_with_bypass(unsettled, flight.is_sequenced)).await;
             } else {
                 self.send_alone(alone).await;
             }
@@ -630,12 +652,13 @@ struct Unsettled {
 struct Flight {
     batcher: Arc<PoolBatcher>,
     is_sequenced: bool,
+    is_set_aside: bool,
     unsettled: Unsettled,
 }
 
 impl Flight {
     async fn send(mut self) {
-        self.batcher.send(&mut self.unsettled, self.is_sequenced).await;
+        Arc::clone(&self.batcher).send(&mut self).await;
     }
 }
 
@@ -646,6 +669,7 @@ impl Drop for Flight {
         self.batcher.requeue(entries, self.is_sequenced);
         let mut state = self.batcher.state();
         state.lane(self.is_sequenced).in_flight -= 1;
+        state.plain.set_aside -= usize::from(self.is_set_aside);
         if !self.batcher.caller.is_closed() && tokio::runtime::Handle::try_current().is_ok() {
             self.batcher.schedule(&state);
         } else {

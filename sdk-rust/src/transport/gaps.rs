@@ -94,6 +94,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// A task's place among those of its list and pool.
+#[derive(Clone)]
 pub(crate) struct SequencePlace {
     pool: Arc<Mutex<PoolSequences>>,
     task: Listed,
@@ -145,9 +146,16 @@ impl SequencePlace {
         pool.is_unknown(&self.task) || pool.sequence(&self.task).is_some()
     }
 
-    /// Whether only the declarations can tell its sequence.
-    pub(crate) fn is_unknown(&self) -> bool {
-        lock(&self.pool).is_unknown(&self.task)
+    /// False if its sequence stays unknown; the next call then repeats the lookup.
+    pub(crate) async fn find_sequence(&self, caller: &Caller, ends_at: Instant) -> bool {
+        self.may_have_sequence(caller, ends_at).await;
+        let mut pool = lock(&self.pool);
+        let is_unknown = pool.is_unknown(&self.task);
+        if is_unknown {
+            pool.was_asked = false;
+            *lock(&pool.budget.0) = LOOKUP_WAIT;
+        }
+        !is_unknown
     }
 
     /// Its tenant and sequence, if it is known to have one.

@@ -84,6 +84,8 @@ class Lane {
   readonly queue: Batch[] = [];
   open: Batch | undefined;
   inFlight = 0;
+  /** Requests in flight that wait in the order of a kind's sequence. Each parks a call. */
+  setAside = 0;
 
   constructor(readonly isOrdered: boolean) {}
 }
@@ -112,7 +114,7 @@ export class PoolBatcher {
     this.#onRoom = onRoom;
     const { maxMessageBytes, maxTasksPerBatch } = caller.settings;
     this.#caller = caller;
-    this.#bypass = new Bypass<Member>(caller, this.#lanes[1], (part) => this.#try(part), onRoom);
+    this.#bypass = this.#bypassFor(this.#lanes[1]);
     this.#countMax = maxTasksPerBatch;
     this.#sizeMax = maxMessageBytes / 2;
     this.#taskSizeMax = maxMessageBytes - MESSAGE_ROOM;
@@ -244,12 +246,13 @@ export class PoolBatcher {
 
   // --- requests ---------------------------------------------------------------------------------
 
-  #maySend({ inFlight, isOrdered, queue: [next] }: Lane): boolean {
+  #maySend({ inFlight, setAside, isOrdered, queue: [next] }: Lane): boolean {
     if (next === undefined) {
       return false;
     }
     const isFull = next.members.length >= this.#countMax;
-    return inFlight < (isOrdered ? 1 : isFull ? FULL_IN_FLIGHT_MAX : IN_FLIGHT_MAX);
+    const taken = inFlight - Math.min(setAside, PARKED_MAX);
+    return taken < (isOrdered ? 1 : isFull ? FULL_IN_FLIGHT_MAX : IN_FLIGHT_MAX);
   }
 
   #schedule(): void {
@@ -303,9 +306,12 @@ export class PoolBatcher {
       if (this.#knowsMany && batch.members.some(hasSequence)) {
         // It may wait long for room, so it gives up its place in the lane.
         const [lane] = this.#lanes;
-        lane.inFlight -= 1;
+        lane.setAside += 1;
         this.#schedule();
-        await this.#sendInOrder(batch.members.splice(0)).finally(() => (lane.inFlight += 1));
+        const bypass = this.#bypassFor(new Lane(true)); // No queue waits for this request.
+        await this.#sendInOrder(batch.members.splice(0), bypass).finally(() => {
+          lane.setAside -= 1;
+        });
       } else if (resend === "smaller") {
         // Each task may still fit alone.
         for (const member of batch.members.splice(0)) {
@@ -317,14 +323,18 @@ export class PoolBatcher {
     }
   }
 
-  #sendInOrder(members: readonly Member[], bypass?: Bypass<Member>): Promise<void> {
+  #bypassFor(lane: Lane): Bypass<Member> {
+    return new Bypass<Member>(this.#caller, lane, (part) => this.#try(part), this.#onRoom);
+  }
+
+  #sendInOrder(members: readonly Member[], bypass: Bypass<Member>): Promise<void> {
     const backoff = new BackoffSeries(this.#caller.settings);
     return sendInOrder(members, {
       countMax: this.#countMax,
       send: (part) => this.#try(part),
       sendAlone: async (member, rest) => {
         const parked = this.#submitOne(member);
-        await bypass?.during(parked, member, rest);
+        await bypass.during(parked, member, rest);
         return await parked;
       },
       pause: () => this.#caller.pause(backoff.nextDelay(this.#lastError)),

@@ -21,7 +21,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 type Entry = (Member, proto::TaskSpec);
 
 /// By the name of a sequence, the tenants with a task that waits.
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Held(HashMap<String, HashSet<String>>);
 
 impl Held {
@@ -48,6 +48,24 @@ fn sequence_of((member, task): &Entry) -> Option<[String; 2]> {
     }
 }
 
+/// Removes the tasks that may bypass, and holds the sequences of the others.
+fn take_free(kept: &mut Vec<Entry>, held: &mut Held) -> Vec<Entry> {
+    let (mut staying, mut has_dependent) = (Vec::new(), false);
+    for entry @ (member, task) in kept.iter().rev() {
+        let has_deps = !task.deps.is_empty();
+        has_dependent |= has_deps;
+        let stays = member.met_full_pool() || has_deps || (has_dependent && member.is_keyed);
+        if stays {
+            held.extend(sequence_of(entry));
+        }
+        staying.push(stays);
+    }
+    kept.extract_if(.., |entry| {
+        staying.pop() == Some(false) && sequence_of(entry).is_none_or(|one| !held.contains(&one))
+    })
+    .collect()
+}
+
 /// The tasks of a queued request during a bypass. Those that are left return when this is dropped.
 struct Taken<'a> {
     batcher: &'a PoolBatcher,
@@ -55,26 +73,6 @@ struct Taken<'a> {
     index: &'a mut usize,
     kept: Vec<Entry>,
     free: Batch,
-}
-
-impl Taken<'_> {
-    /// Frees the tasks that may bypass, and holds the sequences of the others.
-    fn divide(&mut self, held: &mut Held) {
-        let (mut staying, mut has_dependent) = (Vec::new(), false);
-        for entry @ (member, task) in self.kept.iter().rev() {
-            let has_deps = !task.deps.is_empty();
-            has_dependent |= has_deps;
-            let stays = member.met_full_pool() || has_deps || (has_dependent && member.is_keyed);
-            if stays {
-                held.extend(sequence_of(entry));
-            }
-            staying.push(stays);
-        }
-        self.free.entries.extend(self.kept.extract_if(.., |entry| {
-            staying.pop() == Some(false)
-                && sequence_of(entry).is_none_or(|one| !held.contains(&one))
-        }));
-    }
 }
 
 impl Drop for Taken<'_> {
@@ -102,79 +100,101 @@ impl Drop for Taken<'_> {
 
 impl PoolBatcher {
     /// Sends the tasks that go alone, and lets other sequences pass while they wait.
-    pub(super) async fn send_with_bypass(self: &Arc<Self>, unsettled: &mut Unsettled) {
+    /// Only a request of the sequenced lane `has_queue` that waits for it.
+    pub(super) async fn send_with_bypass(
+        self: &Arc<Self>,
+        unsettled: &mut Unsettled,
+        has_queue: bool,
+    ) {
         let Unsettled { alone, batch, later } = unsettled;
-        if !self.find_sequences(alone.make_contiguous()).await {
-            return self.send_alone(alone).await;
-        }
-        let mut held = Held::default();
-        held.extend(alone.iter().filter_map(sequence_of));
+        let known: Vec<_> = alone.iter().filter_map(sequence_of).collect();
+        let places: Vec<_> = alone
+            .iter()
+            .filter_map(|(member, _)| Some((member.place.clone()?, member.ends_at)))
+            .collect();
         let ended = Notify::new();
         let parked = async {
             self.send_alone(alone).await;
             ended.notify_one();
         };
         let bypasses = async {
-            let mut next = self.state().bypass_at.unwrap_or_else(Instant::now);
+            let mut next = if has_queue {
+                self.state().bypass_at.unwrap_or_else(Instant::now)
+            } else {
+                Instant::now() + PAUSE_MIN
+            };
             while timeout_at(next, ended.notified()).await.is_err() {
                 let began = Instant::now();
-                let is_decided = self.bypass(held.clone(), [&batch.entries, later]).await;
+                let (mut held, mut is_known) = (Held::default(), true);
+                held.extend(known.iter().cloned());
+                for (place, ends_at) in &places {
+                    is_known = is_known && place.find_sequence(&self.caller, *ends_at).await;
+                    held.extend(place.sequence());
+                }
+                let is_decided =
+                    is_known && self.bypass(held, batch, later, has_queue).await == Some(true);
                 let pause = if is_decided { began.elapsed() * PAUSE_FACTOR } else { PAUSE_MAX };
                 next = Instant::now() + pause.clamp(PAUSE_MIN, PAUSE_MAX);
-                self.state().bypass_at = Some(next);
+                if has_queue {
+                    self.state().bypass_at = Some(next);
+                }
             }
         };
         tokio::join!(parked, bypasses);
     }
 
-    /// Tries the queued tasks that are first in their sequences; false after a failure.
-    async fn bypass(self: &Arc<Self>, mut held: Held, ahead: [&[Entry]; 2]) -> bool {
-        let count = self.state().sequenced.queue.len();
-        if count == 0 {
-            return true;
-        }
-        for entries in ahead {
-            if !self.find_sequences(entries).await {
-                return false;
-            }
-            held.extend(entries.iter().filter_map(sequence_of));
-        }
-        let (mut index, mut is_decided) = (0, true);
+    /// Calls `try_free` for the rest of a request, and then for the queued ones.
+    async fn bypass(
+        self: &Arc<Self>,
+        mut held: Held,
+        batch: &mut Batch,
+        later: &mut Vec<Entry>,
+        has_queue: bool,
+    ) -> Option<bool> {
+        // Both parts stay in the flight, which requeues them if its runtime ends.
+        later.splice(..0, batch.entries.drain(..));
+        let own = self.try_free(later, batch, &mut held).await;
+        std::mem::swap(&mut batch.entries, later);
+        let count = if has_queue { self.state().sequenced.queue.len() } else { 0 };
+        let (mut index, mut is_decided) = (0, own?);
         for _ in 0..count {
             let kept = std::mem::take(&mut self.state().sequenced.queue[index].entries);
             let mut taken =
                 Taken { batcher: self, index: &mut index, kept, free: Batch::default() };
-            for (member, _) in taken.kept.extract_if(.., |(member, _)| member.is_gone()) {
-                member.settle(Err(out_of_time("submit", None)));
-            }
-            if !self.find_sequences(&taken.kept).await {
-                return false;
-            }
-            taken.divide(&mut held);
-            self.try_send(&mut taken.free).await;
-            let left = &mut taken.free.entries;
-            is_decided &= left.first().is_none_or(|(member, _)| member.met_full_pool());
-            held.extend(left.iter().filter_map(sequence_of));
-            for (member, task) in left.drain(..) {
-                if member.may_exist() {
-                    member.will_resend();
-                }
-                taken.kept.push((Member { goes_alone: false, ..member }, task));
-            }
+            is_decided &= self.try_free(&mut taken.kept, &mut taken.free, &mut held).await?;
         }
-        is_decided
+        Some(is_decided)
     }
 
-    /// False if the sequence of a task stays unknown.
-    async fn find_sequences(&self, entries: &[Entry]) -> bool {
-        for (member, _) in entries {
+    /// Tries the tasks that are first in their sequences, which are in `free` meanwhile.
+    /// Returns false after a failure, and `None` if the sequence of a task stays unknown.
+    async fn try_free(
+        self: &Arc<Self>,
+        kept: &mut Vec<Entry>,
+        free: &mut Batch,
+        held: &mut Held,
+    ) -> Option<bool> {
+        for (member, _) in kept.extract_if(.., |(member, _)| member.is_gone()) {
+            member.settle(Err(out_of_time("submit", None)));
+        }
+        for (member, _) in kept.iter() {
             if let Some(place) = &member.place
-                && place.may_have_sequence(&self.caller, member.ends_at).await
-                && place.is_unknown()
+                && !place.find_sequence(&self.caller, member.ends_at).await
             {
-                return false;
+                return None;
             }
         }
-        true
+        free.entries = take_free(kept, held);
+        self.try_send(free).await;
+        let left = &mut free.entries;
+        let is_decided = left.first().is_none_or(|(member, _)| member.met_full_pool());
+        held.extend(left.iter().filter_map(sequence_of));
+        for (member, task) in left.drain(..) {
+            if member.may_exist() {
+                member.will_resend();
+            }
+            kept.push((Member { goes_alone: false, ..member }, task));
+        }
+        Some(is_decided)
     }
 }
