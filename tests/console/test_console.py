@@ -331,9 +331,24 @@ async def test_the_keyboard_is_enough(visit: Callable[..., Any]) -> None:
     await tab.go("", "Overview")
     await tab.page.keyboard.press("g")
     await tab.page.keyboard.press("t")
-    await tab.page.get_by_role("heading", name="Tasks").wait_for()
+    await tab.page.get_by_role("heading", name="Tasks", level=1).wait_for()
     await tab.page.keyboard.press("/")
     await expect(tab.page.get_by_role("searchbox")).to_be_focused()
+
+
+async def test_keys_work_as_soon_as_the_page_appears(visit: Callable[..., Any]) -> None:
+    """Neither the keys nor the change of address are lost before the first paint."""
+    tab: Visit = await visit(CONFIG)
+    await tab.page.add_init_script("""
+        new MutationObserver((_, observer) => {
+          if (!document.querySelector("nav")) return;
+          observer.disconnect();
+          for (const key of "gt")
+            document.body.dispatchEvent(new KeyboardEvent("keydown", { key, bubbles: true }));
+        }).observe(document, { childList: true, subtree: true });
+    """)
+    await tab.go("", "Tasks")
+    assert tab.page.url.endswith("#/tasks")
 
 
 async def test_the_files_come_with_a_strict_policy_and_without_a_credential(

@@ -1,6 +1,6 @@
 // Who looks, which page they see, and how they get to others.
 
-import { render, useEffect, useState } from "./lib/preact.js";
+import { render, useEffect, useLayoutEffect, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, session } from "./api.js";
 import { RETRY_MS } from "./hooks.js";
@@ -100,7 +100,7 @@ function Theme() {
 function Console({ server, onLeave }) {
   const [at, setAt] = useState(place());
   const [menu, setMenu] = useState(false);
-  useEffect(() => {
+  useLayoutEffect(() => {
     function moved() {
       setAt(place());
       if (document.activeElement?.tagName === "SELECT") return;
@@ -131,9 +131,9 @@ function Console({ server, onLeave }) {
       <${current.page} key=${at.parts.join("/")} who=${server.who} shards=${server.shards} parts=${at.parts} values=${at.values}/><//><//></main>`;
 }
 
-// "g" and a letter goes to a page, "/" to the first field.
+// "g" and a letter goes to a page, "/" to the first field. It listens before the first paint.
 function useKeys(pages) {
-  useEffect(() => {
+  useLayoutEffect(() => {
     let waiting = false;
     function pressed(event) {
       if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, select, textarea, dialog")) return;
