@@ -32,8 +32,8 @@ from cronoq import (
 )
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.client import _pool_batcher
+from cronoq.client._batch import Member
 from cronoq.client._coalesce import BATCHERS_KEPT
-from cronoq.client._pool_batcher import Member
 from cronoq.errors import (
     DeadlineError,
     InvalidFieldError,

@@ -79,13 +79,13 @@ from cronoq.views import (
     TaskResult,
 )
 
+from ._batch import Member
 from ._coalesce import SubmitCoalescer
 from ._columns import EncodedTask, as_columns, as_rows
 from ._figure_calls import FigureCalls
 from ._gaps import SequencePlaces
 from ._kind_calls import KindCalls
 from ._pages import TaskPages, run_bulk
-from ._pool_batcher import Member
 from ._snapshots import NextChunk, in_chunks, original_of, snapshot
 from ._waits import SharedWaits
 from ._watch import watch_events

@@ -24,9 +24,10 @@ from cronoq.transport._calls import (
     Caller,
 )
 
+from ._batch import Member, SubmitCall
 from ._columns import SpecEncoder
 from ._gaps import SequencePlaces
-from ._pool_batcher import Member, PoolBatcher, SubmitCall
+from ._pool_batcher import PoolBatcher
 from ._snapshots import NextChunk
 
 # Pools beyond which those are forgotten for which nothing is under way.

@@ -19,7 +19,7 @@ import asyncio
 import collections
 import contextlib
 import functools
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine
 from typing import Any
 
 from google.rpc import status_pb2
@@ -48,8 +48,8 @@ from cronoq.transport._calls import (
 from cronoq.transport._connection import client_closed
 from cronoq.transport._status import status_error
 
-from ._columns import NOTHING, EncodedTask, as_columns, as_rows
-from ._gaps import SequencePlace
+from ._batch import Batch, HeldSequences, Member, settle_columns, settle_rows
+from ._columns import as_columns, as_rows
 
 IN_FLIGHT_MAX = 2
 # Full requests gain nothing from waiting, and more of them keep a server busy during its commits.
@@ -73,102 +73,6 @@ BYPASS_PAUSE_MIN_S = 0.05
 BYPASS_PAUSE_MAX_S = 1.0
 
 
-class SubmitCall(asyncio.Future[None]):
-    """One caller's submit of any number of tasks: done when all have their outcomes."""
-
-    __slots__ = ("ends_at", "open")
-
-    ends_at: float
-    open: int
-
-
-class Member(EncodedTask, eq=False):
-    """One task's place in a request; its `outcome` becomes its id or the error that refused it."""
-
-    call: SubmitCall
-    outcome: int | Exception | None = None
-    duplicate: bool = False
-    queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
-    found_no_room: bool = False  # It was refused itself, and not for a task before it.
-    may_exist: bool = False  # A request with the task is unanswered, or was lost.
-    place: SequencePlace | None = None
-    is_ordered: bool = False  # Its kind gives it a sequence, or may do so.
-
-    async def find_order(self, caller: Caller) -> None:
-        if self.place is not None and self.place.pool.declared != {} and self.outcome is None:
-            left_s = self.call.ends_at - self.call.get_loop().time()
-            self.is_ordered |= await self.place.may_have_sequence(caller, left_s)
-
-    def settle(self, outcome: int | Exception) -> None:
-        if self.outcome is None:
-            self.outcome = outcome
-            if type(outcome) is int:
-                self.payload, self.own = b"", NOTHING  # Members stay until the list is through.
-            elif self.place is not None and isinstance(outcome, Exception):
-                self.place.note_failure(outcome)
-            call = self.call
-            call.open -= 1
-            if not call.open and not call.done():
-                call.set_result(None)
-
-    def refuse_if_behind_gap(self) -> None:
-        if self.place is not None and (refusal := self.place.refusal()) is not None:
-            self.settle(refusal)
-
-
-class _Held:
-    """The sequences with a task that waits."""
-
-    def __init__(self) -> None:
-        self._exact: set[tuple[str, str]] = set()
-        self._names: set[str] = set()
-
-    def add(self, members: Iterable[Member]) -> None:
-        new = {(m.place or m).sequence for m in members if m.outcome is None and not m.call.done()}
-        self._exact |= new
-        self._names.update(name for _, name in new if name)
-
-    def has(self, tenant: str, name: str) -> bool:
-        """An empty tenant matches every tenant, since the server may fill in the credential's."""
-        exact = self._exact
-        return name in self._names and (
-            not tenant or (tenant, name) in exact or ("", name) in exact
-        )
-
-
-class _Batch:
-    """The tasks of one request, in order."""
-
-    __slots__ = ("is_sequenced", "members", "needs_backoff", "size")
-
-    def __init__(self, members: Iterable[Member] = (), *, is_sequenced: bool = False) -> None:
-        self.members = list(members)
-        self.size = 0
-        self.is_sequenced = is_sequenced
-        self.needs_backoff = False  # Before the next try.
-
-    def keep_open(self) -> None:
-        """Drops the members that have an outcome, or whose caller gave up."""
-        self.members = [m for m in self.members if m.outcome is None and not m.call.done()]
-
-    def take_free(self, held: _Held) -> list[Member]:
-        """Removes the tasks that may bypass, and adds the sequences of the others to `held`."""
-        self.keep_open()
-        staying, has_dependent = set(), False
-        for member in reversed(self.members):
-            has_deps = bool(member.template.message.deps)
-            has_dependent |= has_deps
-            if member.found_no_room or has_deps or (has_dependent and member.key):
-                staying.add(member)
-        held.add(staying)
-        members, self.members = self.members, []
-        free: list[Member] = []
-        for member in members:
-            stays = member in staying or held.has(*(member.place or member).sequence)
-            (self.members if stays else free).append(member)
-        return free
-
-
 class PoolBatcher:
     """Joins the submits of one event loop to one pool into requests."""
 
@@ -178,14 +82,14 @@ class PoolBatcher:
         self._loop = loop
         self._count_max = options.max_tasks_per_batch
         self._size_max = options.max_message_bytes // 2
-        self._queue: collections.deque[_Batch] = collections.deque()
-        self._open: _Batch | None = None
+        self._queue: collections.deque[Batch] = collections.deque()
+        self._open: Batch | None = None
         self._is_scheduled = False
-        self._in_flight: set[_Batch] = set()
+        self._in_flight: set[Batch] = set()
         self._parked: collections.deque[Member] = collections.deque()
         self._parked_count = self._parked_bytes = 0
         self._was_unparked = asyncio.Event()
-        self._bypassing: _Batch | None = None
+        self._bypassing: Batch | None = None
         self._bypass_at = 0.0
         self._knows_many = self._knows_columns = True
         self._has_left = asyncio.Event()
@@ -212,7 +116,7 @@ class PoolBatcher:
             or len(batch.members) + len(members) > self._count_max
             or batch.size + size > self._size_max
         ):
-            batch = self._open = _Batch()
+            batch = self._open = Batch()
             self._queue.append(batch)
         batch.members += members
         batch.size += size
@@ -229,7 +133,7 @@ class PoolBatcher:
             or len(batch.members) >= self._count_max
             or batch.size + size > self._size_max
         ):
-            batch = self._open = _Batch()
+            batch = self._open = Batch()
             self._queue.append(batch)
             self._schedule()
             is_ahead = self._has_backlog() or self._parked_bytes > PARKED_BYTES_MAX
@@ -299,7 +203,7 @@ class PoolBatcher:
         task.add_done_callback(self._running.discard)
         return task
 
-    def _requeue_unstarted(self, batch: _Batch, _task: asyncio.Task[None]) -> None:
+    def _requeue_unstarted(self, batch: Batch, _task: asyncio.Task[None]) -> None:
         """A task that is cancelled before its start, as at a shutdown, runs no `finally` block."""
         if batch in self._in_flight:
             self._in_flight.remove(batch)
@@ -308,7 +212,7 @@ class PoolBatcher:
                 self._queue.appendleft(batch)
             self._schedule()
 
-    async def _send(self, batch: _Batch) -> None:
+    async def _send(self, batch: Batch) -> None:
         try:
             backoff = BackoffSeries(self._caller.options)
             while batch.members:
@@ -330,7 +234,7 @@ class PoolBatcher:
                 self._last_error = None  # It says nothing about later submits.
             self._schedule()
 
-    async def _submit_with_bypass(self, batch: _Batch) -> None:
+    async def _submit_with_bypass(self, batch: Batch) -> None:
         """Sends the first task alone, and lets other sequences pass while it waits."""
         parked = self._spawn(self._submit_alone(batch.members[0]))
         while True:
@@ -340,7 +244,7 @@ class PoolBatcher:
                 return parked.result()
             began, is_decided = self._loop.time(), True
             if self._bypassing is None and not self._may_send():
-                part = self._bypassing = _Batch()
+                part = self._bypassing = Batch()
                 self._in_flight.add(part)
                 try:
                     is_decided = await self._bypass(part, batch)
@@ -353,13 +257,13 @@ class PoolBatcher:
             pause_s = (now - began) * BYPASS_PAUSE_FACTOR if is_decided else BYPASS_PAUSE_MAX_S
             self._bypass_at = now + min(max(pause_s, BYPASS_PAUSE_MIN_S), BYPASS_PAUSE_MAX_S)
 
-    async def _bypass(self, part: _Batch, own: _Batch) -> bool:
+    async def _bypass(self, part: Batch, own: Batch) -> bool:
         """Tries the waiting tasks that are first in their sequences; False after a failure."""
         queued = list(self._queue)
         ahead = [member for batch in self._in_flight for member in batch.members]
         if not await self._find_sequences(ahead):
             return False
-        held, is_decided = _Held(), True
+        held, is_decided = HeldSequences(), True
         held.add(set(ahead).difference(own.members[1:]))
         for batch in own, *queued:
             if not await self._find_sequences(batch.members):
@@ -377,13 +281,13 @@ class PoolBatcher:
                 self._put_back(batch, left, kept)
         return is_decided
 
-    def _put_back(self, batch: _Batch, left: list[Member], index: int) -> None:
+    def _put_back(self, batch: Batch, left: list[Member], index: int) -> None:
         batch.is_sequenced = True
         batch.members[index:index] = left
         if len(batch.members) > self._count_max:
             count = index + len(left)
             front, batch.members = batch.members[:count], batch.members[count:]
-            self._queue.insert(self._queue.index(batch), _Batch(front, is_sequenced=True))
+            self._queue.insert(self._queue.index(batch), Batch(front, is_sequenced=True))
 
     def _drop_empty(self) -> None:
         count = len(self._queue)
@@ -403,7 +307,7 @@ class PoolBatcher:
                     return False
         return True
 
-    async def _try(self, batch: _Batch) -> None:
+    async def _try(self, batch: Batch) -> None:
         """Sends once and leaves in the batch what has to be sent again."""
         if not await self._stop_at_gaps(batch):
             batch.needs_backoff = True
@@ -451,7 +355,7 @@ class PoolBatcher:
                 await self._find_order(batch)
             self._refused(batch, errors)
 
-    async def _stop_at_gaps(self, batch: _Batch) -> bool:
+    async def _stop_at_gaps(self, batch: Batch) -> bool:
         """Drops the tasks that must not pass a failed one; False if those are not known yet."""
         may_have_settled, is_known = batch.is_sequenced, True
         error: CronoqError | None = None
@@ -475,7 +379,7 @@ class PoolBatcher:
             batch.keep_open()
         return is_known
 
-    async def _find_order(self, batch: _Batch) -> None:
+    async def _find_order(self, batch: Batch) -> None:
         """Marks the tasks that must stay in order, before those of a request part."""
         for member in batch.members:
             await member.find_order(self._caller)
@@ -489,11 +393,11 @@ class PoolBatcher:
         if in_columns:
             response = await channel.unary(SUBMIT_TASKS, as_columns(members), timeout)
             self._knows_columns = True  # The server may have been upgraded.
-            return _settle_columns(members, response)
+            return settle_columns(members, response)
         rows = as_rows(members, tasks_pb2.SubmitManyRequest())
-        return _settle_rows(members, await channel.unary(SUBMIT_MANY, rows, timeout))
+        return settle_rows(members, await channel.unary(SUBMIT_MANY, rows, timeout))
 
-    def _without_columns(self, batch: _Batch, error: UnsupportedError) -> None:
+    def _without_columns(self, batch: Batch, error: UnsupportedError) -> None:
         """Leaves the tasks that an older server can take in rows."""
         self._knows_columns = batch.is_sequenced = False
         for member in batch.members:
@@ -501,7 +405,7 @@ class PoolBatcher:
                 member.settle(no_sequences(error))
         batch.keep_open()
 
-    def _failed(self, batch: _Batch, error: CronoqError) -> None:
+    def _failed(self, batch: Batch, error: CronoqError) -> None:
         if isinstance(error, TooLargeError | BatchTooLargeError) and len(batch.members) > 1:
             # The server's limits are below this client's; each task may fit alone.
             if batch.is_sequenced:
@@ -520,7 +424,7 @@ class PoolBatcher:
         # Any other answer came from a server that is there.
         self._last_error = error if isinstance(error, UnavailableError) else None
 
-    def _refused(self, batch: _Batch, errors: dict[int, CronoqError]) -> None:
+    def _refused(self, batch: Batch, errors: dict[int, CronoqError]) -> None:
         again = []
         full: dict[tuple[str, str], QueueFullError] = {}
         for index, error in errors.items():
@@ -547,15 +451,15 @@ class PoolBatcher:
         if batch.is_sequenced:
             self._divide(batch, RESEND_MAX)
 
-    def _divide(self, batch: _Batch, count: int) -> None:
+    def _divide(self, batch: Batch, count: int) -> None:
         """Keeps `count` members; the others go next, in requests of that size."""
         if batch is self._bypassing:
             return  # Its tasks return to their own place in the queue.
         members, batch.members = batch.members, batch.members[:count]
         for start in reversed(range(count, len(members), count)):
-            self._queue.appendleft(_Batch(members[start : start + count], is_sequenced=True))
+            self._queue.appendleft(Batch(members[start : start + count], is_sequenced=True))
 
-    def _park_all(self, batch: _Batch) -> None:
+    def _park_all(self, batch: Batch) -> None:
         for member in batch.members:
             self._park(member)
         batch.members = []
@@ -584,7 +488,7 @@ class PoolBatcher:
     async def _submit_alone(self, member: Member) -> None:
         """Sends a task in a call that waits for capacity."""
         backoff = BackoffSeries(self._caller.options)
-        while not await self._stop_at_gaps(_Batch([member])):  # noqa: ASYNC110 - a retry
+        while not await self._stop_at_gaps(Batch([member])):  # noqa: ASYNC110 - a retry
             await asyncio.sleep(backoff.next_delay(self._last_error))
         call = member.call
         if member.outcome is not None or call.done():
@@ -640,7 +544,7 @@ class PoolBatcher:
         await asyncio.gather(*self._running, return_exceptions=True)
 
 
-def _fail_newer(batch: _Batch, error: UnsupportedError) -> None:
+def _fail_newer(batch: Batch, error: UnsupportedError) -> None:
     """Leaves the tasks that need less than the version which the server has refused."""
     version = int(error.details["protocol"])
     newer = [m for m in batch.members if needs.of_task_spec(m.template.message).version >= version]
@@ -657,28 +561,3 @@ def _with_advice(error: CronoqError) -> CronoqError:
     advised = type(error)(text, reason=error.reason, details=error.details)
     advised.__cause__ = error.__cause__
     return advised
-
-
-def _settle_rows(
-    members: list[Member], response: tasks_pb2.SubmitManyResponse
-) -> dict[int, status_pb2.Status]:
-    refused = {}
-    for index, (member, outcome) in enumerate(zip(members, response.outcomes, strict=True)):
-        if outcome.HasField("response"):
-            admitted = outcome.response
-            member.duplicate = admitted.duplicate
-            member.settle(admitted.id)
-        else:
-            refused[index] = outcome.error
-    return refused
-
-
-def _settle_columns(
-    members: list[Member], response: tasks_pb2.SubmitColumnsResponse
-) -> dict[int, status_pb2.Status]:
-    for index in response.duplicates:
-        members[index].duplicate = True
-    for member, task_id in zip(members, response.ids[:], strict=True):
-        if task_id:
-            member.settle(task_id)
-    return {error.index: error.status for error in response.errors}
