@@ -257,5 +257,5 @@ func ExampleTransformingCodec() {
 	}
 	_, contentType, err := codec.Encode(strings.Repeat("long", 1000))
 	fmt.Println(contentType, err)
-	// Output: application/msgpack;transform=zlib <nil>
+	// Output: application/msgpack;form=plain;transform=zlib <nil>
 }

@@ -132,7 +132,7 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	if err != nil {
 		return err
 	}
-	text, err := marshalJSON(jsonValueOf(plain))
+	text, err := marshalJSON(jsonValueOf(plain, asFraction))
 	if err == nil {
 		err = json.Unmarshal(text, into.Addr().Interface())
 	}
@@ -143,27 +143,52 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	return err
 }
 
+// readWholeFloats offers 10 to an UnmarshalJSON that has refused 10.0, and reports whether it took that.
+// JSON reads an integer into `any` as a float64, which MessagePack then sends as a float.
+func readWholeFloats(raw []byte, into reflect.Value) bool {
+	plain, err := newMsgpackReader(raw, jsonForms).DecodeInterface()
+	if err != nil {
+		return false
+	}
+	isChanged := false
+	text, err := marshalJSON(jsonValueOf(plain, func(whole float64) any {
+		if math.Abs(whole) > 1<<53 { // It may have been rounded.
+			return asFraction(whole)
+		}
+		isChanged = true
+		return int64(whole)
+	}))
+	if err != nil || !isChanged {
+		return false
+	}
+	into.SetZero()
+	return json.Unmarshal(text, into.Addr().Interface()) == nil
+}
+
+// asFraction keeps a whole float apart from an integer: 10.0.
+func asFraction(whole float64) any { return json.Number(strconv.FormatFloat(whole, 'f', 1, 64)) }
+
 // jsonValueOf changes an untyped value in place into one that encoding/json can write.
-func jsonValueOf(value any) any {
+func jsonValueOf(value any, wholeFloat func(float64) any) any {
 	switch value := value.(type) {
 	case time.Time:
 		return value.UTC()
 	case float64:
-		if value == math.Trunc(value) && math.Abs(value) < 1e21 { // It stays a fraction: 10.0.
-			return json.Number(strconv.FormatFloat(value, 'f', 1, 64))
+		if value == math.Trunc(value) && math.Abs(value) < 1e21 {
+			return wholeFloat(value)
 		}
 	case []any:
 		for index, item := range value {
-			value[index] = jsonValueOf(item)
+			value[index] = jsonValueOf(item, wholeFloat)
 		}
 	case map[string]any:
 		for name, item := range value {
-			value[name] = jsonValueOf(item)
+			value[name] = jsonValueOf(item, wholeFloat)
 		}
 	case map[any]any:
 		byName := make(map[string]any, len(value))
 		for key, item := range value {
-			byName[fmt.Sprint(key)] = jsonValueOf(item)
+			byName[fmt.Sprint(key)] = jsonValueOf(item, wholeFloat)
 		}
 		return byName
 	}

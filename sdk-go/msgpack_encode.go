@@ -55,7 +55,7 @@ func (c MsgpackCodec) encode(value any) ([]byte, string, error) {
 	if err := refuseOrWarn(writer.loss, reflect.TypeOf(value), c.Strict); err != nil {
 		return nil, "", err
 	}
-	contentType := msgpackType
+	contentType := msgpackType + ";" + plainFormParameter
 	if writer.usedJSON {
 		contentType = jsonFormType
 	}

@@ -23,7 +23,7 @@ const jsonFormType = msgpackType + ";" + jsonFormParameter
 
 const jsonFormParameter = "form=json"
 
-// plainFormParameter comes from the other SDKs. Their programs may mean either form, so 10 is a warning.
+// plainFormParameter is on all other MessagePack from an SDK. Its sender may mean either form, so 10 is a warning.
 const plainFormParameter = "form=plain"
 
 // msgpackForms says what a reader does with a value that both forms read, and differently.
@@ -54,7 +54,16 @@ func formsOf(contentType string, isStrict bool) msgpackForms {
 
 // readEitherForm reads one value of a type whose two forms may differ.
 func (r msgpackReader) readEitherForm(raw []byte, into reflect.Value) error {
-	forms, err := r.forms, r.readJSONForm(raw, into)
+	jsonErr := r.readJSONForm(raw, into)
+	err := preferLibraryForm(raw, into, r.forms, jsonErr)
+	if jsonErr != nil && err != nil && infoOf(into.Type()).readsJSON && readWholeFloats(raw, into) {
+		return nil
+	}
+	return err
+}
+
+// preferLibraryForm replaces what the JSON form gave, a value or err, if the library may have written raw.
+func preferLibraryForm(raw []byte, into reflect.Value, forms msgpackForms, err error) error {
 	if forms == jsonForms || (err == nil && msgpcode.IsString(raw[0]) && writesAs(raw, into)) {
 		return err
 	}

@@ -329,3 +329,41 @@ func TestMsgpackReadsInterfacesWithoutPanicking(t *testing.T) {
 		}
 	}
 }
+
+// A generated caller has `any` where the handler has a type with two forms.
+func TestMsgpack_MarksAWholeNumberAsDoubtful(t *testing.T) {
+	for _, value := range []any{10, struct{ Tip any }{10}, struct{ Tip int }{10}} {
+		_, contentType, err := MsgpackCodec{}.Encode(value)
+		if err != nil || formsOf(contentType, false) != doubtfulForms {
+			t.Errorf("%v: got %s, %v", value, contentType, err)
+		}
+	}
+}
+
+// boxed reads its value only through UnmarshalJSON, as option types do.
+type boxed[T any] struct{ value T }
+
+func (b *boxed[T]) UnmarshalJSON(text []byte) error { return json.Unmarshal(text, &b.value) }
+
+// An integer that JSON has read into `any` is a float64 when it is sent on.
+func TestMsgpack_GivesUnmarshalJSONAWholeFloatAsAnInteger(t *testing.T) {
+	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}, MsgpackCodec{Strict: true}} {
+		var got struct {
+			Count  boxed[int64]
+			Nested boxed[map[string][]int]
+			Raw    json.RawMessage
+		}
+		err := recode(codec, map[string]any{"Count": 2.0, "Nested": map[string]any{"a": []any{0.0, -1e9}}, "Raw": 2.0}, &got)
+		if text := fmt.Sprint(got.Count, got.Nested); err != nil || text != "{2} {map[a:[0 -1000000000]]}" {
+			t.Errorf("%#v: got %s, %v", codec, text, err)
+		}
+		if _, isMsgpack := codec.(MsgpackCodec); isMsgpack && string(got.Raw) != "2.0" {
+			t.Errorf("a type that takes the fraction got %s", got.Raw)
+		}
+	}
+	for _, inexact := range []float64{2.5, 1 << 60} {
+		if err := recode(MsgpackCodec{}, inexact, new(boxed[int64])); !errors.Is(err, ErrPayload) {
+			t.Errorf("%v: got %v", inexact, err)
+		}
+	}
+}
