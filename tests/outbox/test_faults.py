@@ -1,5 +1,6 @@
 """Leaders that die, and databases that are pooled, sick or promoted."""
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -12,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from cronoq import TaskUnknownError
+from cronoq_server.outbox.database import Database
+from cronoq_server.stores.postgres import session
 from tests.api.conftest import ANY_PORT
 from tests.api.web import browsing
 from tests.api.webhooks.receiver import receiving
@@ -139,6 +142,25 @@ async def test_behind_a_pooler(shop, pooler, caplog):
         assert await task_keys(client) == keys
         assert await client.drop_outbox("shop", None) == 1
     assert "is down" not in caplog.text
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+async def test_an_abandoned_query_stops_waiting_for_a_lock(shop, pooler, monkeypatch, is_pooled):
+    """Each timeout would otherwise take one more connection from the application."""
+    monkeypatch.setattr(session, "CANCEL_WITHIN_S", 60)
+    key = await shop.submit()
+    waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+    url = shop.url("relay", pooler if is_pooled else None)
+    with contextlib.closing(Database(url, 60)) as database:
+        await shop.admin.execute("BEGIN; LOCK cronoq_outbox.tasks")
+        lookup = asyncio.create_task(database.find([key]))
+        await eventually(lambda: shop.app.fetchval(waiting))
+        lookup.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await lookup
+        assert await shop.app.fetchval(waiting) == 0
+        await shop.admin.execute("COMMIT")
+        assert [entry.key for entry in await database.find([key])] == [key]
 
 
 async def test_a_row_that_returns_without_its_task_keeps_its_webhook_id(shop):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -19,7 +19,7 @@ from cronoq_server.stores.base import (
     Unusable,
 )
 from cronoq_server.stores.forks import lineage_of
-from cronoq_server.stores.postgres import PostgresStore
+from cronoq_server.stores.postgres import PostgresStore, session
 from cronoq_server.stores.postgres.session import (
     ManagedConnection,
     PostgresSettings,
@@ -366,3 +366,22 @@ async def test_a_connection_that_opens_after_the_close_is_ended():
         await managed.run(work)
     connection.terminate.assert_called_once()
     work.assert_not_called()
+
+
+async def test_a_cancelled_read_stops_waiting_for_a_lock(place: PostgresPlace) -> None:
+    """Each caller that gives up would otherwise keep one of the database's connections."""
+    store, _ = await written(place, inserted(1))
+    waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'cronoq_ends'::regclass"
+    locker = await connect(place.settings, place.settings.url, "maintenance")
+    try:
+        await locker.execute("BEGIN; LOCK cronoq_ends")
+        read = asyncio.create_task(store.load_tasks([1]))
+        while not await place.execute(waiting):
+            assert not read.done()
+        read.cancel()
+        with patch.object(session, "CANCEL_WITHIN_S", 60), pytest.raises(asyncio.CancelledError):
+            await read
+        assert not await place.execute(waiting)
+    finally:
+        await locker.close()
+    assert ids(await store.load_tasks([1])) == [1]

@@ -31,7 +31,13 @@ from cronoq_server.stores.postgres.hosts import (
     route_to,
     store_locations,
 )
-from cronoq_server.stores.postgres.session import ENCODINGS, FAULTS, Connection, reporting_loss
+from cronoq_server.stores.postgres.session import (
+    ENCODINGS,
+    FAULTS,
+    Connection,
+    reporting_loss,
+    stop_statement,
+)
 from cronoq_server.stores.postgres.url import Target, parse_url
 
 T = TypeVar("T")
@@ -549,7 +555,7 @@ class Database:
             is_new = self._connection is None
             try:
                 connection = self._connection or await self._connect()
-                async with asyncio.timeout(self._timeout_s):
+                async with _time_limit(connection, self._timeout_s):
                     with reporting_loss(connection):
                         if is_new:
                             session = await connection.fetchrow(_SESSION)
@@ -593,6 +599,17 @@ async def _attempt(target: Target, dsn: str) -> Reached:
             connection.terminate()
             raise
     return Reached(connection, instance)
+
+
+@asynccontextmanager
+async def _time_limit(connection: Connection, timeout_s: float) -> AsyncIterator[None]:
+    """A timeout that also stops the statement, which has no `statement_timeout`."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except (TimeoutError, asyncio.CancelledError):
+        await stop_statement(connection)
+        raise
 
 
 async def _past_unreadable_rows(

@@ -19,7 +19,7 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -55,6 +55,9 @@ VERSION_MIN = 14
 
 ENCODINGS = ("UTF8", "SQL_ASCII")
 """The database encodings that hold any text; the second stores bytes unconverted."""
+
+CANCEL_WITHIN_S = 1.0
+"""How long cancelled work waits for the server to stop its statement."""
 
 _SETTING_MAX = (1 << 31) - 1
 _POOLER = (
@@ -336,6 +339,18 @@ def reporting_loss(connection: Connection) -> Iterator[None]:
         raise
 
 
+async def stop_statement(connection: Connection) -> None:
+    """Lets a cancellation reach the server; call it before closing the connection.
+
+    A session that waits for a lock or a standby does not notice that its client has left. asyncpg
+    sends a cancel request in the background, which `terminate` discards and the next query awaits.
+    So does `close`, but before asyncpg 0.32 it leaves the socket open if it is interrupted.
+    """
+    with suppress(*FAULTS), reporting_loss(connection):
+        async with asyncio.timeout(CANCEL_WITHIN_S):
+            await connection.execute("SELECT")
+
+
 @asynccontextmanager
 async def prepared(connection: Connection) -> AsyncIterator[None]:
     """Closes a new connection if the setup inside the context fails.
@@ -438,8 +453,12 @@ class ManagedConnection:
         has_worked: Whether any work was ever done over it.
     """
 
-    def __init__(self, open_connection: Callable[[], Awaitable[Connection]]) -> None:
+    def __init__(
+        self, open_connection: Callable[[], Awaitable[Connection]], *, stops_statements: bool = True
+    ) -> None:
+        """With `stops_statements`, cancelled work is also cancelled on the server."""
         self._open = open_connection
+        self._stops_statements = stops_statements
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
         self.has_worked = False
@@ -489,6 +508,10 @@ class ManagedConnection:
             return result
         except (*FAULTS, UnicodeError, OverflowError) as error:
             raise as_store_error(error) from error
+        except asyncio.CancelledError:
+            if self._stops_statements and self.is_open:
+                await stop_statement(self._connection)
+            raise
         finally:
             if not is_clean:
                 self.drop()

@@ -182,7 +182,8 @@ class PostgresStore:
         self._settings = settings
         self._url = settings.url
         self._session = LockSession(settings)
-        self._writer = ManagedConnection(self._connect)
+        # Stopping a commit's wait for a standby would show it to readers before it is replicated.
+        self._writer = ManagedConnection(self._connect, stops_statements=False)
         self._reader = ConnectionPool(self._connect, settings.connections_max - 2)
         self._cache = OutputCache(cache_bytes)
         self._term: PostgresLeadership | None = None
