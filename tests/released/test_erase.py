@@ -143,3 +143,20 @@ async def test_an_old_shard_is_not_asked_to_erase_in_a_new_one():
         assert ["upgraded shard" in line for line in report.left] == [True]
         report = await Erasure(new, Customer("annabel", {})).erase(rewrite=False)
         assert report.counts["tasks"] == 1
+
+
+async def test_what_a_released_server_keeps_is_reported(monkeypatch):
+    """Keys fail the run, also if only its first round saw them. Tasks without one get a warning."""
+    monkeypatch.setattr("cronoq_server.app.__version__", "0.5.1")
+    async with (
+        sharded() as shards,
+        downgraded(shards, released_tree(LATEST)),
+        Client(shards.endpoint("gpu")) as old,
+    ):
+        await old.submit("mail", tenant="annabel", key="annabel-1")
+        await old.submit("mail", tenant="bertram", deps=["annabel-1"])
+        report = await Erasure(old, Customer("annabel", {})).erase(rewrite=False)
+        assert [line.partition(":")[0] for line in report.left] == ["keys"]
+        report = await Erasure(old, Customer("bertram", {})).erase(rewrite=False)
+        assert (report.counts["tasks"], report.left) == (1, [])
+        assert "change of leader" in report.warning

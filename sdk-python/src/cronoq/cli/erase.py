@@ -456,7 +456,10 @@ class Erasure:
                 left = await self._client.scrub(rewrite=False, erased_keys=part)
                 self._on_disk += left
         except UnsupportedError:
-            self._warning = "this server is too old to remove keys from others' dependencies"
+            self._left["keys"] = (
+                "this server is too old to remove them from events for watchers and from "
+                "any other tasks' dependencies; only this run reports that"
+            )
         except CronoqError as error:
             self._left["keys in dependencies"] = str(error)
 
@@ -500,6 +503,11 @@ class Erasure:
                 rewrite=rewrite, erased_tenants=tenants, erased_tags=tags
             )
         except UnsupportedError:  # such a server has neither stored errors nor alerts
+            if self._counts["tasks"]:
+                self._warning = (
+                    "this server is too old to remove erased tasks from its statistics and "
+                    "events for watchers; a change of leader does that"
+                )
             return await self._client.scrub(rewrite=rewrite)
 
 
