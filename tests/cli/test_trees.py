@@ -10,6 +10,7 @@ from cronoq import Attempt, Client, Dep, EdgeCond, Permanent, TaskSpec, Worker
 from cronoq.cli import erase
 from cronoq.errors import PermissionDeniedError
 from tests.api.conftest import serving
+from tests.api.orders import shop_of
 from tests.cli.test_cli import Terminal
 
 
@@ -95,6 +96,38 @@ async def test_redrive_of_a_subtask_says_whether_its_starter_sees_the_result(me,
         await client.redrive(task.id, from_start=True)
         await me.type("redrive", str(subtask))
         assert (me.code, "has forgotten its subtask" in me.errors) == (1, True)
+
+
+async def _failed_compensation(client: Client, task: int) -> int:
+    plan = await client.redrive(task, from_start=True, dry_run=True)
+    return next(e.task_id for e in plan.forgotten if e.name == "refund" and e.task_id)
+
+
+async def test_a_preview_shows_that_a_compensation_was_repaired(me, client):
+    """Its journal entry keeps the first outcome."""
+    async with shop_of(me.edge) as shop:
+        trip = int(await shop.failed_trip())
+        preview = ("redrive", str(trip), "--from-start", "--dry-run")
+        assert "refund (failed)" in await me.type(*preview)
+        assert "refund" in me.errors
+        shop.broken.remove("refund")
+        await client.redrive(refund := await _failed_compensation(client, trip))
+        await client.wait(refund)
+        assert "refund (repaired)" in await me.type(*preview)
+        assert "refund" not in me.errors
+
+
+async def test_the_refusal_of_a_forgotten_compensation_names_the_remedy(me, client):
+    """It needs attention until it is deleted."""
+    async with shop_of(me.edge) as shop:
+        trip = int(await shop.failed_trip())
+    refund = str(await _failed_compensation(client, trip))
+    await client.redrive(trip, from_start=True)
+    await me.type("redrive", refund)
+    assert "then delete the old one" in me.errors
+    assert "refund is refused" in await me.type("--json", "attention")
+    await me.type("delete", refund)
+    assert "refund is refused" not in await me.type("--json", "attention")
 
 
 @pytest.mark.parametrize("flag", ["--force", "--release"])

@@ -79,6 +79,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await rewind.click()
         await expect(page.get_by_role("button", name="Redrive now")).to_be_enabled()
         await expect(owed).to_be_hidden()
+        await expect(page.get_by_role("dialog")).to_contain_text("refund (repaired)")
         await page.keyboard.press("Escape")
 
         await tab.open_task(stuck)

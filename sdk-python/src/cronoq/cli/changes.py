@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from cronoq.client import Client
-from cronoq.errors import NotFoundError, PermissionDeniedError, UnsupportedError
+from cronoq.errors import CronoqError, NotFoundError, PermissionDeniedError, UnsupportedError
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
 from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome, TaskInfo
 
@@ -26,6 +26,7 @@ TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or giv
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what it would do.")]
 
+_REPAIRS_CHECKED = 100
 _SILENT = "their worker does not answer, and may have started them; try again later"
 _FAILING = "Or they are compensating for a failure, which only --force cuts short"
 _BULK_REWIND_WARNING = (
@@ -164,9 +165,9 @@ def redrive(
         return
     named = target(task)
 
-    async def work(client: Client) -> RedriveOutcome | bool:
+    async def work(client: Client) -> tuple[RedriveOutcome | bool, set[int]]:
         try:
-            return await client.redrive(
+            done = await client.redrive(
                 named,
                 from_entry=entry,
                 from_start=from_start,
@@ -176,13 +177,35 @@ def redrive(
         except UnsupportedError:
             if dry_run or not is_plain:
                 raise
-        return await client.retry(named)  # an older server
+            return await client.retry(named), set()  # an older server
+        return done, set() if here.output.as_json else await _repaired(client, done)
 
-    is_done = _show_redrive(here.output, task, here.run(work), dry_run=dry_run)
+    is_done = _show_redrive(here.output, task, *here.run(work), dry_run=dry_run)
     raise typer.Exit(0 if is_done else FAILED)
 
 
-def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry_run: bool) -> bool:
+async def _repaired(client: Client, done: RedriveOutcome) -> set[int]:
+    """The failed compensations that have succeeded since; entries keep their first outcome."""
+    failed = [
+        e.task_id
+        for e in done.forgotten
+        if e.task_id and e.kind == EntryKind.COMPENSATION and e.state == EntryState.FAILED
+    ]
+    repaired = set()
+    for task_id in failed[:_REPAIRS_CHECKED]:
+        try:
+            if (await client.get(task_id)).status == TaskStatus.SUCCEEDED:
+                repaired.add(task_id)
+        except (NotFoundError, PermissionDeniedError):
+            continue
+        except CronoqError:
+            break  # The redrive's outcome must still be shown.
+    return repaired
+
+
+def _show_redrive(
+    output: Output, task: str, done: RedriveOutcome | bool, repaired: set[int], *, dry_run: bool
+) -> bool:
     """Prints the outcome; returns whether the task was redriven, or would be."""
     is_done = done if isinstance(done, bool) else done.redriven
     if output.as_json:
@@ -201,7 +224,9 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
     if isinstance(done, bool):
         return is_done
     forgotten = [
-        f"{plain(e.kind)} {entry_name(e)} ({plain(entry_outcome(e))})" for e in done.forgotten
+        f"{plain(e.kind)} {entry_name(e)} "
+        f"({'repaired' if e.task_id in repaired else plain(entry_outcome(e))})"
+        for e in done.forgotten
     ]
     if unlisted := done.forgotten_count - len(forgotten):
         forgotten.append(f"and {unlisted} more")
@@ -216,6 +241,8 @@ def _show_redrive(output: Output, task: str, done: RedriveOutcome | bool, *, dry
         )
     )
     for entry in done.forgotten:
+        if entry.task_id in repaired:
+            continue
         if entry.task_id and done.warnings:
             continue  # A server that sends warnings has one for this.
         if entry.kind == EntryKind.COMPENSATION and entry.state == EntryState.FAILED:

@@ -160,6 +160,8 @@ def _read_starter(
     if has_restarted and not lowest <= child.task_id <= highest:
         return _Starter(stored, None, 0, is_undone)
     message = f"task {stored.task_id} went back, and has forgotten its subtask {child.task_id}"
+    if is_compensation(child.spec):
+        message += "; submit that compensation again if it is still needed, then delete the old one"
     return not_redrivable(child.task_id, "forgotten", message)
 
 

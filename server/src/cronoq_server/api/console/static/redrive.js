@@ -17,11 +17,12 @@ function List({ title, items, total = items.length, level = "" }) {
 }
 
 // A compensation's entry keeps its first outcome, so only its task shows a repair.
-async function withOwed(plan, signal) {
+async function withRepairs(plan, signal) {
   const isReported = (one) => one.task_id && plan.warnings?.length; // An older shard sends no warnings.
-  const failed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed" && !isReported(one));
+  const failed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed");
   const tasks = await Promise.all(failed.slice(0, CHECKED).map((one) => one.task_id && call(`/v1/tasks/${one.task_id}`, { signal }).catch(() => null)));
-  return { ...plan, owed: failed.filter((_, index) => tasks[index]?.status !== "succeeded") };
+  const repaired = new Set(failed.filter((_, index) => tasks[index]?.status === "succeeded").map((one) => one.task_id));
+  return { ...plan, repaired, owed: failed.filter((one) => !repaired.has(one.task_id) && !isReported(one)) };
 }
 
 function Preview({ plan }) {
@@ -34,7 +35,7 @@ function Preview({ plan }) {
     <${List} level="warn" title="Finished, and will run again" items=${plan.repeated_steps}/>
     <${List} level="warn" title="Signals that must be sent again" items=${plan.dropped_signals}/>
     <${List} level="warn" title="Subtasks that are cancelled" items=${tasks(plan.cancelled_subtasks)}/>
-    <${List} title="Forgotten" total=${plan.forgotten_count} items=${plan.forgotten.map((one) => `${one.kind} ${entryName(one)} (${entryState(one)})`)}/>
+    <${List} title="Forgotten" total=${plan.forgotten_count} items=${plan.forgotten.map((one) => `${one.kind} ${entryName(one)} (${plan.repaired.has(one.task_id) ? "repaired" : entryState(one)})`)}/>
     ${plan.forgotten_count === 0 && html`<p>Nothing is forgotten: the handler continues where it stopped.</p>`}
     <${List} title="Subtasks that are redriven with it" items=${tasks(plan.redriven_subtasks)}/>
     <${List} title="Unread signals, which are kept" items=${plan.unread_signals}/>`;
@@ -47,7 +48,7 @@ export function RedriveDialog({ id, from, done, closed }) {
   const post = (verb, body, signal) => call(`/v1/tasks/${id}/${verb}`, { method: "POST", body, signal });
   const [keeps, setKeeps] = useState(false);
   const order = keeps ? { ...from, keep_compensations: true } : from;
-  const [plan, error] = useLoad(`preview ${keeps}`, async (signal) => withOwed(await post("redrive", { ...order, dry_run: true }, signal), signal), 0);
+  const [plan, error] = useLoad(`preview ${keeps}`, async (signal) => withRepairs(await post("redrive", { ...order, dry_run: true }, signal), signal), 0);
   useEffect(() => box.current.showModal(), []);
   const isPlain = !from.from_entry && !from.from_start;
   const isOlderShard = isPlain && error?.reason === "unsupported";
