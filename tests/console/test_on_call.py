@@ -77,6 +77,9 @@ async def test_an_incident_is_explained_and_its_backlog_moved(
     # Run now: the tasks that needed attention leave their backoff.
     attention = page.get_by_role("region", name="Needs attention")
     await expect(attention).to_contain_text("3 retrying")
+    retries = attention.get_by_role("listitem").filter(has_text="3 retrying")
+    await expect(retries).to_contain_text("last failure")
+    await expect(retries).not_to_contain_text("since")
     await expect(attention).not_to_contain_text("no product named")
     await attention.get_by_role("link", name="mail: the relay is down").click()
     await page.get_by_role("button", name="Run all now").click()

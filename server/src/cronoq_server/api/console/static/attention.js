@@ -54,7 +54,9 @@ const LOOKS = {
 
 function FailureFacts({ item, filter }) {
   const tenants = Object.entries(item.tenants ?? {}).sort((a, b) => b[1] - a[1]);
-  return html`since <${Time} ns=${item.since_unix_ns}/>${item.partial && " or earlier"}, last <${Time} ns=${item.last_unix_ns} relative/>
+  // A retry group has only each task's latest failure, so its start is unknown.
+  const lead = isFailed(item) ? html`since <${Time} ns=${item.since_unix_ns}/>${item.partial && " or earlier"}, last` : "last failure";
+  return html`${lead} <${Time} ns=${item.last_unix_ns} relative/>
     ${tenants.length > 0 && (tenants[0][1] === item.count ? " · only tenant" : ` · ${counted(item.tenant_count, "tenant")}:`)}
     ${tenants.slice(0, 3).map(([tenant, tasks]) => html` <span class="name"><${Link} href=${to.tasks({ ...filter, tenant })}>${tenant}<//> (${count(tasks)})</span>`)}
     ${tenants.length > 0 && item.without_tenant > 0 && ` · ${count(item.without_tenant)} without a tenant`}`;
