@@ -169,7 +169,7 @@ class Erasure:
             )
             return self._report()
         starters: set[int] = set()
-        keys: dict[str, int] = {}
+        keys: dict[int, str] = {}
         for _ in range(ROUNDS_MAX):
             before = self._counts.total()
             self._left.clear()
@@ -179,7 +179,7 @@ class Erasure:
             if live := [task_id for task_id in sorted(tasks) if tasks[task_id].is_live]:
                 tasks = await self._cancel_all(live)
             starters |= {task.starter for task in tasks.values()} - tasks.keys() - {0}
-            found = {task.key: i for i, task in tasks.items() if task.key and task.key not in keys}
+            found = {i: task.key for i, task in tasks.items() if task.key and i not in keys}
             await self._replace_keys(found)  # a repeated run would no longer know them
             keys |= found
             await self._remove_sizes()
@@ -444,13 +444,15 @@ class Erasure:
         why = "it may limit other tasks too, so its name is stored until it is full again"
         self._left.update({f"resource {name}": why for name in await self._stored_buckets()})
 
-    async def _replace_keys(self, keys: Mapping[str, int]) -> None:
+    async def _replace_keys(self, keys: Mapping[int, str]) -> None:
         """Removes these keys from the dependencies of other owners' tasks."""
-        parts: dict[int, dict[str, int]] = {}
+        parts: dict[tuple[int, int], dict[str, int]] = {}
+        uses = Counter[str]()  # several shards may have a key, but a call gives it one id
         size = 0
-        for key, task_id in keys.items():
+        for task_id, key in keys.items():
+            uses[key] += 1
             size += len(key.encode()) + 20
-            parts.setdefault(size // KEY_BYTES_PER_CALL, {})[key] = task_id
+            parts.setdefault((size // KEY_BYTES_PER_CALL, uses[key]), {})[key] = task_id
         try:
             for part in parts.values():
                 left = await self._client.scrub(rewrite=False, erased_keys=part)
