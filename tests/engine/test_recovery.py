@@ -305,6 +305,24 @@ def test_queue_order_survives() -> None:
     assert starts(world) == expected
 
 
+def test_retry_keeps_its_place_once_its_timed_out_handler_has_ended() -> None:
+    """EN-94: a new leader does not wait for that handler again."""
+    world = World()
+    session = world.join()
+    retried = world.add(spec(timeout=SECOND))
+    (lease,) = world.out[session]
+    world.add(spec())  # takes the slot when the handler ends
+    world.advance(5 * SECOND)
+    early = world.add(spec())
+    world.leap(SECOND)
+    world.fail(session, lease)
+    world.leap(SECOND)
+    late = world.add(spec())
+    for leader in world.successor(), world:
+        assert leader.status(retried) == Status.READY
+        assert [leader.lease(leader.join()).task_id for _ in range(3)] == [early, retried, late]
+
+
 def test_delays_and_expiries_are_instants() -> None:
     """EN-92: time goes on while nobody leads."""
     world = World()

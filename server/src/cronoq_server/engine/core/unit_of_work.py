@@ -154,6 +154,7 @@ class UnitOfWork:
         "replaced",
         "replies",
         "results",
+        "retried_early",
         "room_made",
         "saved",
         "state",
@@ -205,6 +206,7 @@ class UnitOfWork:
         self.forced: set[int] = set()
         self.not_taken: set[int] = set()
         self.expired: set[int] = set()
+        self.retried_early: list[Task] = []  # ready before their stored `retry_at`
         self.closed_journals: dict[int, Journal] = {}
         self.room_made = False
         self.may_dispatch = True
@@ -337,7 +339,11 @@ class UnitOfWork:
         rows += self.others
         if self.tree_rows or self.state.trees.has_unsaved:
             rows += self._trees_changed()
-        if not self.changed:
+        changed, due = self.changed, None
+        if self.retried_early:
+            due = {task.id: task for task in self.retried_early if task.id not in changed}
+            changed = changed | due
+        if not changed:
             return tuple(rows)
         outputs = {row.task_id for row in self.outputs}
         sessions, child_ids = self.state.workers.sessions, self.state.graph.child_ids
@@ -345,7 +351,7 @@ class UnitOfWork:
         superseded, superseding = self.superseded, self.state.sequences.superseded
         failures = self.failures
         not_taken = self.not_taken if self.state.settings.store_journals else ()
-        for task in self.changed.values():
+        for task in changed.values():
             status = task.status
             at, stored = wall, None
             if (journals or closed) and (journal := journals.get(task.id) or closed.get(task.id)):
@@ -360,6 +366,8 @@ class UnitOfWork:
                 holder = sessions[task.session].stored_holder(task.lease)
                 if task.attempt == 1 and (task.offers is None or not task.offers.is_repeat):
                     retry_at = task.miss_at or task.expires_at
+            elif due and task.id in due:
+                status, retry_at = Status.RETRYING, wall  # READY would be read as a redrive
             elif status < _RUNNING:
                 # What is derived from spec and parents is not written: a redrive says only that
                 # the task lives again, and an open attempt is a retry without `retry_at`.

@@ -110,7 +110,7 @@ def move_retry(unit: UnitOfWork, task: Task, at: Instant) -> None:
 def _move_retry(unit: UnitOfWork, task: Task, at: Instant) -> None:
     unit.state.timers.mono.disarmed()
     if at <= unit.now.mono and task.id not in unit.changed:
-        # READY is never stored. A leader that recovers the task waits for the stored time.
+        unit.retried_early.append(task)
         task.retry_at = None
         became_ready(unit, task, unit.now.mono)
     else:
