@@ -520,6 +520,22 @@ def test_rewind_warns_of_a_step_that_an_older_worker_may_have_run_beside_a_chain
     assert warning.endswith(": print, debit" if fails_twice else ": debit")
 
 
+@pytest.mark.parametrize("overlaps", [0, 1])
+def test_rewind_warns_of_a_sibling_whose_second_try_an_older_worker_did_not_record(overlaps):
+    """EN-173: a first try beside the label does not explain why the debit is forgotten."""
+    world = start(retry=ONCE)
+    world.record("label")
+    world.record("debit", failure="down", tries=1, will_retry=True, overlaps=overlaps)
+    fail_and_retry(world)
+    world.record("print")
+    fail_and_retry(world)
+    world.record("debit")
+    world.give_up()
+
+    (warning,) = world.redrive(Rewind("label")).warnings
+    assert warning.endswith(": print, debit" if overlaps else ": print")
+
+
 def test_rewind_keeps_a_sibling_of_an_earlier_try_of_the_entry():
     """EN-173: the two steps succeed in different attempts, and neither in the one they shared."""
     world = start()

@@ -270,15 +270,16 @@ def _possible_siblings(
     # In a fan-out too wide for a record, it only seems to follow steps, so just waits count.
     room = SIBLING_BYTES_MAX - len(journal.entries[named].siblings.encode()) - 1
     is_full = any(len(entry.name.encode()) >= room for entry in calls.values())
-    others, found = _RetriedOutcomes(journal), []
+    own, others, found = _RetriedOutcomes(journal), _RetriedOutcomes(journal), []
+    own.add(named)
     # The records of a worker that names no siblings place only the steps of their own attempt.
     local: dict[int, _RetriedOutcomes] = defaultdict(lambda: _RetriedOutcomes(journal))
     for key in sorted(calls, key=journal.rows.__getitem__):
         entry = calls[key]
         if key in rewound and entry.kind == EntryKind.STEP and entry.state == EntryState.DONE:
             tried = _try_since(journal, key, attempt) or entry
-            is_placed = tried.attempt == attempt or local[tried.attempt].precede(key)
-            if not is_placed and not others.precede(key):
+            follows_entry = key == named or (tried.attempt == attempt and own.precede(key))
+            if not (follows_entry or local[tried.attempt].precede(key) or others.precede(key)):
                 found.append(entry.name)
         if is_full and entry.kind not in WAITS:
             continue
