@@ -16,12 +16,24 @@ import (
 
 // hasPrivateData reports whether a struct that encodes no field has any that are more than bookkeeping.
 func hasPrivateData(of reflect.Type) bool {
-	if implements[proto.Message](of) || isBookkeeping(of) {
+	return !implements[proto.Message](of) && holdsData(of, map[reflect.Type]bool{})
+}
+
+func holdsData(of reflect.Type, seen map[reflect.Type]bool) bool {
+	if seen[of] || isBookkeeping(of) {
 		return false
 	}
+	if of.Kind() != reflect.Struct {
+		return true
+	}
+	seen[of] = true
 	for field := range of.Fields() {
 		isLeftOut := field.Name == "_" || field.Tag.Get("json") == "-" || field.Tag.Get("msgpack") == "-"
-		if !isLeftOut && !isBookkeeping(field.Type) && (field.Type.Kind() != reflect.Struct || hasPrivateData(field.Type)) {
+		held := field.Type
+		if field.Anonymous && held.Kind() == reflect.Pointer {
+			held = held.Elem()
+		}
+		if !isLeftOut && holdsData(held, seen) {
 			return true
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
 type privateMoney struct{ cents int }
@@ -38,6 +39,10 @@ func TestCodecs_StrictRefusesLostFields(t *testing.T) {
 		sync.Mutex
 		items map[int]bool
 	}
+	type Scratch struct {
+		*Scratch
+		Cache int `json:"-"`
+	}
 	link := &url.URL{Host: "example.com"}
 	for index, one := range []struct {
 		value             any
@@ -46,6 +51,9 @@ func TestCodecs_StrictRefusesLostFields(t *testing.T) {
 		{privateMoney{5}, true, true},
 		{&set{items: map[int]bool{1: true}}, true, true},
 		{[]any{guard{lock: &sync.Mutex{}, done: nil}, struct{ guard }{}, &sync.Once{}, &sync.WaitGroup{}}, false, false},
+		{struct{ *Scratch }{&Scratch{}}, false, false},
+		{struct{ *privateMoney }{&privateMoney{5}}, true, true},
+		{&struct{ name wrapperspb.StringValue }{name: wrapperspb.StringValue{Value: "ann"}}, true, true},
 		{lot{Next: &lot{Price: &privateMoney{5}}}, true, true},
 		{map[string]any{"a": []privateMoney{{5}}}, true, true},
 		{map[int]*time.Location{1: time.UTC}, true, true},
