@@ -291,8 +291,7 @@ function connectSettings(options: ConnectOptions): ConnectSettings {
     // Else the key would be logged as the name of a missing file.
     throw new RangeError("tls: ca, cert and key are paths of files, not their contents");
   }
-  // Metadata holds no more than this; a line break would be a header of its own.
-  if (token !== undefined && !/^[\x21-\x7e]+$/.test(token)) {
+  if (token !== undefined && !isSendable(token)) {
     throw new RangeError("token: must be printable ASCII without spaces");
   }
   const size = options.maxMessageBytes ?? CONNECT_DEFAULTS.maxMessageBytes;
@@ -310,6 +309,20 @@ function connectSettings(options: ConnectOptions): ConnectSettings {
     codec: options.codec ?? new JsonCodec(),
     maxMessageBytes: size,
     logger: guardedLogger(options.logger ?? CONSOLE),
+  };
+}
+
+/** Metadata holds no more than this; a line break would be a header of its own. */
+function isSendable(token: string): boolean {
+  return /^[\x21-\x7e]+$/.test(token);
+}
+
+/** Omits a malformed `CRONOQ_TOKEN`, since a server without authentication needs none. */
+export function testServerSettings(endpoint: string): ConnectSettings {
+  const token = variable("CRONOQ_TOKEN") ?? "";
+  return {
+    ...connectSettings({ endpoint, token: "unused" }),
+    token: isSendable(token) ? token : undefined,
   };
 }
 

@@ -13,13 +13,12 @@ import {
   TaskStatus as WireStatus,
 } from "./gen/cronoq/v1/task.js";
 import { TestingService } from "./gen/cronoq/v1/testing.js";
-import { clientSettings } from "./options.js";
+import { testServerSettings } from "./options.js";
 import { type Codec, decodeOutput, encodeWith, type Parser } from "./payloads/codecs.js";
 import { TEST_CLOCKS, TestClock } from "./testing/clock.js";
 import { type FakeAttempt, FakeHost, leaseOf, Written } from "./testing/fake-host.js";
 import { type Channel, Dialer } from "./transport/channel.js";
 import { numberOf } from "./transport/convert.js";
-import { parseConfigured } from "./transport/endpoint.js";
 import { clamped } from "./util/clock.js";
 import { checkFields, type Shape } from "./util/fields.js";
 import { isError } from "./util/thrown.js";
@@ -227,10 +226,8 @@ export async function startTestServer(options: TestServerOptions = {}): Promise<
     signal: options.signal,
   });
   const endpoint = await servingEndpoint(child);
-  const channel = new Dialer(clientSettings({ endpoint })).dial(
-    parseConfigured(endpoint, false),
-    undefined,
-  );
+  const settings = testServerSettings(endpoint);
+  const channel = new Dialer(settings).dial(settings.endpoint, settings.token);
   const clock = new TestClock(clamped(options.stallMs ?? STALL_MS));
   return new RunningServer(child, endpoint, channel, clock);
 }

@@ -35,6 +35,22 @@ it("options win over the environment, and that over the defaults", (test) => {
   }
 });
 
+const TOKENS = '[{name = "test", token_env = "CRONOQ_TOKEN", role = "admin"}]';
+
+for (const [behaviour, variables] of Object.entries({
+  "sends the token": { CRONOQ_TOKEN: "t".repeat(32), CRONOQ_AUTH__TOKENS: TOKENS },
+  "omits a malformed token": { CRONOQ_TOKEN: "change me" },
+})) {
+  it(`a test server ${behaviour} of the environment`, async (test) => {
+    const before = process.env;
+    test.after(() => (process.env = before));
+    process.env = { ...before, ...variables };
+    await using server = await soon(startTestServer());
+    await server.advance(1);
+    await server.settle();
+  });
+}
+
 it("a worker answers probes and puts its schedules", async () => {
   await using server = await soon(startTestServer());
   const { endpoint } = server;

@@ -63,8 +63,11 @@ impl TestServer {
             end(&mut child);
             return Err(failed("the server ended without serving"));
         };
-        let options = ConnectOptions::of_worker(&WorkerOptions::default())?;
-        let credential = options.token.as_deref().and_then(bearer);
+        let mut given = WorkerOptions { endpoint: endpoint.clone(), ..WorkerOptions::default() };
+        // A malformed token is no obstacle without authentication.
+        let credential =
+            given.token.take().filter(|one| one.is_ascii()).as_deref().and_then(bearer);
+        let options = ConnectOptions::of_worker(&given)?;
         match dial(&options, &parse_configured(&endpoint, false)?).await {
             Ok(channel) => {
                 Ok(Self { child, endpoint, clock: TestingClient::new(channel), credential })

@@ -133,3 +133,19 @@ async fn the_clock_is_moved_with_the_token_of_the_environment() -> cronoq::Resul
     assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
     Ok(())
 }
+
+/// Placeholders must not break a server without authentication. Runs itself in a child process.
+#[tokio::test]
+async fn a_test_server_ignores_malformed_variables() -> cronoq::Result<()> {
+    if std::env::var_os("CRONOQ_TEST_CHILD").is_some() {
+        let Some(program) = crate::server_program() else { return Ok(()) };
+        return soon(crate::TestServer::start_program(program)).await?.settle().await;
+    }
+    let output = Command::new(std::env::current_exe().unwrap())
+        .arg("a_test_server_ignores_malformed_variables")
+        .envs([("CRONOQ_TEST_CHILD", "1"), ("CRONOQ_TOKEN", "…"), ("CRONOQ_ENDPOINT", "://")])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+    Ok(())
+}
