@@ -28,6 +28,7 @@ def main(arguments: list[str]) -> int:
         (" --sequences", worlds(sequences=True), []),
         (" --trees", worlds(trees=True), []),
         (" --steered", worlds(steered=True), []),
+        (" --siblings", worlds(siblings=True), []),
         (" --shards 3", worlds(shards=3), regressions(SHARD_REGRESSIONS)),
     ):
         seeds = sorted({*earlier, *range(given.seed, given.seed + given.seeds)})

@@ -14,6 +14,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tests.sim import mutants, steering
+from tests.sim import siblings as sibling_worlds
 from tests.sim.journals import mutants as journal_mutants
 from tests.sim.journals import scenario as journal_scenario
 from tests.sim.scenario import Outcome, simulate_quietly
@@ -54,6 +55,7 @@ def worlds(
     sequences: bool = False,
     trees: bool = False,
     steered: bool = False,
+    siblings: bool = False,
     shards: int = 0,
 ) -> tuple[Callable[[int], Outcome], dict[str, mutants.Mutant]]:
     """What simulates a seed of one kind of world, and its mutants."""
@@ -65,6 +67,8 @@ def worlds(
         return tree_scenario.simulate, tree_mutants.MUTANTS
     if steered:
         return steering.simulate, steering.MUTANTS
+    if siblings:
+        return sibling_worlds.simulate, sibling_worlds.MUTANTS
     if shards:
         return partial(shard_scenario.simulate_quietly, count=shards), shard_mutants.MUTANTS
     return simulate_quietly, mutants.MUTANTS
@@ -90,12 +94,13 @@ def main(arguments: list[str]) -> int:
         sequences=given.sequences,
         trees=given.trees,
         steered=given.steered,
+        siblings=given.siblings,
         shards=given.shards,
     )
     flags = (
         " --journals" * given.journals + " --sequences" * given.sequences + " --trees" * given.trees
     )
-    flags += " --steered" * given.steered
+    flags += " --steered" * given.steered + " --siblings" * given.siblings
     flags += f" --shards {given.shards}" if given.shards else ""
     if given.mutants:
         return mutants.hunt(given.seed, CATCH_WITHIN, given.only, which, player)
@@ -146,6 +151,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--sequences", action="store_true", help="those worlds, with sequences")
     parser.add_argument("--trees", action="store_true", help="worlds of nested subtasks")
     parser.add_argument("--steered", action="store_true", help="with reschedules and snoozes")
+    parser.add_argument("--siblings", action="store_true", help="concurrent steps and rewinds")
     parser.add_argument("--regressions", action="store_true", help="the seeds of regressions.txt")
     parser.add_argument("--mutants", action="store_true", help="show that every mutant is caught")
     parser.add_argument("--only", default="", help="with --mutants: this one alone")
