@@ -11,7 +11,7 @@ from contextlib import aclosing, closing
 import pytest
 
 from cronoq import Client, Dep, TaskSpec
-from cronoq_server._proto import admin_pb2, tasks_pb2
+from cronoq_server._proto import admin_pb2, tasks_pb2, workers_pb2
 from cronoq_server.engine import SECOND
 from cronoq_server.stores.base import TimeBase
 from cronoq_server.stores.sqlite import new_keys, vacuum
@@ -82,6 +82,29 @@ async def test_no_byte_is_left_when_the_command_returns(tmp_path, capsys, monkey
         assert matches(tmp_path, "*.db*", "acme") == 0
         assert matches(tmp_path, "*.db*", "globex") > 0
         assert [task.id async for task in client.list()] == others
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_the_names_of_unrecorded_steps_are_erased(tmp_path, capsys, has_ended):
+    """Only the `siblings` of another step's record hold them, and no call shows those."""
+    async with serving(store_in(tmp_path)) as edge:
+        worker = await edge.worker(slots=2, protocol_version=8)
+        for number, tenant in enumerate(("globex", "acme"), 1):
+            await edge.submit(tenant=tenant)
+            (lease,) = await worker.leases(1)
+            record = {"lease": lease.lease, "name": "label", "siblings": [f"debit-{tenant}"]}
+            reports = workers_pb2.Reports(number=number, reports=[{"record": record}])
+            if has_ended:
+                reports.reports.add(fail={"lease": lease.lease, "permanent": True})
+            else:
+                wait = {"name": "approval", "signal": "go"}
+                reports.reports.add(suspend={"lease": lease.lease, "waits": [wait]})
+            await worker.say(reports=reports)
+            await worker.receipt(number)
+        assert matches(tmp_path, "*.db*", "debit-acme") > 0
+        assert (await Terminal(edge, capsys).ask(*ERASE))["left"] == []
+        assert matches(tmp_path, "*.db*", "debit-acme") == 0
+        assert matches(tmp_path, "*.db*", "debit-globex") > 0
 
 
 async def test_submits_wait_and_a_standby_keeps_off(tmp_path, monkeypatch):
