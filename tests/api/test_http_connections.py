@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -608,3 +609,54 @@ async def test_null_in_place_of_a_string_is_named(edge: Edge) -> None:
     line = await Line.open(edge.server.http_address)
     line.send("POST", "/v1/tasks", submission(key=None))
     assert b"got null" in (await line.answer()).body
+
+
+@pytest.mark.parametrize("status", [413, 503])
+async def test_refusal_reaches_a_client_that_sends_its_body_first(
+    stage: Stage, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Closing with unread data would reset the connection before the client reads."""
+    monkeypatch.setattr(connection, "STANDBY_AGE_S", 30)
+    monkeypatch.setattr(connection, "LINGER_IDLE_S", 30)
+    if status == 413:
+        stage.lead()
+    line = await stage.line()
+    line.send("POST", "/a", b"x" * 20_000_000)
+    await line.writer.drain()
+    assert (await line.answer()).status == status
+    assert await line.reader.read() == b""
+
+
+async def test_large_answer_is_written_as_it_is_read(stage: Stage) -> None:
+    """The timeouts cover what is buffered, which a slow reader must be able to take in time."""
+    stage.lead()
+    body = bytes(range(251)) * 80_000
+    stage.middleware.body_bytes_max = len(body)
+    line = await stage.line()
+    line.send("POST", "/a", body)
+    await line.reader.readuntil(b"\r\n\r\n")
+    (served,) = stage.listener._state.connections
+    assert served.transport.get_write_buffer_size() < 200_000
+    assert await line.reader.readexactly(len(body)) == body
+
+
+async def test_interrupted_write_is_completed_before_the_next() -> None:
+    """A revocation cancels a stream's write, and the error that follows must not split a line."""
+    content = b"x" * 20_000_000
+
+    async def app(_scope: Any, _receive: Any, send: Any) -> None:
+        headers = [(b"content-length", b"%d" % (len(content) + 3))]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await send({"type": "http.response.body", "body": content, "more_body": True})
+        await send({"type": "http.response.body", "body": b"end"})
+
+    listener = HttpListener(LOOPBACK, LimitsConfig(), app)
+    await listener.start()
+    listener.lead()
+    line = await Line.open(listener.address)
+    line.send("GET", "/")
+    assert (await line.answer()).body == content + b"end"
+    await listener.close(0.1)
+    await close_lines()

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from contextlib import suppress
 from email.utils import formatdate
 from typing import Any, Final
 
@@ -30,8 +31,15 @@ from cronoq_server.api.http.padding import Padded
 HEAD_TIMEOUT_S: Final = 10.0
 STANDBY_AGE_S: Final = 1.0
 STALL_TIMEOUT_S: Final = 30.0
-CLOSE_TIMEOUT_S: Final = 10.0
+CLOSE_TIMEOUT_S: Final = 30.0
 """How long a closed connection may take to read the rest of its answer."""
+
+LINGER_S: Final = 10.0
+LINGER_IDLE_S: Final = 1.0
+"""How long the body of a refused request is discarded: in total, and while nothing arrives."""
+
+WRITE_BYTES_MAX: Final = 64 * 1024
+"""A larger body is written in slices, so that a slow reader's progress resets the stall timeout."""
 
 IN_LINE_MAX: Final = 16
 """Pipelined requests that may queue on a connection before reading pauses."""
@@ -294,9 +302,23 @@ class Connection(HttpToolsProtocol):
         scope[CERTIFICATE_NAMES] = self._certificate_names
         scope[TRY_WRITE] = self.try_write
         padded: Padded | None = None
+        unsent: bytes | memoryview = b""  # what a cancelled write has left
 
         async def send_padded(message: Any) -> None:
-            nonlocal padded
+            nonlocal padded, unsent
+            if message["type"] == "http.response.body":
+                body, has_more = message.get("body", b""), message.get("more_body", False)
+                lingers = cycle.more_body and not cycle.keep_alive and not has_more
+                if unsent or lingers or len(body) > WRITE_BYTES_MAX:
+                    rest = memoryview(bytes(unsent) + body)
+                    while rest:
+                        part = bytes(rest[:WRITE_BYTES_MAX])
+                        await send(message | {"body": part, "more_body": True})
+                        unsent = rest = rest[WRITE_BYTES_MAX:]
+                    unsent = b""
+                    if lingers:
+                        await self._linger(receive)
+                    message = message | {"body": b""}
             await send(message)
             if padded is None and cycle.chunked_encoding and not cycle.response_complete:
                 cycle.transport = padded = Padded(self.transport, self.loop)
@@ -313,6 +335,20 @@ class Connection(HttpToolsProtocol):
             cycle.body = bytearray()  # an idle connection keeps its last cycle
             if self._answering is cycle:
                 self._task = self._answering = None
+
+    async def _linger(self, receive: Any) -> None:
+        """Discards the rest of a request that is answered, before closing (RFC 9112, 9.6).
+
+        Unread data would reset the connection, and a client that is still sending loses the answer.
+        """
+        self.server_state.waiting[self] = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LINGER_S):
+                has_more = True
+                while has_more:
+                    async with asyncio.timeout(LINGER_IDLE_S):
+                        has_more = (await receive()).get("more_body", False)
+        self.server_state.waiting.pop(self, None)
 
     def try_write(self, content: bytes) -> bool:
         """Appends to a streamed body that has begun, without waking the task that serves it.
