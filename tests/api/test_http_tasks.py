@@ -662,3 +662,11 @@ async def test_a_quoted_idempotency_key_loses_its_quotes(web):
     for header, key in (('"abc"', "abc"), (r'"a\"b\\"', 'a"b\\'), ('"a"b"', '"a"b"')):
         answer = await web.post("/v1/tasks", json={}, headers={"idempotency-key": header})
         assert (await web.get(answer.headers["location"])).json()["key"] == key
+
+
+async def test_an_idempotency_key_may_be_in_latin_1(web):
+    """`fetch` and `http.client` send headers that way; keys that differ must stay different."""
+    for key in ("Müller", "Möller"):
+        headers = {b"idempotency-key": key.encode("latin-1")}
+        answer = await web.post("/v1/tasks", json={}, headers=headers)
+        assert (await web.get(answer.headers["location"])).json()["key"] == key

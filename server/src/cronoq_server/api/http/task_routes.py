@@ -470,7 +470,10 @@ def _idempotency_key(call: HttpCall, given: str, field: str) -> str:
     header = call.headers.get("idempotency-key")
     if header is None:
         return given
-    key = header.encode("latin-1").decode(errors="replace")
+    try:
+        key = header.encode("latin-1").decode()
+    except UnicodeDecodeError:
+        key = header  # `fetch` and Python's `http.client` send Latin-1
     if quoted := _QUOTED.fullmatch(key):
         key = re.sub(r"\\(.)", r"\1", quoted[1])
     if given and given != key:
