@@ -6,9 +6,11 @@ import asyncio
 import io
 import json
 import sys
+import zoneinfo
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
+from importlib import resources
 from pathlib import Path
 from typing import Any
 
@@ -522,3 +524,34 @@ def test_a_harmless_misplaced_setting_is_only_reported(
 def test_figures_have_no_exponent(value: float, text: str) -> None:
     """Whoever reads a rate of a thousand a second sees a thousand."""
     assert plain(value) == text
+
+
+async def test_interval_of_days_cannot_start_in_a_gap(terminal: Terminal) -> None:
+    """It would be due at 03:30 for ever. For other schedules the start is only an instant."""
+    for times, start, is_refused in (
+        ("@every 7d", "2100-03-28T02:30", True),
+        ("@every 7d", "2100-03-28T02:30+01:00", False),
+        ("@every 7d", "2100-10-31T02:30", False),
+        ("@every 90m", "2100-03-28T02:30", False),
+        ("@daily", "2100-03-28T02:30", False),
+    ):
+        options = ("--tz", "Europe/Berlin", "--start", start)
+        await terminal.type("schedules", "put", "s", times, "report", *options)
+        assert (terminal.code != 0) == is_refused
+
+
+async def test_local_time_is_refused_if_zone_data_disagrees(terminal: Terminal, tmp_path) -> None:
+    """The machine's files may be older than the package, which the server reads."""
+    other = resources.files("tzdata").joinpath("zoneinfo", "Jamaica")
+    (tmp_path / "Japan").write_bytes(other.read_bytes())
+    zoneinfo.reset_tzpath([tmp_path])
+    zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])
+    try:
+        put = ("schedules", "put", "s", "@daily", "report", "--tz", "Japan", "--start")
+        await terminal.type(*put, "2100-01-01T09:00")
+        assert (terminal.code != 0, "disagree" in terminal.errors) == (True, True)
+        await terminal.type(*put, "2100-01-01T09:00+09:00")
+        assert terminal.code == 0
+    finally:
+        zoneinfo.reset_tzpath()
+        zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])

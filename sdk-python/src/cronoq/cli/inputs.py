@@ -9,6 +9,7 @@ import os
 import select
 import sys
 from datetime import UTC, datetime
+from importlib import resources
 from pathlib import Path
 from typing import Annotated, Any, BinaryIO, cast, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -178,10 +179,24 @@ def instant(text: str, option: str, tz: str = "UTC") -> datetime:
         raise typer.BadParameter(f"{option}: must be in ISO 8601, not {text!r}") from None
     if found.tzinfo is not None:
         return found
+    if tz in ("", "UTC"):
+        return found.replace(tzinfo=UTC)
     try:
-        return found.replace(tzinfo=UTC if tz in ("", "UTC") else ZoneInfo(tz))
+        local = found.replace(tzinfo=ZoneInfo(tz))
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise typer.BadParameter(
             f"{option}: this machine does not know the time zone {tz!r}; check its name, "
             "install the package tzdata, or add an offset such as +01:00"
         ) from None
+    # `ZoneInfo` prefers the machine's files, but the server reads the package. Either may be stale.
+    try:
+        with resources.files("tzdata").joinpath("zoneinfo", tz).open("rb") as compiled:
+            packaged = found.replace(tzinfo=ZoneInfo.from_file(compiled))
+    except (ImportError, OSError):
+        return local
+    if packaged.utcoffset() != local.utcoffset():
+        raise typer.BadParameter(
+            f"{option}: this machine ({local:%z}) and the package tzdata ({packaged:%z}) disagree "
+            f"about {text} in {tz}; update the older one, or add the offset"
+        )
+    return local

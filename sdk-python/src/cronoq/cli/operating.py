@@ -166,11 +166,17 @@ def put_schedule(
         sequence=sequence, supersede=supersede_of(supersede), hold_on_failure=hold_on_failure,
     )  # fmt: skip
     every = _seconds(cron.removeprefix("@every"), "@every") if cron.startswith("@every") else None
+    start_at = instant(start, "--start", tz) if start else None
+    counts_days = every is not None and every % 86_400 == 0
+    if counts_days and start_at and start_at.replace(fold=1).timestamp() < start_at.timestamp():
+        raise typer.BadParameter(
+            f"--start: the clocks of {tz} skip {start}, which would shift every occurrence; "
+            "start on another day"
+        )
     spec = ScheduleSpec(
         name=name, cron=cron if every is None else "", template=template, tz=tz, paused=paused,
         every=every, jitter=_seconds(jitter, "--jitter") if jitter else None, both_days=both_days,
-        start_at=instant(start, "--start", tz) if start else None,
-        end_at=instant(end, "--end", tz) if end else None,
+        start_at=start_at, end_at=instant(end, "--end", tz) if end else None,
         overlap=words(Overlap, overlap, "--overlap"), gap=words(Gap, gap, "--gap"),
         fold=words(Fold, fold, "--fold"), catch_up=words(CatchUp, catch_up, "--catch-up"),
     )  # fmt: skip
