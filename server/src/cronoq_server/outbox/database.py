@@ -21,6 +21,7 @@ import asyncpg
 from cronoq_server.engine import Duration, Refusal
 from cronoq_server.outbox.erasure import BEGIN_EXCLUSIVE, Customer, erase_rows
 from cronoq_server.outbox.schema import VERSION
+from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.postgres.hosts import (
     WITHHELD,
     Instance,
@@ -35,6 +36,7 @@ from cronoq_server.stores.postgres.session import (
     ENCODINGS,
     FAULTS,
     Connection,
+    commit,
     reporting_loss,
     stop_statement,
 )
@@ -82,14 +84,23 @@ BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_time
 """
 # Ways to write WAL, best first: the functions may be withheld. A row can meet locks and triggers.
 _EMIT: Final = "SELECT pg_logical_emit_message(true, 'cronoq', '')"
+_EMIT_IF_UNFLUSHED: Final = (
+    f"{_EMIT} WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()"
+)
 _WAL_WRITES: Final = (
-    f"{_EMIT} WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()",
+    _EMIT_IF_UNFLUSHED,
     _EMIT,
     "INSERT INTO cronoq_outbox.refused VALUES (txid_current(), 0, now(), '', '', '', '{}', '', '')",
 )
 # Undoing the write hides it from logical decoding. A standby has nothing to confirm.
 _COMMIT_FLUSHED: Final = """
 SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL synchronous_commit = local; COMMIT
+"""
+# Waits for a standby if the session's other commits do. `commit` depends on a warning.
+_COMMIT_REPLICATED: Final = """
+SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL client_min_messages = warning;
+SELECT set_config('synchronous_commit', 'local', true)
+WHERE current_setting('synchronous_commit') = 'off'; COMMIT
 """
 _HEADS: Final = f"""
 WITH RECURSIVE heads AS (
@@ -285,6 +296,7 @@ class Database:
         self._renew_at = 0.0
         self._is_read_committed = True
         self._wal_writes = list(_WAL_WRITES)
+        self._unconfirmed: set[str] = set()  # keys that may be withdrawn on the primary alone
         self._route = Route()
         self._survey: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
@@ -389,7 +401,16 @@ class Database:
     async def withdraw(self, entry: Entry) -> bool:
         """Deletes the waiting rows that would become this entry's task."""
         query = "DELETE FROM cronoq_outbox.tasks WHERE (key, pool, tenant) = ($1, $2, $3)"
-        return await self._change(query, entry.key, entry.pool, entry.tenant) > 0
+        try:
+            return await self._change(query, entry.key, entry.pool, entry.tenant) > 0
+        except BaseException:
+            self._unconfirmed.add(entry.key)
+            raise
+
+    async def confirm_withdrawal(self, key: str) -> None:
+        """Waits until whatever a failed `withdraw` of this key has done is replicated."""
+        if key in self._unconfirmed:
+            await self._run(self._confirm)
 
     async def waiting(self, pools: Sequence[str] | None = None) -> tuple[int, Duration]:
         """How many rows wait, in some pools or in all, and the age of the oldest."""
@@ -450,7 +471,7 @@ class Database:
             await connection.execute(BEGIN_EXCLUSIVE)
             status = await connection.execute(_RETRY, storable)
             await connection.execute("COMMIT")
-            await self._flush(connection)
+            await self._confirm(connection)
             return int(status.split()[-1])
 
         return await self._run(retry)
@@ -470,7 +491,7 @@ class Database:
 
         async def erase(connection: Connection) -> int:
             count = await erase_rows(connection, customer, dry_run=dry_run)
-            await self._flush(connection)
+            await (self._flush if dry_run else self._confirm)(connection)
             return count
 
         return await self._run(erase)
@@ -506,21 +527,36 @@ class Database:
         async def change(connection: Connection) -> int:
             async with self._read_committed(connection):
                 status = await connection.execute(query, *arguments)
-            await self._flush(connection)
+            await self._confirm(connection)
             return int(status.split()[-1])
 
         return await self._run(change)
 
-    async def _flush(self, connection: Connection) -> None:
+    async def _confirm(self, connection: Connection) -> None:
+        """Like `_flush`, and waits until a synchronous standby has all earlier commits.
+
+        A commit whose wait for the standby was interrupted is visible. A repeated call then
+        changes nothing, and so would not wait.
+        """
+        await self._flush(connection, awaits_standby=True)
+        self._unconfirmed.clear()
+
+    async def _flush(self, connection: Connection, *, awaits_standby: bool = False) -> None:
         """Makes all earlier commits durable, and ends an open transaction that has only read.
 
         With `synchronous_commit = off`, a commit is visible before it is durable. Only a
         transaction that has written flushes the WAL.
         """
         begin = "" if connection.is_in_transaction() else "BEGIN;"
+        ending = _COMMIT_REPLICATED if awaits_standby else _COMMIT_FLUSHED
         while True:
+            write = self._wal_writes[0]
+            if awaits_standby and write == _EMIT_IF_UNFLUSHED:
+                write = _EMIT
             try:
-                await connection.execute(begin + _COMMIT_FLUSHED.format(write=self._wal_writes[0]))
+                await commit(connection, begin + ending.format(write=write))
+            except Unavailable as error:
+                raise OutboxError(str(error)) from error
             except WITHHELD:
                 if len(self._wal_writes) == 1:
                     raise

@@ -81,6 +81,8 @@ class OutboxTaskCalls:
             is_unknown = refused.refusal.reason is ErrorReason.TASK_UNKNOWN
             if not (is_unknown and key and self._applies(method)):
                 raise
+        if method is calls.CANCEL:
+            await self._confirm_withdrawal(key)
         if method is calls.WAIT:
             found = await self._settle_within(request, [key])
         else:
@@ -94,6 +96,14 @@ class OutboxTaskCalls:
             assert row is not None
             raise Refused(unreachable(row.outbox.config.name)) from error
         return await call(request) if response is None else response
+
+    async def _confirm_withdrawal(self, key: str) -> None:
+        """A repeated cancel must not call a key unknown whose row a failover would bring back."""
+        for name, outbox in list(self._lookup.outboxes.running.items()):
+            try:
+                await outbox.database.confirm_withdrawal(key)
+            except OutboxError as error:
+                raise Refused(unreachable(name)) from error
 
     async def _answer(self, method: Rpc, request: Any, row: Waiting) -> Any:
         """Answers for a waiting row; None = it has become a task meanwhile."""

@@ -1,0 +1,101 @@
+"""A change that only the primary has is not acknowledged by a repeated call that finds it done."""
+
+import asyncio
+from contextlib import asynccontextmanager, closing
+
+import grpc
+import pytest
+
+from cronoq import TaskUnknownError
+from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.outbox import registry
+from cronoq_server.outbox.database import Database, OutboxError
+from cronoq_server.stores.postgres import session
+from tests.outbox.rig import POOLS, Shop, eventually, relaying
+from tests.stores.pg import running_cluster
+
+WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+CHANGES = {
+    "drop": lambda database: database.drop_refused(None),
+    "retry": lambda database: database.retry_refused(None),
+    "erase": lambda database: database.erase("annabel", "", {}, dry_run=False),
+}
+
+
+@pytest.fixture(scope="module")
+def primary():
+    """Its standby never comes. Only sessions with `synchronous_commit = on` wait for it."""
+    with running_cluster() as cluster:
+        cluster.stop()
+        settings = "synchronous_standby_names = '*'\nsynchronous_commit = local\n"
+        (cluster.data / "postgresql.auto.conf").write_text(settings)
+        cluster.start()
+        yield cluster
+
+
+@pytest.fixture
+async def shop(primary, monkeypatch):
+    """An outbox whose relay waits for the standby."""
+    monkeypatch.setattr(session, "CANCEL_WITHIN_S", 60)
+    monkeypatch.setattr(registry, "LOOKUP_TIMEOUT_S", 60)
+    async with Shop(primary) as made:
+        await made.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
+        yield made
+
+
+@asynccontextmanager
+async def waiting(shop, call):
+    """Runs the block once the call waits for the standby."""
+    task = asyncio.ensure_future(call)
+    await eventually(lambda: task.done() or shop.admin.fetchval(f"SELECT 1 {WAITING}"))
+    assert not task.done()
+    yield task
+    await asyncio.wait([task])
+
+
+async def interrupted(shop, call):
+    """The result of a call whose every wait for the standby is cancelled."""
+    async with waiting(shop, call) as task:
+        while not task.done():
+            await shop.admin.execute(f"SELECT pg_cancel_backend(pid) {WAITING}")
+    return task.result()
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+async def test_a_repeated_change_waits_for_the_standby(shop, change):
+    """Reads go on without it, and so does a relay that has turned that wait off."""
+    await shop.submit(tenant="annabel")
+    await shop.admin.execute(
+        "WITH moved AS (DELETE FROM cronoq_outbox.tasks RETURNING *) "
+        "INSERT INTO cronoq_outbox.refused SELECT *, 'invalid_field', '' FROM moved"
+    )
+    with closing(Database(shop.url("relay"), 60)) as database:
+        async with waiting(shop, change(database)) as first:
+            first.cancel()
+    assert await shop.count("refused") == 0
+    with closing(Database(shop.url("relay"), 60)) as database:
+        with pytest.raises(OutboxError):
+            await interrupted(shop, change(database))
+        await shop.submit(tenant="bertram")
+        assert await database.rows([""], (0, 0), 10)
+        assert await database.erase("bertram", "", {}, dry_run=True) == 1
+    with closing(Database(f"{shop.url('relay')}&synchronous_commit=off", 60)) as database:
+        assert await change(database) == 0
+
+
+async def test_a_repeated_cancel_waits_for_the_standby(shop, hold):
+    """It would otherwise call the key unknown, and the task would run after a failover."""
+    hold(0)
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        await client.submit("job", pool="small")
+        key = await shop.submit(pool="small")
+        await eventually(lambda: edge.server.api.outboxes.running["shop"].find([key]))
+        request = tasks_pb2.CancelRequest(task=task_pb2.TaskRef(key=key))
+        for _ in range(2):
+            with pytest.raises(grpc.aio.AioRpcError) as raised:
+                await interrupted(shop, edge.tasks.Cancel(request))
+            assert raised.value.code() == grpc.StatusCode.UNAVAILABLE
+            assert await shop.count() == 0
+        await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
+        with pytest.raises(TaskUnknownError):
+            await client.cancel(key)
