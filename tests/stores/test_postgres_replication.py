@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cronoq import Client
+from cronoq_server.feeds.postgres import PostgresVolumes
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.pg_session import connect, lock_key
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, recovered, written
+from tests.api.conftest import serving
 from tests.stores.pg import Cluster, find_programs, running_cluster
 from tests.stores.pg_place import PostgresPlace
 
@@ -127,3 +130,37 @@ async def test_a_former_leader_does_not_take_its_own_session_for_a_leader(
             await acquire(store)
         await rival.close()
         await place.close()
+
+
+async def test_repeated_log_rows_wait_for_the_standby(primary: Cluster, tmp_path: Path) -> None:
+    """The repetition adds no row, but its receipt lets the worker forget the lines."""
+    place, rows = PostgresPlace(primary), [(1, "default", 1, 1, 1, b"line")]
+    volumes = PostgresVolumes(place.settings)
+    async with standby(primary, tmp_path):
+        await written(place, inserted(1))
+        await volumes.insert(1, [])
+    for _ in range(2):
+        insert = asyncio.create_task(volumes.insert(1, rows))
+        with pytest.raises(Unavailable):
+            await interrupt(place, insert, "pg_cancel_backend")
+    async with standby(primary, tmp_path):
+        await volumes.insert(1, rows)
+        await volumes.close()
+        await place.close()
+
+
+async def test_a_scrub_waits_for_the_standby(primary: Cluster, tmp_path: Path) -> None:
+    """It finds nothing to do if an interrupted one has removed logs and errors on the primary."""
+    place = PostgresPlace(primary)
+    config = f"[store]\nkind='postgres'\nurl='{primary.url}'\nschema='scrubbed'\n"
+    async with AsyncExitStack() as stack:
+        async with standby(primary, tmp_path):
+            edge = await stack.enter_async_context(serving(config))
+            client = await stack.enter_async_context(Client(str(edge.server.address)))
+            assert not await client.scrub(rewrite=False, erased_ids=[1])
+        scrub = asyncio.create_task(client.scrub(rewrite=False, erased_ids=[1]))
+        await interrupt(place, scrub, "pg_cancel_backend")
+        async with standby(primary, tmp_path):
+            await stack.aclose()
+            await place.close()
+    assert "copies on the database's standby" in [line.partition(":")[0] for line in scrub.result()]

@@ -10,6 +10,7 @@ from cronoq_server.stores.postgres.session import (
     Connection,
     ManagedConnection,
     PostgresSettings,
+    commit,
     connect,
 )
 
@@ -56,7 +57,10 @@ class PostgresVolumes:
                 await connection.execute(f"CREATE TABLE IF NOT EXISTS {table} {columns}")
                 self._newest = volume
             if rows:
-                await connection.execute(_INSERT.format(table=table), *zip(*rows, strict=True))
+                insert = _INSERT.format(table=table)
+                if await commit(connection, insert, *zip(*rows, strict=True)) == "INSERT 0 0":
+                    # They may be on the primary alone. A row lock is a write, and awaits a standby.
+                    await commit(connection, f"SELECT FROM {table} LIMIT 1 FOR KEY SHARE")
             return int(await connection.fetchval(f"SELECT pg_total_relation_size('{table}')"))
 
         return await self._connection.run(work)

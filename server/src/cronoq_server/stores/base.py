@@ -518,6 +518,14 @@ class PruneProgress(Protocol):
 
 
 @runtime_checkable
+class ReplicatedStore(Protocol):
+    """A store whose database may have a synchronous standby."""
+
+    async def await_standby(self) -> None:
+        """Returns once it has all that is visible, also logs and figures. Raises `StoreError`."""
+
+
+@runtime_checkable
 class FileStore(Protocol):
     """A store whose file can keep bytes of deleted rows until it is rewritten."""
 

@@ -43,7 +43,13 @@ from cronoq_server.figures.owners import Customer
 from cronoq_server.figures.recorder import Recorder
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import NOT_LEADER, Refused
-from cronoq_server.stores.base import FinishedQuery, PruneProgress, Store, StoreError
+from cronoq_server.stores.base import (
+    FinishedQuery,
+    PruneProgress,
+    ReplicatedStore,
+    Store,
+    StoreError,
+)
 
 CHILDREN_PER_COMMIT = 500
 EXPIRED_PER_COMMIT = 1000
@@ -151,6 +157,9 @@ class ScrubCalls:
             parts["stale bytes in the figures"] = scrubbed.figures.archive.scrub
         if rewrite and scrubbed.rewrite is not None:
             parts["stale bytes in the store"] = scrubbed.rewrite
+        if isinstance(scrubbed.store, ReplicatedStore):
+            # An interrupted removal is visible on the primary, and leaves this scrub nothing to do.
+            parts["copies on the database's standby"] = scrubbed.store.await_standby
         async with self._lock:
             for name, part in parts.items():
                 try:

@@ -807,6 +807,10 @@ class PostgresStore:
         except Unusable as error:
             raise Unavailable(str(error)) from error
 
+    async def await_standby(self) -> None:
+        """See `ReplicatedStore.await_standby`. This lock is a write, but delays no commit."""
+        await self.run_aside(lambda db: commit(db, "SELECT FROM cronoq_leader FOR KEY SHARE"))
+
     async def run_aside(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Runs work outside the commits, on a connection for reads. Raises `StoreError`."""
         async with self._time_limit():
