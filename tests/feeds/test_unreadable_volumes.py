@@ -38,3 +38,19 @@ async def test_listing_fails(store: Path) -> None:
             await volumes.sizes()
     finally:
         await volumes.close()
+
+
+async def test_a_volume_is_set_up_after_a_failed_attempt(tmp_path: Path) -> None:
+    """The first connection has neither the table nor `secure_delete`, so it must not be kept."""
+    path = str(tmp_path / "queue.db")
+    directory_of(path).mkdir()
+    file = directory_of(path) / "1.db"
+    file.write_bytes(b"not a database" * 100)
+    volumes = SqliteVolumes(path, 0)
+    try:
+        with pytest.raises(Unavailable):
+            await volumes.erase([1], [1])
+        file.write_bytes(b"")
+        await volumes.erase([1], [1])
+    finally:
+        await volumes.close()

@@ -23,6 +23,11 @@ FREE_BYTES_MIN: Final = 64 * 1024 * 1024
 ROWS_PER_STATEMENT: Final = 500
 """Each statement has to win the GIL back from a busy event loop, so there are few."""
 
+_SETUP: Final = (
+    "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON;"
+    f"CREATE TABLE IF NOT EXISTS blocks {COLUMNS.format(bytes='blob')}"
+)
+
 
 def directory_of(store_path: str | Path) -> Path:
     """Where the volumes of a store's file are."""
@@ -164,13 +169,15 @@ class SqliteVolumes:
     def _open(self, volume: int) -> sqlite3.Connection:
         if volume not in self._connections:
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            connection = self._connections[volume] = sqlite3.connect(
+            connection = sqlite3.connect(
                 self._directory / f"{volume}.db", isolation_level=None, cached_statements=8
             )
-            connection.executescript(
-                "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON;"
-                f"CREATE TABLE IF NOT EXISTS blocks {COLUMNS.format(bytes='blob')}"
-            )
+            try:
+                connection.executescript(_SETUP)
+            except BaseException:
+                connection.close()
+                raise
+            self._connections[volume] = connection
         return self._connections[volume]
 
     def _drop(self, volume: int) -> None:
