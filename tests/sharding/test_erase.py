@@ -1,6 +1,7 @@
 """`cronoq erase` across shards."""
 
 from cronoq import Client, Dep
+from cronoq.cli.erase import Customer, Erasure
 from tests.cli.test_cli import Terminal
 
 
@@ -17,3 +18,24 @@ async def test_a_key_that_several_shards_have_is_replaced_in_each(shards, tmp_pa
         me = Terminal(cluster.edges["cpu"], capsys)
         assert (await me.ask("erase", "--tenant", "annabel", "--yes"))["left"] == []
         assert {i: (await client.detail(i)).spec.deps for i in expected} == expected
+
+
+async def test_a_shard_that_misses_the_replacement_of_keys_is_reported(shards, tmp_path):
+    """It answers all other calls, so the tasks are deleted and no later run knows their keys."""
+    cluster = await shards(f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/{{shard}}.db'\n")
+
+    class Unlucky(Client):
+        async def scrub(self, **options):
+            if "erased_keys" not in options:
+                return await super().scrub(**options)
+            await cluster.stop("gpu")
+            await cluster.agree("gpu")
+            left = await super().scrub(**options)
+            await cluster.start("gpu")
+            await cluster.agree()
+            return left
+
+    async with Unlucky(cluster.endpoint("cpu")) as client:
+        await client.submit("job", pool="llm", tenant="annabel", key="card-7")
+        report = await Erasure(client, Customer("annabel", {})).erase(rewrite=False)
+        assert any("shard gpu" in line for line in report.left)

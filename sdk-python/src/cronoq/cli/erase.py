@@ -457,6 +457,12 @@ class Erasure:
             for part in parts.values():
                 left = await self._client.scrub(rewrite=False, erased_keys=part)
                 self._on_disk += left
+                for name in left.unavailable_shards:
+                    self._left.setdefault(
+                        f"shard {name}",
+                        "it did not answer, so keys may stay in other tasks' dependencies; "
+                        "only this run reports that",
+                    )
         except UnsupportedError:
             self._left["keys"] = (
                 "this server is too old to remove them from events for watchers and from "
