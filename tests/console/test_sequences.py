@@ -37,8 +37,11 @@ async def test_operator_stops_waiting_for_a_hung_handler_and_is_warned_of_a_redr
             [TaskSpec("deploy", is_first, sequence="site") for is_first in (True, False)]
         )
         hung = await started.get()
-        await first.cancel()
         await me.begin()
+        await page.evaluate(f"location.hash = '#/task/{first.id}'")
+        await me.click("Cancel", "button")
+        await page.get_by_role("dialog").get_by_role("button", name="Cancel the task").click()
+        await client.wait(first.id)
         await page.evaluate(f"location.hash = '#/task/{second.id}'")
         await expect(me.main).to_contain_text(f"an aborted handler of task {hung}")
         await me.click("Stop waiting", "button")
@@ -168,3 +171,23 @@ async def test_release_applies_only_to_the_task_that_was_confirmed(visit):
         await expect(page.get_by_role("alert")).to_contain_text(f"Task {second.id} no longer holds")
         assert await client.release_sequence("rent"), "the third task still held it"
     assert not tab.complaints
+
+
+async def test_stop_waiting_does_not_cancel_a_head_that_was_redriven_meanwhile(visit):
+    """A hidden tab does not poll, so the dialog outlasts the redrive."""
+    tab = await visit()
+    page, edge = tab.page, tab.edge
+    head, behind = [await edge.submit(kind=kind, sequence="s") for kind in ("head", "behind")]
+    worker = await edge.worker()
+    await worker.leases(1)
+    async with Client(str(edge.server.address)) as client:
+        await client.cancel(head)
+        await tab.go(f"task/{head}", "head")
+        await page.evaluate("void Object.defineProperty(document, 'hidden', { value: true })")
+        await page.evaluate(f"location.hash = '#/task/{behind}'")
+        await page.get_by_role("button", name="Stop waiting").click()
+        await client.redrive(head)
+        await page.get_by_role("dialog").get_by_role("button", name="Stop waiting").click()
+
+        await expect(page.get_by_role("alert")).to_contain_text("was redriven")
+        assert (await client.get(head)).status.name == "BLOCKED"

@@ -38,7 +38,8 @@ export function Pager({ path, filter, next }) {
 }
 
 // A button that does something once, says what came of it, and asks first if that is wise.
-export function Act({ label, of, ask, kind = "", path, method = "POST", body, done, disabled }) {
+// `confirm` labels the dialog's button. `check` runs just before the call, and throws to prevent it.
+export function Act({ label, of, ask, confirm = label, check, kind = "", path, method = "POST", body, done, disabled }) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(null);
   const box = useRef(null);
@@ -48,6 +49,7 @@ export function Act({ label, of, ask, kind = "", path, method = "POST", body, do
     setBusy(true);
     setError(null);
     try {
+      await check?.();
       done?.(await call(path, { method, body }));
     } catch (problem) {
       setError(problem);
@@ -59,7 +61,7 @@ export function Act({ label, of, ask, kind = "", path, method = "POST", body, do
     ${ask && html`<dialog ref=${box} aria-label=${label}>
       <p>${ask}</p>
       <div class="row">
-        <button class=${kind || "main"} onClick=${act}>${label}</button>
+        <button class=${kind || "main"} onClick=${act}>${confirm}</button>
         <button onClick=${() => box.current.close()} autofocus>Close</button>
       </div>
     </dialog>`}

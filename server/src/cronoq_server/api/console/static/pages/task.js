@@ -36,7 +36,7 @@ export function Task({ parts, who }) {
       ${mayChange(who) && html`<${RescheduleButtons} task=${task} done=${again}/>`}
       ${(task.journal || task.starter) && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
         : html`<${Act} label="Redrive" disabled=${!isRedrivable(task)} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}
-      <${Act} label="Cancel" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
+      <${Act} label="Cancel" confirm="Cancel the task" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
         ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.`}/>
       <${Delete} task=${task}/>
     </div></div>
