@@ -309,3 +309,17 @@ async def test_a_pool_has_the_lost_commits_of_its_own_shard(edge: Edge) -> None:
     asked = replace(calls.survey(edge.server.api.backend), list_servers=list_servers)
     found = await asked.take("default", 0, 1, with_outboxes=False)
     assert [(item.condition, item.name) for item in found.items] == [("store_loss", "")]
+
+
+@pytest.mark.parametrize("page", [1, 10])
+@pytest.mark.parametrize(("doors", "suffix"), [("777", ""), ("787", " and similar")])
+async def test_only_differing_messages_are_called_similar(
+    monkeypatch: pytest.MonkeyPatch, page: int, doors: str, suffix: str
+) -> None:
+    """Within a page, and across pages."""
+    monkeypatch.setattr(survey, "FAILURES_PAGE", page)
+    async with serving(CONFIG.partition("[[auth")[0]) as edge:
+        for door in doors:
+            await edge.submit(kind="open")
+            await fail(edge, "default", f"door {door} jammed")
+        assert f"open: door 7 jammed{suffix}" in await titles(edge, max_failures=10)

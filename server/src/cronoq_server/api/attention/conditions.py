@@ -107,10 +107,16 @@ def of_hold(hold: admin_pb2.HeldSequence, now: Instant) -> Item:
 
 
 def of_failures(
-    group: tasks_pb2.FailureGroup, now: Instant, pool: str, *, is_retrying: bool, is_partial: bool
+    group: tasks_pb2.FailureGroup,
+    varied: set[tuple[str, str]],
+    now: Instant,
+    pool: str,
+    *,
+    is_retrying: bool,
+    is_partial: bool,
 ) -> Item:
     """Tasks that have failed, or wait for another attempt, for one cause."""
-    similar = " and similar" if group.count > 1 and group.example != group.signature else ""
+    similar = " and similar" if (group.kind, group.signature) in varied else ""
     title = f"{group.kind}: {group.example}{similar}"
     detail = (
         f"{'At least ' if is_partial else ''}{counted(group.count, 'task')} "

@@ -212,6 +212,7 @@ class Survey:
 
     async def _add_failures(self, found: Findings, pool: str, since: Instant, most: int) -> None:
         groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
+        varied: set[tuple[str, str]] = set()
         after = total = pages = 0
         is_partial = False
         while True:
@@ -222,10 +223,12 @@ class Survey:
                 newest_first=True,
                 ended_since_unix_ns=since,
             )
-            page = await list_failures(self._of_one_shard, request)
+            page = await list_failures(self._of_one_shard, request, varied)
             for group in page.groups:
                 total += group.count
                 if (known := groups.setdefault((group.kind, group.signature), group)) is not group:
+                    if known.example != group.example:
+                        varied.add((group.kind, group.signature))
                     _merge(known, group)
             after, pages = page.next_after, pages + 1
             # A page may be short or empty, so the number of pages is bounded as well.
@@ -237,12 +240,15 @@ class Survey:
                 total = pages = 0
         found.more_failures, now = is_partial, self.engine.wall()
         found.items += (
-            conditions.of_failures(group, now, pool, is_retrying=False, is_partial=is_partial)
+            conditions.of_failures(
+                group, varied, now, pool, is_retrying=False, is_partial=is_partial
+            )
             for group in groups.values()
         )
 
     async def failures_of(self, kind: str, since: Instant) -> list[Item]:
         """Some of the newest failures of one kind."""
+        varied: set[tuple[str, str]] = set()
         after = 0
         for _ in range(PAGES_MAX):
             request = tasks_pb2.ListTasksRequest(
@@ -252,12 +258,12 @@ class Survey:
                 newest_first=True,
                 ended_since_unix_ns=since,
             )
-            page = await list_failures(self._unforgotten, request)
+            page = await list_failures(self._unforgotten, request, varied)
             if page.groups or not (after := page.next_after):
                 break
         now, is_partial = self.engine.wall(), bool(page.next_after)
         return [
-            conditions.of_failures(group, now, "", is_retrying=False, is_partial=is_partial)
+            conditions.of_failures(group, varied, now, "", is_retrying=False, is_partial=is_partial)
             for group in page.groups
         ]
 
@@ -268,12 +274,15 @@ class Survey:
             statuses=[task_pb2.TASK_STATUS_RETRYING],
             limit=FAILURES_PAGE,
         )
-        page = await list_failures(self.list_tasks, request)
+        varied: set[tuple[str, str]] = set()
+        page = await list_failures(self.list_tasks, request, varied)
         # The tasks behind this page may all have snoozed.
         is_short = sum(one.count for one in page.groups) < sum(one.count for one in totals)
         now, is_partial = self.engine.wall(), bool(page.next_after) and is_short
         groups = [
-            conditions.of_failures(group, now, pool, is_retrying=True, is_partial=is_partial)
+            conditions.of_failures(
+                group, varied, now, pool, is_retrying=True, is_partial=is_partial
+            )
             for group in page.groups
         ]
         return groups if groups and not is_partial else totals + groups

@@ -154,8 +154,12 @@ class InsightCalls:
 async def list_failures(
     list_tasks: Callable[[tasks_pb2.ListTasksRequest], Awaitable[tasks_pb2.ListTasksResponse]],
     request: tasks_pb2.ListTasksRequest,
+    varied: set[tuple[str, str]] | None = None,
 ) -> tasks_pb2.ListFailuresResponse:
-    """Groups one page of a listing, which takes care of pools, tenants and shards."""
+    """Groups one page of a listing, which takes care of pools, tenants and shards.
+
+    `varied` gains the kind and signature of each group whose headlines differ.
+    """
     if not request.statuses:
         request.statuses.extend(FAILURES)  # type: ignore[arg-type]
     request.payload_previews = False
@@ -171,6 +175,8 @@ async def list_failures(
         if group is None:
             group = tasks_pb2.FailureGroup(kind=key[0], signature=key[1], first_unix_ns=at)
             groups[key] = group
+        elif varied is not None and key not in varied and headline(task.message) != group.example:
+            varied.add(key)
         group.count += 1
         group.first_unix_ns = min(group.first_unix_ns, at)
         if at > group.last_unix_ns:
