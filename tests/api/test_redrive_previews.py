@@ -44,7 +44,7 @@ async def test_a_child_shares_its_parents_refusal(edge, limit):
         wanted = TaskFilter(kinds=["b"])
         assert await redrive(client, wanted, after=child.id, dry_run=True) == (1, 0, 1)
         for dry_run in (True, False):
-            assert await redrive(client, wanted, limit=limit, dry_run=dry_run) == (2, 2, 0)
+            assert await redrive(client, wanted, limit=limit, dry_run=dry_run) == (2, 2, 1)
 
 
 async def test_an_edge_that_holds_anyway_needs_no_warning(edge):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any, TypeVar
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -588,7 +589,7 @@ def test_bulk_retry_redrives_eligible_tasks(dry_run: bool) -> None:
     answer = world.ask(event)
     # A dry run checks each task alone, and the child needs its parent to be redriven first.
     assert answer == (
-        effects.BulkResult(2, 0, 0, refused=1, ended_children=(doomed,))
+        effects.BulkResult(2, 0, 0, refused=1, warnings=(ANY,), ended_children=(doomed,))
         if dry_run
         else effects.BulkResult(2, 2, 0)
     )
@@ -611,7 +612,9 @@ def test_bulk_retry_counts_only_what_it_changed() -> None:
     world.cancel(child)
     world.complete(world.join())
     failing = world.add(spec(dependencies=after(parent, on=EdgeCondition.ON_FAILURE)))
-    assert world.ask(_bulk(world, BulkAction.RETRY)) == effects.BulkResult(2, 1, 0, refused=1)
+    assert world.ask(_bulk(world, BulkAction.RETRY)) == effects.BulkResult(
+        2, 1, 0, refused=1, warnings=(ANY,)
+    )
     assert world.status(child) == Status.RUNNING
     assert world.status(failing) == Status.SKIPPED
 

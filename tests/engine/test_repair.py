@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from unittest.mock import ANY
 
 import pytest
 from msgspec.structs import replace
@@ -248,7 +249,7 @@ def test_bulk_redrive_ends_its_page_before_a_tree_that_changed_but_only_once():
 
     assert world.ask(late) == effects.BulkResult(0, 0, world.task - 1)
     again = replace(late, call=world.call(), after=world.task - 1)
-    assert world.ask(again) == effects.BulkResult(1, 0, 0, refused=1)
+    assert world.ask(again) == effects.BulkResult(1, 0, 0, refused=1, warnings=(ANY,))
     fresh = replace(again, call=world.call(), histories=world.ledger.histories())
     assert world.ask(fresh) == effects.BulkResult(1, 1, 0)
 
@@ -710,3 +711,17 @@ def test_rewind_changes_the_keys_of_a_task_without_a_journal():
     world.redrive(Rewind())
 
     assert world.lease_of(world.task).generation == 1
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_bulk_redrive_says_why_it_refuses(dry_run):
+    """EN-116: by the refusal's cause, or else its reason."""
+    world = start()
+    world.record("order")
+    world.give_up()
+    (stored,) = world.ledger.find([world.task], []).values()
+    for task, why in (stored, "no entry"), (replace(stored, damage=Damage.SPEC), "damaged"):
+        bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=(task,))
+        bulk = replace(bulk, histories=world.ledger.histories(), rewind=Rewind("ship"))
+        (warning,) = world.ask(replace(bulk, dry_run=dry_run)).warnings
+        assert why in warning

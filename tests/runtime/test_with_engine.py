@@ -8,6 +8,7 @@ import gc
 import sys
 import weakref
 from typing import Any, ClassVar
+from unittest.mock import ANY
 
 import pytest
 from msgspec.structs import replace
@@ -532,7 +533,7 @@ class TestForgottenParents:
             else:
                 only = TaskFilter(keys=("c",))
                 bulk = functools.partial(Bulk, filter=only, action=BulkAction.RETRY, limit=9)
-                assert await done(rig.ask(bulk)) == BulkResult(1, 0, 0, refused=1)
+                assert await done(rig.ask(bulk)) == BulkResult(1, 0, 0, refused=1, warnings=(ANY,))
             assert rig.disk.live_ids() == []
 
     async def test_output_of_one_that_succeeded_can_be_read_again(self) -> None:

@@ -18,7 +18,12 @@ from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal, Stat
 from cronoq_server.engine.mutations import StoredFence, StoredTask
 from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.steps.repair import needs_fresh_rows
-from cronoq_server.engine.tasks.bulk_warnings import ended_children, warnings_after, warnings_before
+from cronoq_server.engine.tasks.bulk_warnings import (
+    ended_children,
+    refusal_warning,
+    warnings_after,
+    warnings_before,
+)
 from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_task
 from cronoq_server.engine.tasks.deletion import delete_stored
 from cronoq_server.engine.tasks.fences import Fence
@@ -187,6 +192,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
                 following = stored.task_id - 1  # the next page begins with it, and reads it again
                 break
             refused += 1
+            warnings.add(refusal_warning(answer))
         else:
             accepted.append(stored)
             revived.update((stored.task_id, *answer.redriven_subtasks))

@@ -3,15 +3,47 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.dependencies.restoring import unchecked_conditions
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Bulk
-from cronoq_server.engine.model import EdgeCondition, Status
+from cronoq_server.engine.model import EdgeCondition, ErrorReason, Refusal, Status
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.steps.registrations import skipped_warning
 from cronoq_server.engine.steps.repair import failed_compensations
+
+_BY_CAUSE: Final = {
+    "compensated": (
+        "compensations have undone their work; "
+        "redrive them from their start or their first compensation"
+    ),
+    "stale_compensation": (
+        "a compensation that they keep may not undo the new run; redrive them from its entry"
+    ),
+    "several_winners": "several subtasks of a `first` have succeeded; redrive them from its entry",
+    "subtask_gone": "a subtask was pruned or deleted; redrive them from its entry",
+    "superseded": "a subtask was superseded",
+    "damaged": "their stored rows are damaged",
+}
+_BY_REASON: Final = {
+    ErrorReason.INVALID_FIELD: "their journals have no entry of that name",
+    ErrorReason.KEY_IN_USE: "other live tasks have their keys",
+    ErrorReason.POOL_UNKNOWN: "a pool that they need is gone",
+    ErrorReason.RESOURCE_UNKNOWN: "a resource that they need is gone",
+    ErrorReason.DEPENDENCY_IMPOSSIBLE: "a parent did not end as they require",
+    ErrorReason.DEPENDENCY_UNKNOWN: "a parent is not stored, and may not have failed",
+    ErrorReason.CYCLE: "they would wait in a cycle with a task of their sequence",
+    ErrorReason.NOT_TERMINAL: "they changed during this call",
+    ErrorReason.QUEUE_FULL: "they need too much memory",
+}
+
+
+def refusal_warning(refusal: Refusal) -> str:
+    """Why tasks are not redriven."""
+    why = _BY_CAUSE.get(dict(refusal.details).get("cause", "")) or _BY_REASON.get(refusal.reason)
+    return f"some tasks are refused because {why or 'of a cause that their own dry run names'}"
 
 
 def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[str]:
