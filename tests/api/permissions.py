@@ -127,6 +127,8 @@ def expected(who: Credential, method: str, pool: str) -> str:
             return "POOL_NOT_ALLOWED"
         empty = method in UNKNOWN_POOL_IS_EMPTY
         return "POOL_UNKNOWN" if hidden and not empty else "OK"
+    if method == "GetOutput":
+        return "TASK_ENDED"  # nobody holds the lease
     if method in NAMES_TASK or operation is Operation.GET_OUTPUT:
         return "TASK_UNKNOWN" if hidden or operation is Operation.GET_OUTPUT else "OK"
     if method == "RemoveRecurring":

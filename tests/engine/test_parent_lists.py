@@ -6,6 +6,8 @@ from itertools import permutations
 
 import pytest
 
+from cronoq_server.engine import SECOND
+from cronoq_server.engine.effects import FromStore, Wanted
 from cronoq_server.engine.events import GetOutput
 from cronoq_server.engine.model import EdgeCondition, ErrorReason, PoolSettings
 from tests.engine.harness import World, after, spec
@@ -94,3 +96,33 @@ def test_a_parent_that_is_named_by_id_and_key_takes_one_place() -> None:
         world.complete(session)
         world.complete(session)
         assert_parents(world, list(dict.fromkeys(ids[name] for name in names)))
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+def test_an_ended_attempt_is_not_told_that_its_parent_is_gone(is_cancelled: bool) -> None:
+    """A handler that outlives a cancel or a timeout would go on without that input."""
+    world = World()
+    parent = world.add(spec())
+    child = world.add(spec(dependencies=after(parent), timeout=SECOND))
+    session = world.join()
+    world.complete(session)
+    lease = world.lease_of(child).lease
+    if is_cancelled:
+        world.cancel(child)
+    else:
+        world.advance(2 * SECOND)
+    refused(world.ask(GetOutput(world.call(), None, lease, parent)), ErrorReason.TASK_ENDED)
+
+
+def test_a_parent_is_read_with_the_right_to_the_pool_of_its_child() -> None:
+    """EN-80: any other lease looks like one that is not held, also after a failover."""
+    world = World(PoolSettings("default"), PoolSettings("other"))
+    parent = world.add(spec())
+    world.complete(world.join())
+    world.add(spec(pool="other", dependencies=after(parent)))
+    lease = world.lease(world.join(pool="other")).lease
+    for leader in (world.successor(), world):
+        own = leader.ask(GetOutput(leader.call(), None, lease, parent, frozenset({"other"})))
+        assert own == FromStore(parent, Wanted.OUTPUT, None)
+        foreign = leader.ask(GetOutput(leader.call(), None, lease, parent, frozenset({"default"})))
+        refused(foreign, ErrorReason.TASK_ENDED)

@@ -540,9 +540,10 @@ def test_output_of_a_parent_is_for_the_worker_of_its_child() -> None:
     assert world.ask(GetOutput(world.call(), session, lease, parent)) == found
     assert world.ask(GetOutput(world.call(), None, lease, parent)) == found
     unknown(world.ask(GetOutput(world.call(), session, lease, other)))
-    unknown(world.ask(GetOutput(world.call(), session, lease + 9, parent)))
+    foreign = world.ask(GetOutput(world.call(), session, lease + 9, parent))
     world.complete(session)
-    unknown(world.ask(GetOutput(world.call(), session, lease, parent)))
+    late = world.ask(GetOutput(world.call(), session, lease, parent))
+    assert foreign.reason == late.reason == ErrorReason.TASK_ENDED
 
 
 def test_a_child_gets_the_end_of_its_parent_before_a_redrive() -> None:

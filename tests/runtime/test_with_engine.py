@@ -292,7 +292,7 @@ class TestReads:
             )
             assert answer == Result(parent, 6, "", b"from the parent", "text/plain")
             foreign = rig.ask(lambda call: GetOutput(call, session.number, 12345, parent))
-            assert await refusal(foreign) is ErrorReason.TASK_UNKNOWN
+            assert await refusal(foreign) is ErrorReason.TASK_ENDED
 
 
 async def _listed(rig: Rig, limit: int, newest_first: bool) -> list[int]:

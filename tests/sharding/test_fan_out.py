@@ -309,8 +309,9 @@ async def test_any_shard_reads_a_parents_output(cluster: Cluster) -> None:
     (lease,) = await worker.leases(1)
     request = workers_pb2.GetOutputRequest(lease=lease.lease, task_id=parent)
     assert (await other.workers.GetOutput(request)).output == b"out"
-    for request.task_id in (0, 1, child):
+    unknown, no_lease = grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION
+    for request.task_id, code in ((0, unknown), (1, no_lease), (child, unknown)):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await other.workers.GetOutput(request)
-        assert caught.value.code() is grpc.StatusCode.NOT_FOUND
+        assert caught.value.code() is code
     await worker.close()

@@ -220,12 +220,17 @@ def get_output(unit: UnitOfWork, event: GetOutput) -> None:
         if session is None
         else session.leases.get(event.lease)
     )
-    if attempt is None or event.task_id not in state.graph.parents.get(attempt.task.id, ()):
-        message = f"lease {event.lease} does not run a task that depends on {event.task_id}"
+    if not event.task_id:  # answered by any shard, also one without the lease
+        message = "a parent that this task names by key is not stored, so its outcome is unknown"
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
         return
-    if not event.task_id:
-        message = "a parent that this task names by key is not stored, so its outcome is unknown"
+    if attempt is None or (event.scope is not None and attempt.task.spec.pool not in event.scope):
+        # Not TASK_UNKNOWN, which tells a handler that the parent is gone.
+        message = f"the attempt has ended: lease {event.lease} is not held"
+        unit.refuse(event.call, ErrorReason.TASK_ENDED, message)
+        return
+    if event.task_id not in state.graph.parents.get(attempt.task.id, ()):
+        message = f"lease {event.lease} does not run a task that depends on {event.task_id}"
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, message)
         return
     journal = state.steps.journals.get(event.task_id)
