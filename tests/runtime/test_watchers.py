@@ -11,7 +11,7 @@ import pytest
 
 from cronoq_server.engine.effects import Page, Publish, StatusEvent, TaskView, Watching
 from cronoq_server.engine.events import Event, ListTasks, Unwatch, Watch
-from cronoq_server.engine.model import ErrorReason, Status, TaskRef
+from cronoq_server.engine.model import ErrorReason, Progress, Status, TaskRef
 from cronoq_server.engine.mutations import TasksPruned, Tombstone
 from cronoq_server.runtime import (
     NOT_LEADER,
@@ -203,6 +203,21 @@ class TestFilter:
             assert [(target, why.reason) for target, why in stream.refusals] == [
                 (3, ErrorReason.TASK_UNKNOWN),
                 (4, ErrorReason.TASK_UNKNOWN),
+            ]
+
+    async def test_an_end_that_the_engine_holds_has_its_progress(self) -> None:
+        """Only the store has it. That of a later end, after a redrive, is not taken."""
+        async with leader() as post:
+            progress = Progress(b"row 40", 0.4)
+            ends = [changed(n, Status.SUCCEEDED, at=1, progress=progress) for n in (1, 2)]
+            position = post.term.position + 1
+            await post.store.commit(post.term, batch(position, inserted(1), inserted(2), *ends))
+            post.ended = {1: event(1), 2: event(2, at=0), 3: event(3)}
+            stream = await done(post.watchers.open(WatchFilter(ids=(1, 2, 3))))
+            assert [one.progress for one, _ in (await read(stream)).events] == [
+                progress,
+                None,
+                None,
             ]
 
 

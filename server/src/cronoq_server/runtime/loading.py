@@ -178,6 +178,18 @@ class Loader:
         events = [found[target] for target in dict.fromkeys(targets) if target in found]
         return events, [(t, task_unknown(t)) for t in targets if t not in found]
 
+    async def with_progress(self, ends: Sequence[StatusEvent]) -> list[StatusEvent]:
+        """Adds their last progress to the ends that the engine holds; only the store keeps it."""
+        found = {
+            (task.task_id, change.attempt, change.at): change.progress
+            async for part in self._parts([end.task_id for end in ends if end.attempt], None)
+            for task in part.values()
+            if (change := task.change) is not None
+        }
+        return [
+            replace(end, progress=found.get((end.task_id, end.attempt, end.at))) for end in ends
+        ]
+
     async def whole_events(self, events: Sequence[StatusEvent]) -> list[StatusEvent]:
         """Puts back the messages that only the store has."""
         try:

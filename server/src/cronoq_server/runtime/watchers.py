@@ -196,7 +196,7 @@ class Watchers:
     ) -> tuple[list[StatusEvent], list[tuple[TaskRef, Refusal]]]:
         """Named tasks that have ended, and those that nobody knows."""
         more, refusals = await self._loader.events_of(watching.unknown, scope)
-        return [*watching.ended, *more], refusals
+        return [*await self._loader.with_progress(watching.ended), *more], refusals
 
     def _give_up(self, call: int) -> None:
         """Cleans up a requested watch that did not become a stream."""
