@@ -1,9 +1,11 @@
 """Options that cannot take effect cause one warning."""
 
+from collections.abc import Awaitable, Callable
+
 import pytest
 
 from cronoq import App, Attempt
-from cronoq.testing import run_task
+from cronoq.testing import TestServer, run_task
 from cronoq.worker._declarations import warn_of_unstoppable
 
 
@@ -25,6 +27,25 @@ def test_a_timeout_that_cannot_stop_its_function(caplog: pytest.LogCaptureFixtur
     warn_of_unstoppable(worker._handlers.definitions, worker.options.pool)
     (message,) = caplog.messages
     assert "functions of plain, which" in message
+
+
+@pytest.mark.parametrize("save", [App.prepare_workers, App.put_schedules])
+async def test_a_worker_whose_app_has_not_saved_its_schedules(
+    save: Callable[[App], Awaitable[object]],
+    cronoq_server: TestServer,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """What counts is whether they are saved when the worker starts, not when it is made."""
+    app = App(cronoq_server.endpoint)
+
+    @app.task(schedule="@daily")
+    def report() -> None: ...
+
+    later = app.worker()
+    async with app, app.worker():
+        await save(app)
+        async with later:
+            assert sum("does not save the schedules report;" in one for one in caplog.messages) == 1
 
 
 async def test_a_debounced_subtask(caplog: pytest.LogCaptureFixture) -> None:

@@ -134,6 +134,7 @@ class App:
         self._users = 0
         self._child_hooks = ChildHooks()
         self._group: WorkerGroup | None = None
+        self._saves_schedules = False
         self._late_puts: dict[str, asyncio.Task[None]] = {}
 
     def __repr__(self) -> str:
@@ -332,6 +333,7 @@ class App:
         Raises:
             CronoqError: As `Client.put_schedule`.
         """
+        self._saves_schedules = True
         return sum([await put_if_new(self.client, spec) for spec in self.schedules()])
 
     def declarations(self) -> dict[str, list[KindSpec]]:
@@ -388,6 +390,7 @@ class App:
         Raises:
             CronoqError: The schedules cannot be saved, or no server answers.
         """
+        self._saves_schedules = True
         if self._capacity:
             try:
                 declared = await self._declare_capacity(self.client, keep_existing=True)
@@ -444,6 +447,14 @@ class App:
     def _schedule_names(self) -> list[str]:
         return [task.schedule.name or kind for kind, task in self._tasks.items() if task.schedule]
 
+    def _warn_of_unsaved_schedules(self) -> None:
+        if not self._saves_schedules and (names := self._schedule_names()):
+            logger.warning(
+                "a worker from app.worker() does not save the schedules %s; "
+                "await app.prepare_workers() first, or use app.run_forever()",
+                ", ".join(names),
+            )
+
     async def close(self) -> None:
         """Closes the client; the next use makes another."""
         puts, self._late_puts = self._late_puts, {}
@@ -472,6 +483,8 @@ class App:
     def worker(self, pool: str | None = None, **options: Any) -> Worker:
         """Returns a worker for one pool that can run all task functions; it is not started.
 
+        It saves no schedules and declares no `capacity`: call `prepare_workers` before it starts.
+
         Args:
             pool: Its pool; the app's when None.
             options: Options of `Worker` that differ from the app's.
@@ -489,6 +502,7 @@ class App:
         for kind, task in self._tasks.items():
             worker.handler(kind)(task.handler())
         worker._handlers.schedules = self._schedule_names()
+        worker._before_start = self._warn_of_unsaved_schedules
         # Functions without a pool belong to the default one, unless this worker's is theirs too:
         # one that no function names, as with `cronoq worker --pool staging`.
         unnamed = DEFAULT_POOL if worker.options.pool in self.pools() else ""

@@ -138,6 +138,7 @@ class Worker:
         self._handlers = Handlers()
         self._child_hooks = ChildHooks()
         self._admit: Callable[[], bool] | None = None
+        self._before_start: Callable[[], None] | None = None
         self._processes: PoolSettings | None = None
         self._worker_run: WorkerRun | None = None
 
@@ -260,6 +261,8 @@ class Worker:
             raise ValueError("the worker has no handler")
         if self._here() is not None:
             raise ClosedError("the worker was started already")
+        if self._before_start is not None:
+            self._before_start()
         if self._processes is None:
             warn_of_unstoppable(self._handlers.definitions, self.options.pool)
         self._worker_run = WorkerRun(self.options, self._handlers, self._hooks, self._processes)
