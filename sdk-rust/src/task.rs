@@ -156,14 +156,39 @@ impl Schemas {
     {
         let settings = schemars::generate::SchemaSettings::draft2020_12;
         let writer = || settings().for_serialize().into_generator();
-        let mut payload =
-            settings().for_deserialize().into_generator().into_root_schema_for::<T>().to_value();
-        state_null_defaults(&mut payload, writer().into_root_schema_for::<T>().as_value());
-        let mut output = writer().into_root_schema_for::<T::Output>().to_value();
+        let mut payload = without_changing_defaults(|| {
+            let reader = settings().for_deserialize().into_generator();
+            let mut read = reader.into_root_schema_for::<T>().to_value();
+            state_null_defaults(&mut read, writer().into_root_schema_for::<T>().as_value());
+            read
+        });
+        let mut output =
+            without_changing_defaults(|| writer().into_root_schema_for::<T::Output>().to_value());
         state_encoded_bytes::<T>(&mut payload);
         state_encoded_bytes::<T::Output>(&mut output);
         Self::new(Some(payload.to_string()), Some(output.to_string()))
     }
+}
+
+/// Derives a schema twice, and leaves out the defaults that differ, such as a random id.
+#[cfg(feature = "schemars")]
+fn without_changing_defaults(derive: impl Fn() -> serde_json::Value) -> serde_json::Value {
+    use serde_json::Value;
+
+    fn prune(part: &mut Value, again: &Value, holds_names: bool) {
+        for (index, member) in part.as_array_mut().into_iter().flatten().enumerate() {
+            prune(member, &again[index], false);
+        }
+        let Some(entries) = part.as_object_mut() else { return };
+        entries.retain(|key, value| holds_names || key != "default" || *value == again[key]);
+        for (key, inner) in entries {
+            prune(inner, &again[key], !holds_names && (key == "properties" || key == "$defs"));
+        }
+    }
+
+    let mut schema = derive();
+    prune(&mut schema, &derive(), false);
+    schema
 }
 
 /// Bounds a whole list of bytes that the codec encodes, such as a newtype of `Vec<u8>`.

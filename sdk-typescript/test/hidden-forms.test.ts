@@ -55,6 +55,22 @@ it("restores the keys of a Map that are numbers", async () => {
   await assert.rejects(arrives(z.map(z.int(), z.int()), { "1": 1, "01": 2 }), PayloadError);
 });
 
+it("declares no default that is random or comes from the clock", () => {
+  let count = 0;
+  const next = (): number => (count += 1);
+  const schema = z.object({
+    id: z.int().default(next).describe("Unique.").nullable(),
+    early: z.int().prefault(next),
+    caught: z.int().catch(next),
+    at: z.date().default(() => new Date()),
+    season: z.int().default(() => 1),
+    version: z.literal("2027-03").default("2027-03"),
+  });
+  const text = jsonSchemaText(schema) ?? "";
+  assert.deepEqual(text.match(/(?<="default":)[^,}]+/g), ["1", '"2027-03"']);
+  assert.equal(jsonSchemaText(schema), text);
+});
+
 it("declares a schema whose fallback is a bigint", () => {
   assert.match(jsonSchemaText(z.object({ id: z.bigint().catch(0n) })) ?? "", /int64/);
 });

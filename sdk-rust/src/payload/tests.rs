@@ -191,6 +191,30 @@ fn a_wrapper_of_bytes_is_told_from_raw_bytes() {
     assert!(!schemas.output.unwrap().contains("maxItems"));
 }
 
+/// A default such as a random id would change the declaration at every start.
+#[cfg(feature = "schemars")]
+#[test]
+fn a_changing_default_is_not_declared() {
+    #[derive(Deserialize, Serialize, schemars::JsonSchema)]
+    struct Episode {
+        #[serde(default = "crate::new_key")]
+        default: String,
+        #[serde(default)]
+        season: u8,
+    }
+
+    impl crate::Task for Episode {
+        const KIND: &str = "episode";
+        type Output = Vec<Self>;
+    }
+
+    let [first, second] = [(); 2].map(|()| crate::Schemas::of::<Episode>());
+    assert_eq!((&first.payload, first.output), (&second.payload, second.output));
+    let payload = first.payload.unwrap();
+    assert!(payload.contains(r#""default":{"type":"string"}"#));
+    assert!(payload.contains(r#""default":0"#));
+}
+
 /// A task that sends raw bytes can be handled with its own type.
 #[test]
 fn raw_bytes_are_read_only_by_wrappers_of_bytes() {

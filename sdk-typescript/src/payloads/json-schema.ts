@@ -1,9 +1,12 @@
 /** Derives the JSON Schema that a worker declares, through the schema library's own conversion. */
 
+import { isDeepStrictEqual } from "node:util";
+
 import type { StandardJSONSchemaV1 } from "@standard-schema/spec";
 
 import { BYTES } from "./codecs.js";
 import { isBytes } from "./declared.js";
+import { looksLikeTime } from "./defaults.js";
 import { originalOf, type Schema } from "./schema.js";
 
 type JsonSchema = Record<string, unknown>;
@@ -17,6 +20,8 @@ const NOTHING = { type: "null" };
 interface ZodType {
   readonly def?: {
     readonly type: string;
+    readonly catchValue?: () => unknown;
+    readonly defaultValue?: unknown;
     readonly element?: ZodType;
     readonly in?: ZodType;
     readonly innerType?: ZodType;
@@ -108,6 +113,15 @@ function orNull(schema: unknown): JsonSchema {
   return { anyOf: [schema, NOTHING] };
 }
 
+/** Whether a default is random or may come from the clock, so that each start would declare another. */
+function hasChangingDefault({ def }: ZodType, jsonSchema: JsonSchema): boolean {
+  if (jsonSchema["default"] === undefined || "const" in jsonSchema) {
+    return false;
+  }
+  const make = (): unknown => (def?.catchValue ? def.catchValue() : def?.defaultValue);
+  return looksLikeTime(jsonSchema["default"]) || !isDeepStrictEqual(make(), make());
+}
+
 function zodForm({ jsonSchema, path, zodSchema }: ZodContext): JsonSchema | undefined {
   const { bag, def } = zodSchema._zod;
   switch (def.type) {
@@ -124,8 +138,12 @@ function zodForm({ jsonSchema, path, zodSchema }: ZodContext): JsonSchema | unde
     case "bigint":
       return { ...INT64, format: def.format ?? INT64.format };
     case "catch":
+    case "default":
+    case "prefault":
       // zod cannot write a bigint as a default, and would describe nothing at all.
-      return typeof jsonSchema["default"] === "bigint" ? { default: undefined } : undefined;
+      return typeof jsonSchema["default"] === "bigint" || hasChangingDefault(zodSchema, jsonSchema)
+        ? { default: undefined }
+        : undefined;
     case "date":
       return TIME;
     case "set":
