@@ -371,7 +371,8 @@ def _item(field: _Field, item: str) -> list[int]:
 def _range(field: _Field, first: str, last: str, item: str) -> list[int]:
     """The values of a range in its own order, which may run over the end of the field."""
     low, high = _value(field, first, item), _value(field, last, item)
-    if low == high and (field is not _WEEKDAY or first == last or last != "7"):
+    ends_week = field is _WEEKDAY and first.lstrip("0") != "7" and last.lstrip("0") == "7"
+    if low == high and not ends_week:
         return [low]  # and not, as croniter has it, the whole field; but 0-7 is the whole week
     return sorted(_read(field, f"{first}-{last}", item), key=lambda value: (value < low, value))
 
