@@ -7,6 +7,7 @@ import { type AddressInfo, connect, createServer, type Server, type Socket } fro
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { describe, it, type TestContext } from "node:test";
+import nodeTls from "node:tls";
 
 import { status as Code, type StatusObject } from "@grpc/grpc-js";
 
@@ -21,7 +22,8 @@ import {
   Worker,
 } from "../src/index.js";
 import { clientSettings } from "../src/options.js";
-import { Connection } from "../src/transport/channel.js";
+import { Connection, Dialer } from "../src/transport/channel.js";
+import { Endpoint } from "../src/transport/endpoint.js";
 import { callError, readErrorInfo, statusError } from "../src/transport/status.js";
 import {
   CERTS,
@@ -110,6 +112,29 @@ describe("TLS", () => {
     const server = await secure(test);
     await assert.rejects(getBriefly({ endpoint: server.url }), UnavailableError);
     assert.deepEqual(server.calls, []);
+  });
+
+  it("verifies an IP address without sending it as the server name, from Node 25", async (test) => {
+    const { node } = process.versions;
+    Object.defineProperty(process.versions, "node", { value: "25.0.0" });
+    test.after(() => Object.defineProperty(process.versions, "node", { value: node }));
+    const handshakes = test.mock.method(nodeTls, "connect");
+    const { port } = new URL((await secure(test)).url);
+    const dialer = new Dialer(clientSettings({ endpoint: `localhost:${port}`, tls: TLS }));
+    const get = (host: string): Promise<WireInfo> => {
+      const channel = dialer.dial(new Endpoint("https", host, Number(port)), undefined);
+      return soon(channel.unary(TasksService.get, GetRequest.create())).finally(() => {
+        channel.close();
+      });
+    };
+    await get("127.0.0.1");
+    await get("localhost");
+    const [byAddress, byName] = handshakes.mock.calls.map(
+      (call) => call.arguments[0] as unknown as nodeTls.ConnectionOptions,
+    );
+    assert.deepEqual([byAddress?.servername, byName?.servername], ["cronoq.invalid", "localhost"]);
+    const stranger = { subjectaltname: "DNS:cronoq.invalid, IP Address:127.0.0.2" };
+    assert.ok(byAddress?.checkServerIdentity?.("", stranger as nodeTls.PeerCertificate));
   });
 
   it("shows a client certificate where it is asked for", async (test) => {

@@ -7,7 +7,9 @@
  */
 
 import { readFileSync, statSync } from "node:fs";
+import { isIP } from "node:net";
 import { setImmediate as nextTurn } from "node:timers/promises";
+import { checkServerIdentity } from "node:tls";
 
 import {
   type ChannelCredentials,
@@ -19,6 +21,7 @@ import {
   Metadata,
   status as Code,
   type StatusObject,
+  type VerifyOptions,
 } from "@grpc/grpc-js";
 
 import {
@@ -49,6 +52,8 @@ const IDLE_TIMEOUT_MS = 60_000;
 const QUIET_MS = 500;
 // Longer times than this overflow a timer.
 const TIMER_MAX_MS = 2 ** 31 - 1;
+// The TLS server name in place of an IP address, since grpc-js cannot omit it (RFC 6761, 6.4).
+const NO_SERVER_NAME = "cronoq.invalid";
 
 /** One method of a service, as generated code describes it. */
 export interface Method<Request, Response> {
@@ -86,8 +91,12 @@ export class Dialer {
    */
   dial(endpoint: Endpoint, token: string | undefined): Channel {
     const { backoff, keepalive } = this.#settings;
-    const secrets = endpoint.isEncrypted ? this.#credentials() : credentials.createInsecure();
+    const address = isRefusedAsServerName(endpoint.host) ? endpoint.host : undefined;
+    const secrets = endpoint.isEncrypted
+      ? this.#credentials(address)
+      : credentials.createInsecure();
     const client = new Client(endpoint.target, secrets, {
+      ...(address === undefined ? {} : { "grpc.ssl_target_name_override": NO_SERVER_NAME }),
       "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
       // A proxy would reach its own loopback, not ours.
       "grpc.enable_http_proxy": endpoint.isLoopback ? 0 : 1,
@@ -107,12 +116,12 @@ export class Dialer {
     return new Channel(client, token);
   }
 
-  #credentials(): ChannelCredentials {
+  #credentials(address: string | undefined): ChannelCredentials {
     const { tls = {} } = this.#settings;
-    const version = this.certificatesVersion();
+    const version = `${this.certificatesVersion()} ${address ?? ""}`;
     // The system's roots are hundreds: too slow to parse at each reconnect.
     if (tls.ca !== undefined || this.#tls?.version !== version) {
-      this.#tls = { version, secrets: readTls(tls) };
+      this.#tls = { version, secrets: readTls(tls, address) };
     }
     return this.#tls.secrets;
   }
@@ -130,11 +139,21 @@ function modifiedAt(path: string): string {
   return found === undefined ? "" : found.mtimeNs.toString();
 }
 
-function readTls(tls: TlsOptions): ChannelCredentials {
+/** grpc-js sends any host as the TLS server name, but from version 25 Node refuses an IP address. */
+function isRefusedAsServerName(host: string): boolean {
+  return isIP(host) !== 0 && Number.parseInt(process.versions.node, 10) >= 25;
+}
+
+/** With `address`, the server's certificate must have that in place of the server name. */
+function readTls(tls: TlsOptions, address: string | undefined): ChannelCredentials {
   const [ca, key, cert] = [tls.ca, tls.key, tls.cert].map((path) =>
     path === undefined ? null : readFileSync(path),
   );
-  return credentials.createSsl(ca ?? defaultRoots(), key, cert);
+  const verify: VerifyOptions =
+    address === undefined
+      ? {}
+      : { checkServerIdentity: (_, shown) => checkServerIdentity(address, shown) };
+  return credentials.createSsl(ca ?? defaultRoots(), key, cert, verify);
 }
 
 /** Calls over one connection. */
