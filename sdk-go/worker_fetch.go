@@ -119,6 +119,9 @@ func fetch[T any](
 			if err == nil {
 				return answer, nil
 			}
+			if errors.Is(ctx.Err(), context.Canceled) {
+				return zero, outOfTime(ctx, "fetch "+what, nil)
+			}
 			if err = callError(err); !errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
 				return zero, err
 			}

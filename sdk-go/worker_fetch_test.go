@@ -1,0 +1,32 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
+)
+
+// TestOutput_ReportsACancelledContextAsSuch: gRPC's error does not wrap that of the context.
+func TestOutput_ReportsACancelledContextAsSuch(t *testing.T) {
+	server := newScriptedServer(t)
+	worker := must(NewWorker(WorkerOptions{Endpoint: server.endpoint, Logger: quiet}))
+	Handle(worker, "read", func(ctx context.Context, _ struct{}) (string, error) {
+		ctx, cancel := context.WithCancel(ctx)
+		cancel()
+		err := AttemptFrom(ctx).Output(ctx, 7, new(int))
+		if !errors.Is(err, context.Canceled) || errors.Is(err, ErrUnavailable) {
+			t.Errorf("got %#v", err)
+		}
+		return "", nil
+	})
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer worker.Stop(within(t))
+	stream, _ := server.register(t, &pb.Registered{Slots: 1})
+	stream.lease(lease(1, "read", ""))
+	stream.nextReports()
+	stream.receipt(1)
+}
