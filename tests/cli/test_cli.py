@@ -526,9 +526,9 @@ def test_figures_have_no_exponent(value: float, text: str) -> None:
     assert plain(value) == text
 
 
-async def test_interval_of_days_cannot_start_in_a_gap(terminal: Terminal) -> None:
-    """It would be due at 03:30 for ever. For other schedules the start is only an instant."""
-    for times, start, is_refused in (
+async def test_interval_of_days_warns_of_a_start_in_a_gap(terminal: Terminal) -> None:
+    """It is due at 03:30 for ever. For other schedules the start is only an instant."""
+    for times, start, warns in (
         ("@every 7d", "2100-03-28T02:30", True),
         ("@every 7d", "2100-03-28T02:30+01:00", False),
         ("@every 7d", "2100-10-31T02:30", False),
@@ -537,21 +537,21 @@ async def test_interval_of_days_cannot_start_in_a_gap(terminal: Terminal) -> Non
     ):
         options = ("--tz", "Europe/Berlin", "--start", start)
         await terminal.type("schedules", "put", "s", times, "report", *options)
-        assert (terminal.code != 0) == is_refused
+        assert (terminal.code, "due at 03:30" in terminal.errors) == (0, warns)
 
 
-async def test_local_time_is_refused_if_zone_data_disagrees(terminal: Terminal, tmp_path) -> None:
+async def test_local_time_follows_the_packaged_zone_data(terminal: Terminal, tmp_path) -> None:
     """The machine's files may be older than the package, which the server reads."""
     other = resources.files("tzdata").joinpath("zoneinfo", "Jamaica")
     (tmp_path / "Japan").write_bytes(other.read_bytes())
     zoneinfo.reset_tzpath([tmp_path])
     zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])
     try:
-        put = ("schedules", "put", "s", "@daily", "report", "--tz", "Japan", "--start")
-        await terminal.type(*put, "2100-01-01T09:00")
-        assert (terminal.code != 0, "disagree" in terminal.errors) == (True, True)
-        await terminal.type(*put, "2100-01-01T09:00+09:00")
-        assert terminal.code == 0
+        put = ("schedules", "put", "s", "@every 1d", "report", "--tz", "Japan", "--start")
+        for offset in ("", "+09:00"):
+            await terminal.type(*put, f"2100-01-01T09:00{offset}")
+            assert (terminal.code, "disagree" in terminal.errors) == (0, not offset)
+            assert "2100-01-01T00:00" in str(await terminal.ask("schedules", "list"))
     finally:
         zoneinfo.reset_tzpath()
         zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])

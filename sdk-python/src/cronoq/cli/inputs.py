@@ -8,6 +8,7 @@ import json
 import os
 import select
 import sys
+from collections.abc import Callable
 from datetime import UTC, datetime
 from importlib import resources
 from pathlib import Path
@@ -171,7 +172,9 @@ def supersede_of(given: str | None) -> Supersede | None:
     return cast("Supersede | None", given)
 
 
-def instant(text: str, option: str, tz: str = "UTC") -> datetime:
+def instant(
+    text: str, option: str, tz: str = "UTC", warn: Callable[[str], None] | None = None
+) -> datetime:
     """An instant in ISO 8601; without an offset it is local time in the IANA zone `tz`."""
     try:
         found = datetime.fromisoformat(text)
@@ -191,12 +194,12 @@ def instant(text: str, option: str, tz: str = "UTC") -> datetime:
     # `ZoneInfo` prefers the machine's files, but the server reads the package. Either may be stale.
     try:
         with resources.files("tzdata").joinpath("zoneinfo", tz).open("rb") as compiled:
-            packaged = found.replace(tzinfo=ZoneInfo.from_file(compiled))
+            packaged = found.replace(tzinfo=ZoneInfo.from_file(compiled, tz))
     except (ImportError, OSError):
         return local
-    if packaged.utcoffset() != local.utcoffset():
-        raise typer.BadParameter(
+    if warn is not None and packaged.utcoffset() != local.utcoffset():
+        warn(
             f"{option}: this machine ({local:%z}) and the package tzdata ({packaged:%z}) disagree "
-            f"about {text} in {tz}; update the older one, or add the offset"
+            f"about {text} in {tz}, so {packaged:%z} is used; update the older one"
         )
-    return local
+    return packaged

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -166,17 +167,18 @@ def put_schedule(
         sequence=sequence, supersede=supersede_of(supersede), hold_on_failure=hold_on_failure,
     )  # fmt: skip
     every = _seconds(cron.removeprefix("@every"), "@every") if cron.startswith("@every") else None
-    start_at = instant(start, "--start", tz) if start else None
+    start_at = instant(start, "--start", tz, here.output.warn) if start else None
     counts_days = every is not None and every % 86_400 == 0
     if counts_days and start_at and start_at.replace(fold=1).timestamp() < start_at.timestamp():
-        raise typer.BadParameter(
-            f"--start: the clocks of {tz} skip {start}, which would shift every occurrence; "
-            "start on another day"
+        shifted = datetime.fromtimestamp(start_at.timestamp(), start_at.tzinfo)
+        here.output.warn(
+            f"--start: the clocks of {tz} skip {start}, so every occurrence is due at "
+            f"{shifted:%H:%M}; start on another day to avoid that"
         )
     spec = ScheduleSpec(
         name=name, cron=cron if every is None else "", template=template, tz=tz, paused=paused,
         every=every, jitter=_seconds(jitter, "--jitter") if jitter else None, both_days=both_days,
-        start_at=start_at, end_at=instant(end, "--end", tz) if end else None,
+        start_at=start_at, end_at=instant(end, "--end", tz, here.output.warn) if end else None,
         overlap=words(Overlap, overlap, "--overlap"), gap=words(Gap, gap, "--gap"),
         fold=words(Fold, fold, "--fold"), catch_up=words(CatchUp, catch_up, "--catch-up"),
     )  # fmt: skip
@@ -259,7 +261,9 @@ def backfill(
 
     async def work(client: Client) -> int:
         zone = (await client.schedule(name, pool=pool)).schedule.tz
-        created, at, last = 0, instant(start, "start", zone), instant(end, "end", zone)
+        at = instant(start, "start", zone, here.output.warn)
+        last = instant(end, "end", zone, here.output.warn)
+        created = 0
         while True:
             done = await client.backfill_schedule(name, at, last, pool=pool, dry_run=dry_run)
             created += done.created
