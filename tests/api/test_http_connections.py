@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
@@ -625,6 +626,24 @@ async def test_refusal_reaches_a_client_that_sends_its_body_first(
     await line.writer.drain()
     assert (await line.answer()).status == status
     assert await line.reader.read() == b""
+
+
+async def test_refused_body_is_freed_while_its_rest_is_discarded(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It no longer counts against the limit on all bodies."""
+    monkeypatch.setattr(connection, "LINGER_IDLE_S", 30)
+    stage.lead()
+    stage.middleware.body_bytes_max = most = 10_000_000
+    head = b"POST /a HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n"
+    line = await stage.line()
+    line.writer.write(b"%s%x\r\n%s" % (head, 2 * most, bytes(most + 1)))
+    tracemalloc.start()
+    try:
+        assert (await line.answer()).status == 413
+        assert tracemalloc.get_traced_memory()[0] < most / 2
+    finally:
+        tracemalloc.stop()
 
 
 async def test_large_answer_is_written_as_it_is_read(stage: Stage) -> None:

@@ -162,6 +162,7 @@ class Middleware:
                     return b"".join(parts)
         finally:
             self.held_bytes -= size
+            parts.clear()  # a refusal's traceback lives until the rest of the body is discarded
 
 
 def probe(replica: Replica, path: str, method: str) -> Reply:
