@@ -31,7 +31,7 @@ from cronoq_server.stores.base import HISTORY_BITS, FinishedPage, FinishedQuery,
 from cronoq_server.stores.forks import Lineage
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import batch, changed, inserted, task
-from cronoq_server.testing.faults import ManualClock, settle
+from cronoq_server.testing.faults import FaultyStore, ManualClock, settle
 from cronoq_server.testing.store_suite import lead
 from tests.runtime.rig import done
 
@@ -57,7 +57,8 @@ class Post:
         self.clock = ManualClock()
         self.disk = disk or MemoryDisk()
         self.store = MemoryStore(self.disk)
-        self.inbox = Inbox(self.clock, Loader(self.store))
+        self.reads = FaultyStore(self.store)
+        self.inbox = Inbox(self.clock, Loader(self.reads))
         self.buffer_max = buffer_max
         self.watchers: Watchers
         self.term: Leadership
@@ -219,6 +220,14 @@ class TestFilter:
                 None,
                 None,
             ]
+
+    async def test_an_end_that_the_engine_holds_needs_no_store(self) -> None:
+        """A failed read costs the watcher only the progress."""
+        async with leader() as post:
+            post.ended[1] = event(1)
+            post.reads.fail_searches(1)
+            stream = await done(post.watchers.open(WatchFilter(ids=(1,))))
+            assert ids(await read(stream)) == [1]
 
 
 class TestOrder:

@@ -196,7 +196,11 @@ class Watchers:
     ) -> tuple[list[StatusEvent], list[tuple[TaskRef, Refusal]]]:
         """Named tasks that have ended, and those that nobody knows."""
         more, refusals = await self._loader.events_of(watching.unknown, scope)
-        return [*await self._loader.with_progress(watching.ended), *more], refusals
+        try:
+            ended = await self._loader.with_progress(watching.ended)
+        except Refused:  # the store can't be read, but the ends are known without it
+            ended = list(watching.ended)
+        return [*ended, *more], refusals
 
     def _give_up(self, call: int) -> None:
         """Cleans up a requested watch that did not become a stream."""
