@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from datetime import date, timedelta
 from pathlib import Path
@@ -166,3 +167,14 @@ async def test_leading_again_returns_only_when_it_leads() -> None:
         assert await scheduler.submit()
     with pytest.raises(errors.StoppingError):
         await scheduler.leading_again()
+
+
+async def test_a_named_partial_gets_only_its_unbound_parameters() -> None:
+    """`update_wrapper` does not make the bound one the payload."""
+
+    def later(days: int, start: date) -> date:
+        return start + timedelta(days)
+
+    handler = functools.update_wrapper(functools.partial(later, 2), later)
+    async with Scheduler(pools=[Pool("default", handler)]) as scheduler:
+        assert await scheduler.result(await scheduler.submit("2027-01-01")) == "2027-01-03"

@@ -35,11 +35,25 @@ def _double_in(_db: Connection | None, price: Decimal) -> Decimal:
     return price * 2
 
 
+def _times(price: Decimal, factor: int) -> Decimal:
+    return price * factor
+
+
+def _times_by(factor: int, price: Decimal) -> Decimal:
+    return price * factor
+
+
+def _named(function: Any, *args: Any, **kwargs: Any) -> Any:
+    return functools.update_wrapper(functools.partial(function, *args, **kwargs), function)
+
+
 wrapped = pytest.mark.parametrize(
     "function",
     [
         functools.partial(_double, _db=None),
         functools.partial(_double_in, None),
+        _named(_times, factor=2),
+        _named(_times_by, 2),
         Traced(_double),
         Traced(functools.partial(_double_in, None)),
         functools.partial(Traced(_double_in), None),
@@ -176,3 +190,38 @@ def test_a_decorator_inside_a_partial_may_take_only_the_payload() -> None:
 
     decorated = functools.wraps(inner)(lambda base: inner(base) + 1)
     assert run_handler_blocking(functools.partial(decorated), 10).value() == 11
+
+
+def test_a_named_partial_keeps_its_keywords() -> None:
+    """The function's own defaults do not replace them, inside other wrappers either."""
+
+    def purge(days: int, *, dry_run: bool = False) -> Any:
+        return [days, dry_run]
+
+    named = _named(purge, dry_run=True)
+    for function in (named, Traced(named), functools.partial(named), _named(named)):
+        task = App().task(kind="purge")(function)
+        assert run_handler_blocking(task.handler(), {"days": 3}).value() == [3, True]
+
+
+def test_a_partial_may_stand_for_another_function() -> None:
+    """As a decorator, it has all parameters of the function that it is named after."""
+
+    def call(function: Any, first: Any) -> Any:
+        return function(first)
+
+    def double(price: int) -> int:
+        return price * 2
+
+    task = App().task(functools.update_wrapper(functools.partial(call, double), double))
+    assert run_handler_blocking(task.handler(), {"price": 3}).value() == 6
+
+
+def test_a_named_partial_with_variadic_arguments_keeps_its_payload() -> None:
+    """Stored tasks have their first argument under the name of the bound parameter."""
+
+    def total(first: int, *rest: int) -> int:
+        return first + sum(rest)
+
+    task = App().task(_named(total, 100))
+    assert run_handler_blocking(task.handler(), {"first": 1, "rest": [2]}).value() == 103

@@ -21,7 +21,7 @@ from .transport._reported import (
     after_abort,
 )
 from .transport._rescheduling import read_reschedule, write_change
-from .worker._handlers import Handler, type_hints
+from .worker._handlers import Handler, signature_of, type_hints
 from .worker._reports import fill_report
 from .worker._waiting import WAIT_MAX_S
 
@@ -49,6 +49,7 @@ __all__ = [
     "read_redrive",
     "read_reschedule",
     "seconds",
+    "signature_of",
     "task_pb2",
     "type_hints",
     "workers_pb2",

@@ -65,7 +65,7 @@ class Handler:
         self._roles, self._payload_type = signature or _read_signature(function)
         self._payload_at = self._roles.index("payload") if "payload" in self._roles else None
         self._defaults = [
-            (at, list(inspect.signature(function).parameters.values())[at].default)
+            (at, list(signature_of(function).parameters.values())[at].default)
             for at, role in enumerate(self._roles)
             if role == "default"
         ]
@@ -283,7 +283,7 @@ def _read_signature(function: AnyHandler) -> tuple[tuple[str, ...], Any]:
     roles: list[str] = []
     payload_type: Any = Any
     unfilled = ""
-    for parameter in inspect.signature(function).parameters.values():
+    for parameter in signature_of(function).parameters.values():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
         if parameter.kind is parameter.KEYWORD_ONLY:
@@ -343,7 +343,34 @@ def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspec
         import annotationlib
 
         options["annotation_format"] = annotationlib.Format.FORWARDREF
+    if follow_wrapped:
+        function = _with_plain_partials(function)
     return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+
+
+def _with_plain_partials(function: AnyHandler) -> AnyHandler:
+    """Undoes `update_wrapper` on partials, which hides their bound arguments from `inspect`."""
+    inner = inspect.unwrap(
+        function,
+        stop=lambda each: (
+            isinstance(each, functools.partial)
+            or inspect.ismethod(each)
+            or hasattr(each, "__signature__")
+        ),
+    )
+    if not isinstance(inner, functools.partial) or hasattr(inner, "__signature__"):
+        return function
+    args = inner.args
+    if hasattr(inner, "__wrapped__"):
+        try:
+            parameters = signature_of(inner.func).parameters
+        except ValueError:  # a builtin without a signature
+            return function
+        if list(parameters) != list(signature_of(inner.__wrapped__).parameters):
+            return function  # It stands for another function, as a decorator does.
+        if any(each.kind is each.VAR_POSITIONAL for each in parameters.values()):
+            args = ()  # Such calls fit anyway, and stored payloads use these names.
+    return functools.partial(_with_plain_partials(inner.func), *args, **inner.keywords)
 
 
 def type_hints(function: AnyHandler, name: str) -> dict[str, Any]:

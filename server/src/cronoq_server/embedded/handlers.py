@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import cronoq
-from cronoq._embedding import Handler, Stop
+from cronoq._embedding import Handler, Stop, signature_of
 
 Function: TypeAlias = Callable[..., Any]
 
@@ -66,7 +66,7 @@ def _signature(function: Function) -> tuple[tuple[str, ...], Any]:
     parameter of any name for the attempt.
     """
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = signature_of(function).parameters.values()
     except ValueError:  # a builtin without a signature
         return ("payload",), Any
     roles: list[str] = []
