@@ -24,7 +24,7 @@ _BY_CAUSE: Final = {
     ),
     "several_winners": "several subtasks of a `first` have succeeded; redrive them from its entry",
     "subtask_gone": "a subtask was pruned or deleted; redrive them from its entry",
-    "superseded": "a subtask was superseded",
+    "superseded": "they or their subtasks were superseded",
     "damaged": "their stored rows are damaged",
 }
 _BY_REASON: Final = {
