@@ -71,6 +71,21 @@ it("declares no default that is random or comes from the clock", () => {
   assert.equal(jsonSchemaText(schema), text);
 });
 
+it("declares the items of sets and maps", () => {
+  const days = jsonSchemaText(z.map(z.string(), z.set(z.date()))) ?? "";
+  assert.match(days, /"additionalProperties":{"type":"array".*"items":{[^{]*"date-time"/);
+  const line = z.object({ sku: z.string() }).meta({ id: "SetLine" });
+  assert.match(jsonSchemaText(z.set(z.array(line))) ?? "", /"\$defs":{"SetLine":.*"sku"/);
+});
+
+it("marks recursive items of a set as undescribed", () => {
+  const tree: z.ZodType = z.object({ below: z.set(z.lazy(() => tree)) });
+  const list: z.ZodType = z.object({ next: z.lazy(() => list).optional() });
+  for (const schema of [tree, z.set(list), z.set(z.array(list))]) {
+    assert.match(jsonSchemaText(schema) ?? "", /"items":{"x-cronoq-undescribed":true}/);
+  }
+});
+
 it("declares a schema whose fallback is a bigint", () => {
   assert.match(jsonSchemaText(z.object({ id: z.bigint().catch(0n) })) ?? "", /int64/);
 });

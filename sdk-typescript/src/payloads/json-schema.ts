@@ -16,6 +16,10 @@ const INT64 = { type: "integer", format: "int64" };
 const TIME = { type: "string", format: "date-time" };
 const BASE64 = { type: "string", contentEncoding: "base64" };
 const NOTHING = { type: "null" };
+/** Generated code has raw JSON in its place, with a warning. */
+const UNDESCRIBED = { "x-cronoq-undescribed": true };
+/** Sets and maps that nest deeper are taken to be recursive. */
+const DEPTH_MAX = 8;
 
 interface ZodType {
   readonly def?: {
@@ -27,6 +31,7 @@ interface ZodType {
     readonly innerType?: ZodType;
     readonly items?: readonly ZodType[];
     readonly options?: readonly ZodType[];
+    readonly valueType?: ZodType;
   };
 }
 
@@ -45,13 +50,26 @@ interface ArkContext {
   readonly proto?: unknown;
 }
 
-const LIBRARY_OPTIONS: Readonly<Record<string, Record<string, unknown>>> = {
-  zod: {
-    unrepresentable: "any",
-    override: (context: ZodContext) => Object.assign(context.jsonSchema, zodForm(context)),
-  },
-  arktype: { fallback: (context: ArkContext) => ({ ...context.base, ...arkForm(context) }) },
-};
+/** zod does not look into sets and maps, so their items are converted separately. */
+interface Nesting {
+  readonly depth: number;
+  /** Collects the named types of those items. */
+  readonly definitions: JsonSchema;
+}
+
+function convert(schema: unknown, nesting: Nesting): JsonSchema | undefined {
+  const byVendor: Record<string, Record<string, unknown>> = {
+    zod: {
+      unrepresentable: "any",
+      override: (context: ZodContext) =>
+        Object.assign(context.jsonSchema, zodForm(context, nesting)),
+    },
+    arktype: { fallback: (context: ArkContext) => ({ ...context.base, ...arkForm(context) }) },
+  };
+  const standard = (schema as { "~standard"?: Partial<StandardJSONSchemaV1.Props> })["~standard"];
+  const libraryOptions = byVendor[standard?.vendor ?? ""];
+  return standard?.jsonSchema?.input({ target: "draft-2020-12", libraryOptions });
+}
 
 /**
  * Returns the JSON Schema of what a schema accepts, as text; undefined if its library cannot tell.
@@ -64,11 +82,12 @@ export function jsonSchemaText(
   if (schema === undefined || schema === BYTES) {
     return schema && JSON.stringify(BASE64);
   }
-  const standard = (originalOf(schema) as Partial<StandardJSONSchemaV1>)["~standard"];
   try {
-    const libraryOptions = LIBRARY_OPTIONS[standard?.vendor ?? ""];
-    const converter = standard?.jsonSchema;
-    const made = converter?.input({ target: "draft-2020-12", libraryOptions }) ?? {};
+    const definitions = {};
+    const made = convert(originalOf(schema), { depth: 0, definitions }) ?? {};
+    if (Object.keys(definitions).length > 0) {
+      made["$defs"] = Object.assign(definitions, made["$defs"]);
+    }
     const { $defs, $schema, ...value } = made;
     const isNullable = role === "result" && isOptional(originalOf(schema));
     return Object.keys(made).some((key) => key !== "$schema")
@@ -122,7 +141,32 @@ function hasChangingDefault({ def }: ZodType, jsonSchema: JsonSchema): boolean {
   return looksLikeTime(jsonSchema["default"]) || !isDeepStrictEqual(make(), make());
 }
 
-function zodForm({ jsonSchema, path, zodSchema }: ZodContext): JsonSchema | undefined {
+/** Describes the items of a set, or the values of a map. */
+function itemsOf({ def }: ZodType, { definitions, depth }: Nesting): JsonSchema {
+  if (depth === DEPTH_MAX) {
+    throw new RangeError("sets and maps nest too deeply");
+  }
+  try {
+    const made = convert(def?.valueType, { definitions, depth: depth + 1 });
+    // A reference without a name would lead elsewhere in the enclosing schema.
+    if (made === undefined || /"\$ref":"#("|\/\$defs\/__)/.test(JSON.stringify(made))) {
+      return UNDESCRIBED;
+    }
+    Object.assign(definitions, made["$defs"]);
+    const items = { ...made, $defs: undefined, $schema: undefined };
+    return isOptional(def?.valueType) ? orNull(items) : items;
+  } catch (error) {
+    if (depth > 0) {
+      throw error; // Going on would take exponential time in a recursive type.
+    }
+    return UNDESCRIBED;
+  }
+}
+
+function zodForm(
+  { jsonSchema, path, zodSchema }: ZodContext,
+  nesting: Nesting,
+): JsonSchema | undefined {
   const { bag, def } = zodSchema._zod;
   switch (def.type) {
     case "array":
@@ -147,9 +191,16 @@ function zodForm({ jsonSchema, path, zodSchema }: ZodContext): JsonSchema | unde
     case "date":
       return TIME;
     case "set":
-      return { type: "array", uniqueItems: true };
+      return {
+        type: "array",
+        uniqueItems: true,
+        items: jsonSchema["items"] ?? itemsOf(zodSchema, nesting),
+      };
     case "map":
-      return { type: "object" };
+      return {
+        type: "object",
+        additionalProperties: jsonSchema["additionalProperties"] ?? itemsOf(zodSchema, nesting),
+      };
     case "void":
     case "undefined":
       return path.length === 0 ? NOTHING : undefined;
