@@ -102,3 +102,29 @@ async def test_resource_values_that_were_not_checked_are_noted(monkeypatch):
             await client.submit("call", resources={f"phone:{value}": 1})
         (note,) = (await client.attention()).notes
         assert "resource phone" in note
+
+
+async def test_values_whose_tasks_only_wait_for_slots_are_not_noted(monkeypatch):
+    """A value that is used up is noted once it is too quiet to be listed, for its pool only."""
+    monkeypatch.setattr(survey, "VALUES_MAX", 2)
+    pools = "[[pools]]\nname = 'calls'\n[[pools]]\nname = 'other'\n"
+    config = f"{pools}[[resources]]\nname = 'phone'\npermits = 1\nper_value = true\n"
+    async with serving(config) as edge, Client(str(edge.server.address)) as client:
+        for value in "aabbc":
+            await client.submit("call", pool="calls", resources={f"phone:{value}": 1})
+        assert not (await client.attention()).notes
+        await client.set_resource("phone:a", permits=0)
+        assert not (await client.attention()).notes
+        await client.set_resource("phone:c", permits=0)
+        assert (await client.attention()).notes
+        assert (await client.attention(pool="calls")).notes
+        assert not (await client.attention(pool="other")).notes
+
+
+@pytest.mark.parametrize("held", [0, 1])
+def test_values_of_an_older_shard_are_noted_if_a_listed_one_is_used_up(held):
+    """It does not report which tasks lack permits."""
+    common = {"kind": "semaphore", "per_value": True, "permits": 1, "held": held}
+    whole = admin_pb2.Resource(name="phone", waiting=3, **common)
+    listed = admin_pb2.Resource(name="phone:a", waiting=2, **common)
+    assert len(survey._unchecked_values([whole, listed], "")) == held

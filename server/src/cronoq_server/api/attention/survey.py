@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
@@ -168,7 +168,7 @@ class Survey:
             found.notes.append("Your role cannot list tasks, so failures are not shown.")
         items += retries
         items += conditions.of_resources(load.resources, pool)
-        found.notes += _unchecked_values(load.resources)
+        found.notes += _unchecked_values(load.resources, pool)
         of_servers = conditions.of_servers((await self.list_servers(empty)).servers)
         if pool:
             losses = (one for one in of_servers if one.condition == Condition.STORE_LOSS)
@@ -303,13 +303,18 @@ async def _listed(
     return listed
 
 
-def _unchecked_values(resources: Iterable[admin_pb2.Resource]) -> list[str]:
-    """A note for each resource that has more waiting tasks than its listed values have."""
+def _unchecked_values(resources: Sequence[admin_pb2.Resource], pool: str) -> list[str]:
+    """A note for each resource that more tasks lack than its listed values account for."""
+    # An older shard does not report what tasks lack: there, one used-up value suggests more.
+    unreported = conditions.of_resources((one for one in resources if not one.lacking), pool)
+    estimated = {item.name.partition(":")[0] for item in unreported}
     rest: Counter[str] = Counter()
     for one in resources:
         if one.per_value:
             name, colon, _ = one.name.partition(":")
-            rest[name] += -one.waiting if colon else one.waiting
+            lacking = one.lacking.get(pool, 0) if pool else sum(one.lacking.values())
+            count = one.waiting if name in estimated else lacking
+            rest[name] += -count if colon else count
     return [
         f"More values of resource {name} may be used up: only the busiest were checked."
         for name, waiting in rest.items()

@@ -66,19 +66,19 @@ def get_load(unit: UnitOfWork, event: GetLoad) -> None:
 def _lacking(
     state: State, pools: list[str], resources: tuple[ResourceView, ...]
 ) -> dict[str, dict[str, int]]:
-    left = {
-        one.name: one.permits - one.held if one.kind == "semaphore" else one.tokens
-        for one in resources
-        if one.waiting
-    }
-    counts: dict[str, dict[str, int]] = {name: Counter() for name in left}
-    for pool in pools if left else ():
+    """A resource with counters per value has the sums of all its values, listed or not."""
+    counts: dict[str, dict[str, int]] = {one.name: Counter() for one in resources if one.waiting}
+    for pool in pools if counts else ():
         paused = state.placement.paused_kinds(pool)
         for demand in state.placement.demands(pool):
             if demand.waiting and demand.kind not in paused:
                 for account, amount in demand.needs:
-                    if amount > left.get(account.name, amount):
-                        counts[account.name][pool] += demand.waiting
+                    if account.is_bucket:
+                        account.refill(state.capacity.resources.mono)
+                    if amount > account.available:
+                        for name in (account.name, account.template):
+                            if name in counts:
+                                counts[name][pool] += demand.waiting
     return counts
 
 
