@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from cronoq import App, Attempt
+from cronoq import App, Attempt, PoolSpec
 from cronoq.testing import TestServer, run_task
 from cronoq.worker._declarations import warn_of_unstoppable
 
@@ -46,6 +46,25 @@ async def test_a_worker_whose_app_has_not_saved_its_schedules(
         await save(app)
         async with later:
             assert sum("does not save the schedules report;" in one for one in caplog.messages) == 1
+
+
+@pytest.mark.parametrize("declare", [App.prepare_workers, App.declare])
+async def test_a_worker_whose_app_has_not_declared_its_capacity(
+    declare: Callable[[App], Awaitable[object]],
+    cronoq_server: TestServer,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Saving the schedules does not declare it."""
+    app = App(cronoq_server.endpoint, capacity=[PoolSpec("mail")])
+
+    @app.task
+    def report() -> None: ...
+
+    await app.put_schedules()
+    async with app, app.worker():
+        await declare(app)
+        async with app.worker():
+            assert sum("does not declare the capacity mail;" in one for one in caplog.messages) == 1
 
 
 async def test_a_debounced_subtask(caplog: pytest.LogCaptureFixture) -> None:

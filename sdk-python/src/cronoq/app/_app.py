@@ -135,6 +135,7 @@ class App:
         self._child_hooks = ChildHooks()
         self._group: WorkerGroup | None = None
         self._saves_schedules = False
+        self._declares_capacity = False
         self._late_puts: dict[str, asyncio.Task[None]] = {}
 
     def __repr__(self) -> str:
@@ -367,6 +368,7 @@ class App:
     async def _declare_capacity(self, client: Client, *, keep_existing: bool) -> Declared:
         if not self._capacity:
             return Declared()
+        self._declares_capacity = True
         return await client.declare_capacity(
             pools=[one for one in self._capacity if isinstance(one, PoolSpec)],
             resources=[one for one in self._capacity if not isinstance(one, PoolSpec)],
@@ -447,7 +449,13 @@ class App:
     def _schedule_names(self) -> list[str]:
         return [task.schedule.name or kind for kind, task in self._tasks.items() if task.schedule]
 
-    def _warn_of_unsaved_schedules(self) -> None:
+    def _warn_if_unprepared(self) -> None:
+        if self._capacity and not self._declares_capacity:
+            logger.warning(
+                "a worker from app.worker() does not declare the capacity %s; "
+                "await app.prepare_workers() first, or use app.run_forever()",
+                ", ".join(one.name for one in self._capacity),
+            )
         if not self._saves_schedules and (names := self._schedule_names()):
             logger.warning(
                 "a worker from app.worker() does not save the schedules %s; "
@@ -502,7 +510,7 @@ class App:
         for kind, task in self._tasks.items():
             worker.handler(kind)(task.handler())
         worker._handlers.schedules = self._schedule_names()
-        worker._before_start = self._warn_of_unsaved_schedules
+        worker._before_start = self._warn_if_unprepared
         # Functions without a pool belong to the default one, unless this worker's is theirs too:
         # one that no function names, as with `cronoq worker --pool staging`.
         unnamed = DEFAULT_POOL if worker.options.pool in self.pools() else ""
