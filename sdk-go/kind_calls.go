@@ -54,7 +54,7 @@ type KindQuery struct {
 // ListKinds lists the kinds that are declared, paused, served or waiting, by pool and name; iterate over
 // its All.
 func (c *Client) ListKinds(query KindQuery) *Pages[KindInfo] {
-	return &Pages[KindInfo]{fetch: func(ctx context.Context, after string) ([]KindInfo, namedPage, error) {
+	return &Pages[KindInfo]{caller: c.caller, fetch: func(ctx context.Context, after string) ([]KindInfo, namedPage, error) {
 		size, err := countOf("list kinds: page size", query.PageSize)
 		if err != nil {
 			return nil, nil, err

@@ -74,7 +74,7 @@ func (p *TaskPages) All(ctx context.Context) iter.Seq2[TaskInfo, error] {
 				yield(TaskInfo{}, err)
 				return
 			}
-			p.unavailable = union(p.unavailable, page.GetUnavailableShards())
+			p.unavailable = p.client.caller.noteUnavailable(ctx, p.unavailable, page.GetUnavailableShards())
 			for _, message := range page.GetTasks() {
 				if request.Starter != 0 && message.GetStarter() != request.Starter {
 					continue // Servers before 0.4 ignore the condition.
@@ -104,6 +104,7 @@ type PageQuery struct {
 
 // Pages is a listing, fetched page by page while it is read.
 type Pages[Item any] struct {
+	caller      *caller
 	fetch       func(ctx context.Context, after string) ([]Item, namedPage, error)
 	unavailable []string
 }
@@ -118,7 +119,7 @@ func newPages[Response, Item any, Page interface {
 	*Response
 	namedPage
 }](c *caller, name string, method unary[pb.PageRequest, Response], query PageQuery, read func(Page) []Item) *Pages[Item] {
-	return &Pages[Item]{fetch: func(ctx context.Context, after string) ([]Item, namedPage, error) {
+	return &Pages[Item]{caller: c, fetch: func(ctx context.Context, after string) ([]Item, namedPage, error) {
 		size, err := countOf(name+": page size", query.PageSize)
 		if err != nil {
 			return nil, nil, err
@@ -141,7 +142,7 @@ func (p *Pages[Item]) All(ctx context.Context) iter.Seq2[Item, error] {
 				yield(*new(Item), err)
 				return
 			}
-			p.unavailable = union(p.unavailable, page.GetUnavailableShards())
+			p.unavailable = p.caller.noteUnavailable(ctx, p.unavailable, page.GetUnavailableShards())
 			for _, item := range items {
 				if !yield(item, nil) {
 					return
@@ -179,6 +180,15 @@ func gatherPages[Response, Item any, Page interface {
 		answer, err = call(ctx, c, name, next, &pb.PageRequest{After: page.GetNextAfter()}, true)
 	}
 	return Gathered[Item]{}, err
+}
+
+// noteUnavailable adds the shards that a page lacks to those of its listing, and warns of new ones.
+func (c *caller) noteUnavailable(ctx context.Context, known, ofPage []string) []string {
+	all := union(known, ofPage)
+	for _, shard := range all[len(known):] {
+		c.options.Logger.WarnContext(ctx, "cronoq: a listing is incomplete: a shard is unavailable", "shard", shard)
+	}
+	return all
 }
 
 func union(names, more []string) []string {

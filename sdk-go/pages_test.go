@@ -3,6 +3,8 @@ package cronoq
 import (
 	"context"
 	"fmt"
+	"log/slog"
+	"strings"
 	"testing"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -40,5 +42,20 @@ func TestClient_ListsAllPagesOfWorkersAndSchedules(t *testing.T) {
 	schedules, err := client.Schedules(within(t))
 	if err != nil || len(schedules.Items) != 1 || schedules.Items[0].Name != "c" || !schedules.Items[0].Quarantined {
 		t.Error(schedules, err)
+	}
+}
+
+// TestClient_WarnsOfAnIncompleteListing logs a shard once, however many pages lack it.
+func TestClient_WarnsOfAnIncompleteListing(t *testing.T) {
+	tasks := &scriptedTasks{list: func(_ context.Context, asked *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
+		return &pb.ListTasksResponse{NextAfter: 1 - asked.GetAfter(), UnavailableShards: []string{"b"}}, nil
+	}}
+	var logged strings.Builder
+	client := newTestClient(t, tasks, ClientOptions{Logger: slog.New(slog.NewTextHandler(&logged, nil))})
+	for task, err := range client.List(TaskFilter{}, ListOptions{}).All(within(t)) {
+		t.Fatal(task, err)
+	}
+	if strings.Count(logged.String(), "shard=b") != 1 {
+		t.Errorf("logged %q", logged.String())
 	}
 }

@@ -136,12 +136,14 @@ async def test_bulk_sends_its_filter(server: ScriptedServer, client: Client) -> 
     assert (request.filter, request.action, request.dry_run) == (expected, 1, True)
 
 
-async def test_a_listing_reads_pages_until_the_end(server: ScriptedServer, client: Client) -> None:
-    """Short and empty pages are no end; missing shards are collected."""
+async def test_a_listing_reads_pages_until_the_end(
+    server: ScriptedServer, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Short and empty pages are no end; missing shards are collected, and logged once."""
     pages = {
         0: tasks_pb2.ListTasksResponse(tasks=[{"id": 1, "status": 3}], next_after=5),
         5: tasks_pb2.ListTasksResponse(next_after=7, unavailable_shards=["gpu"]),
-        7: tasks_pb2.ListTasksResponse(tasks=[{"id": 8, "status": 6}]),
+        7: tasks_pb2.ListTasksResponse(tasks=[{"id": 8, "status": 6}], unavailable_shards=["gpu"]),
     }
 
     async def page(request: tasks_pb2.ListTasksRequest) -> tasks_pb2.ListTasksResponse:
@@ -151,6 +153,7 @@ async def test_a_listing_reads_pages_until_the_end(server: ScriptedServer, clien
     listing = client.list(TaskFilter(kinds=["k"]), page_size=2)
     assert [task.id async for task in listing] == [1, 8]
     assert listing.unavailable_shards == {"gpu"}
+    assert caplog.messages.count("a listing is incomplete: shard 'gpu' is unavailable") == 1
     assert [(list(r.kinds), r.limit) for r in server.requests("ListTasks")] == [(["k"], 2)] * 3
 
 

@@ -895,6 +895,23 @@ describe("calls", () => {
     assert.deepEqual(found.attempts[0]?.startedAt, new Date(1));
   });
 
+  it("warn once per listing of a shard that it lacks", async () => {
+    const warnings: string[] = [];
+    client.close();
+    client = clientOf({ logger: { ...console, warn: (text) => warnings.push(text) } });
+    const unavailableShards = ["b"];
+    server.on<ListTasksRequest>("listTasks", ({ after }) => ({
+      tasks: [],
+      nextAfter: 1n - after,
+      unavailableShards,
+    }));
+    server.on("listKinds", () => ({ kinds: [], nextAfter: "", unavailableShards }));
+    for (const pages of [client.list(), client.listKinds()]) {
+      await pages[Symbol.asyncIterator]().next();
+      assert.deepEqual(warnings.splice(0), ["a listing is incomplete: shard 'b' is unavailable"]);
+    }
+  });
+
   it("list pages until the end, however short", async () => {
     server.on<ListTasksRequest>("listTasks", (request) => {
       const page = Number(request.after);

@@ -16,6 +16,7 @@ use prost::bytes::Bytes;
 
 use crate::clock::end_of;
 use crate::errors::{Error, ErrorReason, Result};
+use crate::outage::{Severity, announce};
 use crate::proto;
 use crate::transport::calls::{Answers, Caller, Delays, rpc};
 use crate::transport::convert::{read_event, read_info};
@@ -297,10 +298,15 @@ impl Listing {
             let is_wanted =
                 |task: &proto::TaskInfo| request.starter == 0 || task.starter == request.starter;
             self.tasks.extend(page.tasks.into_iter().filter(is_wanted));
-            self.unavailable_shards
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .extend(page.unavailable_shards);
+            for shard in page.unavailable_shards {
+                let known = &self.unavailable_shards;
+                if known.lock().unwrap_or_else(PoisonError::into_inner).insert(shard.clone()) {
+                    announce(
+                        Severity::Warning,
+                        format_args!("a listing is incomplete: shard '{shard}' is unavailable"),
+                    );
+                }
+            }
             // Pages may be short or empty; only 0 is the end.
             if page.next_after != 0 {
                 self.request = Some(proto::ListTasksRequest { after: page.next_after, ..request });

@@ -142,10 +142,14 @@ export class AdminCalls {
   ): Pages<T> {
     checkFields(query, PAGE_QUERY);
     const request = { limit: query.pageSize ?? 0, pool: query.pool ?? "", text: query.text ?? "" };
-    return new Pages(async (after) => {
-      const page = await this.call(method, { ...request, after }, { signal: query.signal });
-      return { ...page, entries: read(page) };
-    }, query.signal);
+    return new Pages(
+      async (after) => {
+        const page = await this.call(method, { ...request, after }, { signal: query.signal });
+        return { ...page, entries: read(page) };
+      },
+      query.signal,
+      this.caller.settings.logger,
+    );
   }
 
   // --- schedules --------------------------------------------------------------------------------

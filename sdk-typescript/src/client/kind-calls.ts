@@ -51,11 +51,15 @@ export class KindCalls extends AdminCalls {
       text: query.text ?? "",
       schemas: query.schemas ?? false,
     };
-    return new Pages(async (after) => {
-      const options = { signal: query.signal };
-      const page = await this.call(AdminService.listKinds, { ...request, after }, options);
-      return { ...page, entries: page.kinds.map(readKind) };
-    }, query.signal);
+    return new Pages(
+      async (after) => {
+        const options = { signal: query.signal };
+        const page = await this.call(AdminService.listKinds, { ...request, after }, options);
+        return { ...page, entries: page.kinds.map(readKind) };
+      },
+      query.signal,
+      this.caller.settings.logger,
+    );
   }
 
   /** Returns one kind with its schemas; an unknown one has a `warning`. */

@@ -2,6 +2,7 @@
 
 import { UnsupportedError } from "../errors.js";
 import { type BulkResponse, type ListTasksRequest, TasksService } from "../gen/cronoq/v1/tasks.js";
+import type { Logger } from "../logger.js";
 import { checkedId, isSearch, NEEDS_SEQUENCES, readInfo } from "../transport/convert.js";
 import { monotonicMs } from "../util/clock.js";
 import { serializable } from "../util/serializable.js";
@@ -47,7 +48,7 @@ export class TaskPages implements AsyncIterable<TaskInfo> {
       if (!page.bySequence && this.#request.sequence !== "") {
         throw new UnsupportedError(NEEDS_SEQUENCES);
       }
-      page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
+      noteUnavailable(this.unavailableShards, page.unavailableShards, this.#caller.settings.logger);
       for (const message of page.tasks) {
         // Servers before 0.4 ignore this condition.
         if (this.#request.starter === 0n || this.#request.starter === message.starter) {
@@ -70,6 +71,7 @@ export interface NamedPage {
 /** Entries of a listing by name, fetched page by page while they are read with `for await`. */
 export class Pages<T> implements AsyncIterable<T> {
   readonly #fetch: (after: string) => Promise<NamedPage & { readonly entries: readonly T[] }>;
+  readonly #logger: Logger | undefined;
   readonly #signal: AbortSignal | undefined;
   /** Shards that the pages read so far lack. */
   readonly unavailableShards = new Set<string>();
@@ -78,8 +80,10 @@ export class Pages<T> implements AsyncIterable<T> {
   constructor(
     fetch: (after: string) => Promise<NamedPage & { readonly entries: readonly T[] }>,
     signal?: AbortSignal,
+    logger?: Logger,
   ) {
     this.#fetch = fetch;
+    this.#logger = logger;
     this.#signal = signal;
   }
 
@@ -87,13 +91,20 @@ export class Pages<T> implements AsyncIterable<T> {
     let after = "";
     do {
       const page = await this.#fetch(after);
-      page.unavailableShards.forEach((shard) => this.unavailableShards.add(shard));
+      noteUnavailable(this.unavailableShards, page.unavailableShards, this.#logger);
       for (const entry of page.entries) {
         this.#signal?.throwIfAborted();
         yield entry;
       }
       after = page.nextAfter;
     } while (after !== "");
+  }
+}
+
+function noteUnavailable(known: Set<string>, ofPage: readonly string[], logger?: Logger): void {
+  for (const shard of ofPage.filter((name) => !known.has(name))) {
+    known.add(shard);
+    logger?.warn(`a listing is incomplete: shard '${shard}' is unavailable`);
   }
 }
 

@@ -67,7 +67,7 @@ class Shards:
             if self._refusal is None:
                 self._refusal = await _refusal(client, key, pools)
             # A listing, since a look-up would wait for every shard that is down.
-            pages = client.list(TaskFilter(keys=[key]))
+            pages = client.list(TaskFilter(keys=[key]))._without_warnings()
             tasks = [task async for task in pages]
         down = ", ".join(sorted(pages.unavailable_shards))
         return tasks, f"unavailable shards: {down}" if down else self._refusal
@@ -77,7 +77,9 @@ async def _refusal(client: AsyncClient, key: str, pools: set[str]) -> str:
     """A listing omits the pools that its token may not read in silence, unless it names them."""
     try:
         with contextlib.suppress(InvalidRequestError, PoolUnknownError):  # unusable queues
-            await client.list(TaskFilter(keys=[key], pools=sorted(pools))).first()
+            await (
+                client.list(TaskFilter(keys=[key], pools=sorted(pools)))._without_warnings().first()
+            )
     except PoolNotAllowedError as error:
         return str(error)
     return ""

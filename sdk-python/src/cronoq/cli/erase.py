@@ -254,7 +254,7 @@ class Erasure:
         found: dict[int, _Task] = {}
         first_starter = 0
         pages = self._client.list(TaskFilter(tenants=[tenant] if tenant else [], tags=tags))
-        async for task in pages:
+        async for task in pages._without_warnings():
             found[task.id] = _Task(task.starter or 0, not task.status.is_terminal, task.key or "")
             if task.journal and not first_starter:
                 first_starter = task.id
@@ -262,7 +262,7 @@ class Erasure:
         if starters := {first_starter, *self._gone} - {0}:
             # One pass finds all: a subtask has a higher id than its starter.
             pages = self._client.list(after=min(starters))
-            async for task in pages:
+            async for task in pages._without_warnings():
                 if task.starter and (task.starter in found or task.starter in self._gone):
                     found[task.id] = _Task(
                         task.starter, not task.status.is_terminal, task.key or ""

@@ -358,7 +358,7 @@ def list_tasks(
                 newest_first=not oldest,
                 starter=starter_id,
                 payload_previews=not here.output.as_json,
-            )
+            )._without_warnings()
             listings.append(pages)
             return pages
 

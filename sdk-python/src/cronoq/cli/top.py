@@ -78,7 +78,7 @@ class Failures:
         # By pool, since one listing would be filled by the shard with the highest ids.
         for name in list(self._due)[:POOLS_PER_LOOK]:
             count, wanted = self._due.pop(name), TaskFilter(pools=[name], statuses=FAILED)
-            pages = client.list(wanted, page_size=FAILURES, newest_first=True)
+            pages = client.list(wanted, page_size=FAILURES, newest_first=True)._without_warnings()
             self._known |= {task.id: task for task in await pages.first()}
             if not pages.unavailable_shards:
                 self._counts[name] = count

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 
@@ -19,6 +20,8 @@ from cronoq.transport._calls import (
 from cronoq.transport._convert import is_search, read_info
 from cronoq.views import BulkOutcome, TaskInfo
 
+logger = logging.getLogger("cronoq.client")
+
 _CANNOT_SEARCH = "this server cannot filter by text, time, signature or resource"
 _BULK_METHODS = {
     tasks_pb2.BulkRequest: BULK,
@@ -33,7 +36,7 @@ class TaskPages:
     """Tasks of a listing, fetched page by page while they are read.
 
     Attributes:
-        unavailable_shards: Shards that the pages read so far lack.
+        unavailable_shards: Shards that the pages read so far lack; each is logged once.
         scanned: About how many tasks the iteration has passed, matching or not; for progress.
     """
 
@@ -45,6 +48,12 @@ class TaskPages:
         self._deadline = deadline
         self.unavailable_shards: set[str] = set()
         self.scanned = 0
+        self._warns = True
+
+    def _without_warnings(self) -> TaskPages:
+        """For a caller that reports `unavailable_shards` itself."""
+        self._warns = False
+        return self
 
     async def first(self) -> list[TaskInfo]:
         """Reads the first page alone.
@@ -64,6 +73,9 @@ class TaskPages:
         if request.starter:  # Older servers ignore it.
             page.tasks.sort(key=lambda task: task.starter != request.starter)
             del page.tasks[sum(task.starter == request.starter for task in page.tasks) :]
+        for shard in page.unavailable_shards:
+            if self._warns and shard not in self.unavailable_shards:
+                logger.warning("a listing is incomplete: shard %r is unavailable", shard)
         self.unavailable_shards.update(page.unavailable_shards)
         return page
 

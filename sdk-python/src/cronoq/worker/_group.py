@@ -347,7 +347,7 @@ async def _has_tasks(client: Client, worker: Member) -> bool:
     kinds = worker._handlers.declared_kinds()
     # Kinds are compared here: an app may have more than a filter takes.
     pages = client.list(TaskFilter(pools=[pool], statuses=_UNFINISHED), page_size=100)
-    async for task in pages:
+    async for task in pages._without_warnings():
         if (not kinds or task.kind in kinds) and task.kind not in worker._handlers.background_kinds:
             return True
     return bool(pages.unavailable_shards)
