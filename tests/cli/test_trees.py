@@ -161,3 +161,33 @@ async def test_forced_cancel_releases_a_sequence_from_a_hung_handler(me, client,
         }
         await behind.result()
         may_return.set()
+
+
+async def test_a_release_spares_a_redriven_task_or_says_that_it_cancelled_it(me, client):
+    """EN-234: the redrive waits for the hung handler of the first run."""
+    worker = Worker(endpoint=me.endpoint)
+    has_started, may_return = asyncio.Event(), asyncio.Event()
+
+    @worker.handler("write")
+    async def write(_: None) -> None:
+        has_started.set()
+        try:
+            await may_return.wait()
+        finally:
+            await may_return.wait()
+
+    async with worker:
+        head = await client.submit("write", sequence="s")
+        await has_started.wait()
+        await head.cancel()
+        await client.redrive(head.id)
+        release = ("cancel", str(head.id), "--release")
+        try:
+            assert "would not be" in await me.type(*release, "--if-ended", "--dry-run")
+            await me.type(*release, "--if-ended")
+            assert me.code
+            assert "was redriven" in " ".join(me.errors.split())
+            assert (await client.get(head.id)).status.name == "BLOCKED"
+            assert "is now cancelled" in await me.type(*release)
+        finally:
+            may_return.set()

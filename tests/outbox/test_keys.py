@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from cronoq import Client, TaskFilter, TaskStatus, TaskUnknownError, Worker, errors
+from cronoq.errors import NotTerminalError
 from cronoq_server._proto import tasks_pb2
 from tests.api.web import browsing
 from tests.outbox.rig import POOLS, relaying, task_keys
@@ -49,6 +50,8 @@ async def test_a_row_at_a_full_pool_counts_as_a_task(shop, hold):
         child = {"deps": [{"target": {"key": second}}]}
         answer = await edge.tasks.SubmitMany(tasks_pb2.SubmitManyRequest(tasks=[child]))
         assert "still waits in outbox" in str(answer)
+        with pytest.raises(NotTerminalError):
+            await client.request_cancel(third, release=True, if_ended=True)
         assert await client.cancel(third)
 
         ended = await client.submit("job", key="ended")

@@ -188,6 +188,9 @@ func (x *CancelRequest) Need() (need Need) {
 	if x.Release {
 		need = need.Or(Need{8, "release"})
 	}
+	if x.IfEnded {
+		need = need.Or(Need{8, "if_ended"})
+	}
 	return need
 }
 

@@ -638,7 +638,9 @@ type CancelRequest struct {
 	Force bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
 	// Whether to end it like `force`, and to let what follows it go on without waiting for its
 	// subtasks and aborted handlers.
-	Release       bool `protobuf:"varint,3,opt,name=release,proto3" json:"release,omitempty"`
+	Release bool `protobuf:"varint,3,opt,name=release,proto3" json:"release,omitempty"`
+	// Whether to refuse a live task as `not_terminal`, so that a release spares one that was redriven.
+	IfEnded       bool `protobuf:"varint,4,opt,name=if_ended,json=ifEnded,proto3" json:"if_ended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -690,6 +692,13 @@ func (x *CancelRequest) GetForce() bool {
 func (x *CancelRequest) GetRelease() bool {
 	if x != nil {
 		return x.Release
+	}
+	return false
+}
+
+func (x *CancelRequest) GetIfEnded() bool {
+	if x != nil {
+		return x.IfEnded
 	}
 	return false
 }
@@ -4000,11 +4009,12 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\rSubmitOutcome\x127\n" +
 	"\bresponse\x18\x01 \x01(\v2\x19.cronoq.v1.SubmitResponseH\x00R\bresponse\x12*\n" +
 	"\x05error\x18\x02 \x01(\v2\x12.google.rpc.StatusH\x00R\x05errorB\t\n" +
-	"\aoutcome\"m\n" +
+	"\aoutcome\"\x8e\x01\n" +
 	"\rCancelRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12\x1e\n" +
-	"\arelease\x18\x03 \x01(\bB\x04\xa0\x9f\x19\bR\arelease\"t\n" +
+	"\arelease\x18\x03 \x01(\bB\x04\xa0\x9f\x19\bR\arelease\x12\x1f\n" +
+	"\bif_ended\x18\x04 \x01(\bB\x04\xa0\x9f\x19\bR\aifEnded\"t\n" +
 	"\x0eCancelResponse\x12\x1c\n" +
 	"\tcancelled\x18\x01 \x01(\bR\tcancelled\x12\"\n" +
 	"\fcompensating\x18\x02 \x01(\bR\fcompensating\x12 \n" +

@@ -300,6 +300,7 @@ class Client:
         *,
         force: bool = False,
         release: bool = False,
+        if_ended: bool = False,
         call_deadline: Seconds | None = None,
     ) -> CancelOutcome:
         """Cancels a task, and says whether its compensations are still pending.
@@ -310,11 +311,13 @@ class Client:
                 ended in another way than by a forced cancel, this also acts like `release`.
             release: End it like `force`, and let what follows it go on without waiting for its
                 subtasks and aborted handlers.
+            if_ended: Raise `NotTerminalError` for a live task, so that `release` spares one that
+                was redriven.
             call_deadline: Deadline for this call, seconds.
         """
         return self._thread.run(
             self._client.request_cancel(
-                target, force=force, release=release, call_deadline=call_deadline
+                target, force=force, release=release, if_ended=if_ended, call_deadline=call_deadline
             )
         )
 

@@ -469,7 +469,8 @@ impl Client {
         options: CancelOptions,
     ) -> Result<CancelOutcome> {
         let task = Some(write_ref(target.into()));
-        self.send_cancel(proto::CancelRequest { task, force: options.force, release: false }).await
+        let request = proto::CancelRequest { task, force: options.force, ..Default::default() };
+        self.send_cancel(request).await
     }
 
     /// Ends a task like a forced cancel, if it has not ended, and lets what follows it go on without
@@ -477,7 +478,7 @@ impl Client {
     /// server that is too old for that.
     pub async fn cancel_and_release(&self, target: impl Into<TaskRef>) -> Result<CancelOutcome> {
         let task = Some(write_ref(target.into()));
-        self.send_cancel(proto::CancelRequest { task, force: false, release: true }).await
+        self.send_cancel(proto::CancelRequest { task, release: true, ..Default::default() }).await
     }
 
     async fn send_cancel(&self, request: proto::CancelRequest) -> Result<CancelOutcome> {

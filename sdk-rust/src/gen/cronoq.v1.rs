@@ -3149,6 +3149,9 @@ pub struct CancelRequest {
     /// subtasks and aborted handlers.
     #[prost(bool, tag="3")]
     pub release: bool,
+    /// Whether to refuse a live task as `not_terminal`, so that a release spares one that was redriven.
+    #[prost(bool, tag="4")]
+    pub if_ended: bool,
 }
 /// Outcome of a cancellation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

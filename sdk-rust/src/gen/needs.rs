@@ -133,6 +133,7 @@ impl CancelRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
         if self.r#release != false { need = need.or(Need { version: 8, field: "release" }); }
+        if self.r#if_ended != false { need = need.or(Need { version: 8, field: "if_ended" }); }
         need
     }
 }

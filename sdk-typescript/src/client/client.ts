@@ -694,6 +694,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       task: writeRef(target),
       force: options.force ?? false,
       release: options.release ?? false,
+      ifEnded: false,
     };
     return await this.call(TasksService.cancel, request, options, { shape: CANCEL_OPTIONS });
   }

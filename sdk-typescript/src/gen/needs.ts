@@ -118,6 +118,7 @@ export function needOfCancelRequest(message: tasks.CancelRequest | undefined): N
   let need = NOTHING;
   if (message === undefined) return need;
   if (message.release) need = higher(need, { version: 8, field: "release" });
+  if (message.ifEnded) need = higher(need, { version: 8, field: "if_ended" });
   return need;
 }
 

@@ -153,6 +153,8 @@ def of_cancel_request(message: tasks_pb2.CancelRequest) -> Need:
     need = NOTHING
     if message.release and need.version < 8:
         need = Need(8, "release")
+    if message.if_ended and need.version < 8:
+        need = Need(8, "if_ended")
     return need
 
 

@@ -12,9 +12,15 @@ import msgspec
 import typer
 
 from cronoq.client import Client
-from cronoq.errors import CronoqError, NotFoundError, PermissionDeniedError, UnsupportedError
+from cronoq.errors import (
+    CronoqError,
+    NotFoundError,
+    NotTerminalError,
+    PermissionDeniedError,
+    UnsupportedError,
+)
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
-from cronoq.views import BulkOutcome, EntryKind, EntryState, RedriveOutcome, TaskInfo
+from cronoq.views import BulkOutcome, CancelOutcome, EntryKind, EntryState, RedriveOutcome, TaskInfo
 
 from .filters import task_filter, with_filter
 from .inputs import target
@@ -60,11 +66,16 @@ def cancel(
     release: Annotated[
         bool, typer.Option(help="Like --force, and stop waiting for its aborted handlers.")
     ] = False,
+    if_ended: Annotated[
+        bool, typer.Option("--if-ended", help="With --release: refuse a live or redriven task.")
+    ] = False,
     dry_run: DryRun = False,
 ) -> None:
     """Cancel a task, or all that match a filter."""
     here = session(context)
     _require_one(task, chosen)
+    if if_ended and not release:
+        raise typer.BadParameter("--if-ended needs --release")
     if task is None and release:
         raise typer.BadParameter("--release takes one task, not a filter")
     if task is None:
@@ -74,10 +85,15 @@ def cancel(
             here.output.is_incomplete = True
         return
     if dry_run:
-        _preview(here, task, "cancelled", needs_end=False, releases=force or release)
+        _preview(
+            here, task, "cancelled", needs_end=False, releases=force or release, if_ended=if_ended
+        )
     named = target(task)
     was_compensating = (force or release) and here.run(partial(_is_compensating, task=task))
-    done = here.run(lambda client: client.request_cancel(named, force=force, release=release))
+    if release:
+        done, was_live = here.run(partial(_release, task=task, if_ended=if_ended))
+    else:
+        done, was_live = here.run(lambda client: client.request_cancel(named, force=force)), False
     forced_end = None
     if was_compensating and not (done.cancelled or done.released):
         # A task that compensates for a failure ends with that failure.
@@ -88,7 +104,8 @@ def cancel(
         released = {"released": True} if done.released else {}
         here.output.value({"changed": is_changed, **pending, **released})
     elif done.released:
-        here.output.say(f"{task} has ended; nothing waits for its subtasks and handlers any more")
+        end = "was live, and is now cancelled" if was_live and done.cancelled else "has ended"
+        here.output.say(f"{task} {end}; nothing waits for its subtasks and handlers any more")
     elif forced_end:
         here.output.say(f"{task} has ended as {forced_end}, without any remaining compensations")
     elif done.compensating:
@@ -98,9 +115,19 @@ def cancel(
         if force and not release and done.cancelled:
             here.output.say(
                 "what follows it still waits for any aborted handler; if one hangs, run "
-                f"`cronoq cancel --release {task}`"
+                f"`cronoq cancel --release {task} --if-ended`"
             )
     raise typer.Exit(0 if is_changed or done.released else FAILED)
+
+
+async def _release(client: Client, task: str, *, if_ended: bool) -> tuple[CancelOutcome, bool]:
+    """Also returns whether the task was live, which a read before the call could miss."""
+    try:
+        return await client.request_cancel(target(task), release=True, if_ended=True), False
+    except NotTerminalError:
+        if if_ended:
+            raise
+    return await client.request_cancel(target(task), release=True), True
 
 
 async def _is_compensating(client: Client, task: str) -> bool:
@@ -289,7 +316,13 @@ def delete(
 
 
 def _preview(
-    here: CommandSession, task: str, word: str, *, needs_end: bool, releases: bool = False
+    here: CommandSession,
+    task: str,
+    word: str,
+    *,
+    needs_end: bool,
+    releases: bool = False,
+    if_ended: bool = False,
 ) -> NoReturn:
     """Says whether a task can be cancelled or deleted, and exits accordingly."""
     named = target(task)
@@ -300,6 +333,8 @@ def _preview(
     reason = "a live task depends on it"
     if found.compensating and not (needs_end or releases):
         is_refused, reason = True, "it is already compensating"
+    if if_ended and not has_ended:
+        is_refused, reason = True, "it has not ended"
     about = f"{task} ({found.kind}, {plain(found.status)})"
     if here.output.as_json:
         refused = {"refused": 1} if is_refused else {}

@@ -579,6 +579,7 @@ class Client(FigureCalls, KindCalls):
         *,
         force: bool = False,
         release: bool = False,
+        if_ended: bool = False,
         call_deadline: Seconds | None = None,
     ) -> CancelOutcome:
         """Cancels a task, and says whether its compensations are still pending.
@@ -589,9 +590,11 @@ class Client(FigureCalls, KindCalls):
                 ended in another way than by a forced cancel, this also acts like `release`.
             release: End it like `force`, and let what follows it go on without waiting for its
                 subtasks and aborted handlers.
+            if_ended: Raise `NotTerminalError` for a live task, so that `release` spares one that
+                was redriven.
             call_deadline: Deadline for this call, seconds.
         """
-        request = tasks_pb2.CancelRequest(force=force, release=release)
+        request = tasks_pb2.CancelRequest(force=force, release=release, if_ended=if_ended)
         fill_ref(request.task, target)
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(_calls.CANCEL, request, idempotent=True, ends_at=ends_at)

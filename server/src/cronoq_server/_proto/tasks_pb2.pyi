@@ -339,6 +339,7 @@ class CancelRequest(_message.Message):
     TASK_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    IF_ENDED_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
     """Whether to end it at once, skipping its compensations and those of its subtasks. If it has
     ended in another way than by a forced cancel, this also has the effect of `release`.
@@ -347,6 +348,8 @@ class CancelRequest(_message.Message):
     """Whether to end it like `force`, and to let what follows it go on without waiting for its
     subtasks and aborted handlers.
     """
+    if_ended: _builtins.bool
+    """Whether to refuse a live task as `not_terminal`, so that a release spares one that was redriven."""
     @_builtins.property
     def task(self) -> _task_pb2.TaskRef:
         """Which one. Required."""
@@ -357,10 +360,11 @@ class CancelRequest(_message.Message):
         task: _task_pb2.TaskRef | None = ...,
         force: _builtins.bool = ...,
         release: _builtins.bool = ...,
+        if_ended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "release", b"release", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "if_ended", b"if_ended", "release", b"release", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

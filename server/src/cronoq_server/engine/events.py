@@ -87,13 +87,17 @@ class Submit(msgspec.Struct, frozen=True, gc=False):
 
 
 class Cancel(msgspec.Struct, frozen=True, gc=False):
-    """Cancels a task; `force` skips its compensations, and `release` also frees its followers."""
+    """Cancels a task; `force` skips its compensations, and `release` also frees its followers.
+
+    With `if_ended`, a live task is refused.
+    """
 
     call: int
     target: TaskRef
     scope: Scope = None
     force: bool = False
     release: bool = False
+    if_ended: bool = False
 
 
 class Get(msgspec.Struct, frozen=True, gc=False):

@@ -176,6 +176,8 @@ export interface CancelRequest {
    * subtasks and aborted handlers.
    */
   release: boolean;
+  /** Whether to refuse a live task as `not_terminal`, so that a release spares one that was redriven. */
+  ifEnded: boolean;
 }
 
 /** Outcome of a cancellation. */
@@ -1471,7 +1473,7 @@ export const SubmitOutcome: MessageFns<SubmitOutcome> = {
 };
 
 function createBaseCancelRequest(): CancelRequest {
-  return { task: undefined, force: false, release: false };
+  return { task: undefined, force: false, release: false, ifEnded: false };
 }
 
 export const CancelRequest: MessageFns<CancelRequest> = {
@@ -1484,6 +1486,9 @@ export const CancelRequest: MessageFns<CancelRequest> = {
     }
     if (message.release !== false) {
       writer.uint32(24).bool(message.release);
+    }
+    if (message.ifEnded !== false) {
+      writer.uint32(32).bool(message.ifEnded);
     }
     return writer;
   },
@@ -1525,6 +1530,14 @@ export const CancelRequest: MessageFns<CancelRequest> = {
             message.release = reader.bool();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.ifEnded = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1545,6 +1558,7 @@ export const CancelRequest: MessageFns<CancelRequest> = {
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
     message.force = object.force ?? false;
     message.release = object.release ?? false;
+    message.ifEnded = object.ifEnded ?? false;
     return message;
   },
 };

@@ -296,6 +296,9 @@ class CancelQuery(Request, kw_only=True):
     release: Annotated[
         bool, Meta(description="Like `force`, and what follows it stops waiting for its handlers.")
     ] = False
+    if_ended: Annotated[
+        bool, Meta(description="Refuse a live task, so that `release` spares a redriven one.")
+    ] = False
 
 
 class KeyCancelQuery(CancelQuery, kw_only=True):

@@ -346,7 +346,9 @@ async def _signal_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
 )
 async def _cancel_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     query = call.query(CancelQuery)
-    request = tasks_pb2.CancelRequest(task=task, force=query.force, release=query.release)
+    request = tasks_pb2.CancelRequest(
+        task=task, force=query.force, release=query.release, if_ended=query.if_ended
+    )
     done = await call.backend[calls.CANCEL](request)
     return answers.json(
         responses.Cancelled(

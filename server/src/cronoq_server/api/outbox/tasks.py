@@ -144,6 +144,8 @@ class OutboxTaskCalls:
 
     async def _cancel(self, request: tasks_pb2.CancelRequest, waiting: Waiting) -> Any:
         """Deletes the row between two batches of the relay that could admit it."""
+        if request.if_ended:
+            raise Refused(waiting.refusal(ErrorReason.NOT_TERMINAL))
         outbox, entry = waiting
         if self._shards is not None:
             owner = self._shards.pool_owner(entry.pool or self._reader.default_pool)

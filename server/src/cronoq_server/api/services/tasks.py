@@ -90,7 +90,8 @@ class TaskCalls:
         force = request.force or request.release
         who, target = await (self._own_id if force else self._own)(request.task)
         done = await self._engine.ask(
-            Done, lambda call: Cancel(call, target, who.pools, force, request.release)
+            Done,
+            lambda call: Cancel(call, target, who.pools, force, request.release, request.if_ended),
         )
         if force:
             how = {"release": True} if request.release else {}

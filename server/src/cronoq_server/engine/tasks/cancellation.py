@@ -9,7 +9,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done, FromStore, Wanted
 from cronoq_server.engine.events import Cancel
 from cronoq_server.engine.insight.queries import is_hidden
-from cronoq_server.engine.model import Outcome, Status
+from cronoq_server.engine.model import ErrorReason, Outcome, Status
 from cronoq_server.engine.steps import compensation
 from cronoq_server.engine.tasks.ending import finish, refuse_unknown
 from cronoq_server.engine.trees.branches import abandon_all, handler_released
@@ -25,7 +25,10 @@ def cancel(unit: UnitOfWork, event: Cancel) -> None:
     """
     state, force = unit.state, event.force or event.release
     found = state.tasks.resolve(event.target, event.scope)
-    if isinstance(found, Task):
+    if isinstance(found, Task) and event.if_ended:
+        message = f"nothing was changed, because task {found.id} has not ended or was redriven"
+        unit.refuse(event.call, ErrorReason.NOT_TERMINAL, message)
+    elif isinstance(found, Task):
         cancel_task(unit, found, force=force)
         if force and (branch := state.trees.branches.get(found.id)) is not None:
             branch.forced_at = unit.now.wall

@@ -38,8 +38,8 @@ export function Pager({ path, filter, next }) {
 }
 
 // A button that does something once, says what came of it, and asks first if that is wise.
-// `confirm` labels the dialog's button. `check` runs just before the call, and throws to prevent it.
-export function Act({ label, of, ask, confirm = label, check, kind = "", path, method = "POST", body, done, disabled }) {
+// `confirm` labels the dialog's button.
+export function Act({ label, of, ask, confirm = label, kind = "", path, method = "POST", body, done, disabled }) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(null);
   const box = useRef(null);
@@ -49,7 +49,6 @@ export function Act({ label, of, ask, confirm = label, check, kind = "", path, m
     setBusy(true);
     setError(null);
     try {
-      await check?.();
       done?.(await call(path, { method, body }));
     } catch (problem) {
       setError(problem);

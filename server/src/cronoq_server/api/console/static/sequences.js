@@ -37,19 +37,13 @@ function useHold(task) {
   }, 3000);
 }
 
-// A release cancels a live task, and the page may not have seen a redrive yet.
-async function requireEnded(id) {
-  const head = await call(`/v1/tasks/${id}`).catch((error) => { if (error.reason !== "task_unknown") throw error; });
-  if (head && !ENDED.includes(head.status)) throw new Error(`Nothing was changed, because task ${id} was redriven meanwhile.`);
-}
-
 // A head that has ended, or was deleted, keeps its place until its subtasks and handlers have stopped.
 function EndedHead({ id, changed }) {
   const [head, error] = usePoll(`/v1/tasks/${id}`, 3000);
   if (error?.reason !== "task_unknown" && !(head?.id === id && ENDED.includes(head.status))) return null;
   return html`<section class="card" aria-label="Cancelled work">
     <div class="head"><h2>The task before it has ended</h2>
-      <${Act} label="Stop waiting" kind="danger" path=${`/v1/tasks/${id}/cancel?release=true`} check=${() => requireEnded(id)} done=${changed}
+      <${Act} label="Stop waiting" kind="danger" path=${`/v1/tasks/${id}/cancel?release=true&if_ended=true`} done=${changed}
         ask=${`The remaining compensations below task ${id} never run, and its aborted handlers may run beside the next task.`}/></div>
     <p>The sequence goes on when the subtasks and handlers of task <${Named} of="task" name=${id}/> have stopped.</p>
   </section>`;
