@@ -83,7 +83,14 @@ OPTIONS: dict[str, Callable[[int], Options]] = {
 }
 """For each field of a spec, options that give every task a value of its own."""
 
-SET_BY_THE_ENGINE = {"await_limit", "starter", "inherited", "step_key_prefix", "starter_marks"}
+SET_BY_THE_ENGINE = {
+    "await_limit",
+    "parent_scope",
+    "starter",
+    "inherited",
+    "step_key_prefix",
+    "starter_marks",
+}
 
 EXCLUSIVE = [
     {"deadline_in", "deadline_at"},

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from itertools import permutations
+from typing import Any
 
 import pytest
 
 from cronoq_server.engine import SECOND
 from cronoq_server.engine.effects import FromStore, Wanted
-from cronoq_server.engine.events import GetOutput
+from cronoq_server.engine.events import Get, GetOutput, Redrive
 from cronoq_server.engine.model import EdgeCondition, ErrorReason, PoolSettings
 from tests.engine.harness import World, after, spec
 from tests.engine.test_redrive import DONE, HOUR, REDRIVEN, delete, redrive, refused
@@ -126,3 +127,39 @@ def test_a_parent_is_read_with_the_right_to_the_pool_of_its_child() -> None:
         assert own == FromStore(parent, Wanted.OUTPUT, None)
         foreign = leader.ask(GetOutput(leader.call(), None, lease, parent, frozenset({"default"})))
         refused(foreign, ErrorReason.TASK_ENDED)
+
+
+@pytest.mark.parametrize("holder", ["live", "finished", "stored"])
+@pytest.mark.parametrize(
+    ("caller", "owner", "is_parent"),
+    [
+        ({"tenant": "a"}, {"tenant": "b"}, False),
+        ({"scope": frozenset({"default"})}, {"pool": "other"}, False),
+        ({"tenant": "a"}, {"tenant": "a", "pool": "other"}, True),
+        ({"scope": frozenset({"default"})}, {"tenant": "b"}, True),
+        ({}, {"tenant": "b", "pool": "other"}, True),
+    ],
+)
+def test_a_reused_key_names_only_a_parent_that_the_submitter_may_see(
+    caller: dict[str, Any], owner: dict[str, str], is_parent: bool, holder: str
+) -> None:
+    """Otherwise a redrive would give a child the output of another tenant's or pool's task."""
+    world = World(PoolSettings("default"), PoolSettings("other"))
+    world.add(spec(key="source", tenant="a"))
+    child = world.add(spec("join", tenant="a", dependencies=after("source")), **caller)
+    world.cancel("source")
+    assert delete(world, "source") == DONE
+    newer = world.add(spec(key="source", **owner))
+    session = world.join(pool=owner.get("pool", "default"), kinds=("work",))
+    if holder != "live":
+        world.complete(session)
+    if holder == "stored":
+        world.advance(2 * HOUR)
+
+    found = world.ledger.find([child], ["source"])
+    assert world.ask(Redrive(world.call(), child, found=found)) == REDRIVEN
+    (shown,) = world.ask(Get(world.call(), child, detail=True)).parents
+    assert bool(shown.status) == (is_parent and holder != "stored")
+    if is_parent and holder == "live":
+        world.complete(session)
+    assert_parents(world, [newer if is_parent else 0])

@@ -509,7 +509,9 @@ class Answers:
                     self._known.broken(
                         self.invariant, f"{task_id} is no duplicate of {specs[index]}"
                     )
-            elif replace(row.spec, inherited=None, await_limit=0) != specs[index]:
+            elif (
+                replace(row.spec, inherited=None, await_limit=0, parent_scope=None) != specs[index]
+            ):
                 self._known.broken(self.invariant, f"task {task_id} was written differently")
 
     def cancelled(self, target: TaskRef) -> None:

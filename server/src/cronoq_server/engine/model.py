@@ -303,13 +303,26 @@ class Inherited(msgspec.Struct, frozen=True, gc=False, array_like=True):
     ready_at: Instant | None = None
 
 
+class ParentScope(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The tasks that a child's submitter could see. Another one may reuse a parent's key later.
+
+    Attributes:
+        pools: The only pools of its parents; None = any.
+        is_tenant_bound: Whether its parents must have its tenant.
+    """
+
+    pools: tuple[str, ...] | None
+    is_tenant_bound: bool
+
+
 class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A task as submitted; relative times stay relative to its arrival.
 
     Durations are nanoseconds, `*_at` are wall instants; None means not given. Maps are sorted
     pairs. `supersede` is a number of `Supersede`. The engine alone sets `inherited`, `starter` (the
     task that submitted this one as its subtask), `step_key_prefix` (see `steps/keys.py`),
-    `starter_marks` (see `marks.py`) and `await_limit` (its pool's, if it named an unknown key).
+    `starter_marks` (see `marks.py`), `await_limit` (its pool's, if it named an unknown key) and
+    `parent_scope` (if a restricted caller named a parent by key).
     """
 
     pool: str
@@ -345,6 +358,15 @@ class TaskSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     step_key_prefix: str = ""
     starter_marks: bytes = b""
     await_limit: Duration = 0
+    parent_scope: ParentScope | None = None
+
+    def may_depend_on(self, pool: str, tenant: str) -> bool:
+        """Whether a task of this pool and tenant can be its parent."""
+        scope = self.parent_scope
+        if scope is None:
+            return True
+        is_own = not scope.is_tenant_bound or tenant == self.tenant
+        return is_own and (scope.pools is None or pool in scope.pools)
 
 
 DECLARATION_BYTES_MAX = 64 * 1024

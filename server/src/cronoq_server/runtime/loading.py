@@ -320,7 +320,12 @@ class Loader:
         except Unavailable as error:
             raise unreachable(error) from error
         parts = self._parts([p.target for p in detail.parents if not p.status], None)
-        found = {n: stored_view(task).status async for part in parts for n, task in part.items()}
+        found = {
+            n: stored_view(task).status
+            async for part in parts
+            for n, task in part.items()
+            if detail.view.spec.may_depend_on(task.spec.pool, task.spec.tenant)
+        }
         parents = tuple(
             replace(p, status=found[p.target]) if p.target in found else p for p in detail.parents
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from itertools import compress
 from typing import TypeVar
 
 from cronoq_server.api.access.auth import Principal
@@ -19,6 +20,7 @@ from cronoq_server.engine import (
     TaskDetail,
     TaskFilter,
     TaskRef,
+    TaskSpec,
     passes,
 )
 from cronoq_server.runtime.refusals import Refused
@@ -49,10 +51,10 @@ async def redrive_warnings(
     edges = () if before.view.attempt else before.parents
     parents = [e.target for e in edges if not e.status and e.condition != EdgeCondition.ON_COMPLETE]
     # A redrive also checks the parents that its caller may not see.
-    if gone := _named(await _with_outcome(engine, None, parents, ErrorReason.TASK_UNKNOWN)):
+    if gone := _named(await _gone(engine, before.view.spec, parents)):
         found.append(f"parents that are not found count as satisfied, however they ended: {gone}")
     others = [e.target for e in before.parents if not e.status and e.target not in parents]
-    if gone := _named(await _with_outcome(engine, None, others, ErrorReason.TASK_UNKNOWN)):
+    if gone := _named(await _gone(engine, before.view.spec, others)):
         found.append(f"the outcomes of parents that are not found cannot be read: {gone}")
     if skipped := await _skipped_descendants(engine, who, before):
         found.append(f"skipped children need a redrive of their own: {_named(skipped)}")
@@ -95,14 +97,27 @@ async def _skipped_descendants(engine: EngineClient, who: Principal, task: TaskD
     return sorted(found)
 
 
+async def _gone(engine: EngineClient, child: TaskSpec, parents: list[TaskRef]) -> list[TaskRef]:
+    """The parents that are not stored, or whose keys have passed out of the child's scope."""
+
+    async def is_gone(target: TaskRef) -> bool:
+        try:
+            view = await engine.look_up(target, None)
+        except Refused as refused:
+            return refused.refusal.reason is ErrorReason.TASK_UNKNOWN
+        return not child.may_depend_on(view.spec.pool, view.spec.tenant)
+
+    return list(compress(parents, await asyncio.gather(*map(is_gone, parents))))
+
+
 async def _with_outcome(
     engine: EngineClient,
-    who: Principal | None,
+    who: Principal,
     targets: Sequence[_Ref],
     wanted: Status | ErrorReason,
 ) -> list[_Ref]:
-    """The tasks whose lookup by this caller, if any, gives that status or refusal."""
-    pools, tenant = (None, None) if who is None else (who.pools, who.tenant)
+    """The tasks whose lookup by this caller gives that status or refusal."""
+    pools, tenant = who.pools, who.tenant
 
     async def outcome(target: TaskRef) -> int | ErrorReason:
         try:

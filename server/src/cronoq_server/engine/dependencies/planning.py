@@ -12,6 +12,7 @@ from cronoq_server.engine.ids import pack, shard_of
 from cronoq_server.engine.model import (
     EdgeCondition,
     ErrorReason,
+    ParentScope,
     Refusal,
     TaskRef,
     TaskSpec,
@@ -63,7 +64,7 @@ def plan_edges(
     """
     found = event.found
     is_limited = event.scope is not None or event.tenant is not None
-    planned = PlannedTask(index, spec, [], [])
+    planned = PlannedTask(index, _with_parent_scope(spec, event) if is_limited else spec, [], [])
     for dependency in spec.dependencies:
         target, condition = dependency.target, dependency.condition
         if isinstance(target, str) and target in in_batch:
@@ -101,6 +102,27 @@ def plan_edges(
             )
             planned.is_not_taken |= _is_untaken(state, target, condition, found)
     return planned
+
+
+def _with_parent_scope(spec: TaskSpec, event: Submit) -> TaskSpec:
+    """Keeps a caller's restrictions, since a redrive or a failover resolves keys again."""
+    if not any(isinstance(edge.target, str) for edge in spec.dependencies):
+        return spec
+    pools = None if event.scope is None else tuple(sorted(event.scope))
+    return msgspec.structs.replace(spec, parent_scope=ParentScope(pools, event.tenant is not None))
+
+
+def resolve_parent(
+    state: State, child: TaskSpec, target: TaskRef, found: Found = None
+) -> int | None:
+    """The id that an admitted child's dependency names now; None = no task in its scope."""
+    if isinstance(target, int):
+        return target
+    task_id = state.tasks.keys.get(target)
+    if task_id is None and found and target in found:
+        task_id = found[target].task_id
+    owner = None if child.parent_scope is None else owner_of(state, target, task_id, found)
+    return task_id if owner is None or child.may_depend_on(owner.pool, owner.tenant) else None
 
 
 def _is_untaken(state: State, target: TaskRef, condition: int, found: Found) -> bool:

@@ -6,6 +6,7 @@ from cronoq_server.engine.core.policies import remaining
 from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.dependencies.planning import resolve_parent
 from cronoq_server.engine.dependencies.resolution import (
     ahead_of,
     edge_holds,
@@ -54,7 +55,7 @@ def restore_edges(
     unsatisfiable_reason: str | None = None
     for edge in task.spec.dependencies:
         target, condition = edge.target, edge.condition
-        parent = state.tasks.keys.get(target) if isinstance(target, str) else target
+        parent = resolve_parent(state, task.spec, target)
         if parent is None:
             if change is None and _still_awaits(unit, task):
                 state.graph.await_key(str(target), task, condition)
@@ -162,7 +163,7 @@ def check_edges(
     was_not_taken = journal is not None and journal.not_taken
     for edge in stored.spec.dependencies:
         target = edge.target
-        parent, known = _parent(state, target, found)
+        parent, known = _parent(state, stored, target, found)
         if parent == stored.task_id:
             continue
         if parent is not None and parent in state.tasks.live:
@@ -189,7 +190,7 @@ def unchecked_conditions(state: State, stored: StoredTask, found: Found) -> set[
     """The conditions that `check_edges` lets pass because the parent's end is not known."""
     conditions: set[int] = set()
     for edge in stored.spec.dependencies:
-        parent, known = _parent(state, edge.target, found)
+        parent, known = _parent(state, stored, edge.target, found)
         if parent in state.tasks.live:
             continue
         if parent is None or not _ended_status(state, parent, known):
@@ -197,11 +198,12 @@ def unchecked_conditions(state: State, stored: StoredTask, found: Found) -> set[
     return conditions
 
 
-def _parent(state: State, target: TaskRef, found: Found) -> tuple[int | None, StoredTask | None]:
+def _parent(
+    state: State, child: StoredTask, target: TaskRef, found: Found
+) -> tuple[int | None, StoredTask | None]:
     """The id of a parent, and what the store holds under its name."""
     known = found.get(target) if found else None
-    parent = state.tasks.keys.get(target) if isinstance(target, str) else target
-    return known.task_id if parent is None and known is not None else parent, known
+    return resolve_parent(state, child.spec, target, found), known
 
 
 def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:

@@ -15,6 +15,7 @@ import msgspec
 from cronoq_server.engine.core.records import CHILDREN_SHOWN, Pool, Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.totals import Total
+from cronoq_server.engine.dependencies.planning import resolve_parent
 from cronoq_server.engine.effects import (
     LostWorkerView,
     Page,
@@ -43,7 +44,6 @@ from cronoq_server.engine.model import (
     Pairs,
     Status,
     TaskFilter,
-    TaskRef,
     TaskSpec,
 )
 from cronoq_server.engine.mutations import OpenWait, StoredTask
@@ -242,12 +242,12 @@ def parent_views(state: State, spec: TaskSpec) -> tuple[ParentView, ...]:
     """The statuses of a spec's parents; 0 = unknown."""
     found = []
     for edge in spec.dependencies:
-        found.append(ParentView(edge.target, edge.condition, _status_of(state, edge.target)))
+        status = _status_of(state, resolve_parent(state, spec, edge.target) or 0)
+        found.append(ParentView(edge.target, edge.condition, status))
     return tuple(found)
 
 
-def _status_of(state: State, target: TaskRef) -> int:
-    task_id = state.tasks.keys.get(target, 0) if isinstance(target, str) else target
+def _status_of(state: State, task_id: int) -> int:
     live = state.tasks.live.get(task_id)
     if live is not None:
         return state.workers.shown_status(live)

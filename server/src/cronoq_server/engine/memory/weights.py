@@ -25,6 +25,8 @@ _PAST_ATTEMPT: Final = 220
 _HEADLINE: Final = 150
 _PAIR: Final = 160
 _EDGE: Final = 350
+_SCOPE: Final = 80
+_SCOPE_POOL: Final = 64
 _MEMBER: Final = 300
 _DEADLINE: Final = 280
 _KEY_PREFIX: Final = 70
@@ -82,6 +84,8 @@ def weigh_options(spec: TaskSpec) -> int:
         size += _DEADLINE
     for edge in spec.dependencies:
         size += _EDGE + (len(edge.target) if isinstance(edge.target, str) else 0)
+    if spec.parent_scope is not None:
+        size += _SCOPE + sum(_SCOPE_POOL + len(pool) for pool in spec.parent_scope.pools or ())
     for name, _ in spec.resources:
         size += _PAIR + len(name)
     for name, value in spec.tags + spec.labels + spec.trace_context:
