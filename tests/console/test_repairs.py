@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+import pytest
 from playwright.async_api import expect
 
 from cronoq import Client, ScheduleSpec, TaskSpec, TaskStatus
@@ -73,18 +74,25 @@ async def test_a_paused_kind_lacks_no_worker(visit):
     assert not tab.complaints
 
 
-async def test_a_chart_shows_a_single_value(visit):
-    """The run time of a nightly task is one point in a day, which makes no line."""
+@pytest.mark.parametrize(
+    "line", [{"values": [None, 5, None], "spansGaps": True}, {"values": [5, None, 7, None, 6]}]
+)
+async def test_a_chart_shows_a_single_value(visit, line):
+    """A nightly task's run time makes no line, nor does a value between two outages."""
     tab = await visit()
     await tab.go("servers", "Servers")
-    await tab.page.evaluate("""async () => {
+    await tab.page.evaluate(
+        """async (line) => {
         const { render } = await import("./console/lib/preact.js");
         const { html } = await import("./console/markup.js");
         const { Chart } = await import("./console/charts.js");
-        const series = [{ label: "a", color: "#ff0000", values: [null, 5, null], spansGaps: true }];
+        const series = [{ label: "a", color: "#ff0000", ...line }];
+        const at = line.values.map((_, index) => 600 * index);
         const box = document.body.appendChild(document.createElement("div"));
-        render(html`<${Chart} at=${[0, 600, 1200]} series=${series} format=${String}/>`, box);
-    }""")
+        render(html`<${Chart} at=${at} series=${series} format=${String}/>`, box);
+    }""",
+        line,
+    )
     assert await tab.page.locator("canvas").evaluate("""async (canvas) => {
         await new Promise(requestAnimationFrame);
         const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
