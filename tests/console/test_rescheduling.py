@@ -51,6 +51,20 @@ async def test_tasks_run_now_from_their_page_by_selection_and_by_filter(visit):
         assert (await client.get(child)).priority is Priority.HIGH
 
 
+async def test_a_replaced_start_is_not_shown_as_the_current_one(visit):
+    """The spec keeps the start that a reschedule has replaced."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        for spec in (TaskSpec("mail", delay=3600), TaskSpec("mail", start_in=3600)):
+            task = await client.submit(spec)
+            await client.reschedule(task.id)
+            await tab.open_task(task.id)
+            name = "Not before" if spec.delay else "Fixed start"
+            await expect(tab.page.locator(f"dt:text-is('{name}') + dd")).to_contain_text(
+                "originally"
+            )
+
+
 async def test_running_now_names_a_webhook_that_is_down(visit):
     """Its tasks go on waiting."""
     with reserved_port() as port:

@@ -128,6 +128,8 @@ function About({ task, spec }) {
   const time = (ns) => ns && html`<${Time} ns=${ns}/> <span class="dim"><${Time} ns=${ns} relative/></span>`;
   const length = (value) => value !== undefined && seconds(value);
   const moment = (ns, afterS) => time(ns) || (length(afterS) && `${seconds(afterS)} after submission`);
+  // The spec is the submitted one, so a reschedule may have replaced its start.
+  const original = (value) => value && html`originally ${value}`;
   const start = moment(spec.start_unix_ns, spec.start_in_s);
   const { progress } = task;
   const facts = {
@@ -154,9 +156,9 @@ function About({ task, spec }) {
     Resources: pairs(spec.resources).length && Object.entries(spec.resources).map(([name, amount]) => html`<div>${amount} of ${named("resource", name)}</div>`),
     Timeout: length(spec.timeout_s),
     Retries: spec.retry && retryPolicy(spec.retry),
-    "Not before": moment(spec.not_before_unix_ns, spec.delay_s),
+    "Not before": original(moment(spec.not_before_unix_ns, spec.delay_s)),
     "Longest delay": length(spec.max_delay_s),
-    "Fixed start": start,
+    "Fixed start": original(start),
     Tolerance: length(spec.tolerance_s),
     "If late": (start || spec.on_miss !== "run_late") && words(spec.on_miss ?? "run_late"),
     Deadline: moment(spec.deadline_unix_ns, spec.deadline_in_s),
