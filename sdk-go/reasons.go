@@ -91,7 +91,8 @@ var (
 	ErrDependencyImpossible = under(ErrConflict, ReasonDependencyImpossible)
 	// ErrNotTerminal: The call is for finished tasks and this one is not. It wraps ErrConflict.
 	ErrNotTerminal = under(ErrConflict, ReasonNotTerminal)
-	// ErrTaskEnded: A signal or a reschedule for a task that has ended. It wraps ErrConflict.
+	// ErrTaskEnded: A signal or a reschedule for a task that has ended, or a read of a parent by an
+	// attempt that has ended. It wraps ErrConflict.
 	ErrTaskEnded = under(ErrConflict, ReasonTaskEnded)
 	// ErrNotRedrivable: The task cannot be redriven this way. Metadata `cause` is `compensated`,
 	// `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`,

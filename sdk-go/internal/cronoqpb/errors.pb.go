@@ -149,7 +149,8 @@ const (
 	ErrorReason_ERROR_REASON_IDS_EXHAUSTED ErrorReason = 44
 	// INTERNAL, 500: a bug in the server; the message has nothing the caller could act on.
 	ErrorReason_ERROR_REASON_INTERNAL ErrorReason = 45
-	// FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended.
+	// FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended, or a read of a
+	// parent by an attempt that has ended.
 	ErrorReason_ERROR_REASON_TASK_ENDED ErrorReason = 46
 	// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
 	ErrorReason_ERROR_REASON_MAILBOX_FULL ErrorReason = 47

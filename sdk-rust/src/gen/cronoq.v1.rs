@@ -2901,7 +2901,8 @@ pub enum ErrorReason {
     IdsExhausted = 44,
     /// INTERNAL, 500: a bug in the server; the message has nothing the caller could act on.
     Internal = 45,
-    /// FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended.
+    /// FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended, or a read of a
+    /// parent by an attempt that has ended.
     TaskEnded = 46,
     /// RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full.
     MailboxFull = 47,

@@ -46,7 +46,7 @@ reasons! {
     Unsupported, "unsupported", Unsupported, "The server or a shard is too old for this call or for one of its fields.", "The server or a shard is too old for this call or for one of its fields.";
     IdsExhausted, "ids_exhausted", Internal, "No more task ids can be allocated under this leadership.", "No more task ids can be allocated under this leadership.";
     Internal, "internal", Internal, "A bug in the server; the message has nothing the caller could act on.", "A bug in the server; the message has nothing the caller could act on.";
-    TaskEnded, "task_ended", Conflict, "A signal or a reschedule for a task that has ended.", "A signal or a reschedule for a task that has ended.";
+    TaskEnded, "task_ended", Conflict, "A signal or a reschedule for a task that has ended, or a read of a parent by an attempt that has ended.", "A signal or a reschedule for a task that has ended, or a read of a parent by an attempt that has ended.";
     MailboxFull, "mailbox_full", Exhausted, "The task has too many unread signals, or its journal is full.", "The task has too many unread signals, or its journal is full.";
     NotRedrivable, "not_redrivable", Conflict, "The task cannot be redriven this way.", "The task cannot be redriven this way. Metadata `cause` is `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.";
     DataDamaged, "data_damaged", Conflict, "The answer needs stored data that is damaged.", "The answer needs stored data that is damaged. It is left as it is.";

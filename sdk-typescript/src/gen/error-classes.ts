@@ -237,11 +237,11 @@ export class NotTerminalError extends ConflictError {
   static override readonly defaultMessage: string = "The call is for finished tasks and this one is not.";
 }
 
-/** A signal or a reschedule for a task that has ended. */
+/** A signal or a reschedule for a task that has ended, or a read of a parent by an attempt that has ended. */
 export class TaskEndedError extends ConflictError {
   static override readonly errorName: string = "TaskEndedError";
   static override readonly defaultReason: ErrorReason = "task_ended";
-  static override readonly defaultMessage: string = "A signal or a reschedule for a task that has ended.";
+  static override readonly defaultMessage: string = "A signal or a reschedule for a task that has ended, or a read of a parent by an attempt that has ended.";
 }
 
 /** The task cannot be redriven this way. Metadata `cause` is `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it. */

@@ -203,7 +203,7 @@ class NotTerminalError(ConflictError):
 
 
 class TaskEndedError(ConflictError):
-    """A signal or a reschedule for a task that has ended."""
+    """A signal or a reschedule for a task that has ended, or a read of a parent by an attempt that has ended."""
 
     default_reason = ErrorReason.TASK_ENDED
 

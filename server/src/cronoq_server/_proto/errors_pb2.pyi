@@ -147,7 +147,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_INTERNAL: _ErrorReason.ValueType  # 45
     """INTERNAL, 500: a bug in the server; the message has nothing the caller could act on."""
     ERROR_REASON_TASK_ENDED: _ErrorReason.ValueType  # 46
-    """FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended."""
+    """FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended, or a read of a
+    parent by an attempt that has ended.
+    """
     ERROR_REASON_MAILBOX_FULL: _ErrorReason.ValueType  # 47
     """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
     ERROR_REASON_NOT_REDRIVABLE: _ErrorReason.ValueType  # 48
@@ -272,7 +274,9 @@ ERROR_REASON_IDS_EXHAUSTED: ErrorReason.ValueType  # 44
 ERROR_REASON_INTERNAL: ErrorReason.ValueType  # 45
 """INTERNAL, 500: a bug in the server; the message has nothing the caller could act on."""
 ERROR_REASON_TASK_ENDED: ErrorReason.ValueType  # 46
-"""FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended."""
+"""FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended, or a read of a
+parent by an attempt that has ended.
+"""
 ERROR_REASON_MAILBOX_FULL: ErrorReason.ValueType  # 47
 """RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full."""
 ERROR_REASON_NOT_REDRIVABLE: ErrorReason.ValueType  # 48

@@ -144,7 +144,10 @@ export enum ErrorReason {
   IDS_EXHAUSTED = 44,
   /** INTERNAL - INTERNAL, 500: a bug in the server; the message has nothing the caller could act on. */
   INTERNAL = 45,
-  /** TASK_ENDED - FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended. */
+  /**
+   * TASK_ENDED - FAILED_PRECONDITION, 409: a signal or a reschedule for a task that has ended, or a read of a
+   * parent by an attempt that has ended.
+   */
   TASK_ENDED = 46,
   /** MAILBOX_FULL - RESOURCE_EXHAUSTED, 429: the task has too many unread signals, or its journal is full. */
   MAILBOX_FULL = 47,
