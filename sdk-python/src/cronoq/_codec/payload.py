@@ -14,6 +14,7 @@ import re
 import sys
 import zlib
 from collections.abc import Callable, Sequence
+from datetime import MAXYEAR, MINYEAR, datetime
 from typing import Any, Protocol
 
 import msgspec
@@ -326,7 +327,14 @@ def _to_plain(value: Any) -> Any:
         if value.dtype.kind not in "biufUSTO" or value.dtype.char == "g":
             raise TypeError(f"NumPy's {value.dtype} has no JSON form")
         return value.tolist()
-    return to_base(value)
+    plain = to_base(value)
+    # pandas keeps a placeholder in the base class for NaT, whose year is NaN, and for far years.
+    if type(plain) is datetime and not MINYEAR <= value.year <= MAXYEAR:
+        WRITTEN.losses.append(
+            f"a {type(value).__name__} that datetime cannot hold is sent as a time in the year "
+            f"{plain.year}; send None or text instead"
+        )
+    return plain
 
 
 _write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
