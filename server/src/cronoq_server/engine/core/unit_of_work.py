@@ -120,6 +120,8 @@ class UnitOfWork:
       from when the step is released.
     - `replies`: answers to calls. `results`: ended tasks, by waiting call.
     - `events`: transitions, for watchers.
+
+    The rows also store the new retry time of each task in `retried_early` that has not changed.
     """
 
     __slots__ = (
