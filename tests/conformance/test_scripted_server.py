@@ -71,15 +71,20 @@ def work(channel, **register):
     return workers_pb2_grpc.WorkersStub(channel).Work(iter([message]), metadata=token)
 
 
+async def refused_stream(channel):
+    """Returns the refusal of a worker's stream that the server ends without reading it.
+
+    It sends nothing: grpc.aio replaces the status with INTERNAL if a write loses that race.
+    """
+    return await refusal(workers_pb2_grpc.WorkersStub(channel).Work().read())
+
+
 async def test_errors_of_calls_and_streams(tmp_path):
     """Reasons agree in trailers, in the outcomes of a list, and in the errors of a wait."""
 
     async def get(channel):
         request = fill(tasks_pb2.GetRequest(), {"task": {"id": 7}})
         return await refusal(tasks_pb2_grpc.TasksStub(channel).Get(request))
-
-    async def register(channel):
-        return await refusal(work(channel).read())
 
     async def submit(channel):
         request = fill(tasks_pb2.SubmitManyRequest(), {"tasks": [{"pool": "missing"}]})
@@ -113,7 +118,7 @@ async def test_errors_of_calls_and_streams(tmp_path):
         leader, standby = (f"127.0.0.1:{replica.port}" for replica in cluster.replicas)
         for endpoint, client, *script in [
             (standby, get, (steps.call, "a", {"method": "Get", "refuse": standing_by})),
-            (standby, register, (steps.refuse, "a", standing_by)),
+            (standby, refused_stream, (steps.refuse, "a", standing_by)),
             (leader, get, (steps.call, "a", {"method": "Get", "refuse": unknown})),
             (leader, submit, (steps.submit_many_outcomes, "a", {"outcomes": [no_pool]})),
             (leader, submit_sequences, (steps_submits.admit, "a", second_invalid)),
@@ -139,7 +144,7 @@ async def test_redirect(tmp_path):
         real = await observe(f"127.0.0.1:{cluster.named['first0'].port}", register)
     target = f"http://{cluster.gates['other'].endpoint}"
     redirect = {"code": "FAILED_PRECONDITION", "endpoint": target}
-    assert await scripted(register, (steps.refuse, "a", redirect)) == real
+    assert await scripted(refused_stream, (steps.refuse, "a", redirect)) == real
 
 
 async def test_session(tmp_path):
