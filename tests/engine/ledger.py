@@ -9,6 +9,8 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from cronoq_server.engine.events import Histories
 from cronoq_server.engine.model import FIRST_TERMINAL, Instant, Status, TaskRef
 from cronoq_server.engine.mutations import (
@@ -23,6 +25,7 @@ from cronoq_server.engine.mutations import (
     HoldSaved,
     JournalAppended,
     JournalEntry,
+    KeysReplaced,
     Mutation,
     Output,
     OutputStored,
@@ -43,6 +46,7 @@ from cronoq_server.engine.mutations import (
     made_whole,
 )
 from cronoq_server.stores.base import Batch
+from cronoq_server.stores.parent_keys import spec_with_ids
 
 WRITTEN = (Status.RUNNING, Status.RETRYING, *(s for s in Status if s >= FIRST_TERMINAL))
 """Statuses that are written; the others are derived. `READY` says that a task was redriven."""
@@ -152,6 +156,10 @@ class Ledger:
                 assert mutation.task_id in self.rows, "it comes before the deletion"
             case ChildLinked(parent, _):
                 assert parent in self.rows, "a link without its parent would never be removed"
+            case KeysReplaced(children, parents):
+                for child in children:
+                    row = self.rows[child]
+                    self.rows[child] = replace(row, spec=spec_with_ids(row.spec, dict(parents)))
             case TaskDeleted(task_id):
                 del self.ends[task_id], self.rows[task_id], self.changes[task_id]
                 self.outputs.pop(task_id, None)

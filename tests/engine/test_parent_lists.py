@@ -9,8 +9,9 @@ import pytest
 
 from cronoq_server.engine import SECOND
 from cronoq_server.engine.effects import FromStore, Wanted
-from cronoq_server.engine.events import Get, GetOutput, Redrive
+from cronoq_server.engine.events import Get, GetOutput, Redrive, ReplaceKeys, Submit, SubmitMode
 from cronoq_server.engine.model import EdgeCondition, ErrorReason, PoolSettings
+from cronoq_server.engine.mutations import KeysReplaced
 from tests.engine.harness import World, after, spec
 from tests.engine.test_redrive import DONE, HOUR, REDRIVEN, delete, redrive, refused
 
@@ -163,3 +164,71 @@ def test_a_reused_key_names_only_a_parent_that_the_submitter_may_see(
     if is_parent and holder == "live":
         world.complete(session)
     assert_parents(world, [newer if is_parent else 0])
+
+
+@pytest.mark.parametrize("holder", ["live", "finished", "stored"])
+def test_an_erasure_does_not_make_a_hidden_task_a_parent(holder: str) -> None:
+    """It replaces the reused key by that task's id first, and may then fail to delete the task."""
+    world = World()
+    world.add(spec(key="source", tenant="a"))
+    child = world.add(spec("join", tenant="a", dependencies=after("source")), tenant="a")
+    world.cancel("source")
+    delete(world, "source")
+    hidden = world.add(spec(key="source", tenant="b"))
+    if holder != "live":
+        world.complete(world.join(kinds=("work",)))
+    if holder == "stored":
+        world.advance(2 * HOUR)
+    world.ask(ReplaceKeys(world.call(), KeysReplaced((child,), (("source", hidden),))))
+
+    found = world.ledger.find([child, hidden], [])
+    assert world.ask(Redrive(world.call(), child, found=found)) == REDRIVEN
+    (shown,) = world.ask(Get(world.call(), child, detail=True)).parents
+    assert (shown.target, shown.status) == (hidden, 0)
+    assert_parents(world, [0])
+
+
+def redriven_without_source(world: World, condition: EdgeCondition) -> int:
+    """A tenant's child that waits for `gate`, and whose other parent `source` is deleted."""
+    world.add(*(spec("other", key=key, tenant="a") for key in ("source", "gate")))
+    edges = after("source", on=condition) + after("gate")
+    child: int = world.add(spec("join", tenant="a", dependencies=edges), tenant="a")
+    world.cancel(child)
+    world.cancel("source")
+    delete(world, "source")
+    assert redrive(world, child) == REDRIVEN
+    return child
+
+
+def test_the_success_of_a_hidden_task_makes_no_branch_untaken() -> None:
+    """The child could never be redriven again, and that would reveal the task's end."""
+    world = World()
+    child = redriven_without_source(world, EdgeCondition.ON_FAILURE)
+    world.add(spec(key="source", tenant="b"))
+    world.complete(world.join(kinds=("work",)))
+    world.cancel("gate")
+    assert redrive(world, "gate") == redrive(world, child) == REDRIVEN
+
+
+def test_the_key_of_a_parent_that_is_gone_closes_no_cycle() -> None:
+    """Another task awaits that key, but the child does not."""
+    world = World(AWAITING)
+    child = redriven_without_source(world, EdgeCondition.ON_SUCCESS)
+    world.add(spec(dependencies=after("source")))
+    assert world.add(spec(key="source", dependencies=after(child)))
+
+
+def test_a_restricted_child_awaits_no_key_under_a_new_leader() -> None:
+    """Its parent was pruned during its submit, and anybody could submit that key next."""
+    world = World(AWAITING, finished_max=0)
+    world.add(spec(key="source", tenant="a"))
+    world.complete(world.join(kinds=("work",)))
+    world.step()
+    found = world.ledger.find([], ["source"])
+    assert delete(world, "source") == DONE
+    specs = [spec("join", tenant="a", dependencies=after("source"))]
+    world.ask(Submit(world.call(), specs, SubmitMode.ONE, world.mono, found=found, tenant="a"))
+    world.crash()
+    world.add(spec(key="source", tenant="b"))
+    world.complete(world.join(kinds=("work",)))
+    assert_parents(world, [0])

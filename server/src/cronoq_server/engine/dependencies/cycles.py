@@ -70,16 +70,13 @@ class _WaitsFor:
         task = self._state.tasks.live.get(node) if self._comes else None
         if task is None or not task.unmet:
             return []
-        parents = []
+        # Only an awaited key is resolved here: any other may have passed to another task.
+        graph = self._state.graph
+        parents = list(graph.parents.get(node, ()))
         for edge in task.spec.dependencies:
-            target = edge.target
-            if isinstance(target, str):
-                awaited = self._keys.get(target)
-                parent = awaited if awaited is not None else self._state.tasks.keys.get(target)
-            else:
-                parent = target
-            if parent is not None:
-                parents.append(parent)
+            key = edge.target
+            if isinstance(key, str) and key in self._keys and node in graph.awaited.get(key, ()):
+                parents.append(self._keys[key])
         return parents
 
     def _name(self, node: int) -> str:

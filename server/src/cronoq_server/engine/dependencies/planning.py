@@ -115,10 +115,11 @@ def _with_parent_scope(spec: TaskSpec, event: Submit) -> TaskSpec:
 def resolve_parent(
     state: State, child: TaskSpec, target: TaskRef, found: Found = None
 ) -> int | None:
-    """The id that an admitted child's dependency names now; None = no task in its scope."""
-    if isinstance(target, int):
-        return target
-    task_id = state.tasks.keys.get(target)
+    """The id that an admitted child's dependency names now; None = no task in its scope.
+
+    Ids are checked too, since an erasure replaces a key by the id of whichever task has it.
+    """
+    task_id = state.tasks.keys.get(target) if isinstance(target, str) else target
     if task_id is None and found and target in found:
         task_id = found[target].task_id
     owner = None if child.parent_scope is None else owner_of(state, target, task_id, found)

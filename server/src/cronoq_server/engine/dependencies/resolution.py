@@ -40,8 +40,10 @@ def is_not_taken(state: State, skipped: Task) -> bool:
         if parent in state.tasks.live or target in state.graph.awaited:
             continue
         ended = state.tasks.finished.get(parent)
+        if ended is None or not skipped.spec.may_depend_on(ended.pool, ended.tenant):
+            continue
         if edge.condition == EdgeCondition.ON_FAILURE:
-            if ended is not None and ended.status not in _FAILURES:
+            if ended.status not in _FAILURES:
                 return True
         elif edge.condition == EdgeCondition.ON_SUCCESS and isinstance(ended, NotTaken):
             return True

@@ -61,7 +61,7 @@ def restore_edges(
                 state.graph.await_key(str(target), task, condition)
                 task.unmet += 1
                 awaited.add(target)
-            parents[target] = None
+            parents[str(target)] = None
             continue
         if parent > came and _came_too_late(unit, parent, task):
             parents[target] = None
@@ -91,7 +91,10 @@ def restore_edges(
 
 
 def _ids(parents: dict[TaskRef, None]) -> tuple[int, ...]:
-    """A key without a task becomes 0: if it were left out, a join would miss an input unnoticed."""
+    """A key without a task becomes 0: if it were left out, a join would miss an input unnoticed.
+
+    So does an id outside the child's scope, which is given as text.
+    """
     return tuple(one if isinstance(one, int) else 0 for one in parents)
 
 
@@ -132,7 +135,7 @@ def _await_limit(state: State, task: Task) -> Duration:
 def _still_awaits(unit: UnitOfWork, task: Task) -> bool:
     """Whether a key that nobody has submitted may still come for this task."""
     longest = _await_limit(unit.state, task)
-    if not longest:
+    if not longest or task.spec.parent_scope is not None:  # a hidden task could take the key
         return False
     left = remaining(task.created_at + longest, unit.now.wall, longest)
     if task.id not in unit.state.graph.awaiting:
@@ -174,7 +177,7 @@ def check_edges(
             if was_not_taken and edge.condition == EdgeCondition.ON_FAILURE:
                 message = f"dependencies: task {target!r} is not stored, and may not have failed"
                 return Refusal(ErrorReason.DEPENDENCY_UNKNOWN, message)
-            parents[target] = None
+            parents[str(target) if parent is None else target] = None
             continue
         parents[parent] = None
         if not edge_holds(edge.condition, status):
