@@ -130,6 +130,9 @@ func fetch[T any](
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():
+			if errors.Is(ctx.Err(), context.Canceled) {
+				return zero, outOfTime(ctx, "fetch "+what, nil)
+			}
 			return zero, context.Cause(ctx)
 		}
 	}

@@ -30,3 +30,14 @@ func TestOutput_ReportsACancelledContextAsSuch(t *testing.T) {
 	stream.nextReports()
 	stream.receipt(1)
 }
+
+// TestFetch_ReportsACancellationWhileDisconnected: a cause, such as an errgroup's, does not hide it.
+func TestFetch_ReportsACancellationWhileDisconnected(t *testing.T) {
+	cause := errors.New("a sibling failed")
+	ctx, cancel := context.WithCancelCause(t.Context())
+	cancel(cause)
+	_, err := new(workerConnection).fetchOutput(ctx, 1, 7)
+	if !errors.Is(err, context.Canceled) || !errors.Is(err, cause) {
+		t.Errorf("got %#v", err)
+	}
+}
