@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
+import { type } from "arktype";
 import * as v from "valibot";
 import { z } from "zod";
 import { z as z3 } from "zod/v3";
@@ -69,6 +70,24 @@ it("declares no default that is random or comes from the clock", () => {
   const text = jsonSchemaText(schema) ?? "";
   assert.deepEqual(text.match(/(?<="default":)[^,}]+/g), ["1", '"2027-03"']);
   assert.equal(jsonSchemaText(schema), text);
+});
+
+it("declares no changing default of another library", () => {
+  let count = 0;
+  const schema = type({
+    default: ["number", "=", () => (count += 1)],
+    at: ["string", "=", () => AT.toISOString()],
+    season: "number = 7",
+  });
+  const text = jsonSchemaText(schema) ?? "";
+  assert.deepEqual(text.match(/(?<="default":)[^,}]+/g), ['{"type":"number"', "7"]);
+});
+
+it("declares no default whose content the library loses", () => {
+  const ids = z.set(z.int()).default(new Set([1]));
+  for (const schema of [z.object({ ids }), type({ at: ["Date", "=", () => AT] })]) {
+    assert.equal(jsonSchemaText(schema)?.includes("default"), false);
+  }
 });
 
 it("declares the items of sets and maps", () => {

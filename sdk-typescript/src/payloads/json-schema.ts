@@ -24,8 +24,6 @@ const DEPTH_MAX = 8;
 interface ZodType {
   readonly def?: {
     readonly type: string;
-    readonly catchValue?: () => unknown;
-    readonly defaultValue?: unknown;
     readonly element?: ZodType;
     readonly in?: ZodType;
     readonly innerType?: ZodType;
@@ -71,6 +69,16 @@ function convert(schema: unknown, nesting: Nesting): JsonSchema | undefined {
   return standard?.jsonSchema?.input({ target: "draft-2020-12", libraryOptions });
 }
 
+/** Returns a copy, since a library may hand out an object that it keeps. */
+function convertWhole(schema: Schema): JsonSchema {
+  const definitions = {};
+  const made = convert(originalOf(schema), { depth: 0, definitions }) ?? {};
+  if (Object.keys(definitions).length > 0) {
+    made["$defs"] = Object.assign(definitions, made["$defs"]);
+  }
+  return JSON.parse(JSON.stringify(made)) as JsonSchema;
+}
+
 /**
  * Returns the JSON Schema of what a schema accepts, as text; undefined if its library cannot tell.
  * A result is sent as the handler returned it, so it too is described by the schema's input.
@@ -83,11 +91,8 @@ export function jsonSchemaText(
     return schema && JSON.stringify(BASE64);
   }
   try {
-    const definitions = {};
-    const made = convert(originalOf(schema), { depth: 0, definitions }) ?? {};
-    if (Object.keys(definitions).length > 0) {
-      made["$defs"] = Object.assign(definitions, made["$defs"]);
-    }
+    const made = convertWhole(schema);
+    pruneDefaults(made, convertWhole(schema));
     const { $defs, $schema, ...value } = made;
     const isNullable = role === "result" && isOptional(originalOf(schema));
     return Object.keys(made).some((key) => key !== "$schema")
@@ -132,13 +137,23 @@ function orNull(schema: unknown): JsonSchema {
   return { anyOf: [schema, NOTHING] };
 }
 
-/** Whether a default is random or may come from the clock, so that each start would declare another. */
-function hasChangingDefault({ def }: ZodType, jsonSchema: JsonSchema): boolean {
-  if (jsonSchema["default"] === undefined || "const" in jsonSchema) {
-    return false;
+/** Removes the defaults that each start would declare differently, or that have lost their content. */
+function pruneDefaults(part: unknown, again: unknown, holdsNames = false): void {
+  if (typeof part !== "object" || part === null) {
+    return;
   }
-  const make = (): unknown => (def?.catchValue ? def.catchValue() : def?.defaultValue);
-  return looksLikeTime(jsonSchema["default"]) || !isDeepStrictEqual(make(), make());
+  const schema = part as JsonSchema;
+  for (const [key, value] of Object.entries(schema)) {
+    const other = (again as JsonSchema | undefined)?.[key];
+    if (holdsNames || key !== "default") {
+      pruneDefaults(value, other, !holdsNames && (key === "properties" || key === "$defs"));
+    } else if (!("const" in schema)) {
+      const mayBeLost = JSON.stringify(value) === "{}"; // what becomes of a Set, Map or Date
+      if (mayBeLost || looksLikeTime(value) || !isDeepStrictEqual(value, other)) {
+        delete schema["default"];
+      }
+    }
+  }
 }
 
 /** Describes the items of a set, or the values of a map. */
@@ -185,9 +200,7 @@ function zodForm(
     case "default":
     case "prefault":
       // zod cannot write a bigint as a default, and would describe nothing at all.
-      return typeof jsonSchema["default"] === "bigint" || hasChangingDefault(zodSchema, jsonSchema)
-        ? { default: undefined }
-        : undefined;
+      return typeof jsonSchema["default"] === "bigint" ? { default: undefined } : undefined;
     case "date":
       return TIME;
     case "set":
