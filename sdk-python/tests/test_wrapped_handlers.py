@@ -54,6 +54,7 @@ wrapped = pytest.mark.parametrize(
         functools.partial(_double_in, None),
         _named(_times, factor=2),
         _named(_times_by, 2),
+        functools.update_wrapper(functools.partial(_named(_times_by, 2)), _times_by),
         Traced(_double),
         Traced(functools.partial(_double_in, None)),
         functools.partial(Traced(_double_in), None),

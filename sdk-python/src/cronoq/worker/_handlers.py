@@ -366,7 +366,12 @@ def _with_plain_partials(function: AnyHandler) -> AnyHandler:
             parameters = signature_of(inner.func).parameters
         except ValueError:  # a builtin without a signature
             return function
-        if list(parameters) != list(signature_of(inner.__wrapped__).parameters):
+        binds_further = isinstance(inner.func, functools.partial) and (
+            inspect.unwrap(inner.func) is inspect.unwrap(inner)
+        )
+        if not binds_further and list(parameters) != list(
+            signature_of(inner.__wrapped__).parameters
+        ):
             return function  # It stands for another function, as a decorator does.
         if any(each.kind is each.VAR_POSITIONAL for each in parameters.values()):
             args = ()  # Such calls fit anyway, and stored payloads use these names.
