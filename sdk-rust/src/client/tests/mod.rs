@@ -422,8 +422,19 @@ async fn a_watch_resumes_from_the_last_cursor() {
 }
 
 /// A listing goes on over short and empty pages until the server says that it was the last.
+/// It warns once of a shard that they lack.
 #[tokio::test]
 async fn listings_read_all_pages() {
+    let (sender, warnings) = std::sync::mpsc::channel();
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .fmt_fields(tracing_subscriber::fmt::format::debug_fn(move |_, _, value| {
+            sender.send(format!("{value:?}")).map_err(|_| std::fmt::Error)
+        }))
+        .with_writer(std::io::sink);
+    // With only one subscriber, a test on another thread could disable the shared call site.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let _default = tracing::subscriber::set_default(subscriber.finish());
     let server = ScriptedServer::start().await;
     let status = TaskStatus::Ready.number();
     let task = |id| proto::TaskInfo { id, status, ..Default::default() };
@@ -445,6 +456,7 @@ async fn listings_read_all_pages() {
     assert_eq!(soon(pages.next()).await.unwrap().unwrap().id, 6);
     assert!(soon(pages.next()).await.is_none());
     assert!(pages.unavailable_shards().contains("north"));
+    assert_eq!(warnings.try_iter().filter(|text| text.contains("north")).count(), 1);
     let asked = server.requests::<proto::ListTasksRequest>("list_tasks");
     assert_eq!(asked.iter().map(|page| page.after).collect::<Vec<_>>(), [0, 1, 5]);
     assert!(asked.iter().all(|page| page.limit == 2 && page.kinds == ["k"]));
