@@ -224,3 +224,16 @@ async def test_a_probe_that_times_out_ends_the_calls_under_way():
         way.requests.delay = 1.5
         await peer.probe()
         assert [error.code() for error in await calls] == [grpc.StatusCode.UNAVAILABLE] * 2
+
+
+async def test_a_peer_on_loopback_is_reached_without_the_proxy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A proxy would connect to its own machine, and could read the forwarded tokens."""
+    for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    async with answering(SERVING) as port, answering(NOT_SERVING) as useless_proxy:
+        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{useless_proxy}")
+        async with peer_at(f"127.0.0.1:{port}") as peer:
+            await peer.probe()
+            assert peer.answers

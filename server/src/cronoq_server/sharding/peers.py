@@ -94,7 +94,8 @@ def open_channel(shard: Shard, settings: PeerSettings) -> grpc.aio.Channel:
     target = urlsplit(shard.endpoint)
     host = f"[{target.hostname}]" if ":" in (target.hostname or "") else target.hostname
     port = target.port or (443 if shard.is_encrypted else 80)
-    options = _options(settings)
+    # To a proxy, a loopback address is the proxy's own machine.
+    options = [*_options(settings), ("grpc.enable_http_proxy", int(not shard.is_local))]
     if not shard.is_encrypted:
         return grpc.aio.insecure_channel(f"{host}:{port}", options=options)
     credentials = grpc.ssl_channel_credentials(
