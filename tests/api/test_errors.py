@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
+from urllib.parse import quote
+
 import grpc
 import pytest
 from google.rpc import error_details_pb2
@@ -71,3 +74,12 @@ def test_long_details_are_truncated() -> None:
     """Trailing metadata is small, so neither message nor details may be long."""
     refusal = Refusal(ErrorReason.CYCLE, "x" * 100_000, (("path", "y" * 100_000),))
     assert errors.to_status(refusal).ByteSize() < 2048
+
+
+@pytest.mark.parametrize("letter", ["%", "я", "語", "😀"])
+def test_truncated_text_fits_the_metadata_in_any_script(letter: str) -> None:
+    """Above 8 KiB, gRPC replaces some statuses with its own, at random."""
+    text = letter * 600
+    status = errors.to_status(Refusal(ErrorReason.CYCLE, text, (("path", text),)))
+    assert status.message.lstrip(letter) == "…"
+    assert len(quote(status.message)) + len(b64encode(status.SerializeToString())) < 7 * 1024

@@ -25,6 +25,8 @@ VERSION_SUFFIXES = {Need(version, "").suffix for version in range(PROTOCOL + 1)}
 PROTOCOL_METADATA = (("cronoq-protocol", str(PROTOCOL)),)
 TEXT_MAX = 512
 """Characters of a message or detail that travel: details share the trailing metadata's 8 KiB."""
+TEXT_BYTES_MAX = 1024
+"""The same in bytes of UTF-8, which percent-encoding triples outside ASCII."""
 
 
 class StatusPair(NamedTuple):
@@ -156,4 +158,6 @@ def directions(refusal: Refusal) -> tuple[tuple[str, str], ...]:
 
 
 def _cut(text: str) -> str:
-    return text if len(text) <= TEXT_MAX else text[: TEXT_MAX - 1] + "…"
+    if len(text) <= TEXT_MAX and len(text.encode()) <= TEXT_BYTES_MAX:
+        return text
+    return text[: TEXT_MAX - 1].encode()[:TEXT_BYTES_MAX].decode(errors="ignore") + "…"
