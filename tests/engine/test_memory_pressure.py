@@ -15,6 +15,7 @@ from cronoq_server.engine.model import (
     SECOND,
     BulkAction,
     ErrorReason,
+    PoolSettings,
     Refusal,
     RetryPolicy,
     ScheduleSpec,
@@ -166,6 +167,28 @@ def test_a_schedule_catches_up_once_there_is_memory(catch_up: CatchUp, minutes: 
     assert starts == [began + 60 * SECOND * minute for minute in minutes]
     view = world.ask(events.GetSchedule(world.call(), "tick"))
     assert view.stored.skipped == 3 - len(minutes)
+
+
+def test_a_new_leader_counts_its_queues_before_schedules_catch_up() -> None:
+    """SC-51 holds in a leader's first step if the tenants' queues are what exceeds the ceiling."""
+    world = World(PoolSettings("default", fair_share=True))
+    ids = world.add(*[spec(tenant=f"t{number}") for number in range(20)])
+    every_minute = ScheduleSpec("tick", "", spec(), every=60 * SECOND, catch_up=CatchUp.ALL)
+    world.ask(events.PutSchedule(world.call(), every_minute, None))
+    world.crash(200 * SECOND, max_memory_bytes=world.engine.memory().used * 100 // 160)
+    world.advance(SECOND)
+    assert list(world.ledger.rows) == ids
+
+
+def test_queues_count_once_delayed_tasks_are_ready() -> None:
+    """Becoming ready writes nothing, but the next submit sees the memory that it takes."""
+    world = World(PoolSettings("default", fair_share=True))
+    world.add(*[spec(tenant=f"t{number}", delay=SECOND) for number in range(20)])
+    limit = world.engine.memory().used * 110 // 100
+    world.crash(max_memory_bytes=limit)
+    world.advance(SECOND)
+    assert memory(world).used > limit
+    assert world.submit(spec()).reason == ErrorReason.QUEUE_FULL
 
 
 class Trees:

@@ -90,7 +90,7 @@ def end_step(unit: UnitOfWork, written: int) -> None:
     if memory.sweep_after is not None:
         _sweep(state, memory.sweep_after)
     memory.unweighed += written
-    if memory.unweighed >= RECOUNT_AFTER or (written and memory.is_half_full):
+    if memory.unweighed >= RECOUNT_AFTER or (memory.unweighed and memory.is_half_full):
         _recount(state)
 
 

@@ -129,6 +129,7 @@ def enqueue_ready(unit: UnitOfWork) -> None:
     ready = unit.newly_ready
     if not ready:
         return
+    unit.state.memory.unweighed += len(ready)  # queues grow even if the step writes nothing
     for before, after in pairwise(ready):
         if before.since > after.since or (before.since == after.since and before.id > after.id):
             ready.sort(key=_queue_order)
