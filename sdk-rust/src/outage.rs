@@ -25,7 +25,7 @@ pub(crate) struct OutageLog {
 
 impl OutageLog {
     pub(crate) fn failed(&self, endpoint: &dyn Display, cause: &str) {
-        if !self.is_down.swap(true, Ordering::Relaxed) {
+        if !is_runtime_ending() && !self.is_down.swap(true, Ordering::Relaxed) {
             let repeated = format!("cannot connect to {endpoint}: ");
             let cause = cause.strip_prefix(&repeated).unwrap_or(cause);
             warn(format_args!("cannot reach {endpoint}: {cause}; retrying"));
@@ -40,6 +40,18 @@ impl OutageLog {
         }
         was_down
     }
+}
+
+/// Whether the runtime is shutting down, as after `main` has returned. It may drop a connection's
+/// task before that of a stream, which then sees a broken connection although the server is up.
+fn is_runtime_ending() -> bool {
+    tokio::runtime::Handle::try_current().is_ok_and(|runtime| {
+        // Tokio has no call for this, but such a runtime cancels a new task at once.
+        let probe = runtime.spawn(std::future::pending::<()>());
+        let is_cancelled = probe.is_finished();
+        probe.abort();
+        is_cancelled
+    })
 }
 
 /// Warns when streams keep ending unannounced (WP-35).
@@ -146,6 +158,21 @@ pub(crate) static IS_CAPTURING: AtomicBool = AtomicBool::new(false);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_the_runtime_is_no_outage() {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let handle = runtime.handle().clone();
+        let is_logged = || {
+            let _entered = handle.enter();
+            let log = OutageLog::default();
+            log.failed(&"server", "broken pipe");
+            log.connected(&"server")
+        };
+        assert!(is_logged());
+        drop(runtime);
+        assert!(!is_logged());
+    }
 
     #[test]
     fn three_cuts_in_ten_minutes_warn_once() {
