@@ -24,6 +24,7 @@ from tools.site_hooks import TAB, TABS
 PAGE = ROOT / "docs/getting-started.md"
 TIMEOUT_S = 900  # the first start of a worker compiles it
 LEASE_S = 10
+KIND_DECLARED = '"action": "change_made"'
 
 
 def blocks(heading: str, language: str) -> list[tuple[str, str]]:
@@ -64,15 +65,16 @@ class Terminal:
         """What it has printed so far."""
         return self._log.read_text("utf-8")
 
-    def wait_for(self, text: str) -> None:
-        """Return once it has printed a text."""
+    def wait_for(self, text: str, *others: Terminal) -> None:
+        """Return once it has printed a text; fail early if it or one of `others` ends first."""
         deadline = time.monotonic() + TIMEOUT_S
         while True:
-            has_ended = self._process.poll() is not None
+            has_ended = any(each._process.poll() is not None for each in (self, *others))
             if text in self.output:
                 return
             if has_ended or time.monotonic() > deadline:
-                raise Failed(f"{self._process.args!r} did not print {text!r}:\n{self.output}")
+                printed = "\n".join(terminal.output for terminal in (self, *others))
+                raise Failed(f"{printed}\n{self._process.args!r} did not print {text!r}")
             time.sleep(0.1)
 
     def expect(self, shown: str | None, *others: Terminal) -> None:
@@ -83,8 +85,12 @@ class Terminal:
                 break
             time.sleep(0.1)
         if self._process.returncode != 0 or not shows(shown or "", self.output):
-            printed = "\n".join(terminal.output for terminal in (self, *others))
-            raise Failed(f"{self._process.args!r} should print {shown!r}:\n{printed}")
+            # The verdict comes last, since a CI system may keep only the log's end.
+            printed = "\n".join(terminal.output for terminal in others)
+            raise Failed(
+                f"{printed}\n{self._process.args!r} should print {shown!r}, but printed "
+                f"{self.output!r} (exit code {self._process.returncode})"
+            )
 
     def close(self) -> None:
         """Press Ctrl-C, if it still runs."""
@@ -139,6 +145,8 @@ def follow(language: str, project: Path, env: dict[str, str]) -> None:
         for command, _ in commands("Start the server and a worker"):
             worker = start(command)
             terminals[0].wait_for(READY)
+        # Otherwise the client would compile the same program at the same time.
+        terminals[0].wait_for(KIND_DECLARED, worker)
 
         ((command, shown),) = commands("Run a task")
         start(command).expect(shown, worker)
