@@ -413,3 +413,23 @@ def test_damaged_journal_ends_the_task_and_says_so():
 
     assert world.status(world.task) == Status.FAILED
     assert "compensations failed" in world.view(world.task).message
+
+
+@pytest.mark.parametrize("began", ["after", "beside", "beside, without a record"])
+def test_rewind_places_a_compensation_by_the_attempt_that_registered_it(began):
+    """EN-173: that the release ran after a later attempt is no reason to charge again."""
+    world = Journals().start(4, protocol=8)
+    siblings = ("charge",) if began == "beside, without a record" else ()
+    world.record("release", compensation=spec("release"), siblings=siblings)
+    if not siblings:
+        overlaps = int(began == "beside")
+        world.record("charge", failure="down", will_retry=True, tries=1, overlaps=overlaps)
+    world.suspend()
+    world.record("charge")
+    world.suspend()
+    world.give_up()
+    assert run_all(world) == ["release"]
+
+    answer = world.redrive(Rewind("release"))
+    assert ("charge" in [entry.name for entry in answer.forgotten]) == (began == "after")
+    assert not answer.warnings

@@ -142,7 +142,11 @@ class Fold:
             self._record(key, row)
         elif earlier.state == _OPEN and row.spec is None:
             began_at = row.at if row.state == _OPEN else earlier.began_at
-            self.entries[key] = replace(row, began_at=began_at)
+            # A rewind places it by its registration, not by its run.
+            opened_in = earlier.opened_in or earlier.attempt
+            self.entries[key] = replace(
+                row, began_at=began_at, opened_in=opened_in, siblings=earlier.siblings
+            )
 
     def _record(self, key: Key, row: JournalEntry) -> None:
         number = self._count

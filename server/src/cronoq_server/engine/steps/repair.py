@@ -163,6 +163,13 @@ def _name_of(entry: JournalEntry) -> str:
     return entry.first or entry.name
 
 
+def _recorded_in(entry: JournalEntry) -> int:
+    """The attempt of an entry; for a compensation, that of its registration."""
+    if entry.kind == EntryKind.COMPENSATION:
+        return entry.opened_in or entry.attempt
+    return entry.attempt
+
+
 class _Outcomes:
     """A set of outcomes, reduced to what determines whether an entry began after any of them."""
 
@@ -214,7 +221,7 @@ class _RetriedOutcomes:
         if entry.kind in WAITS:
             self._waits.add(key)
         else:
-            self._steps_by_attempt[entry.attempt].add(key)
+            self._steps_by_attempt[_recorded_in(entry)].add(key)
 
     def precede(self, key: Key) -> bool:
         """Whether an entry began after one of the outcomes, and no try ran beside that."""
@@ -265,7 +272,7 @@ def _possible_siblings(
     named: Key = (True, name)
     if named not in rewound:
         return ()
-    attempt = journal.entries[named].attempt
+    attempt = _recorded_in(journal.entries[named])
     # A step is not in doubt if it follows a rewound entry, or any entry of a later attempt.
     # In a fan-out too wide for a record, it only seems to follow steps, so just waits count.
     room = SIBLING_BYTES_MAX - len(journal.entries[named].siblings.encode()) - 1
@@ -283,8 +290,8 @@ def _possible_siblings(
                 found.append(entry.name)
         if is_full and entry.kind not in WAITS:
             continue
-        if key != named and (key in rewound or entry.attempt > attempt):
-            (local[entry.attempt] if entry.siblings == SIBLINGS_UNKNOWN else others).add(key)
+        if key != named and (key in rewound or _recorded_in(entry) > attempt):
+            (local[_recorded_in(entry)] if entry.siblings == SIBLINGS_UNKNOWN else others).add(key)
     return tuple(found)
 
 
