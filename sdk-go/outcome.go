@@ -68,6 +68,20 @@ func IsSnooze(err error) bool {
 	return hasSnooze && !hasFailure(err)
 }
 
+// longestSnooze returns the snooze with the longest delay in an error's tree, or nil.
+func longestSnooze(err error) *SnoozeError {
+	longest, _ := errors.AsType[*SnoozeError](err)
+	var joined interface{ Unwrap() []error }
+	if longest != nil && errors.As(err, &joined) {
+		for _, member := range joined.Unwrap() {
+			if snooze := longestSnooze(member); snooze != nil && snooze.Delay > longest.Delay {
+				longest = snooze
+			}
+		}
+	}
+	return longest
+}
+
 // hasFailure reports whether some leaf of an error's tree is no snooze, cancellation or suspension.
 func hasFailure(err error) bool {
 	switch err := err.(type) {
@@ -221,7 +235,6 @@ func outcomeOf(err error) outcome {
 	var permanent *PermanentError
 	var cancel *CancelError
 	var reject *RejectError
-	var snooze *SnoozeError
 	var retryable *RetryableError
 	switch {
 	case errors.As(err, &permanent):
@@ -230,7 +243,8 @@ func outcomeOf(err error) outcome {
 		return cancelled{cancel.Reason}
 	case errors.As(err, &reject):
 		return nacked{reject.Reason}
-	case errors.As(err, &snooze) && !hasFailure(err):
+	case IsSnooze(err):
+		snooze := longestSnooze(err)
 		reason := fmt.Sprintf("%.*s", snoozeReasonMax, snooze.Reason)
 		return failed{message: reason, retryAfter: new(max(snooze.Delay, 0)), isSnoozed: true}
 	case errors.As(err, &retryable):

@@ -126,7 +126,9 @@ func (s *openStep) fail(err error) error {
 	if !IsSnooze(err) {
 		s.failedStep = or(s.failedStep, s.name)
 	}
-	if s.verdict == nil || severity(err) > severity(s.verdict) {
+	isLonger := IsSnooze(err) && IsSnooze(s.verdict) && severity(err) == severity(s.verdict) &&
+		longestSnooze(err).Delay > longestSnooze(s.verdict).Delay
+	if s.verdict == nil || isLonger || severity(err) > severity(s.verdict) {
 		s.verdict = err
 	}
 	return s.verdict

@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	cronoq "github.com/cronoq/cronoq/sdk-go"
@@ -52,6 +54,39 @@ func TestAJoinedSnoozeHidesNoFailure(t *testing.T) {
 		if err != nil || run.Status != each.want || cronoq.IsSnooze(each.err) != (each.want == cronoq.Succeeded) {
 			t.Errorf("%q ends as %v, want %v: %v", each.err, run.Status, each.want, err)
 		}
+	}
+}
+
+// The next attempt repeats all the calls, and none may come early.
+func TestTheLongestOfSeveralSnoozesCounts(t *testing.T) {
+	snoozes := []error{cronoq.Snooze(1, "a"), fmt.Errorf("calling: %w", cronoq.Snooze(time.Hour, "b")), cronoq.Snooze(2, "c")}
+	for _, areSteps := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			run, err := cronoqtest.RunTask(t.Context(), func(ctx context.Context, _ struct{}) (int, error) {
+				if cronoq.AttemptFrom(ctx).Number() > 1 {
+					return 0, nil
+				}
+				if !areSteps {
+					return 0, errors.Join(snoozes...)
+				}
+				var steps sync.WaitGroup
+				answers := make(chan error)
+				for index := range snoozes {
+					steps.Go(func() {
+						_, _ = cronoq.Step(ctx, fmt.Sprint(index), func(context.Context) (int, error) { return 0, <-answers })
+					})
+				}
+				for _, snooze := range snoozes {
+					synctest.Wait()
+					answers <- snooze
+				}
+				steps.Wait()
+				return 0, snoozes[0]
+			}, nil, cronoqtest.Script{})
+			if err != nil || !slices.Equal(run.Snoozes, []time.Duration{time.Hour}) {
+				t.Errorf("in steps: %v, snoozes %v: %v", areSteps, run.Snoozes, err)
+			}
+		})
 	}
 }
 

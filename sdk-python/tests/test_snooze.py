@@ -59,6 +59,25 @@ async def test_a_snooze_hides_no_failure_of_another_step():
     assert (outcome.snooze, outcome.failure) == (None, "ValueError: broken")
 
 
+@pytest.mark.parametrize("are_steps", [False, True])
+async def test_the_longest_of_several_snoozes_counts(are_steps):
+    """WP-94: the next attempt repeats all the calls, and none may come early."""
+    snoozes = [Snooze(1, "a"), Snooze(60, "b"), Snooze(2, "c")]
+    begun = asyncio.Barrier(len(snoozes))
+
+    async def call(snooze: Snooze) -> None:
+        await begun.wait()
+        raise snooze
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        if not are_steps:
+            raise ExceptionGroup("calls", snoozes)
+        await asyncio.gather(*(attempt.step(one.message, call, one) for one in snoozes))
+
+    outcome = await run_handler(handler)
+    assert (outcome.snooze, outcome.retry_after_s) == ("b", 60)
+
+
 def test_a_snooze_checks_its_delay_and_can_be_pickled():
     """A process pool hands it back to the handler."""
     with pytest.raises(ValueError, match="delay"):
@@ -82,7 +101,7 @@ async def test_a_group_is_a_snooze_only_without_other_errors(other, failure, is_
     """WP-94: the error would otherwise be lost, and use no attempt."""
 
     async def work() -> None:
-        raise ExceptionGroup("parts", [Snooze(5, "429"), other])
+        raise ExceptionGroup("parts", [Snooze(60, "429"), other])
 
     async def handler(_: None, attempt: Attempt) -> None:
         await (attempt.step("work", work) if is_step else work())

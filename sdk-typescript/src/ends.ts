@@ -179,7 +179,8 @@ function brand(classes: Record<string, { readonly prototype: object }>): void {
 
 /**
  * Returns the end that an error is or wraps. An end hides what it wraps itself; among the members of
- * an `AggregateError`, `PRECEDENCE` decides. A `Snooze` counts only if no other member is a failure.
+ * an `AggregateError`, `PRECEDENCE` decides. A `Snooze` counts only if no other member is a failure,
+ * and then the longest does.
  */
 export function endOf(thrown: unknown): End | undefined {
   const ends: End[] = [];
@@ -197,7 +198,16 @@ export function endOf(thrown: unknown): End | undefined {
   }
   return ends
     .filter((end) => !(hasFailure && end instanceof Snooze))
-    .sort((a, b) => PRECEDENCE.indexOf(a[END]) - PRECEDENCE.indexOf(b[END]))[0];
+    .sort(
+      (a, b) => PRECEDENCE.indexOf(a[END]) - PRECEDENCE.indexOf(b[END]) || extraSnoozeMs(a, b),
+    )[0];
+}
+
+/** Returns by how much the second snooze outlasts the first; 0 unless both ends are snoozes. */
+export function extraSnoozeMs(first: End | undefined, second: End | undefined): number {
+  return first instanceof Snooze && second instanceof Snooze
+    ? (second.retryAfterMs ?? 0) - (first.retryAfterMs ?? 0)
+    : 0;
 }
 
 function isInterruption(thrown: unknown): boolean {

@@ -74,6 +74,15 @@ describe("runTask", () => {
     }
   });
 
+  it("takes the longest of several snoozes", async () => {
+    const snoozes = [new Snooze(1, "a"), new Snooze(DAY, "b"), new Snooze(2, "c")];
+    const joined = await runHandler(() => Promise.reject(new AggregateError(snoozes)));
+    const inSteps = await runHandler((_, attempt) =>
+      Promise.all(snoozes.map((one) => attempt.step(one.message, () => Promise.reject(one)))),
+    );
+    assert.deepEqual([joined.retryAfterMs, inSteps.retryAfterMs], [DAY, DAY]);
+  });
+
   it("lets a handler answer the error of a step with a snooze", async () => {
     const run = await execute(
       async (attempt) => {

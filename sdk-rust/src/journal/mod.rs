@@ -265,7 +265,9 @@ impl Journal {
         let mut state = self.state();
         state.step_errors += 1;
         // WP-94: a snooze is none of the step's tries, and hides no failure of another step.
-        if !matches!(ending, Ending::Snooze(..)) {
+        if let Ending::Snooze(_, delay) = ending {
+            state.verdict.take_if(|it| matches!(it, Ending::Snooze(_, other) if *other < delay));
+        } else {
             self.ledger().note_failed_step(name, retry);
             state.verdict.take_if(|it| {
                 matches!(it, Ending::Snooze(..)) && !matches!(ending, Ending::Stopped)

@@ -319,6 +319,25 @@ async fn a_handler_can_answer_the_error_of_a_step_with_a_snooze() {
     assert_eq!((outcome.status, outcome.snoozes), (TaskStatus::Succeeded, vec![DAY]));
 }
 
+/// The next attempt repeats all the calls, and none may come early.
+#[tokio::test]
+async fn the_longest_of_several_snoozes_counts() {
+    let handler = |attempt: Attempt| async move {
+        if attempt.number() == 1 {
+            let begun = &tokio::sync::Barrier::new(3);
+            let call = |name, delay| {
+                attempt.step(name, move || async move {
+                    begun.wait().await;
+                    Err::<(), _>(HandlerError::snooze(delay, "429"))
+                })
+            };
+            tokio::try_join!(call("a", DAY), call("b", DAY / 2), call("c", DAY / 3))?;
+        }
+        Ok(())
+    };
+    assert_eq!(run(handler, TaskScript::default()).await.unwrap().snoozes, [DAY]);
+}
+
 /// The handler may have computed it from the real clock after its earlier sleeps.
 #[tokio::test]
 async fn a_deadline_comes_nearer_from_its_first_wait() {

@@ -7,7 +7,15 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { endOf, isSnooze, kindOfEnd, Permanent, Reject, Suspended } from "../ends.js";
+import {
+  endOf,
+  extraSnoozeMs,
+  isSnooze,
+  kindOfEnd,
+  Permanent,
+  Reject,
+  Suspended,
+} from "../ends.js";
 import { PayloadError, UnsupportedError } from "../errors.js";
 import type { JournalEntry } from "../gen/cronoq/v1/task.js";
 import { type JournalWait, type StepRecord, Suspend } from "../gen/cronoq/v1/workers.js";
@@ -177,7 +185,8 @@ export class Journal implements DeliveryListener {
   /** The same for the error of a step, which a stop that waited for the step must not hide. */
   failStep(thrown: unknown): unknown {
     this.noteStepError();
-    if (this.outcome === NO_WAITS) {
+    const isLongerSnooze = extraSnoozeMs(endOf(this.#verdict?.thrown), endOf(thrown)) > 0;
+    if (this.outcome === NO_WAITS || isLongerSnooze) {
       this.#verdict = undefined;
     }
     return this.decide(thrown);

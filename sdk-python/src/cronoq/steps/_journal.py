@@ -31,7 +31,7 @@ from cronoq.transport._reported import (
 
 from ._changes import Changes
 from ._lease import LeaseState, Stop
-from ._meaning import drop_tracebacks, meaning_of
+from ._meaning import drop_tracebacks, is_shorter_snooze, meaning_of
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
 
@@ -321,7 +321,8 @@ class Journal:
         """A step has put the task off, which is none of its tries (WP-94)."""
         with self.lock:
             self._step_errors += 1
-            if isinstance(self.verdict, Suspended | StepCancelled):
+            is_longer = self.verdict is not None and is_shorter_snooze(self.verdict, error)
+            if is_longer or isinstance(self.verdict, Suspended | StepCancelled):
                 self.verdict = error
             self.decide(error)
 

@@ -16,7 +16,7 @@ _MARK = "_cronoq_meaning"
 def meaning_of(error: BaseException) -> BaseException:
     """Returns the outermost of the SDK's exceptions in an error, or else the error itself.
 
-    A snooze counts only if nothing in a group beside it has failed.
+    A snooze counts only if nothing in a group beside it has failed, and then the longest does.
     """
     found = [vars(one).get(_MARK, one) for one in _related(error, until=_OUTCOMES)]
     ranked = [one for kind in _OUTCOMES for one in found if isinstance(one, kind)]
@@ -25,7 +25,17 @@ def meaning_of(error: BaseException) -> BaseException:
             return one
     groups = [one for one in found if isinstance(one, BaseExceptionGroup)]
     errors = (one for group in groups for one in group.exceptions if isinstance(one, Exception))
-    return ranked[0] if ranked and all(map(_is_snoozing, errors)) else error
+    return max(ranked, key=_delay_of) if ranked and all(map(_is_snoozing, errors)) else error
+
+
+def is_shorter_snooze(error: BaseException, other: BaseException) -> bool:
+    """Whether an error is a snooze that ends before another snooze."""
+    meaning = meaning_of(error)
+    return isinstance(meaning, Snooze) and _delay_of(meaning) < _delay_of(meaning_of(other))
+
+
+def _delay_of(meaning: BaseException) -> float:
+    return (meaning.retry_after_s or 0) if isinstance(meaning, Snooze) else 0
 
 
 def _is_snoozing(error: BaseException) -> bool:
