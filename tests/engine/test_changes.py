@@ -259,12 +259,12 @@ def test_a_task_that_has_left_memory_keeps_what_it_tried():
     assert tried(world) == ("charge",)
 
 
-@pytest.mark.parametrize("fails_over", [False, True])
-def test_what_a_deleted_task_tried_is_not_stored(fails_over):
+@pytest.mark.parametrize("failovers", [0, 1, 2])
+def test_what_a_deleted_task_tried_is_not_stored(failovers):
     """WP-91."""
     world, report = cancelled_during_charge()
     assert world.ask(events.Delete(world.call(), world.task)).changed
-    if fails_over:
+    for _ in range(failovers):
         world.crash()
         world.worker = world.resume(world.worker, report.lease, protocol=8)
     world.report(world.worker, report)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.events import Cancel, CancelledByWorker
+from cronoq_server.engine.events import Cancel, CancelledByWorker, Delete
 from cronoq_server.engine.model import SECOND, ResourceSettings, Status
 from tests.engine.harness import World, spec
 
@@ -56,3 +56,31 @@ def test_permits_expire_without_the_worker(name, resources, release):
     world.crash(resources=RESOURCES)
     world.join()
     assert world.view(world.add(spec(resources=((name, 2),)))).status == Status.RUNNING
+
+
+@pytest.mark.parametrize(
+    ("limit", "release"),
+    [
+        ({"sequence": "member"}, False),
+        ({"resources": (("db", 2),)}, False),
+        ({"resources": (("db", 2),)}, True),
+    ],
+)
+def test_the_handler_of_a_deleted_task_is_resumed(limit, release):
+    """It keeps its turn and its permits for as long as it runs, not for one lease TTL."""
+    world = World(resources=RESOURCES)
+    first = world.join()
+    deleted = world.add(spec(**limit))
+    lease = world.lease_of(deleted).lease
+    world.step(Cancel(world.call(), deleted, release=release))
+    assert world.ask(Delete(world.call(), deleted)).changed
+    task = world.add(spec(**limit))
+    for _ in range(2):
+        world.crash()
+        session = world.resume(first, lease, slots=2)
+        for _ in range(2):
+            world.advance(20 * SECOND)
+            world.beat(session, lease)
+        assert world.view(task).status in (Status.BLOCKED, Status.READY)
+    world.report(session, CancelledByWorker(lease))
+    assert world.view(task).status == Status.RUNNING

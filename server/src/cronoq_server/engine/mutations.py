@@ -593,6 +593,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
         leases: Lease and holder of each aborted handler; (0, b"") if its worker cannot resume it.
         permits: Digest of the name of each semaphore, and what each handler holds of it.
         released: Like `leases`, of the handlers that keep permits although nothing waits for them.
+        is_deleted: Whether the task was deleted, so that nothing its handlers report is stored.
     """
 
     id: int
@@ -610,6 +611,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
     leases: tuple[tuple[int, bytes], ...] = ()
     permits: tuple[tuple[bytes, int], ...] = ()
     released: tuple[tuple[int, bytes], ...] = ()
+    is_deleted: bool = False
 
 
 class StoredFence(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):

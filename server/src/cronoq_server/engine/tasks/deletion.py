@@ -92,8 +92,6 @@ def delete_stored(unit: UnitOfWork, task_id: int) -> None:
     take_late(unit, task_id)
     branch = unit.state.trees.branches.get(task_id)
     if branch is not None:
-        for held in branch.handlers + branch.released:
-            held.of_task = 0  # no leader may store the steps that its handler reports later
-            unit.state.trees.forget_holder(held)
+        unit.state.trees.mark_deleted(branch)
     unit.state.tasks.note_deleted(task_id)
     unit.others.append(TaskDeleted(task_id))

@@ -91,6 +91,8 @@ def _restore(unit: UnitOfWork, row: StoredBranch, accounts: Mapping[bytes, Resou
         await_handler(unit, branch, _hold(unit, row, lease, holder, accounts), is_hung=row.is_hung)
     for lease, holder in row.released:
         state.trees.add_released(branch, _hold(unit, row, lease, holder, accounts))
+    if row.is_deleted:
+        state.trees.mark_deleted(branch)
     return branch
 
 

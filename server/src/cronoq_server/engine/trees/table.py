@@ -47,6 +47,7 @@ class Branch(msgspec.Struct, gc=False, eq=False):
         schedule: Digest of the name of its schedule, while it blocks followers.
         owner: Digests of the tenant and the tags of an ended task with branches below it.
         forced_at: Wall instant at which a forced cancel of this task ended it; 0 = none did.
+        is_deleted: Whether the task was deleted, so that nothing its handlers report is stored.
         waiting: The tasks that go on when it no longer `blocks`.
         stored: Its row in the store.
     """
@@ -67,6 +68,7 @@ class Branch(msgspec.Struct, gc=False, eq=False):
     schedule: bytes = b""
     owner: tuple[bytes, ...] = ()
     forced_at: Instant = 0
+    is_deleted: bool = False
     waiting: dict[int, Task] = {}
     stored: StoredBranch | None = None
 
@@ -185,6 +187,13 @@ class Trees:
         if task_id := held.task_id or held.released_from:
             self.touch(self._branches[task_id])
 
+    def mark_deleted(self, branch: Branch) -> None:
+        """Keeps every leader from storing the steps that the handlers of a deleted task report."""
+        branch.is_deleted = True
+        for held in branch.handlers + branch.released:
+            held.of_task = 0
+        self.touch(branch)
+
     def mark_hung(self, branch: Branch) -> None:
         """Notes that a lease TTL has passed since the last abort of a branch."""
         before, branch.hung_at = branch.share, 0
@@ -278,6 +287,7 @@ class Trees:
             leases=_leases(branch.handlers),
             permits=tuple((one.digest, amount) for one, amount in needs if not one.is_bucket),
             released=_leases(branch.released),
+            is_deleted=branch.is_deleted,
         )
 
     def close(self) -> None:
