@@ -426,3 +426,9 @@ def test_misplaced_secrets_and_high_ports_are_refused(text: str, word: str) -> N
     with pytest.raises(config.ConfigError, match=word) as caught:
         config.parse(text)
     assert "tiger" not in str(caught.value)
+
+
+def test_printed_configuration_keeps_every_character() -> None:
+    """TOML has no surrogate pairs."""
+    parsed = config.parse(r'store = { kind = "sqlite", path = "\U00020bb7\u00e9\u007f\"\\.db" }')
+    assert config.parse(config.to_toml(parsed)) == parsed

@@ -44,17 +44,23 @@ def _value(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, Address):
-        return json.dumps(str(value))
+        return _string(str(value))
     if isinstance(value, (int, float)):
         return f"{value!r}"
     if isinstance(value, frozenset):
-        return f"[{', '.join(json.dumps(one) for one in sorted(value))}]"
+        return f"[{', '.join(_string(one) for one in sorted(value))}]"
     if isinstance(value, tuple):
-        return "{ " + ", ".join(f"{json.dumps(key)} = {_part(one)}" for key, one in value) + " }"
-    return json.dumps(value)
+        return "{ " + ", ".join(f"{_string(key)} = {_part(one)}" for key, one in value) + " }"
+    return _string(value)
+
+
+def _string(text: str) -> str:
+    """JSON's escapes are also TOML's, except for surrogate pairs."""
+    escapes = (f"\\U{ord(one):08x}" if ord(one) > 0xFFFF else json.dumps(one)[1:-1] for one in text)
+    return f'"{"".join(escapes)}"'
 
 
 def _part(value: Any) -> str:
     if isinstance(value, tuple):
-        return f"[{', '.join(json.dumps(one) for one in value)}]"
+        return f"[{', '.join(_string(one) for one in value)}]"
     return _value(value)
