@@ -16,6 +16,7 @@ from __future__ import annotations
 import codecs
 import gc
 import io
+import os
 import select
 import sys
 from typing import Any
@@ -30,6 +31,8 @@ def main() -> None:
     exit_on_sigterm()
     _complete_short_writes()
     _escape_unencodable_output()
+    if os.environ.get("COLUMNS") == "0":  # It means an unknown width, but rich would print nothing.
+        del os.environ["COLUMNS"]
     # Imports create many objects and little garbage, so collecting them only delays start and exit.
     gc.disable()
     with requiring_extra():

@@ -38,6 +38,7 @@ from . import (  # noqa: F401 - commands
     top_command,
     worker,
 )
+from .arguments import check_options
 from .connection import Misconfigured
 from .root import DENIED, FAILED, INTERRUPTED, NOT_FOUND, UNAVAILABLE, WRONG, app
 from .show import Output, escaped
@@ -103,10 +104,12 @@ def _parser(name: str) -> Any:
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Runs the command line; the exit codes are those of the package's docstring."""
-    first, rest = _partition(sys.argv[1:] if arguments is None else arguments)
+    arguments = sys.argv[1:] if arguments is None else arguments
+    first, rest = _partition(arguments)
     command, given = _parser(rest[0] if rest else ""), first + rest
     output = Output(as_json=False)
     try:
+        check_options(command, arguments, output.warn)
         code: Any = command.main(args=given, prog_name="cronoq", standalone_mode=False, obj=output)
     except typer.Exit as ended:
         return ended.exit_code
@@ -119,6 +122,12 @@ def run(arguments: Sequence[str] | None = None) -> int:
         # Whoever read has enough; flushing at exit would fail once more.
         sys.stdout = None
         return 0
+    except UnicodeEncodeError as error:
+        # Not refused beforehand: paths and payloads may hold any bytes.
+        if not any(error.object in argument for argument in arguments):
+            raise
+        output.error(f"cronoq: an argument is not valid text in {sys.getfilesystemencoding()}")
+        return WRONG
     except (CronoqError, Misconfigured, OSError) as error:
         return _told(error)
     if isinstance(code, int) and code:

@@ -119,6 +119,8 @@ def _field(name: str, value: Any, default: Any) -> Any:
             return words(MissPolicy, value, name)
         case "deadline_at" | "start_at" | "not_before":
             return instant(msgspec.convert(value, str), name)
+        case "key" | "tenant" | "pool" if type(value) in (int, float):  # 0 would count as not set.
+            raise TypeError("must be a string, not a number")
         case "retry":
             return msgspec.structs.replace(default or RetryPolicy(), **msgspec.convert(value, dict))
         case "deps":

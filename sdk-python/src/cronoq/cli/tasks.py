@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ import msgspec
 import typer
 
 from cronoq import TaskPages
+from cronoq._codec.payload import MSGPACK_TYPE, plain_type
 from cronoq.client import Client
 from cronoq.errors import WaitTimeoutError
 from cronoq.spec import (
@@ -155,11 +157,17 @@ def submit(
     raise typer.Exit(here.run(work))
 
 
+def _json_output(result: TaskResult) -> object:
+    """Scripts get MessagePack as base64, also a small number, whose byte would pass for text."""
+    if result.output and plain_type(result.content_type) == MSGPACK_TYPE:
+        return {"base64": base64.b64encode(result.output).decode()}
+    return result.output
+
+
 def ended(output: Output, result: TaskResult) -> int:
     """Shows how a task ended; 0 if it succeeded."""
     if output.as_json:
-        shown = msgspec.structs.asdict(result)
-        output.value(shown)
+        output.value({**msgspec.structs.asdict(result), "output": _json_output(result)})
     elif result.status is GOOD:
         write_output(result)
     else:
@@ -324,7 +332,7 @@ def output(context: typer.Context, task: TaskName) -> None:
         raise typer.Exit(FAILED)
     if here.output.as_json:
         with until_reader_leaves():
-            here.output.value({"content_type": result.content_type, "output": result.output})
+            here.output.value({"content_type": result.content_type, "output": _json_output(result)})
     else:
         write_output(result)
 
