@@ -230,6 +230,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         change: For `RESCHEDULE`: what changes.
         earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
         revived: In their place, if known: all tasks that earlier pages would have made live.
+        later_parents: For `RETRY`: the ids of `parents` that later pages will match.
     """
 
     call: int
@@ -249,6 +250,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     change: Rescheduling | None = None
     earlier_parents: frozenset[int] = frozenset()
     revived: set[int] | None = None
+    later_parents: frozenset[int] = frozenset()
 
 
 class Reschedule(msgspec.Struct, frozen=True, gc=False):

@@ -279,17 +279,16 @@ class Lookups:
         names = dict.fromkeys(edge.target for task in tasks for edge in task.spec.dependencies)
         return await find_outlines(self._store, names)
 
-    async def _earlier_parents(self, event: Bulk, tasks: Sequence[StoredTask]) -> frozenset[int]:
-        """The parents that a dry run has passed; their outlines lack what a filter reads."""
-        if not (event.dry_run and event.after) or event.revived is not None:
+    async def _matching(self, event: Bulk, parents: Sequence[int]) -> frozenset[int]:
+        """Those parents that a redrive selects; their outlines lack what a filter reads."""
+        if not parents:
             return frozenset()
-        wanted = within(event.filter, event.scope)
-        names = dict.fromkeys(edge.target for task in tasks for edge in task.spec.dependencies)
+        wanted, names = within(event.filter, event.scope), dict.fromkeys(parents)
         ids = {
             one.task_id
             async for part in finished_parts(self._store, names)
             for one in part.values()
-            if one.task_id <= event.after and not one.spec.starter and matches_redrive(one, wanted)
+            if not one.spec.starter and matches_redrive(one, wanted)
         }
         return frozenset(ids)
 
@@ -319,12 +318,18 @@ class Lookups:
                 break
             if not task.spec.starter:
                 await loader.add(task, event.rewind)
+        found = tuple(await ends_with_children(self._store, whole))
+        parents = await self._parents_of(whole)
+        ids = [parent.task_id for parent in (parents or {}).values()]
+        has_lost_pages = event.dry_run and event.revived is None
+        earlier = [i for i in ids if i <= event.after] if has_lost_pages else []
         return replace(
             event,
-            found=tuple(await ends_with_children(self._store, whole)),
+            found=found,
             found_next=following,
-            parents=await self._parents_of(whole),
-            earlier_parents=await self._earlier_parents(event, whole),
+            parents=parents,
+            earlier_parents=await self._matching(event, earlier),
+            later_parents=await self._matching(event, [i for i in ids if 0 < following < i]),
             histories=loader.histories,
         )
 

@@ -28,6 +28,7 @@ from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_tas
 from cronoq_server.engine.tasks.deletion import delete_stored
 from cronoq_server.engine.tasks.fences import Fence
 from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, redrive_stored
+from cronoq_server.engine.tasks.redrive_order import parents_first
 from cronoq_server.engine.tasks.rescheduling import must_come_back, reschedule_page, store_refusal
 from cronoq_server.engine.tasks.retention import forget_task
 from cronoq_server.engine.tasks.selection import keep_fence, lift_fence
@@ -171,7 +172,16 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     warnings: set[str] = set()
     accepted: list[StoredTask] = []
     revived = {one.task_id for one in (event.parents or {}).values() if one.task_id in earlier}
-    for stored in matching:
+    parents = _selected_parents(event, matching)
+    for stored, cursor, is_split in parents_first(matching, parents):
+        if is_split:
+            if cursor and roots + subtasks:
+                following = cursor  # the next page may hold the whole group
+                break
+            warnings.add(
+                "some tasks have a parent on a later page, and are started or refused by its "
+                "old end; use larger pages, or redrive those parents first"
+            )
         if stored.spec.starter:
             subtasks += 1
             continue
@@ -188,8 +198,8 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
                 unit, assumed, event.parents, event.histories, event.rewind, event.dry_run
             )
         if isinstance(answer, Refusal):
-            if needs_fresh_rows(answer) and event.after < stored.task_id - 1:
-                following = stored.task_id - 1  # the next page begins with it, and reads it again
+            if needs_fresh_rows(answer) and event.after < cursor:
+                following = cursor  # the next page reads it again
                 break
             refused += 1
             warnings.add(refusal_warning(answer))
@@ -212,6 +222,16 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         ended_children=ended_children(state, accepted),
         revived=() if event.revived is None else tuple(sorted(revived)),
     )
+
+
+def _selected_parents(event: Bulk, page: list[StoredTask]) -> dict[int, set[int]]:
+    """For each task, the ids of its parents that this redrive selects too."""
+    selected = event.later_parents | {task.task_id for task in page if not task.spec.starter}
+    ids = {ref: p.task_id for ref, p in (event.parents or {}).items() if p.task_id in selected}
+    return {
+        task.task_id: {ids[edge.target] for edge in task.spec.dependencies if edge.target in ids}
+        for task in page
+    }
 
 
 def matches_redrive(stored: StoredTask, wanted: TaskFilter) -> bool:
