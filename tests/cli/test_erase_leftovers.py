@@ -61,3 +61,21 @@ async def test_an_erased_tenant_leaves_the_statistics(capsys):
         async with browsing(edge) as web:
             load = (await web.get("/v1/load")).json()
     assert [one["tenant"] for one in load["tenants"]] == ["bertram"]
+
+
+async def test_an_erasure_by_tag_forgets_a_named_tenant_without_other_tasks(capsys):
+    """A tenant that keeps a task stays in the statistics, as does one that no option names."""
+    async with serving("") as edge, Client(str(edge.server.address)) as client:
+        me = Terminal(edge, capsys)
+        for tenant, owner in (("annabel", "annabel"), ("bertram", "bertram"), ("carla", "7")):
+            await client.submit("job", tenant=tenant, tags={"owner": owner})
+        await client.cancel(await client.submit("job", tenant="bertram"))
+        unrelated = await client.submit("job", tenant="dora")
+        await client.cancel(unrelated)
+        await client.delete(unrelated)
+        await me.ask("erase", "--tag", "owner=annabel", "--yes")
+        await me.ask("erase", "--tag", "owner=bertram", "--yes")
+        await me.ask("erase", "--tenant", "carla", "--tag", "owner=7", "--yes")
+        async with browsing(edge) as web:
+            load = (await web.get("/v1/load")).json()
+    assert {one["tenant"] for one in load["tenants"]} == {"bertram", "dora"}

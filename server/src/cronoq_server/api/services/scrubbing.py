@@ -140,7 +140,8 @@ class ScrubCalls:
             also.extend(_lost_signatures(lost))
 
         async def forget_names() -> None:
-            also.extend(await self._forget_unused_names())
+            idle = await self._engine.ask(IdleNames, ListIdleNames)
+            also.extend(await self._forget_unused_names(set(idle.tenants), set(idle.buckets)))
 
         parts: dict[str, Callable[[], Awaitable[None]]] = {
             "keys in dependencies": lambda: self._replace_keys(scrubbed, request.erased_keys),
@@ -209,19 +210,23 @@ class ScrubCalls:
             await self._engine.ask(Done, partial(ForgetBuckets, names=tuple(names)))
 
     async def _forget_customer(self, request: admin_pb2.ScrubRequest) -> None:
-        """Several conditions select only a part of a tenant or value, whose name then stays."""
-        tenants, tags = tuple(request.erased_tenants), request.erased_tags
-        if bool(tenants) + len(tags) == 1:
-            values = tuple(filter(None, (*tenants, *tags.values())))
-            await self._engine.ask(Done, partial(ForgetCustomer, tenants=tenants, values=values))
+        """Several conditions select only a part of a value, whose name then stays.
 
-    async def _forget_unused_names(self) -> list[str]:
-        """Forgets the tenants and buckets that no task has, and says how many.
+        Tags may select only a part of a tenant, so its name goes only if it has no task left.
+        """
+        tenants, tags = tuple(request.erased_tenants), request.erased_tags
+        values = tuple(filter(None, (*tenants, *tags.values())))
+        if bool(tenants) + len(tags) == 1:
+            await self._engine.ask(Done, partial(ForgetCustomer, tenants=tenants, values=values))
+        if tags:
+            idle = await self._engine.ask(IdleNames, ListIdleNames)
+            await self._forget_unused_names(set(tenants or values) & set(idle.tenants), set())
+
+    async def _forget_unused_names(self, tenants: set[str], buckets: set[str]) -> list[str]:
+        """Forgets those of these tenants and buckets that no task has, and says how many.
 
         Neither has an index, so one scan looks for all of them.
         """
-        idle = await self._engine.ask(IdleNames, ListIdleNames)
-        tenants, buckets = set(idle.tenants), set(idle.buckets)
         after, pace = 0, Pace()
         while tenants or buckets:
             is_narrow = not buckets and len(tenants) <= NAMES_MAX
