@@ -7,6 +7,7 @@ from playwright.async_api import expect
 from cronoq import Client, Priority, TaskSpec
 from tests.api.webhooks.receiver import reserved_port
 from tests.api.webhooks.servers import clock_of_today, eventually, pool
+from tests.figures.past import Scene, clock_at
 
 
 async def test_tasks_run_now_from_their_page_by_selection_and_by_filter(visit):
@@ -75,3 +76,26 @@ async def test_running_now_names_a_webhook_that_is_down(visit):
         await tab.go("tasks?kind=mail", "Tasks")
         await tab.page.get_by_role("button", name="Run all now").click()
         await expect(tab.page.get_by_role("dialog")).to_contain_text("until its webhook is up")
+
+
+async def test_the_others_that_failed_like_a_retry_can_run_now(visit):
+    """They include retries that are due already, and ended tasks, which stay as they are."""
+    clock = clock_at()
+    tab = await visit("", clock)
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    async with Client(str(tab.edge.server.address)) as client:
+        scene = Scene(tab.edge, client, clock)
+        await scene.fail("HTTP 429", "mail")
+        await client.submit_batch([TaskSpec("mail")] * 2)
+        due, later = await scene.run(2, message="HTTP 429", retry_after_s=3600)
+        await client.pause_pool("default")
+        await client.reschedule(due)
+        for task in (due, later):
+            await tab.open_task(task)
+            await page.get_by_role("link", name="Others that failed like this").click()
+            await expect(page.get_by_label("Select task")).to_have_count(3)
+        await page.get_by_role("button", name="Run all now").click()
+        await expect(dialog).to_contain_text("2 tasks found")
+        await dialog.get_by_role("button", name="Reschedule 1 task").click()
+        await expect(dialog).to_contain_text("1 of 2 tasks rescheduled")
+        assert [task.status.name async for task in client.list()] == ["FAILED", "READY", "READY"]

@@ -15,6 +15,13 @@ const PAGE = 1000;
 const DUE = ["ready", "retrying"];
 const WAITING = ["blocked", "scheduled", ...DUE];
 
+// The server refuses other statuses. If there are only those, let it say so: an empty list would select every status.
+function reschedulable(statuses, withLater) {
+  if (!statuses?.length) return withLater ? WAITING : DUE;
+  const waiting = statuses.filter((status) => WAITING.includes(status));
+  return waiting.length ? waiting : statuses;
+}
+
 // A change excludes the shards that were down for its count. Once one is back, a new count is better.
 async function requireMissing(shards, path, body) {
   const now = await call(path, { method: "POST", body: { ...body, limit: 1, dry_run: true } });
@@ -40,7 +47,7 @@ export function Bulk({ filter, description, disabled, done }) {
     const counting = total === undefined;
     const uncounted = counting ? [] : [...current.current.missing];
     const mine = { action, how, total, counting, matched: 0, changed: 0, refused: 0, skipped: 0, repeated: 0, unchanged: 0, causes: {}, missing: new Set(), warnings: new Set(), busy: true };
-    const wanted = action === "reschedule" && !hasStatus ? { ...filter, statuses: withLater.current ? WAITING : DUE } : filter;
+    const wanted = action === "reschedule" ? { ...filter, statuses: reschedulable(filter.statuses, withLater.current) } : filter;
     current.current = mine;
     const show = () => { if (current.current === mine) setJob({ ...mine }); };
     try {

@@ -102,7 +102,9 @@ function useTraceback(task, attempt) {
 function Failure({ task, signature, attempts }) {
   const last = attempts.at(-1);
   const text = useTraceback(task, last?.message === task.message && last) ?? task.message;
-  const status = FAILURES.includes(task.status) ? FAILURES : [...FAILURES, task.status];
+  // A retry whose backoff is over is ready, and can stay so for long behind a limit.
+  const alike = ["ready", "retrying"].includes(task.status) ? ["ready", "retrying"] : [task.status];
+  const status = [...new Set([...FAILURES, ...alike])];
   return html`<section class="card" aria-label="Error">
     <div class="head"><h2>${["cancelled", "skipped"].includes(task.status) ? "Why it ended" : "Error"}</h2>
       ${signature && html`<a href=${to.tasks({ kind: task.kind, signature, status })}>Others that failed like this</a>`}
