@@ -178,7 +178,7 @@ func nilIfEmpty(value any) any {
 func afterStop(of *runningAttempt, how outcome, err error) outcome {
 	// Many libraries report a cancelled context by an error of their own.
 	fail, isFailed := how.(failed)
-	isPlainError := err != nil && isFailed && !fail.isPermanent && fail.retryAfter == nil
+	isPlainError := err != nil && isFailed && !fail.isPermanent && (fail.retryAfter == nil || fail.keepsBackoff)
 	switch kind := of.stop(); {
 	case kind == "":
 		return how

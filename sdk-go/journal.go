@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 	"unicode"
 	"unicode/utf8"
 
@@ -69,9 +70,10 @@ type journal struct {
 	isClosed  bool
 
 	verdict           error
-	suspension        outcome // How the attempt ends if the verdict is ErrSuspended.
-	stepErrors        int     // Steps that ended the attempt, by a failure or a snooze.
-	failedStep        string  // The first step that failed the attempt.
+	suspension        outcome       // How the attempt ends if the verdict is ErrSuspended.
+	stepErrors        int           // Steps that ended the attempt, by a failure or a snooze.
+	delay             time.Duration // The longest that one of them asked for.
+	failedStep        string        // The first step that failed the attempt.
 	undecodableSignal string
 	siblings          siblings
 }
@@ -267,6 +269,9 @@ func (j *journal) close(how outcome) outcome {
 	case j.yieldsTo(how):
 	default:
 		how = afterStop(j.attempt.run, outcomeOf(j.verdict), j.verdict)
+	}
+	if fail, isFailed := how.(failed); isFailed && j.attempt.run.stop() == "" {
+		how = fail.delayed(j.delay)
 	}
 	if fail, isFailed := how.(failed); isFailed && limits.version >= workflowsSince {
 		fail.detail = j.describe(fail, limits)

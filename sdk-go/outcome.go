@@ -82,6 +82,25 @@ func longestSnooze(err error) *SnoozeError {
 	return longest
 }
 
+// longestDelay returns the longest delay that an error or one joined with it asks for, or 0.
+func longestDelay(err error) (longest time.Duration) {
+	switch err := err.(type) {
+	case *SnoozeError:
+		return err.Delay
+	case *RetryableError:
+		if err.After != nil {
+			return *err.After
+		}
+	case interface{ Unwrap() error }:
+		return longestDelay(err.Unwrap())
+	case interface{ Unwrap() []error }:
+		for _, member := range err.Unwrap() {
+			longest = max(longest, longestDelay(member))
+		}
+	}
+	return longest
+}
+
 // hasFailure reports whether some leaf of an error's tree is no snooze, cancellation or suspension.
 func hasFailure(err error) bool {
 	switch err := err.(type) {
@@ -162,11 +181,21 @@ type failed struct {
 	message        string
 	isPermanent    bool
 	retryAfter     *time.Duration
+	keepsBackoff   bool
 	isInterrupted  bool
 	isStillRunning bool
 	isSnoozed      bool // The message is then the handler's reason.
 	info           FailureInfo
 	detail         *failureDetail // Nil for a handler without steps and waits.
+}
+
+// delayed returns the same failure, retried no sooner than an error beside it has asked (WP-17).
+func (f failed) delayed(delay time.Duration) failed {
+	if !f.isPermanent && !f.isSnoozed && delay > 0 && (f.retryAfter == nil || delay > *f.retryAfter) {
+		f.keepsBackoff = f.keepsBackoff || f.retryAfter == nil
+		f.retryAfter = &delay
+	}
+	return f
 }
 
 // failureDetail is what a journal adds to a failure.
@@ -248,9 +277,9 @@ func outcomeOf(err error) outcome {
 		reason := fmt.Sprintf("%.*s", snoozeReasonMax, snooze.Reason)
 		return failed{message: reason, retryAfter: new(max(snooze.Delay, 0)), isSnoozed: true}
 	case errors.As(err, &retryable):
-		return failed{message: err.Error(), retryAfter: retryable.After, info: FailureOf(err)}
+		return failed{message: err.Error(), retryAfter: retryable.After, info: FailureOf(err)}.delayed(longestDelay(err))
 	}
-	return failed{message: err.Error(), info: FailureOf(err)}
+	return failed{message: err.Error(), info: FailureOf(err)}.delayed(longestDelay(err))
 }
 
 // cleanMessage returns text that every store can hold (WP-19).
@@ -289,6 +318,7 @@ func writeReport(lease uint64, how outcome) *pb.Report {
 		}
 		if how.retryAfter != nil {
 			fail.RetryAfterS = new(how.retryAfter.Seconds())
+			fail.KeepsBackoff = how.keepsBackoff
 		}
 		if how.detail != nil {
 			how.detail.write(fail)

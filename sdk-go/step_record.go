@@ -123,6 +123,7 @@ func (s *openStep) fail(err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.stepErrors++
+	s.delay = max(s.delay, longestDelay(err))
 	if !IsSnooze(err) {
 		s.failedStep = or(s.failedStep, s.name)
 	}

@@ -20,6 +20,25 @@
             step_retry: {absent: true}
             message: "snoozed, but this server is too old for that, so the attempt counts: 429"
 
+- name: snooze-beside-a-failure
+  title: A snooze beside a failed step lengthens the backoff
+  levels: [steps]
+  rules: [WP-17, WP-94]
+  steps:
+    - script_worker: {protocol_version: 8, sequences: true}
+    - script: 1
+      calls:
+        - op: together
+          calls:
+            - {op: step, name: slow, does: {act: block}}
+            - {op: step, name: call, does: *snoozes}
+    - fact: step_ran
+      like: {name: call}
+    - ask: finish_attempt
+      with: {task_id: "1001", behaviour: {act: fail, message: down}}
+    - reports: s
+      expect: [{fail: {snooze: {absent: true}, retry_after_s: 3600, keeps_backoff: true}}]
+
 - name: snooze-and-run-now
   title: A task with one attempt snoozes, and a reschedule runs it again at once
   levels: [core, client, steps]

@@ -69,18 +69,7 @@ func TestTheLongestOfSeveralSnoozesCounts(t *testing.T) {
 				if !areSteps {
 					return 0, errors.Join(snoozes...)
 				}
-				var steps sync.WaitGroup
-				answers := make(chan error)
-				for index := range snoozes {
-					steps.Go(func() {
-						_, _ = cronoq.Step(ctx, fmt.Sprint(index), func(context.Context) (int, error) { return 0, <-answers })
-					})
-				}
-				for _, snooze := range snoozes {
-					synctest.Wait()
-					answers <- snooze
-				}
-				steps.Wait()
+				failSteps(ctx, snoozes)
 				return 0, snoozes[0]
 			}, nil, cronoqtest.Script{})
 			if err != nil || !slices.Equal(run.Snoozes, []time.Duration{time.Hour}) {
@@ -88,6 +77,45 @@ func TestTheLongestOfSeveralSnoozesCounts(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The attempt counts, but repeats no call early.
+func TestAFailureWaitsForTheLongestDelayBesideIt(t *testing.T) {
+	for _, errs := range [][]error{
+		{errors.New("down"), cronoq.Snooze(time.Hour, "429")},
+		{cronoq.RetryAfter(1, "a"), fmt.Errorf("calling: %w", cronoq.RetryAfter(time.Hour, "b")), cronoq.Snooze(2, "c")},
+	} {
+		for _, areSteps := range []bool{false, true} {
+			synctest.Test(t, func(t *testing.T) {
+				got, err := cronoq.TryHandler(t.Context(), func(ctx context.Context, _ struct{}) (int, error) {
+					if areSteps {
+						failSteps(ctx, errs)
+						return 0, nil
+					}
+					return 0, errors.Join(errs...)
+				}, nil, cronoq.FakeAttempt{})
+				if err != nil || got.IsSnoozed || got.RetryAfter == nil || *got.RetryAfter != time.Hour {
+					t.Errorf("%v, in steps: %v, delay %v: %v", errs, areSteps, got.RetryAfter, err)
+				}
+			})
+		}
+	}
+}
+
+// failSteps has parallel steps return these errors in order. It needs a synctest bubble.
+func failSteps(ctx context.Context, errs []error) {
+	var steps sync.WaitGroup
+	answers := make(chan error)
+	for index := range errs {
+		steps.Go(func() {
+			_, _ = cronoq.Step(ctx, fmt.Sprint(index), func(context.Context) (int, error) { return 0, <-answers })
+		})
+	}
+	for _, err := range errs {
+		synctest.Wait()
+		answers <- err
+	}
+	steps.Wait()
 }
 
 func TestAHandlerCanAnswerTheErrorOfAStepWithASnooze(t *testing.T) {

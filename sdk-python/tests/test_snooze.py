@@ -78,6 +78,27 @@ async def test_the_longest_of_several_snoozes_counts(are_steps):
     assert (outcome.snooze, outcome.retry_after_s) == ("b", 60)
 
 
+@pytest.mark.parametrize("are_steps", [False, True])
+@pytest.mark.parametrize("first", [OSError("down"), Retryable("down", retry_after=1)])
+@pytest.mark.parametrize("longest", [Snooze(60), Retryable("429", retry_after=60)])
+async def test_a_failure_waits_for_the_longest_delay_beside_it(first, longest, are_steps):
+    """WP-17: the attempt counts, but repeats no call early."""
+    errors = [first, longest, Snooze(2), first]
+    begun = asyncio.Barrier(len(errors))
+
+    async def call(index: int) -> None:
+        await begun.wait()
+        raise errors[index]
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        if not are_steps:
+            raise ExceptionGroup("calls", errors)
+        await asyncio.gather(*(attempt.step(str(n), call, n) for n in range(len(errors))))
+
+    outcome = await run_handler(handler)
+    assert (outcome.snooze, outcome.retry_after_s) == (None, 60)
+
+
 def test_a_snooze_checks_its_delay_and_can_be_pickled():
     """A process pool hands it back to the handler."""
     with pytest.raises(ValueError, match="delay"):

@@ -183,6 +183,15 @@ function brand(classes: Record<string, { readonly prototype: object }>): void {
  * and then the longest does.
  */
 export function endOf(thrown: unknown): End | undefined {
+  const { ends, hasFailure } = endsIn(thrown);
+  return ends
+    .filter((end) => !(hasFailure && end instanceof Snooze))
+    .sort(
+      (a, b) => PRECEDENCE.indexOf(a[END]) - PRECEDENCE.indexOf(b[END]) || extraSnoozeMs(a, b),
+    )[0];
+}
+
+function endsIn(thrown: unknown): { ends: End[]; hasFailure: boolean } {
   const ends: End[] = [];
   const found = new Set([thrown]);
   let hasFailure = false;
@@ -196,11 +205,13 @@ export function endOf(thrown: unknown): End | undefined {
       hasFailure ||= wrapped.length === 0 && !isInterruption(each);
     }
   }
-  return ends
-    .filter((end) => !(hasFailure && end instanceof Snooze))
-    .sort(
-      (a, b) => PRECEDENCE.indexOf(a[END]) - PRECEDENCE.indexOf(b[END]) || extraSnoozeMs(a, b),
-    )[0];
+  return { ends, hasFailure };
+}
+
+/** Returns the longest delay that an error or one of its members asks for, or 0. */
+export function longestDelayMs(thrown: unknown): number {
+  const delays = endsIn(thrown).ends.map((end) => (end as Retryable).retryAfterMs ?? 0);
+  return delays.filter(Number.isFinite).reduce((a, b) => Math.max(a, b), 0);
 }
 
 /** Returns by how much the second snooze outlasts the first; 0 unless both ends are snoozes. */

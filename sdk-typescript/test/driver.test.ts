@@ -83,6 +83,20 @@ describe("runTask", () => {
     assert.deepEqual([joined.retryAfterMs, inSteps.retryAfterMs], [DAY, DAY]);
   });
 
+  it("lets a failure wait for the longest delay beside it", async () => {
+    const after = (retryAfterMs: number): Error => new Retryable("busy", { retryAfterMs });
+    for (const errors of [
+      [new Error("down"), new Snooze(DAY)],
+      [after(1), after(DAY), new Snooze(2)],
+    ]) {
+      const joined = await runHandler(() => Promise.reject(new AggregateError(errors)));
+      const inSteps = await runHandler((_, attempt) =>
+        Promise.all(errors.map((one, n) => attempt.step(`${n}`, () => Promise.reject(one)))),
+      );
+      assert.deepEqual([joined.retryAfterMs, inSteps.retryAfterMs], [DAY, DAY]);
+    }
+  });
+
   it("lets a handler answer the error of a step with a snooze", async () => {
     const run = await execute(
       async (attempt) => {

@@ -175,12 +175,15 @@ def test_poisonous_reports_are_cleaned_one_by_one() -> None:
         workers_pb2.Complete(lease=1, output=b"\0", content_type="a\0b")
     )
     message.reports.add().fail.CopyFrom(
-        workers_pb2.Fail(lease=2, message="x" * 1_000_000, retry_after_s=math.nan)
+        workers_pb2.Fail(
+            lease=2, message="x" * 1_000_000, retry_after_s=math.nan, keeps_backoff=True
+        )
     )
     message.reports.add().nack.CopyFrom(workers_pb2.Nack(lease=3, reason="\0"))
     message.reports.add().cancelled.lease = 4
     message.reports.add()
     done, failed, nacked, cancelled = REPORTS.reports(message)
+    assert failed.keeps_backoff
     assert done == Completed(1, b"\0", "a\ufffdb")
     assert isinstance(failed, Failed)
     assert len(failed.message) == 8192

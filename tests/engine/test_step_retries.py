@@ -75,14 +75,22 @@ def test_lease_says_what_would_renew_a_last_attempt():
     assert world.lease(world.worker).last_attempt == LastAttempt(True, "step:ship")
 
 
-def failed_try(world, tries):
+def failed_try(world, tries, **fields):
     """A step with its own policy fails; returns the backoff."""
     world.record("charge", failure="busy", tries=tries, will_retry=True)
     policy = RetryPolicy(max_attempts=5, initial_backoff=10 * SECOND, jitter=False)
-    world.report(world.worker, Failed(world.held, "busy", step_retry=StepRetry(policy, tries)))
+    world.report(
+        world.worker, Failed(world.held, "busy", step_retry=StepRetry(policy, tries), **fields)
+    )
     wait = world.view(world.task).next_run_at - world.wall
     world.leap(wait)
     return wait
+
+
+@pytest.mark.parametrize(("asked", "given"), [(SECOND, 10 * SECOND), (MINUTE, MINUTE)])
+def test_delay_of_another_step_only_lengthens_the_backoff(asked, given):
+    """EN-45."""
+    assert failed_try(start(1), 1, retry_after=asked, keeps_backoff=True) == given
 
 
 def test_tries_count_against_the_step_and_use_its_backoff():

@@ -661,7 +661,10 @@ type Fail struct {
 	// Set if the handler puts its task off by `retry_after_s`. The attempt then does not count against
 	// max_attempts. An older server counts it, so `message` must say that: only such a server shows it.
 	// Ignored with `permanent`. Absent: the attempt failed.
-	Snooze        *Snooze `protobuf:"bytes,14,opt,name=snooze,proto3" json:"snooze,omitempty"`
+	Snooze *Snooze `protobuf:"bytes,14,opt,name=snooze,proto3" json:"snooze,omitempty"`
+	// Whether `retry_after_s` only lengthens the backoff, because another error beside this failure asked
+	// for it. An older server ignores this. False: it replaces the backoff.
+	KeepsBackoff  bool `protobuf:"varint,15,opt,name=keeps_backoff,json=keepsBackoff,proto3" json:"keeps_backoff,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -792,6 +795,13 @@ func (x *Fail) GetSnooze() *Snooze {
 		return x.Snooze
 	}
 	return nil
+}
+
+func (x *Fail) GetKeepsBackoff() bool {
+	if x != nil {
+		return x.KeepsBackoff
+	}
+	return false
 }
 
 // A handler's request to run again later, which is no failure.
@@ -3447,7 +3457,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\bComplete\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x16\n" +
 	"\x06output\x18\x02 \x01(\fR\x06output\x12!\n" +
-	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\xbc\x04\n" +
+	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\xeb\x04\n" +
 	"\x04Fail\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1c\n" +
@@ -3465,7 +3475,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\vtried_steps\x18\f \x03(\tB\x04\xa0\x9f\x19\bR\n" +
 	"triedSteps\x126\n" +
 	"\afailure\x18\r \x01(\v2\x16.cronoq.v1.FailureInfoB\x04\xa0\x9f\x19\bR\afailure\x123\n" +
-	"\x06snooze\x18\x0e \x01(\v2\x11.cronoq.v1.SnoozeB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x06snoozeB\x10\n" +
+	"\x06snooze\x18\x0e \x01(\v2\x11.cronoq.v1.SnoozeB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x06snooze\x12-\n" +
+	"\rkeeps_backoff\x18\x0f \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\fkeepsBackoffB\x10\n" +
 	"\x0e_retry_after_s\" \n" +
 	"\x06Snooze\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"Q\n" +

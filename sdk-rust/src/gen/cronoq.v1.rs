@@ -4224,6 +4224,10 @@ pub struct Fail {
     /// Ignored with `permanent`. Absent: the attempt failed.
     #[prost(message, optional, tag="14")]
     pub snooze: ::core::option::Option<Snooze>,
+    /// Whether `retry_after_s` only lengthens the backoff, because another error beside this failure asked
+    /// for it. An older server ignores this. False: it replaces the backoff.
+    #[prost(bool, tag="15")]
+    pub keeps_backoff: bool,
 }
 /// A handler's request to run again later, which is no failure.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

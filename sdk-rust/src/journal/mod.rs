@@ -14,6 +14,7 @@ use std::collections::HashSet;
 use std::future::poll_fn;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use prost::Message as _;
@@ -103,6 +104,8 @@ struct State {
     dropped: Option<Ending>,
     /// Steps that ended the attempt, by a failure or a snooze.
     step_errors: u32,
+    /// The longest delay that one of them asked for.
+    delay: Duration,
     /// Errors that the handler has received.
     deliveries: u64,
     /// The verdict refuses a wait beside a step, and the handler has not received it yet.
@@ -264,6 +267,11 @@ impl Journal {
     ) -> JournalError {
         let mut state = self.state();
         state.step_errors += 1;
+        if let Ending::Snooze(_, delay) | Ending::Retryable { retry_after: Some(delay), .. } =
+            ending
+        {
+            state.delay = state.delay.max(delay);
+        }
         // WP-94: a snooze is none of the step's tries, and hides no failure of another step.
         if let Ending::Snooze(_, delay) = ending {
             state.verdict.take_if(|it| matches!(it, Ending::Snooze(_, other) if *other < delay));
@@ -304,6 +312,11 @@ impl Journal {
         }
         let dropped = state.dropped.as_ref().filter(|_| has_succeeded);
         state.verdict.as_ref().or(dropped).cloned().map(HandlerError)
+    }
+
+    /// The longest delay that the error of a step has asked for.
+    pub(crate) fn delay(&self) -> Duration {
+        self.state().delay
     }
 
     pub(crate) fn deliveries(&self) -> u64 {

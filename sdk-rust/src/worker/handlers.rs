@@ -205,12 +205,18 @@ pub(crate) async fn execute(
         let verdict =
             journal.verdict(matches!(outcome, Outcome::Completed(_)), outcome.snooze().is_some());
         outcome = verdict.map_or(outcome, |verdict| meaning_of(run, Err(verdict)));
-        if let Outcome::Failed { is_permanent, details, .. } = &mut outcome
+        if let Outcome::Failed { is_permanent, retry_after, details, .. } = &mut outcome
             && (*is_permanent || run.stop().is_none())
         {
             let room = attempt.host.limits().max_bytes;
             let proto::Fail { failure, snooze, .. } = *details.take().unwrap_or_default();
-            let described = journal.ledger().describe_failure(*is_permanent, room);
+            let mut described = journal.ledger().describe_failure(*is_permanent, room);
+            // WP-17: the next attempt repeats all failed steps, and none may come early.
+            let delay = journal.delay();
+            if !*is_permanent && snooze.is_none() && delay > retry_after.unwrap_or_default() {
+                described.keeps_backoff = retry_after.is_none();
+                *retry_after = Some(delay);
+            }
             *details = Some(Box::new(proto::Fail { failure, snooze, ..described }));
         }
         journal.with_entries(Entries::end_replay);

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cronoq::testing::{TaskOutcome, TaskScript, run_task, run_task_blocking};
+use cronoq::testing::{
+    FakeAttempt, TaskOutcome, TaskScript, run_handler, run_task, run_task_blocking,
+};
 use cronoq::{Attempt, HandlerError, JournalError, Step, TaskSpec, TaskStatus};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -336,6 +338,31 @@ async fn the_longest_of_several_snoozes_counts() {
         Ok(())
     };
     assert_eq!(run(handler, TaskScript::default()).await.unwrap().snoozes, [DAY]);
+}
+
+/// The attempt counts, but repeats no call early.
+#[tokio::test]
+async fn a_failure_waits_for_the_longest_delay_beside_it() {
+    for is_snooze in [false, true] {
+        let handler = move |attempt: Attempt, (): ()| async move {
+            let begun = &tokio::sync::Barrier::new(2);
+            let call = |name, error: HandlerError| {
+                attempt.step(name, move || async move {
+                    begun.wait().await;
+                    Err::<(), _>(error)
+                })
+            };
+            let (longest, other) = if is_snooze {
+                (HandlerError::snooze(DAY, "429"), HandlerError::retryable("down"))
+            } else {
+                (HandlerError::retry_after(DAY, "429"), HandlerError::retry_after(DAY / 2, "down"))
+            };
+            tokio::try_join!(call("a", longest), call("b", other))?;
+            Ok::<_, HandlerError>(())
+        };
+        let outcome = run_handler(handler, FakeAttempt::default()).await.unwrap();
+        assert_eq!(outcome.retry_after, Some(DAY));
+    }
 }
 
 /// The handler may have computed it from the real clock after its earlier sleeps.

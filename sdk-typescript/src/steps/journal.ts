@@ -12,6 +12,7 @@ import {
   extraSnoozeMs,
   isSnooze,
   kindOfEnd,
+  longestDelayMs,
   Permanent,
   Reject,
   Suspended,
@@ -71,6 +72,8 @@ export class Journal implements DeliveryListener {
   #records = 0;
   /** Steps that ended the attempt, by a failure or a snooze. */
   #stepErrors = 0;
+  /** The longest delay that the error of a step has asked for. */
+  delayMs = 0;
   #recordedBytes = 0;
   #receipts = 0;
   #isClosed: boolean;
@@ -165,7 +168,8 @@ export class Journal implements DeliveryListener {
   }
 
   /** Counts a step whose error ends the attempt. */
-  noteStepError(): void {
+  noteStepError(thrown: unknown): void {
+    this.delayMs = Math.max(this.delayMs, longestDelayMs(thrown));
     this.#stepErrors += 1;
   }
 
@@ -184,7 +188,7 @@ export class Journal implements DeliveryListener {
 
   /** The same for the error of a step, which a stop that waited for the step must not hide. */
   failStep(thrown: unknown): unknown {
-    this.noteStepError();
+    this.noteStepError(thrown);
     const isLongerSnooze = extraSnoozeMs(endOf(this.#verdict?.thrown), endOf(thrown)) > 0;
     if (this.outcome === NO_WAITS || isLongerSnooze) {
       this.#verdict = undefined;

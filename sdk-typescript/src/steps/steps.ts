@@ -254,7 +254,7 @@ class StepTry {
     const failureInfo = kept ?? (given && { code: "", details: Buffer.alloc(0) });
     if (isTry && this.#running.isLastTry === false) {
       journal.failures.stepThrew(name, { policy, tries: this.#tries });
-      journal.noteStepError();
+      journal.noteStepError(thrown);
       const verdict = journal.decide(thrown);
       await this.#record({ failure, failureInfo, errorType, willRetry: true });
       return verdict;

@@ -8,7 +8,14 @@
 import { AsyncResource } from "node:async_hooks";
 
 import type { TaskDefinition, TaskTypes } from "../definition.js";
-import { endOf, isSnooze, kindOfEnd, messageOfEnd, type Retryable } from "../ends.js";
+import {
+  endOf,
+  isSnooze,
+  kindOfEnd,
+  longestDelayMs,
+  messageOfEnd,
+  type Retryable,
+} from "../ends.js";
 import { PayloadError } from "../errors.js";
 import { failureOf } from "../failure-info.js";
 import { capturing } from "../feeds/capture.js";
@@ -23,6 +30,7 @@ import { usedJournal } from "../steps/journal.js";
 import { describe, textOf } from "../util/thrown.js";
 import type { Attempt, Interceptor } from "./attempt.js";
 import {
+  delayed,
   type Completed,
   type Failed,
   failed,
@@ -243,11 +251,12 @@ export class Handler {
       switch (kindOfEnd(end)) {
         case "retryable": {
           const { retryAfterMs } = end as Retryable;
-          return {
+          const own = {
             ...failed(text, Number.isFinite(retryAfterMs) ? retryAfterMs : undefined),
             failure: failureOf(end),
             ...(isSnooze(end) && { snoozed: true }),
           };
+          return delayed(own, longestDelayMs(thrown));
         }
         case "permanent":
           return { ...failedPermanently(text), failure: failureOf(end) };
@@ -261,7 +270,7 @@ export class Handler {
     if (run.isStopped()) {
       return failed(isAbort(thrown) ? (run.stop ?? run.stopText) : describe(thrown));
     }
-    return failed(describe(thrown));
+    return delayed(failed(describe(thrown)), longestDelayMs(thrown));
   }
 }
 
@@ -277,7 +286,17 @@ function explained(outcome: Outcome, run: RunningAttempt): Outcome {
   switch (outcome.type) {
     case "failed": {
       const triedSteps = triedStepsOf(threadOutcome) ?? changes?.tried;
-      return { ...outcome, details: detailsOf(outcome, run), triedSteps };
+      const delayMs = run.isStopped() ? 0 : (usedJournal(run)?.delayMs ?? 0);
+      const keepsBackoff =
+        threadOutcome?.type === "failed" &&
+        threadOutcome.keepsBackoff === true &&
+        threadOutcome.retryAfterMs === outcome.retryAfterMs;
+      return {
+        ...delayed(outcome, delayMs),
+        ...(keepsBackoff && { keepsBackoff }),
+        details: detailsOf(outcome, run),
+        triedSteps,
+      };
     }
     case "cancelled":
       return { ...outcome, triedSteps: triedStepsOf(threadOutcome) ?? changes?.tried };

@@ -21,6 +21,8 @@ export interface Failed {
   readonly message: string;
   readonly permanent: boolean;
   readonly retryAfterMs?: number | undefined;
+  /** `retryAfterMs` only lengthens the backoff. */
+  readonly keepsBackoff?: boolean;
   /** The handler put its task off, for the reason in `message`. */
   readonly snoozed?: boolean;
   /** The worker's own stop ended it: it uses none of the task's attempts. */
@@ -87,6 +89,15 @@ export type Outcome = Completed | Failed | Nacked | Cancelled | Suspension | Res
 /** Returns a failure that another attempt may follow. */
 export function failed(message: string, retryAfterMs?: number): Failed {
   return { type: "failed", message, permanent: false, retryAfterMs };
+}
+
+/** WP-17: returns the same failure, retried no sooner than an error beside it has asked. */
+export function delayed(failure: Failed, delayMs: number): Failed {
+  if (failure.permanent || failure.snoozed === true || delayMs <= (failure.retryAfterMs ?? 0)) {
+    return failure;
+  }
+  const keepsBackoff = failure.keepsBackoff === true || failure.retryAfterMs === undefined;
+  return { ...failure, retryAfterMs: delayMs, keepsBackoff };
 }
 
 /** Returns a failure that ends the task. */

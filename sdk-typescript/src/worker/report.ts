@@ -55,6 +55,7 @@ export function reportOf(lease: bigint, outcome: Outcome | Recorded): Report {
         message,
         permanent,
         retryAfterS,
+        keepsBackoff: outcome.keepsBackoff ?? false,
         interrupted,
         stillRunning: outcome.stillRunning ?? false,
         triedSteps: outcome.triedSteps ?? [],

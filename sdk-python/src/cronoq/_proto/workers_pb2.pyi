@@ -344,6 +344,7 @@ class Fail(_message.Message):
     TRIED_STEPS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     SNOOZE_FIELD_NUMBER: _builtins.int
+    KEEPS_BACKOFF_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """The lease that ends."""
     message: _builtins.str
@@ -367,6 +368,10 @@ class Fail(_message.Message):
     still_running: _builtins.bool
     """With `interrupted`, also for an aborted lease: the handler did not stop. It keeps its sequence
     and permits for one lease TTL.
+    """
+    keeps_backoff: _builtins.bool
+    """Whether `retry_after_s` only lengthens the backoff, because another error beside this failure asked
+    for it. An older server ignores this. False: it replaces the backoff.
     """
     @_builtins.property
     def unhandled_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -416,10 +421,11 @@ class Fail(_message.Message):
         tried_steps: _abc.Iterable[_builtins.str] | None = ...,
         failure: _task_pb2.FailureInfo | None = ...,
         snooze: Global___Snooze | None = ...,
+        keeps_backoff: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "failure", b"failure", "retry_after_s", b"retry_after_s", "snooze", b"snooze", "step_retry", b"step_retry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "failure", b"failure", "interrupted", b"interrupted", "lease", b"lease", "message", b"message", "permanent", b"permanent", "place", b"place", "retry_after_s", b"retry_after_s", "snooze", b"snooze", "step_retry", b"step_retry", "still_running", b"still_running", "tried_steps", b"tried_steps", "undecodable_signal", b"undecodable_signal", "unhandled_steps", b"unhandled_steps", "unhandled_waits", b"unhandled_waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s", "failure", b"failure", "interrupted", b"interrupted", "keeps_backoff", b"keeps_backoff", "lease", b"lease", "message", b"message", "permanent", b"permanent", "place", b"place", "retry_after_s", b"retry_after_s", "snooze", b"snooze", "step_retry", b"step_retry", "still_running", b"still_running", "tried_steps", b"tried_steps", "undecodable_signal", b"undecodable_signal", "unhandled_steps", b"unhandled_steps", "unhandled_waits", b"unhandled_waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__retry_after_s: _TypeAlias = _typing.Literal["retry_after_s"]  # noqa: Y015
     _WhichOneofArgType__retry_after_s: _TypeAlias = _typing.Literal["_retry_after_s", b"_retry_after_s"]  # noqa: Y015

@@ -31,7 +31,7 @@ from cronoq.transport._reported import (
 
 from ._changes import Changes
 from ._lease import LeaseState, Stop
-from ._meaning import drop_tracebacks, is_shorter_snooze, meaning_of
+from ._meaning import drop_tracebacks, is_shorter_snooze, longest_delay_s, meaning_of
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
 
@@ -134,6 +134,7 @@ class Journal:
         self._has_new_outcome = self._is_closed = False
         self._cleanups: tuple[Callable[[], object], ...] | None = ()
         self._step_errors = 0
+        self._delay_s = 0.0
         self._failed_step = self._undecodable_signal = self._unknown_change = ""
         self._step_retry: workers_pb2.StepRetry | None = None
         for entry in entries:
@@ -307,6 +308,7 @@ class Journal:
         """A step ended without an outcome; with `retry`, by a try of its own."""
         with self.lock:
             self._step_errors += 1
+            self._delay_s = max(self._delay_s, longest_delay_s(error))
             if not self._failed_step:
                 self._failed_step, self._step_retry = step, retry
             elif retry is None:
@@ -321,6 +323,7 @@ class Journal:
         """A step has put the task off, which is none of its tries (WP-94)."""
         with self.lock:
             self._step_errors += 1
+            self._delay_s = max(self._delay_s, longest_delay_s(error))
             is_longer = self.verdict is not None and is_shorter_snooze(self.verdict, error)
             if is_longer or isinstance(self.verdict, Suspended | StepCancelled):
                 self.verdict = error
@@ -442,6 +445,7 @@ class Journal:
             )
         if self.run.stop is not None:
             return failure
+        failure = failure.delayed(self._delay_s)
         return replace(failure, place=self._failure_place(), step_retry=self._step_retry)
 
     def at_release(self, cleanup: Callable[[], object]) -> None:

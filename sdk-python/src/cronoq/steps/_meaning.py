@@ -34,6 +34,12 @@ def is_shorter_snooze(error: BaseException, other: BaseException) -> bool:
     return isinstance(meaning, Snooze) and _delay_of(meaning) < _delay_of(meaning_of(other))
 
 
+def longest_delay_s(error: BaseException) -> float:
+    """The longest delay that an error or a member of its groups asks for; 0 if none does."""
+    found = (one for one in _related(error, until=_OUTCOMES) if isinstance(one, Retryable))
+    return max((float(one.retry_after_s or 0) for one in found), default=0)
+
+
 def _delay_of(meaning: BaseException) -> float:
     return (meaning.retry_after_s or 0) if isinstance(meaning, Snooze) else 0
 

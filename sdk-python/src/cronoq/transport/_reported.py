@@ -44,6 +44,14 @@ class Failed(msgspec.Struct, frozen=True, gc=False):
     still_running: bool = False
     failure_info: FailureInfo | None = None
     snoozed: bool = False
+    keeps_backoff: bool = False
+
+    def delayed(self, delay_s: float) -> Failed:
+        """The same failure, retried no sooner than an error beside it has asked (WP-17)."""
+        if self.snoozed or delay_s <= (self.retry_after_s or 0):
+            return self
+        keeps_backoff = self.keeps_backoff or self.retry_after_s is None
+        return msgspec.structs.replace(self, retry_after_s=delay_s, keeps_backoff=keeps_backoff)
 
 
 class Nacked(msgspec.Struct, frozen=True, gc=False):

@@ -10,7 +10,7 @@ from cronoq.attempt import Attempt
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended, failure_of
 from cronoq.steps._journal import StepCancelled
 from cronoq.steps._lease import Stop
-from cronoq.steps._meaning import describe, meaning_of, message_of
+from cronoq.steps._meaning import describe, longest_delay_s, meaning_of, message_of
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome
 
@@ -83,8 +83,8 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
             message_of(meaning),
             retry_after_s=None if after is None else float(after),
             failure_info=failure_of(meaning),
-        )
-    return Failed(describe(error))
+        ).delayed(longest_delay_s(error))
+    return Failed(describe(error)).delayed(longest_delay_s(error))
 
 
 def _stopped(run: RunningAttempt) -> Outcome:

@@ -155,6 +155,7 @@ def _fill_fail(fail: workers_pb2.Fail, lease: int, outcome: Failed) -> None:
     fail.interrupted = outcome.interrupted
     if outcome.retry_after_s is not None:
         fail.retry_after_s = outcome.retry_after_s
+        fail.keeps_backoff = outcome.keeps_backoff
     fail.unhandled_steps.extend(outcome.unhandled_steps)
     fail.unhandled_waits.extend(outcome.unhandled_waits)
     fail.undecodable_signal = outcome.undecodable_signal

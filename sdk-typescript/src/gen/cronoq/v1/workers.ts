@@ -235,7 +235,14 @@ export interface Fail {
    * max_attempts. An older server counts it, so `message` must say that: only such a server shows it.
    * Ignored with `permanent`. Absent: the attempt failed.
    */
-  snooze: Snooze | undefined;
+  snooze:
+    | Snooze
+    | undefined;
+  /**
+   * Whether `retry_after_s` only lengthens the backoff, because another error beside this failure asked
+   * for it. An older server ignores this. False: it replaces the backoff.
+   */
+  keepsBackoff: boolean;
 }
 
 /** A handler's request to run again later, which is no failure. */
@@ -1604,6 +1611,7 @@ function createBaseFail(): Fail {
     triedSteps: [],
     failure: undefined,
     snooze: undefined,
+    keepsBackoff: false,
   };
 }
 
@@ -1653,6 +1661,9 @@ export const Fail: MessageFns<Fail> = {
     }
     if (message.snooze !== undefined) {
       Snooze.encode(message.snooze, writer.uint32(114).fork()).join();
+    }
+    if (message.keepsBackoff !== false) {
+      writer.uint32(120).bool(message.keepsBackoff);
     }
     return writer;
   },
@@ -1782,6 +1793,14 @@ export const Fail: MessageFns<Fail> = {
             message.snooze = Snooze.decode(reader, reader.uint32());
             continue;
           }
+          case 15: {
+            if (tag !== 120) {
+              break;
+            }
+
+            message.keepsBackoff = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1819,6 +1838,7 @@ export const Fail: MessageFns<Fail> = {
     message.snooze = (object.snooze !== undefined && object.snooze !== null)
       ? Snooze.fromPartial(object.snooze)
       : undefined;
+    message.keepsBackoff = object.keepsBackoff ?? false;
     return message;
   },
 };

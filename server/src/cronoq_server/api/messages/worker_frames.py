@@ -218,6 +218,7 @@ def fail(message: workers_pb2.Fail, version: int = UNSTATED_VERSION) -> Failed:
         failure=failure,
         permanent=message.permanent,
         retry_after=delay,
+        keeps_backoff=message.keeps_backoff,
         interrupted=message.interrupted,
         unhandled=_unhandled(message) if message.permanent and version >= EXTENDED_SINCE else None,
         place=message.place and validators.clean(message.place, PLACE_MAX),

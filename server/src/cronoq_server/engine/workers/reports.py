@@ -216,7 +216,8 @@ def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed
         fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, message, 0)
     elif report.step_retry is not None:
         _refund(unit, task)
-        wait = _step_backoff(unit, task, report.step_retry) if wait is None else wait
+        if wait is None or report.keeps_backoff:
+            wait = max(wait or 0, _step_backoff(unit, task, report.step_retry))
         fail_retryable(unit, session, attempt, Outcome.FAILED, message, wait)
     else:
         if not report.uses_attempt:
