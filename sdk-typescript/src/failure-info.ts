@@ -1,7 +1,7 @@
 /** The code and details by which programs tell failures apart. */
 
 import type { FailureInfo as WireFailure } from "./gen/cronoq/v1/task.js";
-import { readJson, writeJson } from "./payloads/values.js";
+import { readJson, writeUnmarkedJson } from "./payloads/values.js";
 import { serializable } from "./util/serializable.js";
 import { textOf } from "./util/thrown.js";
 import type { FailureInfo } from "./views.js";
@@ -35,7 +35,7 @@ export function encodeFailure({
   let raw = Buffer.alloc(0);
   let problem = "";
   try {
-    const json = details === undefined ? "" : writeJson(details);
+    const json = details === undefined ? "" : writeUnmarkedJson(details);
     if (json.length <= DETAILS_BYTES_MAX && LONE_SURROGATE.test(json)) {
       throw new RangeError("a string has a lone surrogate");
     }

@@ -15,6 +15,12 @@ function throwing(error: Error): () => never {
 }
 
 describe("failure codes", () => {
+  it("tells large numbers from bigints in the details", async () => {
+    const details = [1e18, -(2 ** 60), 2 ** 53, 10n ** 18n, 7];
+    const outcome = await runHandler(throwing(new Permanent("no", { code: "large", details })));
+    assert.deepEqual(outcome.failureInfo, { code: "large", details });
+  });
+
   it("keeps the code when the details are dropped", async () => {
     for (const [details, note] of [
       ["x".repeat(4095), /4097 bytes/],

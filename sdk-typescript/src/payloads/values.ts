@@ -34,10 +34,27 @@ type Fields = Record<string, unknown>;
 
 /** Returns a value as JSON text; throws if data would be lost. */
 export function writeJson(value: unknown): string {
+  return stringify(value, jsonReplacer);
+}
+
+/**
+ * Like `writeJson`, but writes numbers beyond the safe range as floats. It is for JSON without a
+ * content type, which could otherwise not tell them from bigints.
+ */
+export function writeUnmarkedJson(value: unknown): string {
+  return stringify(value, function (key, item) {
+    const isLarge = typeof item === "number" && Math.abs(item) > Number.MAX_SAFE_INTEGER;
+    return isLarge && Number.isFinite(item)
+      ? `${MARK}${item.toExponential()}`
+      : jsonReplacer.call(this, key, item);
+  });
+}
+
+function stringify(value: unknown, replacer: typeof jsonReplacer): string {
   if (isPlainJson(value, 0)) {
     return JSON.stringify(value);
   }
-  const text = JSON.stringify(value, jsonReplacer) as string | undefined;
+  const text = JSON.stringify(value, replacer) as string | undefined;
   if (text === undefined) {
     throw refusal(`a ${typeof value}`, "");
   }
