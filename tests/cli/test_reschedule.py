@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cronoq import Client, Priority, TaskSpec, TaskStatus
+from cronoq.errors import UnsupportedError
+from cronoq.transport._calls import Caller
 from tests.api.conftest import serving
 from tests.api.webhooks.receiver import reserved_port
 from tests.api.webhooks.servers import pool, served
@@ -49,3 +51,20 @@ async def test_running_now_names_a_webhook_that_is_down(capsys):
             await me.type("reschedule", "--status", "retrying", "--yes")
             assert "wait until its webhook is up again: cannot connect" in me.errors
             assert "webhook is down" in await me.type("reschedule", str(task))
+
+
+async def test_a_failure_after_some_pages_says_what_was_changed(me, monkeypatch):
+    """An older shard refuses its page only after the shards before it have made their changes."""
+    call = Caller.call
+
+    async def refuse_later_pages(self, method, request, **options):
+        if getattr(request, "after", 0):
+            raise UnsupportedError("no such method")
+        return await call(self, method, request, **options)
+
+    for _ in range(3):
+        await me.edge.submit()
+    monkeypatch.setattr(Caller, "call", refuse_later_pages)
+    await me.type("reschedule", "--status=ready", "--delay=1h", "--yes")
+    assert me.code == 1
+    assert "at least 2 tasks were rescheduled" in me.errors

@@ -384,7 +384,7 @@ def _change_all(
 
     def run(*, dry_run: bool) -> tuple[Counter[str], set[str]]:
         counts, missing = here.run(
-            lambda client: _all_pages(pages(client, chosen), output, word, dry_run=dry_run)
+            lambda client: all_pages(pages(client, chosen), output, word, dry_run=dry_run)
         )
         if chosen.signature and not counts["matched"]:
             output.warn(
@@ -445,7 +445,7 @@ def only_counted(
     return msgspec.structs.replace(chosen, excluded_shards=sorted(uncounted))
 
 
-async def _all_pages(
+async def all_pages(
     page: Page, output: Output, word: str, *, dry_run: bool
 ) -> tuple[Counter[str], set[str]]:
     """Sums the counts of all pages, and names the shards that they lack."""

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any
 
 import typer
 
+from cronoq.client import Client
 from cronoq.errors import CronoqError
 from cronoq.spec import Priority, TaskFilter
 from cronoq.views import BulkOutcome
 
-from .changes import TaskOrFilter, Yes, only_counted
+from .changes import TaskOrFilter, Yes, all_pages, only_counted
 from .filters import task_filter, with_filter
 from .inputs import instant, target, words
 from .operating import _seconds
 from .root import WRONG, CommandSession, app, session
-from .show import counted
+from .show import Output, counted
 
 _CAUSES = {
     "dependency": "wait for a dependency",
@@ -84,11 +86,10 @@ def _reschedule_all(
     output = here.output
 
     def run(*, dry_run: bool) -> BulkOutcome:
-        return here.run(lambda client: client.reschedule_many(chosen, **change, dry_run=dry_run))
+        return here.run(lambda client: _in_pages(client, chosen, change, output, dry_run=dry_run))
 
     done = run(dry_run=dry_run or asks)
     if asks and done.matched:
-        output.missing(done.unavailable_shards)
         found = f"{counted(_movable(done), 'task')} would be rescheduled"
         if not (sys.stdin and sys.stdin.isatty()):
             output.error(f"{found}; pass --yes to continue")
@@ -101,8 +102,6 @@ def _reschedule_all(
             set(done.unavailable_shards),
         )
         done = run(dry_run=dry_run)
-    output.missing(done.unavailable_shards)
-    output.is_incomplete = bool(done.unavailable_shards)
     if done.matched:
         with suppress(CronoqError):  # the change is made, and its counts must be shown
             _warn_of_outages(here, chosen)
@@ -117,6 +116,32 @@ def _reschedule_all(
         output.say(f"{done.unchanged} need no change")
     for cause, count in done.refused_by_cause:
         output.say(f"{count} cannot be moved: they {_CAUSES.get(cause, f'are held by {cause}')}")
+
+
+async def _in_pages(
+    client: Client, chosen: TaskFilter, change: dict[str, Any], output: Output, *, dry_run: bool
+) -> BulkOutcome:
+    """Goes page by page, so that a failure or an interrupt says how many tasks were changed."""
+    causes: Counter[str] = Counter()
+    unchanged = 0
+
+    async def page(**paging: Any) -> BulkOutcome:
+        nonlocal unchanged
+        step = await client.reschedule_many(chosen, **change, **paging)
+        causes.update(dict(step.refused_by_cause))
+        unchanged += step.unchanged
+        return step
+
+    counts, missing = await all_pages(page, output, "rescheduled", dry_run=dry_run)
+    return BulkOutcome(
+        matched=counts["matched"],
+        changed=counts["changed"],
+        next_after=0,
+        unavailable_shards=sorted(missing),
+        refused=counts["refused"],
+        unchanged=unchanged,
+        refused_by_cause=sorted(causes.items()),
+    )
 
 
 def _warn_of_outages(here: CommandSession, chosen: TaskFilter) -> None:
