@@ -6,6 +6,7 @@ import re
 
 import pytest
 import typer
+from msgspec.structs import replace
 
 from cronoq import Attempt, Client, Dep, EdgeCond, RetryPolicy, Worker
 from cronoq.cli.durations import seconds
@@ -193,3 +194,20 @@ async def test_a_backfill_warns_of_skips(terminal: Terminal, overlap: str, warni
         assert await terminal.ask(*words, *options) == {"created": 1}
         assert warning in terminal.errors if warning else not terminal.errors
     assert (await terminal.ask(*words), terminal.errors) == ({"created": 0}, "")
+
+
+async def test_lost_workers_name_a_leader_that_records_none(
+    terminal: Terminal, monkeypatch
+) -> None:
+    """Its empty list does not mean that no worker was lost."""
+    assert (await terminal.ask("workers", "--lost"), terminal.errors) == ([], "")
+    servers = Client.servers
+
+    async def mixed(client: Client) -> list:
+        (new,) = await servers(client)
+        old = replace(new, version="0.5.1", name="port-1")
+        return [new, old, replace(old, name="port-2", leader=False)]
+
+    monkeypatch.setattr(Client, "servers", mixed)
+    assert await terminal.ask("workers", "--lost") == []
+    assert "too old to list lost workers: port-1\n" in terminal.errors

@@ -11,6 +11,7 @@ import typer
 from msgspec.structs import asdict
 
 from cronoq.client import Client
+from cronoq.errors import PermissionDeniedError, UnsupportedError
 from cronoq.operations import PoolSnapshot, ResourceInfo, ScheduleInfo, WorkerInfo
 from cronoq.spec import CatchUp, Fold, Gap, Overlap, Priority, RetryPolicy, ScheduleSpec, TaskSpec
 
@@ -452,6 +453,19 @@ def _show_lost_workers(here: CommandSession, *, is_alone: bool) -> None:
         here.output.table(("lost worker", "pool", "lost", "was running", "still leased"), rows)
     if is_alone:
         here.output.missing(found.unavailable_shards)
+        if names := ", ".join(here.run(_older_leaders)):
+            here.output.warn(f"too old to list lost workers: {names}")
+
+
+async def _older_leaders(client: Client) -> list[str]:
+    """The leaders before 0.6, whose pools look as if they had lost no worker."""
+    try:
+        servers = await client.servers()
+    except UnsupportedError:
+        return ["this server"]
+    except PermissionDeniedError:
+        return []
+    return [one.name for one in servers if one.leader and one.version.startswith("0.5.")]
 
 
 @app.command()
