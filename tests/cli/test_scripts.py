@@ -15,12 +15,11 @@ from tests.cli.test_cli import Terminal, stdin_of, terminal  # noqa: F401
     [
         ("cancel --yes --key k --key --dry-run", "--key has no value"),
         ("cancel --yes --key k --token --dry-run", "--token has no value"),
-        ("submit a --key --pool=default", "--key has no value"),
-        ("schedules put s --pool --help", "--pool has no value"),
-        ("cancel --yes --text other --text=k", "--text takes one value"),
-        ("submit - --file a --file b", "--file takes one value"),
-        ("cancel --yes --tag a=1 --tag a=2", "two values"),
-        ("erase --yes --tag a=1 --tag a=2", "two values"),
+        ("cancel --yes --key k --key --json --dry-run", "--key has no value"),
+        ("submit a --key --profile=test 1", "--key has no value"),
+        ("attention --pool --check", "--pool has no value"),
+        ("attention --check --pool a --pool b", "--pool takes one value"),
+        ("erase --yes --tag a=1 --tag a=2", "--tag a takes one value"),
         ("get key:M\udcfcller", "is not valid text"),
         ("submit -", "key: must be a string"),
     ],
@@ -39,6 +38,29 @@ async def test_a_later_option_overrides_with_a_warning(terminal: Terminal):  # n
     await terminal.type("submit", "--key", "k", "--key=--wait", "--", "--key", "--raw")
     assert "only the last" in terminal.errors
     assert (await terminal.ask("list"))["key"] == "--wait"
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        ("--text other --text=pool", "--text takes one value"),
+        ("--tag a=1 --tag b=3 --tag a=2", "--tag a takes one value"),
+        ("--text --pool", "--pool is read as the value of --text"),
+    ],
+)
+async def test_a_change_that_may_be_meant_only_warns(terminal: Terminal, options, warning):  # noqa: F811
+    """Scripts override a wrapper's filter, and search for the text of an option."""
+    await terminal.edge.submit(key="--pool", tags={"a": "2", "b": "3"})
+    await terminal.type("cancel", "--yes", *options.split())
+    assert (terminal.code, warning in terminal.errors) == (0, True)
+    assert (await terminal.ask("get", "key:--pool"))["status"] == "cancelled"
+
+
+async def test_a_later_file_overrides(terminal: Terminal, monkeypatch):  # noqa: F811
+    """The wrapper's default need not exist."""
+    monkeypatch.setattr(sys, "stdin", stdin_of("1"))
+    await terminal.type("submit", "a", "--file", "default.json", "--file", "-")
+    assert (terminal.code, "only the last" in terminal.errors) == (0, True)
 
 
 async def test_a_messagepack_output_is_not_read_as_json(terminal: Terminal):  # noqa: F811

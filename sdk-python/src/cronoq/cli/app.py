@@ -38,16 +38,13 @@ from . import (  # noqa: F401 - commands
     top_command,
     worker,
 )
-from .arguments import check_options
+from .arguments import ANYWHERE, check_options
 from .connection import Misconfigured
 from .root import DENIED, FAILED, INTERRUPTED, NOT_FOUND, UNAVAILABLE, WRONG, app
 from .show import Output, escaped
 
 UsageProblem: type[Exception] = typer.BadParameter.__mro__[2]
 """What is raised for a wrong command line; which package has it depends on typer's version."""
-
-ANYWHERE = frozenset({"--endpoint", "--token", "--profile", "--deadline"})
-"""Options with a value that may stand before the command's name or behind it, as `--json` may."""
 
 CODES: tuple[tuple[type[BaseException], int], ...] = (
     (NotFoundError, NOT_FOUND),

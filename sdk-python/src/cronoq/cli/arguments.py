@@ -7,11 +7,21 @@ from typing import Any
 
 import typer
 
+ANYWHERE = frozenset({"--endpoint", "--token", "--profile", "--deadline"})
+"""Options with a value that may stand before the command's name or behind it, as `--json` may."""
+
+# With an empty shell variable, `--key $KEY --dry-run` would be no dry run. The options that may
+# stand anywhere are moved to the front, so the word after them would become the value.
+_NEVER_VALUES = frozenset({"--dry-run", "--check", "--json", *ANYWHERE})
+
 
 def check_options(root: Any, arguments: Sequence[str], warn: Callable[[str], None]) -> None:
-    """Typer takes any word as an option's value, and keeps only the last of several values."""
-    shared, own = _options(root), _options(_command(root, arguments))
-    options = shared | own
+    """Typer takes any word as an option's value, and keeps only the last of several values.
+
+    Correct scripts rely on both, so most cases only get a warning.
+    """
+    command, shared = _command(root, arguments), _options(root)
+    options = shared | _options(command)
     seen: dict[str, str] = {}
     left = iter(arguments)
     for argument in left:
@@ -22,16 +32,18 @@ def check_options(root: Any, arguments: Sequence[str], warn: Callable[[str], Non
             continue
         if not equals:
             value = next(left, "")
-            # With an empty shell variable, `--key $KEY --dry-run` would be no dry run.
             if (following := value.partition("=")[0]) in (*options, "--help"):
-                raise typer.BadParameter(
-                    f"{name} has no value before {following}; if that is its value, join them by ="
-                )
-        if name in shared or options[name].multiple:
+                advice = "if that is its value, join them by ="
+                if following in _NEVER_VALUES:
+                    raise typer.BadParameter(f"{name} has no value before {following}; {advice}")
+                warn(f"{following} is read as the value of {name}; {advice}")
+        if name == "--tag":
+            name = f"--tag {value.partition('=')[0]}"
+        elif name in shared or options[name].multiple:
             continue
         if seen.get(name) and seen[name] != value:
-            # Wrappers may override defaults, but not drop input or part of a change or a check.
-            if name == "--file" or "--yes" in own or "--check" in own:
+            # Their success would also vouch for the value that was dropped.
+            if command.name == "erase" or "--check" in options:
                 raise typer.BadParameter(f"{name} takes one value; run the command once for each")
             warn(f"{name} takes one value, so only the last is used")
         seen[name] = value

@@ -30,7 +30,7 @@ from cronoq.operations import Scrubbed
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
 
 from .changes import Yes
-from .inputs import required_tags
+from .inputs import pairs
 from .root import FAILED, WRONG, app, session
 
 ROUNDS_MAX = 10
@@ -56,7 +56,7 @@ def erase(
     yes: Yes = False,
 ) -> None:
     """Erase a customer: cancel and delete tasks with their subtasks, schedules and outbox rows."""
-    tags = required_tags(tag)
+    tags = pairs(tag, "--tag")
     # An unset shell variable must not widen the erasure.
     if not (tenant or tags) or len(tenant or ()) > 1 or "" in (*(tenant or ()), *tags.values()):
         raise typer.BadParameter("give one --tenant, or --tag, or both; no value may be empty")

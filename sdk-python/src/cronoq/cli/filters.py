@@ -15,7 +15,7 @@ from cronoq.spec import TaskFilter, TaskStatus
 from cronoq.transport._versions import lacks_call
 
 from .durations import with_units
-from .inputs import instant, required_tags, words
+from .inputs import instant, pairs, words
 from .root import CommandSession, session
 
 MOMENTS = "an age such as 90m, 2h or 7d, a local time such as 12:00, or ISO 8601"
@@ -84,7 +84,7 @@ def task_filter(
         statuses=[words(TaskStatus, one, "--status") for one in status or ()],
         kinds=kind or (),
         keys=key or (),
-        tags=required_tags(tag),
+        tags=pairs(tag, "--tag"),
         tenants=tenant or (),
         schedule=schedule or "",
         text=text or "",

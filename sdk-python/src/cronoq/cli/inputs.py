@@ -145,14 +145,6 @@ def pairs(given: list[str] | None, option: str) -> dict[str, str]:
     return found
 
 
-def required_tags(given: list[str] | None) -> dict[str, str]:
-    """The `--tag` options of a filter, which dropping one would widen."""
-    found = pairs(given, "--tag")
-    if len(found) < len(set(given or ())):
-        raise typer.BadParameter("--tag: all must match, and no task has two values for one name")
-    return found
-
-
 def amounts(given: list[str] | None) -> dict[str, int]:
     """`--resource name=amount` options; without an amount it is one."""
     found: dict[str, int] = {}
