@@ -474,7 +474,14 @@ class Retries(Case):
             assert client.get(handle.id).attempt == attempts
 
     def test_retry_after(self):
-        result = tasks.misbehave.enqueue("later")
+        self.check_retry_in_an_hour("later")
+
+    def test_the_longest_delay_of_a_group_counts(self):
+        """The worker replaces the task's error, which must not lose the other members' delays."""
+        self.check_retry_in_an_hour("both")
+
+    def check_retry_in_an_hour(self, how):
+        result = tasks.misbehave.enqueue(how)
         self.addCleanup(client.cancel, result.id)
         eventually(lambda: result.refresh() or result.errors)
         info = client.get(result.id)

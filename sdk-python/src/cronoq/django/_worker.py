@@ -36,7 +36,7 @@ from cronoq.errors import CronoqError, TooLargeError
 from cronoq.operations import ScheduleInfo
 from cronoq.outcomes import failure_of, with_failure
 from cronoq.steps._lease import Stop
-from cronoq.steps._meaning import meaning_of
+from cronoq.steps._meaning import longest_delay_s, meaning_of
 from cronoq.worker import ChildDeath, Interrupted, RunOptions, WorkerGroup
 from cronoq.worker._group import until_available
 from cronoq.worker._shutdown import run_with_signals
@@ -271,11 +271,15 @@ class DjangoWorkers:
             return Snooze(meant.retry_after_s or 0, meant.message)
         if isinstance(meant, Permanent):
             return with_failure(Permanent(message), failure_of(meant))
-        retry_after = meant.retry_after if isinstance(meant, Retryable) else None
+        retry_after = meant.retry_after_s if isinstance(meant, Retryable) else None
         retries = self._retries(attempt, call)
         is_retried = retries > 0 or isinstance(meant, Retryable)
         if is_retried and not self._is_last(attempt, if_unknown=0 < retries < number):
-            return with_failure(Retryable(message, retry_after=retry_after), failure_of(meant))
+            retry = with_failure(Retryable(message, retry_after=retry_after), failure_of(meant))
+            if (delay_s := longest_delay_s(error)) > (retry_after or 0):
+                # WP-17: as a second error, the delay cannot shorten the backoff of the first.
+                return ExceptionGroup("retry", [retry, Retryable(message, retry_after=delay_s)])
+            return retry
         return with_failure(Permanent(message), failure_of(meant))
 
     def _is_last(self, attempt: Attempt, *, if_unknown: bool) -> bool:

@@ -59,6 +59,7 @@ def misbehave(how):
         "exit": SystemExit(1),
         "cancel": Cancel("not needed"),
         "later": Retryable("busy", retry_after=3600),
+        "both": ExceptionGroup("calls", [Retryable("down", retry_after=60), Snooze(3600)]),
         "snooze": Snooze(3600, "busy"),
     }[how]
 
