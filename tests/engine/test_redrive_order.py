@@ -65,9 +65,9 @@ def test_a_page_ends_before_a_child_whose_parent_is_beyond_it() -> None:
     assert world.status(child) == Status.BLOCKED
 
 
-def test_a_graph_that_fits_no_page_gets_a_warning() -> None:
+def test_a_graph_that_fits_no_page_is_refused() -> None:
     """EN-116: the cursor still advances."""
     world, (child, _) = _cancelled(CLEANUP, PARENT)
     answer = _page(world, 1, dry_run=True)
-    assert answer.next_after == child
+    assert (answer.next_after, answer.refused) == (child, 1)
     assert len(answer.warnings) == 1

@@ -17,7 +17,7 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.api.services import Messages, previews, tenancy
-from cronoq_server.api.services.dry_redrives import DryRedrives
+from cronoq_server.api.services.redrive_runs import RedriveRuns
 from cronoq_server.api.services.redrive_warnings import (
     bulk_warnings,
     detail_before,
@@ -67,7 +67,8 @@ class TaskCalls:
         self._engine = engine
         self._reader = reader
         self._bytes_max = engine.limits.max_message_bytes
-        self._dry_redrives = DryRedrives()
+        self._dry_redrives = RedriveRuns[int]()
+        self._held_back = RedriveRuns[int | bytes]()
 
     # Single tasks
 
@@ -275,6 +276,8 @@ class TaskCalls:
         run, revived = (wanted, rewind, who.pools), None
         if dry_run and action is BulkAction.RETRY:
             revived = self._dry_redrives.take(run, after)
+        call_key = (run, action, dry_run)
+        held_back = self._held_back.peek(call_key, after) or set()
         done = await self._engine.ask(
             BulkResult,
             lambda call: Bulk(
@@ -289,8 +292,13 @@ class TaskCalls:
                 force=force,
                 change=change,
                 revived=revived,
+                held_back=held_back,
             ),
         )
+        self._held_back.take(call_key, after)
+        held_back.update(done.held_back)
+        if held_back and done.next_after:
+            self._held_back.keep(call_key, done.next_after, held_back)
         if revived is not None and done.next_after:
             revived.update(done.revived)
             self._dry_redrives.keep(run, done.next_after, revived)

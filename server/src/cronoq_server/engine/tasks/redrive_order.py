@@ -6,11 +6,31 @@ Pages are in id order, but a batch or an awaited key can give a parent a higher 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 
 from cronoq_server.engine.mutations import StoredTask
-from cronoq_server.engine.sequences.options import sequence_of
+from cronoq_server.engine.sequences.options import name_digest, sequence_of
+
+
+class HeldBack:
+    """The tasks that would run too early, since a page cannot redrive a parent beyond it.
+
+    Attributes:
+        added: The ids of those on this page, and the digests of their sequences.
+    """
+
+    def __init__(self, later_parents: Container[int], earlier: Container[int | bytes]) -> None:
+        self.added: dict[int | bytes, None] = {}
+        self._blockers = (later_parents, earlier, self.added)
+
+    def add_if_early(self, task: StoredTask, parents: set[int]) -> bool:
+        """Holds back a task that follows a later parent, or a task that is held back."""
+        sequence = (name_digest(*sequence_of(task.spec)),) if task.spec.sequence else ()
+        if not any(one in known for one in (*parents, *sequence) for known in self._blockers):
+            return False
+        self.added.update(dict.fromkeys((task.task_id, *sequence)))
+        return True
 
 
 def parents_first(
@@ -20,7 +40,7 @@ def parents_first(
 
     Args:
         page: The tasks, in id order.
-        parents: For each of them, the parents that the call also selects, here or later.
+        parents: For each of them, the parents that the call also selects.
 
     Yields:
         A task; the cursor with which the page may end before it, or 0 inside a group; and whether
@@ -61,5 +81,18 @@ def _sorted(
             awaited[follower].remove(task_id)
             if not awaited[follower]:
                 heappush(ready, follower)
-    # Sequences and reused keys can form cycles, which the redrive itself deals with.
-    yield from (task for task_id, task in group.items() if awaited[task_id])
+    # A reused key can put a parent behind its child in a sequence. The dependency then decides.
+    yield from _depth_first({i: task for i, task in group.items() if awaited[i]}, parents)
+
+
+def _depth_first(
+    unvisited: dict[int, StoredTask], parents: Mapping[int, set[int]]
+) -> Iterator[StoredTask]:
+    """Id order, except that each task's ancestors are moved before it."""
+    stack: list[int | StoredTask] = [*reversed(unvisited)]
+    while stack:
+        top = stack.pop()
+        if isinstance(top, StoredTask):
+            yield top
+        elif top in unvisited:
+            stack += (unvisited.pop(top), *sorted(parents[top], reverse=True))
