@@ -210,6 +210,7 @@ class TestTrees:
                 leases=((high, b"\0h"),),
                 permits=((b"\0p", 2),),
                 released=((5, b"\0r"),),
+                is_deleted=True,
             )
             for n in (1, 2, high)
         ]
