@@ -281,6 +281,25 @@ func TestClient_WorksWithOldServers(t *testing.T) {
 	}
 }
 
+// TestClient_SteadyWaitsLeaveAStreamOpen gives a distant server the time to answer.
+func TestClient_SteadyWaitsLeaveAStreamOpen(t *testing.T) {
+	requests := make(chan []uint64, 24)
+	tasks := &scriptedTasks{waitMany: func(
+		asked *pb.WaitManyRequest, _ func(*pb.TaskResults) error, ctx context.Context,
+	) error {
+		requests <- asked.GetIds()
+		<-ctx.Done()
+		return nil
+	}}
+	client := newTestClient(t, tasks, ClientOptions{})
+	for id := uint64(1); id <= 24; id++ {
+		client.waits.begin(id)
+		if slices.Contains(<-requests, 12) && id != 12 {
+			t.Fatalf("wait %d reopened the pinned stream", id)
+		}
+	}
+}
+
 // TestClient_WaitsShareStreamsAndSurviveBreaks answers over a second stream what the first left.
 func TestClient_WaitsShareStreamsAndSurviveBreaks(t *testing.T) {
 	var opened atomic.Int32

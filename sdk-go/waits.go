@@ -26,6 +26,10 @@ const (
 	targetsPerStream = 10_000
 	// gatherTime is how long new waits gather while all streams are in use.
 	gatherTime = 5 * time.Millisecond
+	// Steady new waits could reopen every stream before its answers arrive. So some joins pin their
+	// stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
+	pinEveryJoins = 8
+	pinForJoins   = 200
 	// The server ends a slice by itself; the call's own limit only guards against one that does not.
 	sliceRoom = 30 * time.Second
 	// singleWaitsMax bounds the calls toward a server that has no shared waits.
@@ -41,9 +45,10 @@ type waiter struct {
 
 // waitStream is one open stream and what it still owes.
 type waitStream struct {
-	targets    map[uint64]struct{}
-	cancel     context.CancelFunc
-	isReplaced bool
+	targets     map[uint64]struct{}
+	cancel      context.CancelFunc
+	isReplaced  bool
+	pinnedUntil uint64
 }
 
 // sharedWaits joins the waits of one client into streams.
@@ -55,6 +60,7 @@ type sharedWaits struct {
 	waiting     map[uint64][]*waiter
 	fresh       map[uint64]struct{}
 	streams     map[*waitStream]struct{}
+	joins       uint64
 	isScheduled bool
 	gathering   *time.Timer
 	isOld       bool // The server has no WaitMany.
@@ -123,7 +129,7 @@ func (w *sharedWaits) openFresh() {
 		w.waitSingly(w.takeFresh())
 	case len(w.streams) < waitStreamsMax:
 		w.isScheduled = false
-		w.open(w.takeFresh())
+		w.open(w.takeFresh(), 0)
 	default:
 		w.gathering = time.AfterFunc(gatherTime, w.joinSmallest)
 	}
@@ -151,9 +157,13 @@ func (w *sharedWaits) joinSmallest() {
 		return
 	}
 	targets := w.takeFresh()
-	if len(w.streams) >= waitStreamsMax {
+	w.joins++
+	unpinned := slices.DeleteFunc(slices.Collect(maps.Keys(w.streams)), func(stream *waitStream) bool {
+		return stream.pinnedUntil > w.joins
+	})
+	if len(unpinned) >= waitStreamsMax {
 		var smallest *waitStream
-		for stream := range w.streams {
+		for _, stream := range unpinned {
 			if smallest == nil || len(stream.targets) < len(smallest.targets) {
 				smallest = stream
 			}
@@ -163,13 +173,17 @@ func (w *sharedWaits) joinSmallest() {
 		maps.Copy(targets, smallest.targets)
 		smallest.cancel()
 	}
-	w.open(targets)
+	var pinnedUntil uint64
+	if w.joins%pinEveryJoins == 0 {
+		pinnedUntil = w.joins + pinForJoins
+	}
+	w.open(targets, pinnedUntil)
 }
 
 // open follows new streams for these targets; the lock is held.
-func (w *sharedWaits) open(targets map[uint64]struct{}) {
+func (w *sharedWaits) open(targets map[uint64]struct{}, pinnedUntil uint64) {
 	for ids := range slices.Chunk(slices.Collect(maps.Keys(targets)), targetsPerStream) {
-		stream := &waitStream{targets: map[uint64]struct{}{}, cancel: func() {}}
+		stream := &waitStream{targets: map[uint64]struct{}{}, cancel: func() {}, pinnedUntil: pinnedUntil}
 		for _, id := range ids {
 			stream.targets[id] = struct{}{}
 		}

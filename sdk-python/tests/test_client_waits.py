@@ -54,6 +54,19 @@ async def test_few_streams_serve_any_number_of_waits(
     assert list(range(1, 13)) == [found.id for found in await asyncio.gather(*waits)]
 
 
+async def test_steady_waits_leave_a_stream_open(
+    server: ScriptedServer, client: Client, results: Results
+) -> None:
+    """Reopening all streams in turn would lose every answer of a distant server."""
+    waits = []
+    for number in range(1, 25):
+        waits.append(asyncio.create_task(client.wait(number)))
+        await results.asked.acquire()
+    await results.end(*(result(n) for n in range(1, 25)))
+    await asyncio.gather(*waits)
+    assert sum(12 in request.ids for request in server.requests("WaitMany")) == 1
+
+
 async def test_a_wait_survives_a_broken_stream(client: Client, results: Results) -> None:
     """Across a failover, say."""
     results.failures = [

@@ -591,6 +591,16 @@ describe("waits", () => {
     await soon(Promise.all(waits));
   });
 
+  it("that begin steadily leave a stream open for a distant server's answers", async () => {
+    const waits: Promise<unknown>[] = [];
+    for (let id = 1n; id <= 24n; id += 1n) {
+      waits.push(client.result(id));
+      await results.opened.take();
+    }
+    await Promise.allSettled([...waits, client.close()]);
+    assert.equal(results.asked.filter((ids) => ids.includes(12n)).length, 1);
+  });
+
   it("survive a broken stream, and the end of a slice", async () => {
     const wait = client.result(1n);
     (await results.opened.take()).put(undefined);

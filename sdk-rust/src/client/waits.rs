@@ -28,6 +28,10 @@ const STREAMS_MAX: usize = 4;
 const TARGETS_PER_STREAM: usize = 10_000;
 /// How long new waits gather while all streams are in use.
 const GATHER: Duration = Duration::from_millis(5);
+/// Steady new waits could reopen every stream before its answers arrive. So some joins pin their
+/// stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
+const PIN_EVERY_JOINS: u64 = 8;
+const PIN_FOR_JOINS: u64 = 200;
 /// Single waits at a time toward a server that has no shared ones.
 const SINGLE_MAX: usize = 256;
 
@@ -37,6 +41,7 @@ type Reply = oneshot::Sender<Result<TaskResult>>;
 struct Stream {
     targets: HashSet<u64>,
     replaced: CancellationToken,
+    pinned_until: u64,
 }
 
 #[derive(Default)]
@@ -47,6 +52,7 @@ struct State {
     /// Cut short when a stream becomes free.
     gathering: CancellationToken,
     numbers: u64,
+    joins: u64,
     /// The server has no `WaitMany`.
     is_old: bool,
 }
@@ -239,24 +245,32 @@ impl SharedWaits {
             self.wait_singly(targets);
             return;
         }
-        if state.streams.len() >= STREAMS_MAX {
-            let by_size = state.streams.iter().min_by_key(|(_, stream)| stream.targets.len());
+        let is_join = state.streams.len() >= STREAMS_MAX;
+        state.joins += u64::from(is_join);
+        let joins = state.joins;
+        let unpinned = state.streams.iter().filter(|(_, stream)| stream.pinned_until <= joins);
+        if unpinned.clone().count() >= STREAMS_MAX {
+            let by_size = unpinned.min_by_key(|(_, stream)| stream.targets.len());
             let smallest = by_size.map(|(number, _)| *number);
             if let Some(stream) = smallest.and_then(|number| state.streams.remove(&number)) {
                 stream.replaced.cancel();
                 targets.extend(stream.targets);
             }
         }
-        self.open(&mut state, targets);
+        let is_pinned = is_join && joins.is_multiple_of(PIN_EVERY_JOINS);
+        self.open(&mut state, targets, if is_pinned { joins + PIN_FOR_JOINS } else { 0 });
     }
 
-    fn open(self: &Arc<Self>, state: &mut State, targets: HashSet<u64>) {
+    fn open(self: &Arc<Self>, state: &mut State, targets: HashSet<u64>, pinned_until: u64) {
         let targets: Vec<u64> = targets.into_iter().collect();
         for part in targets.chunks(TARGETS_PER_STREAM) {
             let number = state.number();
             let replaced = CancellationToken::new();
-            let stream =
-                Stream { targets: part.iter().copied().collect(), replaced: replaced.clone() };
+            let stream = Stream {
+                targets: part.iter().copied().collect(),
+                replaced: replaced.clone(),
+                pinned_until,
+            };
             state.streams.insert(number, stream);
             let this = Arc::clone(self);
             self.spawn(async move {

@@ -26,6 +26,10 @@ const STREAMS_MAX = 4;
 const TARGETS_PER_STREAM = 10_000;
 // How long new waits gather while all streams are in use.
 const GATHER_MS = 5;
+// Steady new waits could reopen every stream before its answers arrive. So some joins pin their
+// stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
+const PIN_EVERY_JOINS = 8;
+const PIN_FOR_JOINS = 200;
 // The server ends a slice by itself; the call's own limit only guards against one that does not.
 const SLICE_ROOM_MS = 30_000;
 // Single waits at a time toward a server that has no shared ones.
@@ -43,7 +47,10 @@ class Stream {
   call: ServerStream<TaskResults> | undefined;
   isReplaced = false;
 
-  constructor(readonly targets: Set<bigint>) {}
+  constructor(
+    readonly targets: Set<bigint>,
+    readonly pinnedUntil: number,
+  ) {}
 }
 
 /** How reading one stream went: whether the next should back off, and what went wrong. */
@@ -61,6 +68,7 @@ export class SharedWaits {
   readonly #streams = new Set<Stream>();
   #timer: NodeJS.Timeout | undefined;
   #isScheduled = false;
+  #joins = 0;
   #knowsMany = true;
   readonly #singles: bigint[] = [];
   #singlesBegun = 0;
@@ -150,8 +158,10 @@ export class SharedWaits {
   #joinSmallest(): void {
     this.#timer = undefined;
     const targets = this.#takeFresh();
-    if (this.#streams.size >= STREAMS_MAX) {
-      const [smallest] = [...this.#streams].sort((a, b) => a.targets.size - b.targets.size);
+    this.#joins += 1;
+    const unpinned = [...this.#streams].filter((stream) => stream.pinnedUntil <= this.#joins);
+    if (unpinned.length >= STREAMS_MAX) {
+      const [smallest] = unpinned.sort((a, b) => a.targets.size - b.targets.size);
       if (smallest !== undefined) {
         smallest.isReplaced = true;
         this.#streams.delete(smallest);
@@ -159,12 +169,16 @@ export class SharedWaits {
         smallest.call?.cancel();
       }
     }
-    this.#openStreams(targets);
+    const isPinned = this.#joins % PIN_EVERY_JOINS === 0;
+    this.#openStreams(targets, isPinned ? this.#joins + PIN_FOR_JOINS : 0);
   }
 
-  #openStreams(targets: readonly bigint[]): void {
+  #openStreams(targets: readonly bigint[], pinnedUntil = 0): void {
     for (let start = 0; start < targets.length; start += TARGETS_PER_STREAM) {
-      const stream = new Stream(new Set(targets.slice(start, start + TARGETS_PER_STREAM)));
+      const stream = new Stream(
+        new Set(targets.slice(start, start + TARGETS_PER_STREAM)),
+        pinnedUntil,
+      );
       this.#streams.add(stream);
       void this.#follow(stream);
     }

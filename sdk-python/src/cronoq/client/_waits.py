@@ -30,6 +30,10 @@ STREAMS_MAX = 4
 TARGETS_PER_STREAM = 10_000
 # How long new waits gather while all streams are in use, seconds.
 GATHER_S = 0.005
+# Steady new waits could reopen every stream before its answers arrive. So some joins pin their
+# stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
+PIN_EVERY_JOINS = 8
+PIN_FOR_JOINS = 200
 # The server ends a slice by itself; the call's own limit only guards against one that does not.
 SLICE_ROOM_S = 30.0
 # Single waits at a time toward a server that has no shared ones.
@@ -48,10 +52,11 @@ class _Waiter(asyncio.Future[None]):
 class _Stream:
     """One open stream and what it still owes."""
 
-    __slots__ = ("call", "is_replaced", "targets")
+    __slots__ = ("call", "is_replaced", "pinned_until", "targets")
 
-    def __init__(self, targets: set[int]) -> None:
+    def __init__(self, targets: set[int], pinned_until: int) -> None:
         self.targets = targets
+        self.pinned_until = pinned_until
         self.call: ServerStream[tasks_pb2.TaskResults] | None = None
         self.is_replaced = False
 
@@ -68,6 +73,7 @@ class SharedWaits:
         self._fresh: set[int] = set()
         self._streams: set[_Stream] = set()
         self._timer: asyncio.Handle | None = None
+        self._joins = 0
         self._knows_many = True
         self._is_checking_clock = False
         self._singles = asyncio.Semaphore(SINGLE_MAX)
@@ -136,19 +142,22 @@ class SharedWaits:
     def _join_smallest(self) -> None:
         self._timer = None
         targets = self._take_fresh()
-        if len(self._streams) >= STREAMS_MAX:
-            smallest = min(self._streams, key=lambda stream: len(stream.targets))
+        self._joins += 1
+        unpinned = [stream for stream in self._streams if stream.pinned_until <= self._joins]
+        if len(unpinned) >= STREAMS_MAX:
+            smallest = min(unpinned, key=lambda stream: len(stream.targets))
             smallest.is_replaced = True
             self._streams.discard(smallest)
             targets |= smallest.targets
             if smallest.call is not None:
                 smallest.call.cancel()
-        self._open(targets)
+        is_pinned = self._joins % PIN_EVERY_JOINS == 0
+        self._open(targets, self._joins + PIN_FOR_JOINS if is_pinned else 0)
 
-    def _open(self, targets: set[int]) -> None:
+    def _open(self, targets: set[int], pinned_until: int = 0) -> None:
         ordered = list(targets)
         for start in range(0, len(ordered), TARGETS_PER_STREAM):
-            stream = _Stream(set(ordered[start : start + TARGETS_PER_STREAM]))
+            stream = _Stream(set(ordered[start : start + TARGETS_PER_STREAM]), pinned_until)
             self._streams.add(stream)
             self._spawn(self._follow(stream))
 

@@ -370,6 +370,19 @@ async fn results_are_decoded_or_say_why_not() {
     assert_eq!(gone.kind(), ErrorKind::OutputUnavailable);
 }
 
+/// Reopening all streams in turn would lose every answer of a distant server.
+#[tokio::test]
+async fn steady_waits_leave_a_stream_open() {
+    let server = ScriptedServer::start().await;
+    let client = client_of(&server);
+    for id in 1..=24_u64 {
+        server.reply("wait_many", Ok(endless::<proto::TaskResults>(Vec::new())));
+        let client = client.clone();
+        tokio::spawn(async move { client.wait(id).await });
+        assert_eq!(soon(first_wait(&server)).await.ids.contains(&12), id == 12);
+    }
+}
+
 /// A wait by key finds the id first; a wait that takes too long says so.
 #[tokio::test]
 async fn waits_take_keys_and_timeouts() {
