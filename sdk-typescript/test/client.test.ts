@@ -597,7 +597,8 @@ describe("waits", () => {
       waits.push(client.result(id));
       await results.opened.take();
     }
-    await Promise.allSettled([...waits, client.close()]);
+    client.close();
+    await Promise.allSettled(waits);
     assert.equal(results.asked.filter((ids) => ids.includes(12n)).length, 1);
   });
 
