@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from cronoq_server.config import FiguresConfig
-from cronoq_server.engine import SECOND, PoolView
+from cronoq_server.engine import SECOND, PoolView, Status
+from cronoq_server.engine.events import SlotsSet
 from cronoq_server.figures import intervals, sqlite
 from cronoq_server.figures.archive import DAY, Archive, Window
 from cronoq_server.figures.backlog import outlook
@@ -22,6 +23,7 @@ from cronoq_server.figures.sqlite import SqliteRows
 from cronoq_server.figures.times import Times
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.stores.base import Unavailable
+from tests.engine.harness import World, spec
 
 NOW = 20_000 * DAY + 1234
 
@@ -181,6 +183,30 @@ def test_tasks_that_cannot_start_do_not_drain(unstartable, paused, busy, expecte
     pool = PoolView("pool", 5, busy, 0, (), 1, 0, 0, 0, (), False, 0, **counts)
     found = outlook(pool, Sample(10, 120 * SECOND), [Sample(70, 60 * SECOND)], 1, True)
     assert (found.trend, found.drained_in_s) == expected
+
+
+def test_a_pool_is_stalled_while_its_tasks_wait_for_a_webhook():
+    """The probing task runs, backs off and is ready anew, so its wait is always short."""
+    world = World()
+
+    def trend():
+        (pool,) = world.snapshot().pools
+        return outlook(pool, Sample(pool.by_status[Status.READY], world.wall), [], 0, True).trend
+
+    webhook = world.join()
+    world.step(SlotsSet(webhook, 0, "refused"))
+    assert trend() == "keeping_up"
+    task = world.add(spec())
+    assert (world.status(task), trend()) == (Status.READY, "stalled")
+    world.step(SlotsSet(webhook, 1, "refused"))
+    assert (world.status(task), trend()) == (Status.RUNNING, "stalled")
+    world.fail(webhook, retry_after=SECOND)
+    assert (world.status(task), trend()) == (Status.RETRYING, "stalled")
+    world.step(SlotsSet(webhook, 1))
+    assert trend() == "keeping_up"
+    world.step(SlotsSet(webhook, 0, "refused"))
+    world.join()
+    assert trend() == "keeping_up"
 
 
 async def test_durable_writes_to_the_file_survive_a_power_loss(tmp_path, monkeypatch):

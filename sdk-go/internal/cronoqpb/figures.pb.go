@@ -1074,7 +1074,8 @@ type Backlog struct {
 	// The pool.
 	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
 	// One of `keeping_up` (no ready task has waited for ten seconds), `draining`, `steady`, `growing`,
-	// `stalled` (no attempt runs, or has started for a minute), `paused` and `unknown` (too few samples).
+	// `stalled` (no attempt runs, or has started for a minute, or the webhook is down), `paused` and
+	// `unknown` (too few samples).
 	Trend string `protobuf:"bytes,2,opt,name=trend,proto3" json:"trend,omitempty"`
 	// Tasks that are ready.
 	Ready uint64 `protobuf:"varint,3,opt,name=ready,proto3" json:"ready,omitempty"`

@@ -342,7 +342,8 @@ pub struct Backlog {
     #[prost(string, tag="1")]
     pub pool: ::prost::alloc::string::String,
     /// One of `keeping_up` (no ready task has waited for ten seconds), `draining`, `steady`, `growing`,
-    /// `stalled` (no attempt runs, or has started for a minute), `paused` and `unknown` (too few samples).
+    /// `stalled` (no attempt runs, or has started for a minute, or the webhook is down), `paused` and
+    /// `unknown` (too few samples).
     #[prost(string, tag="2")]
     pub trend: ::prost::alloc::string::String,
     /// Tasks that are ready.

@@ -598,7 +598,8 @@ class Backlog(_message.Message):
     """The pool."""
     trend: _builtins.str
     """One of `keeping_up` (no ready task has waited for ten seconds), `draining`, `steady`, `growing`,
-    `stalled` (no attempt runs, or has started for a minute), `paused` and `unknown` (too few samples).
+    `stalled` (no attempt runs, or has started for a minute, or the webhook is down), `paused` and
+    `unknown` (too few samples).
     """
     ready: _builtins.int
     """Tasks that are ready."""

@@ -410,6 +410,8 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     """Ready tasks that no free slot would start."""
     of_paused_kinds: int = 0
     """Those of them whose kind is paused."""
+    is_down: bool = False
+    """Whether only a webhook that is down could start its tasks."""
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):

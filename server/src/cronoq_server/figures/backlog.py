@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from cronoq_server.engine import SECOND, PoolView
+from cronoq_server.engine import SECOND, PoolView, Status
 from cronoq_server.figures.intervals import Sample
 
 LOOKS_BACK_S: Final = 300
@@ -51,6 +51,8 @@ def outlook(
     startable = now.ready - pool.unstartable
     if pool.paused or 0 < now.ready == pool.of_paused_kinds:
         trend = Trend.PAUSED
+    elif pool.is_down and (now.ready or pool.busy or pool.by_status[Status.RETRYING]):
+        trend = Trend.STALLED  # probes start attempts and renew waits, but are no progress
     elif pool.oldest_ready_at is None or now.at - pool.oldest_ready_at < KEEPS_UP_WITHIN:
         trend = Trend.KEEPING_UP
     elif not pool.busy and not (has_started and pool.capacity and startable):

@@ -227,7 +227,8 @@ export interface Backlog {
   pool: string;
   /**
    * One of `keeping_up` (no ready task has waited for ten seconds), `draining`, `steady`, `growing`,
-   * `stalled` (no attempt runs, or has started for a minute), `paused` and `unknown` (too few samples).
+   * `stalled` (no attempt runs, or has started for a minute, or the webhook is down), `paused` and
+   * `unknown` (too few samples).
    */
   trend: string;
   /** Tasks that are ready. */

@@ -400,6 +400,8 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         snoozed=len(pool.snoozed),
         unstartable=unstartable,
         of_paused_kinds=of_paused_kinds,
+        is_down=bool(state.workers.outage_of(name))
+        and all(s.outage or not s.granted for s in sessions),
     )
 
 
