@@ -3,6 +3,7 @@
 import pytest
 
 from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter, TaskSpec
+from cronoq_server.api.services import redrive_runs
 from tests.api.conftest import serving
 
 JOBS = TaskFilter(kinds=("job",))
@@ -65,3 +66,41 @@ async def test_a_replaced_parent_goes_before_the_child_in_its_sequence():
         await _cancelled(client, parent)
         assert await _redrive(client, 10) == (2, 0)
         assert await _statuses(client) == ["BLOCKED", "READY"]
+
+
+async def test_a_page_that_is_sent_again_refuses_the_same_tasks():
+    """EN-116: its answer may have been lost, or two callers may do the same."""
+    async with serving() as edge, Client(str(edge.server.address)) as client:
+        await _cancelled(client, _job("child", "parent"), _job("last", "child"), _job("parent"))
+        after = (await client.redrive_many(JOBS, limit=1)).next_after
+        for _ in range(2):
+            assert (await client.redrive_many(JOBS, limit=1, after=after)).refused == 1
+
+
+async def test_an_abandoned_call_refuses_nothing_in_its_repeat():
+    """EN-116: both have the same filter and cursors."""
+    async with serving() as edge, Client(str(edge.server.address)) as client:
+        await _cancelled(client, _job("child", "parent", "s"), _job("x", "", "s"), _job("parent"))
+        await client.redrive_many(JOBS, limit=1)
+        await client.redrive("parent")
+        assert await _redrive(client, 1) == (2, 0)
+
+
+async def test_too_many_refused_tasks_start_no_follower(monkeypatch):
+    """EN-116: without their ids, all that may follow one are refused."""
+    monkeypatch.setattr(redrive_runs, "TASKS_MAX", 1)
+    async with serving() as edge, Client(str(edge.server.address)) as client:
+        followers = _job("grandchild", "child"), _job("next", sequence="s")
+        await _cancelled(client, _job("child", "parent", "s"), *followers, _job("parent"))
+        assert await _redrive(client, 1) == (4, 3)
+        assert await _redrive(client, 1) == (3, 0)
+
+
+async def test_other_calls_do_not_displace_the_refused_tasks():
+    """EN-116: previews that stop after one page add up."""
+    async with serving() as edge, Client(str(edge.server.address)) as client:
+        await _cancelled(client, _job("child", "parent"), _job("last", "child"), _job("parent"))
+        after = (await client.redrive_many(JOBS, limit=1)).next_after
+        for other in range(redrive_runs.RUNS_MAX):
+            await client.redrive_many(TaskFilter(kinds=("job", f"k{other}")), limit=1, dry_run=True)
+        assert (await client.redrive_many(JOBS, limit=1, after=after)).refused == 1

@@ -231,7 +231,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
         revived: In their place, if known: all tasks that earlier pages would have made live.
         later_parents: For `RETRY`: the ids of `parents` that later pages will match.
-        held_back: For `RETRY`: the `BulkResult.held_back` of earlier pages.
+        held_back: For `RETRY`: the `BulkResult.held_back` of earlier pages; None = too many.
     """
 
     call: int
@@ -252,7 +252,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     earlier_parents: frozenset[int] = frozenset()
     revived: set[int] | None = None
     later_parents: frozenset[int] = frozenset()
-    held_back: set[int | bytes] | None = None
+    held_back: frozenset[int | bytes] | None = frozenset()
 
 
 class Reschedule(msgspec.Struct, frozen=True, gc=False):

@@ -17,7 +17,7 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.api.services import Messages, previews, tenancy
-from cronoq_server.api.services.redrive_runs import RedriveRuns
+from cronoq_server.api.services.redrive_runs import DryRedrives, HeldBackPages
 from cronoq_server.api.services.redrive_warnings import (
     bulk_warnings,
     detail_before,
@@ -67,8 +67,8 @@ class TaskCalls:
         self._engine = engine
         self._reader = reader
         self._bytes_max = engine.limits.max_message_bytes
-        self._dry_redrives = RedriveRuns[int]()
-        self._held_back = RedriveRuns[int | bytes]()
+        self._dry_redrives = DryRedrives()
+        self._held_back = HeldBackPages()
 
     # Single tasks
 
@@ -277,7 +277,7 @@ class TaskCalls:
         if dry_run and action is BulkAction.RETRY:
             revived = self._dry_redrives.take(run, after)
         call_key = (run, action, dry_run)
-        held_back = self._held_back.peek(call_key, after) or set()
+        held_back = self._held_back.before(call_key, after)
         done = await self._engine.ask(
             BulkResult,
             lambda call: Bulk(
@@ -295,10 +295,9 @@ class TaskCalls:
                 held_back=held_back,
             ),
         )
-        self._held_back.take(call_key, after)
-        held_back.update(done.held_back)
-        if held_back and done.next_after:
-            self._held_back.keep(call_key, done.next_after, held_back)
+        if held_back is not None and done.held_back:
+            held_back = held_back.union(done.held_back)
+        self._held_back.advance(call_key, after, done.next_after, held_back)
         if revived is not None and done.next_after:
             revived.update(done.revived)
             self._dry_redrives.keep(run, done.next_after, revived)

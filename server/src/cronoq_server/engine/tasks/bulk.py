@@ -182,11 +182,18 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         if stored.spec.starter:
             subtasks += 1
             continue
+        if event.held_back is None and (stored.spec.dependencies or stored.spec.sequence):
+            roots, refused = roots + 1, refused + 1
+            warnings.add(
+                "too many tasks wait for parents on later pages, so all further tasks with a "
+                "dependency or a sequence are refused; redrive those parents first"
+            )
+            continue
         if held_back.add_if_early(stored, parents[stored.task_id]):
             roots, refused = roots + 1, refused + 1
             warnings.add(
                 "some tasks are refused because they must wait for a parent on a later page; "
-                "redrive them once that parent has been redriven"
+                "redrive that parent first, or leave it out of the filter"
             )
             continue
         if_accepted = list(warnings_before(state, event, stored))
