@@ -302,7 +302,8 @@ def delete(
     here = session(context)
     _require_one(task, chosen)
     if task is None:
-        pages, refusal = _bulk(BulkAction.DELETE), "live tasks depend on them"
+        pages = _bulk(BulkAction.DELETE)
+        refusal = "live tasks depend on them, or their outbox rows may remain"
         _change_all(here, pages, "deleted", chosen, yes, dry_run=dry_run, refusal=refusal)
         return
     if dry_run:
@@ -329,8 +330,8 @@ def _preview(
     found = here.run(lambda client: client.get(named))
     has_ended = found.status >= TaskStatus.SUCCEEDED
     matches = has_ended == needs_end
-    is_refused = matches and needs_end and here.run(lambda client: _has_live_child(client, found))
-    reason = "a live task depends on it"
+    is_refused = matches and needs_end and here.run(lambda client: _must_stay(client, found))
+    reason = "a live task depends on it, or its outbox row may remain"
     if found.compensating and not (needs_end or releases):
         is_refused, reason = True, "it is already compensating"
     if if_ended and not has_ended:
@@ -350,7 +351,7 @@ def _preview(
     raise typer.Exit(0 if (matches or releases) and not is_refused else FAILED)
 
 
-async def _has_live_child(client: Client, ended: TaskInfo) -> bool:
+async def _must_stay(client: Client, ended: TaskInfo) -> bool:
     """Asks for a page of only this task, since its detail does not list all children."""
     wanted = TaskFilter(pools=[ended.pool], statuses=[ended.status])
     page = await client.bulk(BulkAction.DELETE, wanted, after=ended.id - 1, limit=1, dry_run=True)

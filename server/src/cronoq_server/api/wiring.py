@@ -122,14 +122,14 @@ def build_api(
         tracing: Records what happens to traced tasks; None = tracing is off.
     """
     engine, reader = EngineClient(limits, leader, tracing), SpecReader(limits, pools)
-    tasks, operators = TaskCalls(engine, reader), OperatorCalls(engine, reader)
+    rows = RowAdmission(engine, reader, pools, sharding[0].topology if sharding else None)
+    outboxes = Outboxes(rows)
+    tasks, operators = TaskCalls(engine, reader, outboxes), OperatorCalls(engine, reader)
     feeds, shards = Feeds(), None
     if sharding is not None:
         get_task = Method(calls.GET.name, tasks.get)
         get_schedule = Method(calls.GET_RECURRING.name, operators.get_schedule)
         shards = ShardClient(*sharding, engine, reader, get_task, get_schedule)
-    rows = RowAdmission(engine, reader, pools, shards.topology if shards else None)
-    outboxes = Outboxes(rows)
     lookup = KeyLookup(outboxes, engine, reader)
     figures = FigureCalls(engine)
     inner = Backend(

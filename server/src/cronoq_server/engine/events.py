@@ -227,6 +227,8 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         rewind: For `RETRY`: where each task continues.
         force: For `CANCEL`: whether compensations are skipped.
         selected: For live tasks: the page's ids, if its text was looked for in evicted messages.
+            For `DELETE`: if given, other tasks do not match.
+        kept: For `DELETE`: the ids of tasks to refuse.
         change: For `RESCHEDULE`: what changes.
         earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
         revived: In their place, if known: all tasks that earlier pages would have made live.
@@ -248,6 +250,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     rewind: Rewind | None = None
     force: bool = False
     selected: tuple[int, ...] | None = None
+    kept: frozenset[int] = frozenset()
     change: Rescheduling | None = None
     earlier_parents: frozenset[int] = frozenset()
     revived: set[int] | None = None

@@ -8,6 +8,7 @@ changes session settings while it looks them up.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
@@ -55,6 +56,7 @@ STORE_FOLLOWS_S: Final = 30.0
 BATCH_BYTES: Final = 4 << 20
 """A batch ends with the row that exceeds this."""
 NAMES_AT_ONCE: Final = 1000
+GENERATED_KEY: Final = re.compile(r"ob-[0-9a-f]+-[0-9a-f]{13,14}-[0-9a-f]+")
 
 _WRITTEN_AT: Final = "(extract(epoch FROM at) * 1e6)::bigint * 1000"
 _AGE: Final = "greatest(0, extract(epoch FROM clock_timestamp() - at) * 1e9)::bigint"
@@ -397,6 +399,19 @@ class Database:
     async def find(self, keys: Collection[str]) -> list[Entry]:
         """For each key its first waiting row, or else its newest refused one."""
         return [Entry(*record) for record in await self._fetch(_FIND, await self._storable(keys))]
+
+    async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
+        """Key and `written_at` of all waiting rows with these keys; no crash brings others back."""
+        query = f"SELECT key, {_WRITTEN_AT} FROM cronoq_outbox.tasks WHERE key = ANY($1::text[])"
+        storable = await self._storable(keys)
+
+        async def read(connection: Connection) -> list[tuple[str, int]]:
+            await connection.execute(_BEGIN_INDEXED)
+            records = await connection.fetch(query, storable)
+            await self._flush(connection)
+            return [(key, written_at) for key, written_at in records]
+
+        return await self._run(read)
 
     async def withdraw(self, entry: Entry) -> bool:
         """Deletes the waiting rows that would become this entry's task."""

@@ -73,6 +73,11 @@ class Outboxes:
         self._store_created = ""
         self._stopping: set[asyncio.Task[Any]] = set()
 
+    @property
+    def are_configured(self) -> bool:
+        """Whether there are any, even if they do not run yet."""
+        return bool(self._configs)
+
     def configure(self, configs: Sequence[OutboxConfig]) -> None:
         """Starts, stops and restarts relays to match; unchanged ones go on."""
         self._configs = configs

@@ -7,7 +7,6 @@ the engine afterwards cannot miss a key.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Collection
 from typing import Final, NamedTuple, TypeAlias
 
@@ -19,7 +18,7 @@ from cronoq_server.api.outbox.admission import parent_keys
 from cronoq_server.api.services import tenancy
 from cronoq_server.api.services.outboxes import unreachable
 from cronoq_server.engine import ErrorReason, Refusal, TaskSpec
-from cronoq_server.outbox.database import Entry
+from cronoq_server.outbox.database import GENERATED_KEY, Entry
 from cronoq_server.outbox.registry import Outbox, Outboxes
 
 HOLD_S: Final = 1.0
@@ -27,7 +26,6 @@ HOLD_S: Final = 1.0
 
 _POLL_MIN_S: Final = 0.005
 _POLL_MAX_S: Final = 0.2
-_GENERATED_KEY: Final = re.compile(r"ob-[0-9a-f]+-[0-9a-f]{13,14}-[0-9a-f]+")
 
 
 class Waiting(NamedTuple):
@@ -66,7 +64,7 @@ class KeyLookup:
         for outbox, entries in zip(outboxes, answers, strict=True):
             name = outbox.config.name
             if entries is None:
-                for key in filter(_GENERATED_KEY.fullmatch, keys):
+                for key in filter(GENERATED_KEY.fullmatch, keys):
                     found.setdefault(key, unreachable(name))
             for entry in entries or ():
                 is_own = who.tenant in (None, outbox.config.tenant or entry.tenant)

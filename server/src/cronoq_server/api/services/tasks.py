@@ -32,6 +32,7 @@ from cronoq_server.engine import (
     Delete,
     Done,
     Duration,
+    ErrorReason,
     Get,
     GetJournal,
     JournalView,
@@ -45,6 +46,8 @@ from cronoq_server.engine import (
     TaskFilter,
     TaskRef,
 )
+from cronoq_server.outbox.deletion import kept_by_rows
+from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.runtime.forgotten import forgotten_among
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.watchers import WatchStream
@@ -63,9 +66,10 @@ SEARCH_FOR_S = 0.02
 class TaskCalls:
     """`cronoq.v1.Tasks`, and the plain calls of `cronoq.v1.Workers`."""
 
-    def __init__(self, engine: EngineClient, reader: SpecReader) -> None:
+    def __init__(self, engine: EngineClient, reader: SpecReader, outboxes: Outboxes) -> None:
         self._engine = engine
         self._reader = reader
+        self._outboxes = outboxes
         self._bytes_max = engine.limits.max_message_bytes
         self._dry_redrives = DryRedrives()
         self._held_back = HeldBackPages()
@@ -145,6 +149,14 @@ class TaskCalls:
     async def delete(self, request: tasks_pb2.DeleteRequest) -> tasks_pb2.DeleteResponse:
         """Deletes an ended task."""
         who, task_id = await self._own_id(request.task)
+        if self._outboxes.are_configured:
+            task = await self._engine.get(task_id, who.pools)
+            if await kept_by_rows(self._outboxes, {task_id: task.spec}):
+                text = (
+                    f"the row of task {task_id} may still be in an outbox, and would create the "
+                    "task again; see `cronoq outbox`"
+                )
+                raise Refused(Refusal(ErrorReason.NOT_TERMINAL, text))
         done = await self._engine.ask(Done, lambda call: Delete(call, task_id, who.pools))
         audit.record(who, Operation.DELETE, task=task_id)
         return tasks_pb2.DeleteResponse(deleted=done.changed)
@@ -278,8 +290,8 @@ class TaskCalls:
             revived = self._dry_redrives.take(run, after)
         call_key = (run, action, dry_run)
         held_back = self._held_back.before(call_key, after)
-        done = await self._engine.ask(
-            BulkResult,
+        done = await self._ask_bulk(
+            action,
             lambda call: Bulk(
                 call,
                 wanted,
@@ -319,6 +331,20 @@ class TaskCalls:
             repeated_steps=done.repeated_steps,
             warnings=await bulk_warnings(self._engine, who, wanted, done),
         )
+
+    async def _ask_bulk(self, action: BulkAction, event: Callable[[int], Bulk]) -> BulkResult:
+        """With outboxes, a deletion covers only the tasks whose rows it has looked for."""
+        if action is not BulkAction.DELETE or not self._outboxes.are_configured:
+            return await self._engine.ask(BulkResult, event)
+        page = await self._engine.ask(BulkResult, lambda call: replace(event(call), dry_run=True))
+        specs = dict(page.specs)
+        kept = await kept_by_rows(self._outboxes, specs)
+        done = await self._engine.ask(
+            BulkResult, lambda call: replace(event(call), selected=tuple(specs), kept=kept)
+        )
+        # Tasks that ended or were deleted in between have moved the page's end.
+        following = min(filter(None, (page.next_after, done.next_after)), default=0)
+        return replace(done, next_after=following)
 
     def _own_filter(
         self, message: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter

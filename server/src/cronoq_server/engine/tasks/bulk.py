@@ -133,6 +133,8 @@ def _await_next_page(unit: UnitOfWork, fence: Fence) -> None:
 def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     state, wanted = unit.state, within(event.filter, event.scope)
     matched = changed = refused = 0
+    selected = None if event.selected is None else set(event.selected)
+    specs = []
     for stored in event.found or ():
         task_id, change = stored.task_id, stored.change
         if change is None or task_id in state.tasks.live or task_id in state.tasks.deleted:
@@ -142,8 +144,12 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
             continue  # redriven and ended again since the look-up
         if not passes(stored.spec, change.status, wanted, change.message, change.at):
             continue
+        if selected is not None and task_id not in selected:
+            continue
         matched += 1
-        if task_id in state.graph.pinned:
+        if event.dry_run:
+            specs.append((task_id, stored.spec))
+        if task_id in state.graph.pinned or task_id in event.kept:
             refused += 1
             continue
         if event.dry_run:
@@ -153,7 +159,7 @@ def _delete_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
             forget_task(state, ended)
         delete_stored(unit, task_id)
         changed += 1
-    return BulkResult(matched, changed, event.found_next, refused=refused)
+    return BulkResult(matched, changed, event.found_next, refused=refused, specs=tuple(specs))
 
 
 def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
