@@ -74,6 +74,8 @@ async fn connect(
         .http2_keep_alive_interval(options.keepalive.interval)
         .keep_alive_timeout(options.keepalive.timeout)
         .keep_alive_while_idle(true)
+        // Late answers to dropped calls count as errors, and 1024 would close the connection.
+        .http2_max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     if endpoint.is_encrypted {

@@ -4,7 +4,8 @@ use std::future::poll_fn;
 
 use h2::server::SendResponse;
 use prost::bytes::Bytes;
-use tokio::net::TcpListener;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tonic::codegen::http::{HeaderMap, Response};
 
@@ -107,5 +108,49 @@ async fn only_a_missing_status_makes_an_answer_cut_off() {
         let (answer, _stream) = tokio::join!(soon(submit), answering);
         let error = answer.unwrap_err();
         assert_eq!((error.kind(), error.executed()), (kind, None), "{key}");
+    }
+}
+
+/// Skips to the next frame of a type, and returns its stream's id.
+async fn next_frame(socket: &mut TcpStream, kind: u8) -> [u8; 4] {
+    loop {
+        let mut head = [0; 9];
+        soon(socket.read_exact(&mut head)).await.expect("an open connection");
+        let mut body = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        socket.read_exact(&mut body).await.unwrap();
+        if head[3] == kind {
+            return head[5..].try_into().unwrap();
+        }
+    }
+}
+
+/// The frames are written by hand, since h2 sends no answer once it has read the reset.
+#[tokio::test]
+async fn late_answers_to_dropped_calls_keep_the_connection() {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const END_HEADERS: u8 = 4;
+    const STATUS_200: u8 = 0x88;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    let client = Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap();
+    let begin = || {
+        let client = client.clone();
+        tokio::spawn(async move { client.get(1).await })
+    };
+    let mut call = begin();
+    let mut socket = soon(listener.accept()).await.unwrap().0;
+    socket.set_nodelay(true).unwrap();
+    let mut preface = [0; 24];
+    socket.read_exact(&mut preface).await.unwrap();
+    socket.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]).await.unwrap();
+    for _ in 0..1500 {
+        let id = next_frame(&mut socket, HEADERS).await;
+        call.abort();
+        while next_frame(&mut socket, RESET).await != id {}
+        let answer = [&[0, 0, 1, HEADERS, END_HEADERS][..], &id, &[STATUS_200]].concat();
+        socket.write_all(&answer).await.unwrap();
+        call = begin();
     }
 }
