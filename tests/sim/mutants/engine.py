@@ -183,8 +183,8 @@ def permits_freed_at_abort(patch: Patch) -> None:
     """A handler that was told to stop loses its permits while it still runs."""
     hold = attempts.hold_permits
 
-    def hold_nothing(unit: Any, task: Any) -> Any:
-        held, resources = hold(unit, task), unit.state.capacity.resources
+    def hold_nothing(unit: Any, task: Any, until: int | None = None) -> Any:
+        held, resources = hold(unit, task, until), unit.state.capacity.resources
         resources.give(held.needs)
         resources.unneed(held.needs)
         held.needs = ()
