@@ -85,7 +85,7 @@ class Terminal:
                 break
             time.sleep(0.1)
         if self._process.returncode != 0 or not shows(shown or "", self.output):
-            # The verdict comes last, since a CI system may keep only the log's end.
+            # The mismatch comes last, since a CI system may keep only the log's end.
             printed = "\n".join(terminal.output for terminal in others)
             raise Failed(
                 f"{printed}\n{self._process.args!r} should print {shown!r}, but printed "

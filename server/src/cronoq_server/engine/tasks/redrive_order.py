@@ -1,4 +1,4 @@
-"""Orders a page of a bulk redrive, so that no child is judged by its parent's old end.
+"""Orders a page of a bulk redrive, so that no child is checked against its parent's old end.
 
 Pages are in id order, but a batch or an awaited key can give a parent a higher id than its child.
 """
