@@ -1,9 +1,11 @@
 """Bulk redrives whose pages separate children from their parents."""
 
+from pathlib import Path
+from random import Random
+
 import pytest
 
 from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter, TaskSpec
-from cronoq_server.api.services import redrive_runs
 from tests.api.conftest import serving
 
 JOBS = TaskFilter(kinds=("job",))
@@ -19,11 +21,13 @@ async def _cancelled(client: Client, *specs: TaskSpec) -> None:
     await client.bulk(BulkAction.CANCEL, TaskFilter())
 
 
-async def _redrive(client: Client, limit: int, *, dry_run: bool = False) -> tuple[int, int]:
+async def _redrive(
+    client: Client, limit: int, wanted: TaskFilter = JOBS, *, dry_run: bool = False
+) -> tuple[int, int]:
     """How many tasks all pages have matched and refused."""
     matched = refused = after = 0
     while True:
-        page = await client.redrive_many(JOBS, limit=limit, after=after, dry_run=dry_run)
+        page = await client.redrive_many(wanted, limit=limit, after=after, dry_run=dry_run)
         assert page.warnings or not page.refused
         matched, refused = matched + page.matched, refused + page.refused
         if not page.next_after:
@@ -36,17 +40,51 @@ async def _statuses(client: Client) -> list[str]:
     return [task.status.name async for task in client.list()]
 
 
-@pytest.mark.parametrize("limit", [1, 3])
-async def test_a_child_is_refused_until_its_later_parent_is_redriven(limit):
-    """EN-116: so are its children and the rest of its sequence, on any page."""
+def _sqlite(folder: Path) -> str:
+    return f"[store]\nkind = 'sqlite'\npath = '{folder}/q.db'\nfull_sync = false\n"
+
+
+async def test_a_later_parent_that_is_refused_counts_with_its_end():
+    """EN-116: it needs the success of a cancelled task outside the filter."""
     async with serving() as edge, Client(str(edge.server.address)) as client:
+        parent = TaskSpec("job", key="parent", deps=(Dep("mail"),))
+        await _cancelled(client, _job("child", "parent"), parent, TaskSpec("mail", key="mail"))
+        assert await _redrive(client, 1) == (2, 1)
+        assert await _statuses(client) == ["READY", "CANCELLED", "CANCELLED"]
+
+
+async def test_a_new_leader_starts_no_follower_early(tmp_path):
+    """EN-116: the cursor is all that the next page needs."""
+    async with serving(_sqlite(tmp_path)) as edge, Client(str(edge.server.address)) as client:
         followers = _job("grandchild", "child"), _job("next", sequence="s")
-        await _cancelled(client, _job("child", "parent", "s"), *followers, _job("parent"))
-        assert await _redrive(client, limit, dry_run=True) == (4, 3)
-        assert await _redrive(client, limit) == (4, 3)
-        assert await _statuses(client) == ["CANCELLED"] * 3 + ["READY"]
-        assert await _redrive(client, limit) == (3, 0)
-        assert await _statuses(client) == ["BLOCKED"] * 3 + ["READY"]
+        last = _job("last", "grandchild")
+        await _cancelled(client, _job("child", "parent", "s"), *followers, _job("parent"), last)
+        after = (await client.redrive_many(JOBS, limit=1)).next_after
+    async with serving(_sqlite(tmp_path)) as edge, Client(str(edge.server.address)) as client:
+        await client.redrive_many(JOBS, after=after)
+        assert await _statuses(client) == ["BLOCKED"] * 3 + ["READY", "BLOCKED"]
+
+
+async def test_a_page_exceeds_its_limit_only_for_its_first_task():
+    """EN-116: it ends before a later child whose parent is beyond it."""
+    async with serving() as edge, Client(str(edge.server.address)) as client:
+        await _cancelled(client, _job("a"), _job("child", "c"), *map(_job, "bcdef"))
+        after = 0
+        for size in (1, 3, 2, 1):
+            page = await client.redrive_many(JOBS, limit=2, after=after)
+            assert (page.changed, page.warnings) == (size, ())
+            after = page.next_after
+
+
+async def test_a_page_that_cannot_reach_a_parent_warns(monkeypatch):
+    """EN-116: so does its dry run, and the cursor still advances."""
+    monkeypatch.setattr("cronoq_server.runtime.redrive_pages.TASKS_MAX", 2)
+    async with serving() as edge, Client(str(edge.server.address)) as client:
+        await _cancelled(client, _job("child", "c"), *map(_job, "abc"))
+        for dry_run in (True, False):
+            page = await client.redrive_many(JOBS, limit=1, dry_run=dry_run)
+            assert (page.matched, len(page.warnings)) == (2, 1)
+        assert (await client.redrive_many(JOBS, after=page.next_after)).changed == 2
 
 
 async def test_a_later_parent_outside_the_filter_counts_with_its_end():
@@ -68,39 +106,45 @@ async def test_a_replaced_parent_goes_before_the_child_in_its_sequence():
         assert await _statuses(client) == ["BLOCKED", "READY"]
 
 
-async def test_a_page_that_is_sent_again_refuses_the_same_tasks():
-    """EN-116: its answer may have been lost, or two callers may do the same."""
-    async with serving() as edge, Client(str(edge.server.address)) as client:
-        await _cancelled(client, _job("child", "parent"), _job("last", "child"), _job("parent"))
-        after = (await client.redrive_many(JOBS, limit=1)).next_after
-        for _ in range(2):
-            assert (await client.redrive_many(JOBS, limit=1, after=after)).refused == 1
+async def _random_graph(client: Client, seed: int, kind: str) -> None:
+    """Ended tasks in any order; those that need an unselected one's success cannot be redriven."""
+    rng = Random(seed)
+    specs: list[TaskSpec] = []
+    for number in range(10):
+        parents = rng.sample(specs[-3:], min(number, rng.randrange(3)))
+        deps = tuple(Dep(parent.key, rng.choice(list(EdgeCond))) for parent in parents)
+        specs.append(
+            TaskSpec(
+                kind if rng.random() < 0.8 else "unselected",
+                key=f"{kind}-{number}",
+                deps=deps,
+                sequence=kind if rng.random() < 0.3 else "",
+            )
+        )
+    spread = rng.choice((3, 6, 30))
+    mixed = sorted(specs, key=lambda spec: specs.index(spec) + rng.uniform(0, spread))
+    in_turn = (spec for spec in specs if spec.sequence)  # any other order may be a cycle
+    await _cancelled(client, *(next(in_turn) if spec.sequence else spec for spec in mixed))
+    if rng.random() < 0.5:
+        await _cancelled(client, TaskSpec(kind, key=rng.choice(specs).key))
 
 
-async def test_an_abandoned_call_refuses_nothing_in_its_repeat():
-    """EN-116: both have the same filter and cursors."""
-    async with serving() as edge, Client(str(edge.server.address)) as client:
-        await _cancelled(client, _job("child", "parent", "s"), _job("x", "", "s"), _job("parent"))
-        await client.redrive_many(JOBS, limit=1)
-        await client.redrive("parent")
-        assert await _redrive(client, 1) == (2, 0)
-
-
-async def test_too_many_refused_tasks_start_no_follower(monkeypatch):
-    """EN-116: without their ids, all that may follow one are refused."""
-    monkeypatch.setattr(redrive_runs, "TASKS_MAX", 1)
-    async with serving() as edge, Client(str(edge.server.address)) as client:
-        followers = _job("grandchild", "child"), _job("next", sequence="s")
-        await _cancelled(client, _job("child", "parent", "s"), *followers, _job("parent"))
-        assert await _redrive(client, 1) == (4, 3)
-        assert await _redrive(client, 1) == (3, 0)
-
-
-async def test_other_calls_do_not_displace_the_refused_tasks():
-    """EN-116: previews that stop after one page add up."""
-    async with serving() as edge, Client(str(edge.server.address)) as client:
-        await _cancelled(client, _job("child", "parent"), _job("last", "child"), _job("parent"))
-        after = (await client.redrive_many(JOBS, limit=1)).next_after
-        for other in range(redrive_runs.RUNS_MAX):
-            await client.redrive_many(TaskFilter(kinds=("job", f"k{other}")), limit=1, dry_run=True)
-        assert (await client.redrive_many(JOBS, limit=1, after=after)).refused == 1
+@pytest.mark.parametrize("finished_max", [0, 1000], ids=["evicted", "remembered"])
+async def test_the_page_size_does_not_change_the_result(tmp_path, monkeypatch, finished_max):
+    """EN-116: nor the counts, or those of the dry run."""
+    monkeypatch.setattr("cronoq_server.runtime.redrive_pages.GROWTH", 2)
+    config = f"{_sqlite(tmp_path)}[limits]\nfinished_max = {finished_max}\n"
+    refused = 0
+    async with serving(config) as edge, Client(str(edge.server.address)) as client:
+        for seed in range(finished_max, finished_max + 6):
+            results = []
+            for limit in (100, 1, 2 + seed % 5):
+                wanted = TaskFilter(kinds=(f"job-{seed}-{limit}",))
+                await _random_graph(client, seed, wanted.kinds[0])
+                preview = await _redrive(client, limit, wanted, dry_run=True)
+                counts = await _redrive(client, limit, wanted)
+                statuses = [task.status async for task in client.list(wanted)]
+                results.append((preview, counts, statuses))
+                assert results[-1] == results[0], (seed, limit)
+                refused += counts[1]
+    assert refused

@@ -17,7 +17,6 @@ from cronoq_server.engine.model import (
 from tests.engine.harness import World, spec
 
 PARENT = spec(key="parent")
-CLEANUP = spec(dependencies=(Dependency("parent", EdgeCondition.ON_COMPLETE),))
 
 
 def _cancelled(*specs: TaskSpec) -> tuple[World, list[int]]:
@@ -27,19 +26,16 @@ def _cancelled(*specs: TaskSpec) -> tuple[World, list[int]]:
     return world, sorted(world.ledger.ends)
 
 
-def _page(world: World, limit: int = 100, after: int = 0, *, dry_run: bool = False) -> BulkResult:
-    ended = [world.ledger.stored(i) for i in sorted(world.ledger.ends) if i > after]
+def _page(world: World, *, dry_run: bool = False) -> BulkResult:
+    ended = [world.ledger.stored(i) for i in sorted(world.ledger.ends)]
     event = Bulk(
         call=world.call(),
         filter=TaskFilter(),
         action=BulkAction.RETRY,
-        limit=limit,
-        after=after,
+        limit=100,
         dry_run=dry_run,
-        found=tuple(ended[:limit]),
-        found_next=ended[limit - 1].task_id if len(ended) > limit else 0,
+        found=tuple(ended),
         parents={task.spec.key: task for task in ended if task.spec.key},
-        later_parents=frozenset(task.task_id for task in ended[limit:]),
     )
     answer: BulkResult = world.ask(event)
     return answer
@@ -53,21 +49,3 @@ def test_a_child_waits_for_a_later_parent(condition: EdgeCondition) -> None:
     assert _page(world, dry_run=True).refused == 0
     assert _page(world).changed == 3
     assert [world.status(i) for i in ids] == [Status.BLOCKED, Status.BLOCKED, Status.READY]
-
-
-def test_a_page_ends_before_a_child_whose_parent_is_beyond_it() -> None:
-    """EN-116: the next page then has both."""
-    world, (_, child, _) = _cancelled(spec(), CLEANUP, PARENT)
-    first = _page(world, 2)
-    second = _page(world, 2, first.next_after)
-    assert (first.changed, second.changed, second.next_after) == (1, 2, 0)
-    assert not first.warnings + second.warnings
-    assert world.status(child) == Status.BLOCKED
-
-
-def test_a_graph_that_fits_no_page_is_refused() -> None:
-    """EN-116: the cursor still advances."""
-    world, (child, _) = _cancelled(CLEANUP, PARENT)
-    answer = _page(world, 1, dry_run=True)
-    assert (answer.next_after, answer.refused) == (child, 1)
-    assert len(answer.warnings) == 1

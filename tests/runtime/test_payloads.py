@@ -216,8 +216,8 @@ async def test_a_bulk_redrive_reads_a_bounded_amount_of_payloads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The rest is left to the next page."""
-    monkeypatch.setattr("cronoq_server.runtime.lookups.PAYLOADS_AT_ONCE", 2)
-    monkeypatch.setattr("cronoq_server.runtime.lookups.BYTES_AT_ONCE", 2 * len(A))
+    monkeypatch.setattr("cronoq_server.runtime.redrive_pages.PAYLOADS_AT_ONCE", 2)
+    monkeypatch.setattr("cronoq_server.runtime.redrive_pages.BYTES_AT_ONCE", 2 * len(A))
     async with real(engine=EVICTING) as rig:
         ids = await add(rig, A, A, A)
 

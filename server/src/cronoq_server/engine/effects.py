@@ -183,9 +183,8 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     reschedule counts the refused ones also by cause, and those that needed no change. The dry run
     of a redrive counts the finished steps that would run again. `ended_children` are those children
     of its tasks that may be skipped; some are only in the store. `revived` answers `Bulk.revived`
-    with the tasks that this page adds. `held_back` has the tasks that it refused because of a
-    parent on a later page, and the digests of their sequences. `specs` has the tasks that the dry
-    run of a deletion matched, by id.
+    with the tasks that this page adds. `specs` has the tasks that the dry run of a deletion
+    matched, by id.
     """
 
     matched: int
@@ -199,7 +198,6 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     warnings: tuple[str, ...] = ()
     ended_children: tuple[int, ...] = ()
     revived: tuple[int, ...] = ()
-    held_back: tuple[int | bytes, ...] = ()
     specs: tuple[tuple[int, TaskSpec], ...] = ()
 
 

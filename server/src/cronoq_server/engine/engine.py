@@ -67,7 +67,7 @@ from cronoq_server.engine.kinds.views import get_kind, list_kinds
 from cronoq_server.engine.memory import fan_out, guards, limits, payloads, upkeep
 from cronoq_server.engine.memory.recovery import lighten
 from cronoq_server.engine.model import SECOND, EngineSettings, Now, TaskRef
-from cronoq_server.engine.mutations import Mutation, RecoveredChunk
+from cronoq_server.engine.mutations import Mutation, RecoveredChunk, StoredTask
 from cronoq_server.engine.schedules import recurring
 from cronoq_server.engine.sequences import holds
 from cronoq_server.engine.steps import recording, signals, suspension
@@ -307,6 +307,10 @@ class Engine:
         """The tasks that a page of a bulk call may select, and the cursor after them."""
         tasks, following = bulk.candidates(self._state, event)
         return [views.task_view(self._state, task, ()) for task in tasks], following
+
+    def ended_parents(self, task: StoredTask, found: events.Found) -> set[int]:
+        """The ids that a task's dependencies name now, except those of live tasks."""
+        return bulk.ended_parents(self._state, task, found)
 
     def holds_sequence(self, task_id: int) -> bool:
         """Whether a task holds its sequence, which keeps it from being pruned."""

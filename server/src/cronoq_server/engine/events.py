@@ -216,7 +216,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         call: Number of the call that waits for the answer.
         filter: Which tasks.
         action: What is done to them.
-        limit: Most tasks matched by this page.
+        limit: Most tasks matched by this page, unless a redrive needs a later parent.
         after: The page's cursor; 0 = from the beginning.
         dry_run: Whether only to count.
         scope: Pools the caller may use.
@@ -232,8 +232,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         change: For `RESCHEDULE`: what changes.
         earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
         revived: In their place, if known: all tasks that earlier pages would have made live.
-        later_parents: For `RETRY`: the ids of `parents` that later pages will match.
-        held_back: For `RETRY`: the `BulkResult.held_back` of earlier pages; None = too many.
+        lacks_parents: For `RETRY`: whether `found` had no room for a selected later parent.
     """
 
     call: int
@@ -254,8 +253,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     change: Rescheduling | None = None
     earlier_parents: frozenset[int] = frozenset()
     revived: set[int] | None = None
-    later_parents: frozenset[int] = frozenset()
-    held_back: frozenset[int | bytes] | None = frozenset()
+    lacks_parents: bool = False
 
 
 class Reschedule(msgspec.Struct, frozen=True, gc=False):

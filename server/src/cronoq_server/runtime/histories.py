@@ -21,6 +21,9 @@ ROWS_AT_ONCE = 20_000
 BYTES_AT_ONCE = 32 * 1024 * 1024
 """A step is given no further journals once it has this many rows or bytes of them."""
 
+ROWS_MAX = 100_000
+"""The rows at which even a page that lacks a parent ends."""
+
 SUBTASKS_AT_ONCE = 50
 _TASK_BYTES = 1000
 
@@ -50,6 +53,10 @@ class HistoryLoader:
         """Whether further tasks should wait for the next page."""
         return self._rows >= ROWS_AT_ONCE or self._bytes >= BYTES_AT_ONCE
 
+    def may_grow(self, other_bytes: int) -> bool:
+        """Whether there is room for a task that cannot wait; a page gets the bytes of one tree."""
+        return self._rows < ROWS_MAX and self._bytes + other_bytes < self._tree_bytes_max
+
     async def add(self, task: StoredTask, rewind: Rewind | None) -> None:
         """Loads a task's journal, and the subtasks that its redrive reopens, starters first."""
         self._unsuccessful.clear()
@@ -62,7 +69,7 @@ class HistoryLoader:
             for subtask in await self._store.load_tasks(some):
                 self.histories.subtasks[subtask.task_id] = subtask
                 self._rows += 1
-                self._bytes += _size(subtask)
+                self._bytes += task_bytes(subtask)
                 if subtask.change is not None and subtask.change.status == Status.SUCCEEDED:
                     succeeded.add(subtask.task_id)
                 if self._bytes <= most:
@@ -91,7 +98,7 @@ class HistoryLoader:
                 self._rows += 1 + count
                 if count and (rows := await load_rows(self._store, task.task_id, count)):
                     histories.subtasks[task.task_id], histories.journals[task.task_id] = task, rows
-                    self._bytes += _size(task) + sum(map(size_of, rows))
+                    self._bytes += task_bytes(task) + sum(map(size_of, rows))
                     wanted += unsuccessful(fold(rows))
 
     async def _add_starters(self, task: StoredTask) -> None:
@@ -133,7 +140,8 @@ class HistoryLoader:
                     self.histories.repaired.add(task.task_id)
 
 
-def _size(task: StoredTask) -> int:
+def task_bytes(task: StoredTask) -> int:
+    """Roughly what a task takes in memory, without its journal."""
     end = task.change
     texts = [end.message, *(past.message for past in end.history)] if end else []
     return _TASK_BYTES + len(task.spec.payload) + sum(map(len, texts))

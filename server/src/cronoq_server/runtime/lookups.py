@@ -40,16 +40,14 @@ from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.model import BulkAction, Instant, TaskRef
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.sequences.options import SequenceId, sequence_of
-from cronoq_server.engine.tasks.bulk import matches_redrive
-from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
 from cronoq_server.runtime.evicted_histories import complete_matches
-from cronoq_server.runtime.histories import BYTES_AT_ONCE, ROWS_AT_ONCE, HistoryLoader, load_rows
+from cronoq_server.runtime.histories import ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox
-from cronoq_server.runtime.linked_children import ends_with_children
-from cronoq_server.runtime.named import by_name, find_outlines, finished_parts
+from cronoq_server.runtime.named import by_name, find_outlines
+from cronoq_server.runtime.redrive_pages import PAYLOADS_AT_ONCE, RedrivePage, parents_of
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
-from cronoq_server.stores.base import FinishedPage, FinishedQuery, Store, Unavailable
+from cronoq_server.stores.base import FinishedQuery, Store, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -69,9 +67,6 @@ AFTER_COMMIT: Final = frozenset({Bulk, Delete, Redrive})
 """Event types whose lookup must wait until all earlier steps are durable."""
 
 JOURNALS_AT_ONCE: Final = 20
-
-PAYLOADS_AT_ONCE: Final = 50
-"""Tasks to be redriven that one query reads whole."""
 
 
 class _Lines:
@@ -260,7 +255,7 @@ class Lookups:
             redrives = [event for event in redrives if event.target in whole]
             found |= whole
             # A parent may be redriven by another of these calls: what is whole stays whole.
-            found = await self._parents_of(tasks) | found
+            found = await parents_of(self._store, tasks) | found
         histories: dict[int, Histories] = {}
         for event in redrives:
             loader = self._history_loader()
@@ -274,77 +269,18 @@ class Lookups:
         """What a redrive has read is in memory a second time while it is committed."""
         return HistoryLoader(self._store, self._engine.memory().limit // 2)
 
-    async def _parents_of(self, tasks: Sequence[StoredTask]) -> Found:
-        """Loads the finished parents of tasks to be redriven, whose edges are checked again."""
-        names = dict.fromkeys(edge.target for task in tasks for edge in task.spec.dependencies)
-        return await find_outlines(self._store, names)
-
-    async def _matching(self, event: Bulk, parents: Sequence[int]) -> frozenset[int]:
-        """Those parents that a redrive selects; their outlines lack what a filter reads."""
-        if not parents:
-            return frozenset()
-        wanted, names = within(event.filter, event.scope), dict.fromkeys(parents)
-        ids = {
-            one.task_id
-            async for part in finished_parts(self._store, names)
-            for one in part.values()
-            if not one.spec.starter and matches_redrive(one, wanted)
-        }
-        return frozenset(ids)
-
     async def _page(self, event: Bulk) -> Bulk:
         """The event with the ids of live tasks, the tasks to delete, or whole ones to redrive."""
         if event.action in _OF_LIVE_TASKS:
             views, following = self._engine.cancel_candidates(event)
             views = await complete_matches(self._store, views, event.filter.text)
             return replace(event, selected=tuple(v.task_id for v in views), found_next=following)
-        wanted = within(event.filter, event.scope)
         if event.action is BulkAction.DELETE:
+            wanted = within(event.filter, event.scope)
             query = FinishedQuery(filter=wanted, after=event.after, limit=event.limit)
             page = await self._store.find_finished(query)
             return replace(event, found=tuple(page.tasks), found_next=page.next_after)
-        statuses = tuple(s for s in REDRIVABLE if not wanted.statuses or s in wanted.statuses)
-        if not statuses:
-            return replace(event, found=())
-        query = FinishedQuery(
-            filter=replace(wanted, statuses=statuses), after=event.after, limit=event.limit
-        )
-        page = await self._store.find_finished(query)
-        whole, following = await self._with_payloads(page)
-        loader = self._history_loader()
-        for index, task in enumerate(whole):
-            if loader.is_full:
-                whole, following = whole[:index], whole[index - 1].task_id
-                break
-            if not task.spec.starter:
-                await loader.add(task, event.rewind)
-        found = tuple(await ends_with_children(self._store, whole))
-        parents = await self._parents_of(whole)
-        ids = [parent.task_id for parent in (parents or {}).values()]
-        has_lost_pages = event.dry_run and event.revived is None
-        earlier = [i for i in ids if i <= event.after] if has_lost_pages else []
-        return replace(
-            event,
-            found=found,
-            found_next=following,
-            parents=parents,
-            earlier_parents=await self._matching(event, earlier),
-            later_parents=await self._matching(event, [i for i in ids if 0 < following < i]),
-            histories=loader.histories,
-        )
-
-    async def _with_payloads(self, page: FinishedPage) -> tuple[list[StoredTask], int]:
-        """The first tasks of a page, up to `BYTES_AT_ONCE` of payloads, and their cursor."""
-        ids = [task.task_id for task in page.tasks]
-        whole: list[StoredTask] = []
-        size = 0
-        for start in range(0, len(ids), PAYLOADS_AT_ONCE):
-            if size >= BYTES_AT_ONCE:
-                return whole, ids[start - 1]
-            some = await self._store.load_tasks(ids[start : start + PAYLOADS_AT_ONCE])
-            whole += sorted(some, key=lambda task: task.task_id)
-            size += sum(len(task.spec.payload) for task in some)
-        return whole, page.next_after
+        return await RedrivePage(self._engine, self._store, self._history_loader(), event).read()
 
     def _answered(self) -> list[Event]:
         """Takes the events whose look-up is done, with what was found."""

@@ -17,7 +17,7 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search
 from cronoq_server.api.services import Messages, previews, tenancy
-from cronoq_server.api.services.redrive_runs import DryRedrives, HeldBackPages
+from cronoq_server.api.services.redrive_runs import DryRedrives
 from cronoq_server.api.services.redrive_warnings import (
     bulk_warnings,
     detail_before,
@@ -72,7 +72,6 @@ class TaskCalls:
         self._outboxes = outboxes
         self._bytes_max = engine.limits.max_message_bytes
         self._dry_redrives = DryRedrives()
-        self._held_back = HeldBackPages()
 
     # Single tasks
 
@@ -288,8 +287,6 @@ class TaskCalls:
         run, revived = (wanted, rewind, who.pools), None
         if dry_run and action is BulkAction.RETRY:
             revived = self._dry_redrives.take(run, after)
-        call_key = (run, action, dry_run)
-        held_back = self._held_back.before(call_key, after)
         done = await self._ask_bulk(
             action,
             lambda call: Bulk(
@@ -304,12 +301,8 @@ class TaskCalls:
                 force=force,
                 change=change,
                 revived=revived,
-                held_back=held_back,
             ),
         )
-        if held_back is not None and done.held_back:
-            held_back = held_back.union(done.held_back)
-        self._held_back.advance(call_key, after, done.next_after, held_back)
         if revived is not None and done.next_after:
             revived.update(done.revived)
             self._dry_redrives.keep(run, done.next_after, revived)

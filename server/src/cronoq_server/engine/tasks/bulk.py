@@ -11,7 +11,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import resolve_parent
 from cronoq_server.engine.effects import BulkResult
-from cronoq_server.engine.events import Bulk
+from cronoq_server.engine.events import Bulk, Found
 from cronoq_server.engine.filters import may_pass, passes
 from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.insight.views import scan
@@ -29,7 +29,7 @@ from cronoq_server.engine.tasks.cancellation import cancel_abandoned, cancel_tas
 from cronoq_server.engine.tasks.deletion import delete_stored
 from cronoq_server.engine.tasks.fences import Fence
 from cronoq_server.engine.tasks.redrive import REDRIVABLE, is_outdated, redrive_stored
-from cronoq_server.engine.tasks.redrive_order import HeldBack, parents_first
+from cronoq_server.engine.tasks.redrive_order import parents_first
 from cronoq_server.engine.tasks.rescheduling import must_come_back, reschedule_page, store_refusal
 from cronoq_server.engine.tasks.retention import forget_task
 from cronoq_server.engine.tasks.selection import keep_fence, lift_fence
@@ -179,28 +179,16 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     warnings: set[str] = set()
     accepted: list[StoredTask] = []
     revived = {one.task_id for one in (event.parents or {}).values() if one.task_id in earlier}
-    parents = _selected_parents(state, event, matching)
-    held_back = HeldBack(event.later_parents, event.held_back or ())
-    for stored, cursor, is_split in parents_first(matching, parents):
-        if is_split and cursor and roots + subtasks:
-            following = cursor  # the next page may hold the whole group
-            break
+    if event.lacks_parents:
+        warnings.add(
+            "some parents are too far behind their children for one page, and count with their "
+            "old ends; redrive those parents first, or narrow the filter"
+        )
+    selected = {task.task_id for task in matching if not task.spec.starter}
+    parents = {t.task_id: ended_parents(state, t, event.parents) & selected for t in matching}
+    for stored, cursor in parents_first(matching, parents):
         if stored.spec.starter:
             subtasks += 1
-            continue
-        if event.held_back is None and (stored.spec.dependencies or stored.spec.sequence):
-            roots, refused = roots + 1, refused + 1
-            warnings.add(
-                "too many tasks wait for parents on later pages, so all further tasks with a "
-                "dependency or a sequence are refused; redrive those parents first"
-            )
-            continue
-        if held_back.add_if_early(stored, parents[stored.task_id]):
-            roots, refused = roots + 1, refused + 1
-            warnings.add(
-                "some tasks are refused because they must wait for a parent on a later page; "
-                "redrive that parent first, or leave it out of the filter"
-            )
             continue
         if_accepted = list(warnings_before(state, event, stored))
         # The real call has made these parents live by now, so their ends refuse nothing.
@@ -238,24 +226,13 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         warnings=tuple(sorted(warnings)),
         ended_children=ended_children(state, accepted),
         revived=() if event.revived is None else tuple(sorted(revived)),
-        held_back=tuple(held_back.added),
     )
 
 
-def _selected_parents(state: State, event: Bulk, page: list[StoredTask]) -> dict[int, set[int]]:
-    """For each task, the ids of its parents that this redrive selects, but has not redriven."""
-    selected = event.later_parents | {task.task_id for task in page if not task.spec.starter}
-    held_back = event.held_back or ()
-    return {
-        task.task_id: {
-            parent
-            for edge in task.spec.dependencies
-            if (parent := resolve_parent(state, task.spec, edge.target, event.parents))
-            and (parent in selected or parent in held_back)
-            and parent not in state.tasks.live
-        }
-        for task in page
-    }
+def ended_parents(state: State, task: StoredTask, found: Found) -> set[int]:
+    """The ids that a task's dependencies name now, except those of live tasks."""
+    ids = (resolve_parent(state, task.spec, edge.target, found) for edge in task.spec.dependencies)
+    return {parent for parent in ids if parent and parent not in state.tasks.live}
 
 
 def matches_redrive(stored: StoredTask, wanted: TaskFilter) -> bool:

@@ -6,55 +6,34 @@ Pages are in id order, but a batch or an awaited key can give a parent a higher 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 
 from cronoq_server.engine.mutations import StoredTask
-from cronoq_server.engine.sequences.options import name_digest, sequence_of
-
-
-class HeldBack:
-    """The tasks that would run too early, since a page cannot redrive a parent beyond it.
-
-    Attributes:
-        added: The ids of those on this page, and the digests of their sequences.
-    """
-
-    def __init__(self, later_parents: Container[int], earlier: Container[int | bytes]) -> None:
-        self.added: dict[int | bytes, None] = {}
-        self._blockers = (later_parents, earlier, self.added)
-
-    def add_if_early(self, task: StoredTask, parents: set[int]) -> bool:
-        """Holds back a task that follows a later parent, or a task that is held back."""
-        sequence = (name_digest(*sequence_of(task.spec)),) if task.spec.sequence else ()
-        if not any(one in known for one in (*parents, *sequence) for known in self._blockers):
-            return False
-        self.added.update(dict.fromkeys((task.task_id, *sequence)))
-        return True
+from cronoq_server.engine.sequences.options import sequence_of
 
 
 def parents_first(
     page: Sequence[StoredTask], parents: Mapping[int, set[int]]
-) -> Iterator[tuple[StoredTask, int, bool]]:
+) -> Iterator[tuple[StoredTask, int]]:
     """Splits a page into the shortest groups that need no later group, and sorts each.
 
     Args:
         page: The tasks, in id order.
-        parents: For each of them, the parents that the call also selects.
+        parents: For each of them, its parents on the page.
 
     Yields:
-        A task; the cursor with which the page may end before it, or 0 inside a group; and whether
-        its group has a parent beyond the page.
+        A task, and the cursor with which the page may end before it, or 0 inside a group.
     """
     group: dict[int, StoredTask] = {}
     reach = 0
     for task in page:
         group[task.task_id] = task
         reach = max(reach, task.task_id, *parents[task.task_id])
-        if reach == task.task_id or task is page[-1]:
+        if reach == task.task_id:
             cursor = min(group) - 1
             for member in _sorted(group, parents) if len(group) > 1 else (task,):
-                yield member, cursor, reach > task.task_id
+                yield member, cursor
                 cursor = 0
             group = {}
 
