@@ -7,6 +7,7 @@ leader does not know which rows its predecessor has left.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
@@ -17,6 +18,7 @@ from cronoq_server.outbox.registry import Outbox, Outboxes
 
 CHECK_WITHIN_S: Final = 5.0
 _POLL_S: Final = 0.05
+_OCCURRENCE_SUFFIX: Final = re.compile(r"@[\d-]+T[\d:.]+Z$")
 
 
 async def kept_by_rows(outboxes: Outboxes, specs: Mapping[int, TaskSpec]) -> frozenset[int]:
@@ -32,22 +34,32 @@ def _is_from_row(spec: TaskSpec) -> bool:
     """Subtasks and occurrences have prefixes too. Servers up to 0.5.1 stored none."""
     if GENERATED_KEY.fullmatch(spec.key):
         return True
-    return bool(spec.step_key_prefix) and not spec.starter and SCHEDULE_TAG not in dict(spec.tags)
+    is_occurrence = SCHEDULE_TAG in dict(spec.tags) and _OCCURRENCE_SUFFIX.search(spec.key)
+    return bool(spec.step_key_prefix) and not (spec.starter or is_occurrence)
 
 
 async def _kept_by(outbox: Outbox, specs: Mapping[int, TaskSpec]) -> set[int]:
-    """Gives a healthy relay time to delete the rows. Without an answer, all tasks are kept."""
-    kept = set(specs)
+    """Gives a healthy relay time to delete the rows. Without an answer, its memory decides."""
+    pools, tenant = outbox.config.pools, outbox.config.tenant
+    asked = {
+        task_id
+        for task_id, spec in specs.items()
+        if (pools is None or spec.pool in pools) and tenant in (None, spec.tenant)
+    }
+    kept = {task_id for task_id in asked if outbox.relay.may_remain(specs[task_id].key)}
+    if not asked or (outbox.relay.error and not kept):
+        return kept
     with suppress(OutboxError, TimeoutError):
         async with asyncio.timeout(CHECK_WITHIN_S):
             while True:
-                rows = await outbox.database.write_times({specs[one].key for one in kept})
+                rows = await outbox.write_times({specs[one].key for one in asked})
                 left = {(key, prefix) for key, at in rows for prefix in ("", row_prefix(key, at))}
                 # The current batch may hold a row that a former leader has deleted since.
                 async with outbox.relay.batch_lock:
-                    kept = {i for i in kept if (specs[i].key, specs[i].step_key_prefix) in left}
+                    kept = {i for i in asked if (specs[i].key, specs[i].step_key_prefix) in left}
                 if not kept:
                     break
+                asked = kept
                 outbox.relay.wake()
                 await asyncio.sleep(_POLL_S)
                 if outbox.relay.error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cronoq_server.config import OutboxConfig
@@ -13,6 +14,12 @@ from cronoq_server.outbox.database import Database, Entry, OutboxError
 from cronoq_server.outbox.relay import Admission, Relay
 
 LOOKUP_TIMEOUT_S: Final = 2.0
+
+
+@dataclass(slots=True)
+class _SharedQuery:
+    keys: set[str] = field(default_factory=set)
+    rows: list[tuple[str, int]] | None = None
 
 
 class Outbox:
@@ -26,6 +33,8 @@ class Outbox:
         self._wanted: set[str] = set()
         self._next_lookup: asyncio.Task[dict[str, Entry] | None] | None = None
         self._lookup_lock = asyncio.Lock()
+        self._next_times = _SharedQuery()
+        self._times_lock = asyncio.Lock()
 
     async def find(self, keys: Collection[str]) -> list[Entry] | None:
         """The rows with these keys; None = the outbox is down. Concurrent calls share a query."""
@@ -48,6 +57,17 @@ class Outbox:
                 return {entry.key: entry for entry in await self.database.find(keys)}
             except OutboxError:
                 return None
+
+    async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
+        """See `Database.write_times`. Concurrent calls share a query that begins after them."""
+        query = self._next_times
+        query.keys.update(keys)
+        async with self._times_lock:
+            if query is self._next_times:
+                self._next_times = _SharedQuery()
+            if query.rows is None:
+                query.rows = await self.database.write_times(query.keys)
+        return [(key, at) for key, at in query.rows if key in keys]
 
     def stop(self) -> set[asyncio.Task[Any]]:
         """Cancels its tasks and returns them."""

@@ -44,6 +44,9 @@ GRACE_S: Final = 60.0
 """How long a row with an unknown pool, resource or dependency is retried."""
 COUNT_EVERY_S: Final = 5.0
 COUNT_MAX: Final = 100_000
+KEYS_READ_MAX: Final = 10_000
+KEYS_HELD_MAX: Final = 100_000
+"""With more waiting rows, or more keys since it read them, `may_remain` is true for any key."""
 
 _FULL: Final = (ErrorReason.QUEUE_FULL, ErrorReason.SHED_NONE)
 _UNKNOWN: Final = (
@@ -147,6 +150,7 @@ class Relay:
         self._database = Database(config.database(), QUERY_TIMEOUT_S, self.claim.hold)
         self._queues: dict[tuple[str, ...], _Queue] = {}
         self._admitted: list[Row] = []
+        self._remaining: set[str] | None = None  # see `may_remain`; None = unknown
         self._scan_at = self._count_at = 0.0
         self._scan_took = 0
         self._woken = asyncio.Event()
@@ -154,6 +158,10 @@ class Relay:
     def wake(self) -> None:
         """Starts the next round now."""
         self._woken.set()
+
+    def may_remain(self, key: str) -> bool:
+        """Whether a task's row may be left: it waited at the last count, or was submitted since."""
+        return self._remaining is None or key in self._remaining
 
     async def run(self) -> NoReturn:
         """Relays until it is cancelled."""
@@ -201,6 +209,8 @@ class Relay:
                     has_more |= await self._relay_batch(queue)
         if now >= self._count_at:
             self.refused = await self._database.count_refused(COUNT_MAX)
+            if self._remaining is None or self._remaining:
+                self._remaining = await self._database.waiting_keys(KEYS_READ_MAX)
             self._count_at = now + COUNT_EVERY_S
         # Rows that were kept would only be admitted again, as fast as the leader can.
         return has_more and not self._database.is_store_behind
@@ -282,6 +292,10 @@ class Relay:
         """Admits, defers or refuses rows; returns those that must come first in the next batch."""
         listing = queue.listing
         tried = [row for row in rows if not listing.is_blocked(names.get(row.id))]
+        if self._remaining is not None:
+            self._remaining.update(row.key for row in tried)
+            if len(self._remaining) > KEYS_HELD_MAX:
+                self._remaining = None
         by_index = (
             await self._admission.admit(self._config, tried, names, behind_gap) if tried else {}
         )
