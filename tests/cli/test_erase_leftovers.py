@@ -5,7 +5,8 @@ from contextlib import closing
 
 import msgspec
 
-from cronoq import Client
+from cronoq import Client, Dep, EdgeCond
+from cronoq.cli.erase import Customer, Erasure
 from cronoq_server.engine.mutations import RESIZE_ENDED, ResourceResized
 from tests.api.conftest import serving
 from tests.api.web import browsing
@@ -79,3 +80,25 @@ async def test_an_erasure_by_tag_forgets_a_named_tenant_without_other_tasks(caps
         async with browsing(edge) as web:
             load = (await web.get("/v1/load")).json()
     assert {one["tenant"] for one in load["tenants"]} == {"bertram", "dora"}
+
+
+async def test_a_child_does_not_get_the_id_of_a_task_that_it_may_not_see():
+    """That task has reused its parent's key, and stays because a live task depends on it."""
+    tokens = f"[[auth.tokens]]\ntoken = '{'a' * 16}'\nrole = 'admin'\n"
+    tokens += f"[[auth.tokens]]\ntoken = '{'b' * 16}'\nrole = 'client'\ntenant = 'bertram'\n"
+    async with (
+        serving(tokens) as edge,
+        Client(str(edge.server.address), token="a" * 16) as admin,
+        Client(str(edge.server.address), token="b" * 16) as bertram,
+    ):
+        await bertram.submit("job", key="card")
+        child = await bertram.submit("job", deps=["card"])
+        await admin.cancel("card")
+        await admin.delete("card")
+        hidden = await admin.submit("job", key="card", tenant="annabel")
+        ended = await admin.submit("job", deps=["card"])
+        await admin.submit("job", deps=[Dep("card", EdgeCond.ON_COMPLETE)])
+        report = await Erasure(admin, Customer("annabel", {})).erase(rewrite=False)
+        assert len(report.left) == 1
+        assert (await bertram.detail(child.id)).spec.deps == [Dep("card")]
+        assert (await admin.detail(ended.id)).spec.deps == [Dep(hidden.id)]

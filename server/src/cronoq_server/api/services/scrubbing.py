@@ -44,6 +44,7 @@ from cronoq_server.figures.recorder import Recorder
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import NOT_LEADER, Refused
 from cronoq_server.stores.base import (
+    FinishedPage,
     FinishedQuery,
     PruneProgress,
     ReplicatedStore,
@@ -179,18 +180,10 @@ class ScrubCalls:
         query = FinishedQuery(filter=TaskFilter(has_dependencies=True), limit=CHILDREN_PER_COMMIT)
         while ids:
             page = await scrubbed.store.find_finished(query)
-            named = [
-                (task.task_id, edge.target)
-                for task in page.tasks
-                for edge in task.spec.dependencies
-                if isinstance(edge.target, str) and edge.target in ids
-            ]
-            if named:
+            for replacement in await _replacements(scrubbed.store, page, ids):
                 if not scrubbed.store.capabilities.replaces_keys:
-                    raise StoreError(f"this store cannot remove them from task {named[0][0]}")
-                children = tuple(dict.fromkeys(child for child, _ in named))
-                parents = tuple({key: ids[key] for _, key in named}.items())
-                replacement = KeysReplaced(children, parents)
+                    child = replacement.children[0]
+                    raise StoreError(f"this store cannot remove them from task {child}")
                 await self._engine.ask(Done, partial(ReplaceKeys, replacement=replacement))
             if not page.next_after:
                 return
@@ -261,4 +254,40 @@ def _lost_signatures(groups: set[Group]) -> list[str]:
         named.append(("other kinds", more))
     return [
         f"error texts of {what}: {count}, which may have hit others too" for what, count in named
+    ]
+
+
+async def _replacements(
+    store: Store, children: FinishedPage, ids: Mapping[str, int]
+) -> list[KeysReplaced]:
+    """A child keeps a key that a stored task outside its scope has: that is not its parent."""
+    named = [
+        (child, edge.target)
+        for child in children.tasks
+        for edge in child.spec.dependencies
+        if isinstance(edge.target, str) and edge.target in ids
+    ]
+    scoped = tuple({ids[key] for child, key in named if child.spec.parent_scope is not None})
+    owners: dict[int, tuple[str, str]] = {}
+    for start in range(0, len(scoped), CHILDREN_PER_COMMIT):
+        some = scoped[start : start + CHILDREN_PER_COMMIT]
+        page = await store.find_finished(FinishedQuery(ids=some, limit=len(some)))
+        owners |= {one.task_id: (one.spec.pool, one.spec.tenant) for one in page.tasks}
+    hidden = {
+        (child.task_id, key)
+        for child, key in named
+        if ids[key] in owners and not child.spec.may_depend_on(*owners[ids[key]])
+    }
+    # A replacement applies all its keys to all its children, so these children get one each.
+    apart = {child_id for child_id, _ in hidden}
+    groups: dict[int, tuple[set[int], dict[str, int]]] = {}
+    for child, key in named:
+        if (child.task_id, key) not in hidden:
+            group = child.task_id if child.task_id in apart else 0
+            members, parents = groups.setdefault(group, (set(), {}))
+            members.add(child.task_id)
+            parents[key] = ids[key]
+    return [
+        KeysReplaced(tuple(sorted(members)), tuple(parents.items()))
+        for members, parents in groups.values()
     ]
