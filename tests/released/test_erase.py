@@ -130,8 +130,11 @@ async def test_an_erasure_falls_back_for_a_released_server(monkeypatch):
         assert not await routed.scrub(keep_history=True)  # It never removes any.
 
 
-async def test_an_old_shard_is_not_asked_to_erase_in_a_new_one():
-    """It would name nobody, which removes other customers' history and leaves the keys."""
+async def test_an_old_shard_is_not_asked_to_erase_in_a_new_one(capsys):
+    """It would name nobody, which removes other customers' history and leaves the keys.
+
+    Dry runs predict that, and the old shard's refusal of a release.
+    """
     async with (
         sharded() as shards,
         downgraded(shards, released_tree(LATEST)),
@@ -141,8 +144,17 @@ async def test_an_old_shard_is_not_asked_to_erase_in_a_new_one():
         await new.submit("mail", tenant="annabel")
         report = await Erasure(old, Customer("annabel", {})).erase(rewrite=False)
         assert ["upgraded shard" in line for line in report.left] == [True]
+        assert (await Erasure(old, Customer("annabel", {})).count()).left == report.left
+        assert (await Erasure(new, Customer("annabel", {})).count()).left == []
         report = await Erasure(new, Customer("annabel", {})).erase(rewrite=False)
         assert report.counts["tasks"] == 1
+        me = Terminal(shards.edges["cpu"], capsys)
+        for pool in ("llm", "mail", "site"):
+            task = await new.submit("mail", pool=pool)
+            await me.type("cancel", str(task.id), "--release", "--dry-run")
+            predicted = me.code
+            await me.type("cancel", str(task.id), "--release")
+            assert (predicted, me.code != 0) == (me.code, pool == "llm")
 
 
 async def test_what_a_released_server_keeps_is_reported(monkeypatch):
@@ -155,6 +167,7 @@ async def test_what_a_released_server_keeps_is_reported(monkeypatch):
     ):
         await old.submit("mail", tenant="annabel", key="annabel-1")
         await old.submit("mail", tenant="bertram", deps=["annabel-1"])
+        assert "keys" in (await Erasure(old, Customer("annabel", {})).count()).warning
         report = await Erasure(old, Customer("annabel", {})).erase(rewrite=False)
         assert [line.partition(":")[0] for line in report.left] == ["keys"]
         report = await Erasure(old, Customer("bertram", {})).erase(rewrite=False)

@@ -85,6 +85,8 @@ def cancel(
             here.output.is_incomplete = True
         return
     if dry_run:
+        if release:
+            here.run(partial(_require_release, task=task))
         _preview(
             here, task, "cancelled", needs_end=False, releases=force or release, if_ended=if_ended
         )
@@ -128,6 +130,25 @@ async def _release(client: Client, task: str, *, if_ended: bool) -> tuple[Cancel
         if if_ended:
             raise
     return await client.request_cancel(target(task), release=True), True
+
+
+async def _require_release(client: Client, task: str) -> None:
+    pool = (await client.get(target(task))).pool
+    if error := await refusal_of_protocol_8(client, pool):
+        text = "release: this task's server is too old for it; it needs protocol 8"
+        raise UnsupportedError(text, details={**error.details, "field": "release"}, executed=False)
+
+
+async def refusal_of_protocol_8(client: Client, *pools: str) -> UnsupportedError | None:
+    """How an older server on the way to these pools refuses a request that changes nothing."""
+    wanted = TaskFilter(pools=pools, sequence="any")
+    try:
+        await client.bulk(BulkAction.CANCEL, wanted, limit=1, dry_run=True)
+    except UnsupportedError as error:
+        return error
+    except PermissionDeniedError:
+        pass  # The server that was called knows the protocol.
+    return None
 
 
 async def _is_compensating(client: Client, task: str) -> bool:

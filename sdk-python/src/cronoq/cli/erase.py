@@ -29,7 +29,7 @@ from cronoq.errors import (
 from cronoq.operations import Scrubbed
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
 
-from .changes import Yes
+from .changes import Yes, refusal_of_protocol_8
 from .inputs import pairs
 from .root import FAILED, WRONG, app, session
 
@@ -40,6 +40,9 @@ SHARD_SHIFT = 56
 KEY_BYTES_PER_CALL = 500_000
 IDS_PER_CALL = 50_000
 _LIVE = [status for status in TaskStatus if not status.is_terminal]
+_BEHIND = (
+    "this shard is too old to tell the others whom to erase; use the endpoint of an upgraded shard"
+)
 
 
 @app.command()
@@ -158,15 +161,16 @@ class Erasure:
         await self._find_gone_starters()
         tasks = await self._find_tasks()
         self._counts.update(tasks=len(tasks), live=sum(task.is_live for task in tasks.values()))
+        if await self._is_behind_other_shards():
+            self._left["everything"] = _BEHIND
+        elif any(task.key for task in tasks.values()) and await self._is_old():
+            self._warning = "this server is too old to remove keys; an erasure reports them as left"
         return self._report()
 
     async def erase(self, *, rewrite: bool) -> Report:
         """Repeats until a round changes nothing: sources of new tasks first, then the tasks."""
         if await self._is_behind_other_shards():
-            self._left["everything"] = (
-                "this shard is too old to tell the others whom to erase; "
-                "use the endpoint of an upgraded shard"
-            )
+            self._left["everything"] = _BEHIND
             return self._report()
         starters: set[int] = set()
         keys: dict[int, str] = {}
@@ -201,10 +205,14 @@ class Erasure:
         """Whether scrubs would reach a shard of another version without naming the customer."""
         with suppress(UnsupportedError, PermissionDeniedError):
             if len({one.version for one in await self._client.servers() if one.leader}) > 1:
-                try:
-                    await self._client.scrub(rewrite=False, erased_ids=[0])  # no task's id
-                except UnsupportedError:
-                    return True
+                return await self._is_old()
+        return False
+
+    async def _is_old(self) -> bool:
+        """Whether the server that is called predates protocol 8."""
+        with suppress(CronoqError):  # such as a shard that is down; an old server refuses earlier
+            error = await refusal_of_protocol_8(self._client)
+            return error is not None and "shard" not in error.details
         return False
 
     def _report(self) -> Report:
