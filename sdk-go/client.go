@@ -474,7 +474,8 @@ func (c *Client) Retry(ctx context.Context, target TaskRef) (bool, error) {
 	return answer.GetRetried(), err
 }
 
-// Delete deletes a finished task; true if it existed. ErrNotTerminal means that it has not ended.
+// Delete deletes a finished task; true if it existed. ErrNotTerminal means that it has not ended,
+// a live task depends on it, or its outbox row may remain.
 func (c *Client) Delete(ctx context.Context, target TaskRef) (bool, error) {
 	request := &pb.DeleteRequest{Task: writeRef(target)}
 	answer, err := call(ctx, c.caller, "delete", c.caller.tasks.Delete, request, true)

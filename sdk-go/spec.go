@@ -95,7 +95,8 @@ type BulkAction int32
 const (
 	BulkCancel BulkAction = 1
 	BulkRetry  BulkAction = 2
-	// BulkDelete deletes finished tasks, unless a live task depends on them.
+	// BulkDelete deletes finished tasks, unless a live task depends on them or their outbox rows
+	// may remain.
 	BulkDelete BulkAction = 3
 )
 

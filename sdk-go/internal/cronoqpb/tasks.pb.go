@@ -39,7 +39,7 @@ const (
 	BulkAction_BULK_ACTION_CANCEL BulkAction = 1
 	// Redrive it.
 	BulkAction_BULK_ACTION_RETRY BulkAction = 2
-	// Delete it, if it has ended and no live task depends on it.
+	// Delete it if it has ended, unless a live task depends on it or its outbox row may remain.
 	BulkAction_BULK_ACTION_DELETE BulkAction = 3
 )
 

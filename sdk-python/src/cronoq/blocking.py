@@ -497,7 +497,7 @@ class Client:
         """Deletes a finished task; True if it existed.
 
         Raises:
-            ConflictError: The task has not finished.
+            NotTerminalError: It is live, a live task depends on it, or its outbox row may remain.
         """
         return self._thread.run(self._client.delete(target, call_deadline=call_deadline))
 

@@ -532,7 +532,7 @@ impl Client {
     }
 
     /// Deletes a finished task; true if it existed. [`ErrorReason::NotTerminal`] means that it has
-    /// not ended.
+    /// not ended, a live task depends on it, or its outbox row may remain.
     pub async fn delete(&self, target: impl Into<TaskRef>) -> Result<bool> {
         let request = proto::DeleteRequest { task: Some(write_ref(target.into())) };
         let answer = self.ask("delete", rpc!(tasks, delete), request, true).await?;

@@ -115,7 +115,7 @@ pub enum BulkChange {
     /// Requeues it from a chosen place, as [`Client::redrive`] does. Subtasks are skipped, since
     /// their starters may have handled the failure.
     Redrive(RedriveFrom),
-    /// Deletes it if it has ended and no live task depends on it.
+    /// Deletes it if it has ended, unless a live task depends on it or its outbox row may remain.
     Delete,
     /// Changes its start or priority if it waits, as [`Client::reschedule`] does.
     Reschedule(Rescheduling),

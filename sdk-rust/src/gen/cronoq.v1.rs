@@ -3944,7 +3944,7 @@ pub enum BulkAction {
     Cancel = 1,
     /// Redrive it.
     Retry = 2,
-    /// Delete it, if it has ended and no live task depends on it.
+    /// Delete it if it has ended, unless a live task depends on it or its outbox row may remain.
     Delete = 3,
 }
 impl BulkAction {

@@ -764,7 +764,7 @@ export class Client extends KindCalls implements AsyncDisposable {
   /**
    * Deletes a finished task; true if it existed.
    *
-   * @throws {NotTerminalError} The task has not finished.
+   * @throws {NotTerminalError} It is live, a live task depends on it, or its outbox row may remain.
    */
   async delete(target: Target, options: CallOptions = {}): Promise<boolean> {
     const request = { task: writeRef(target) };

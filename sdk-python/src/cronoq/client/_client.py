@@ -779,7 +779,7 @@ class Client(FigureCalls, KindCalls):
         """Deletes a finished task; True if it existed.
 
         Raises:
-            ConflictError: The task has not finished.
+            NotTerminalError: It is live, a live task depends on it, or its outbox row may remain.
         """
         request = tasks_pb2.DeleteRequest()
         fill_ref(request.task, target)

@@ -39,7 +39,7 @@ class _BulkActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BulkAction
     BULK_ACTION_RETRY: _BulkAction.ValueType  # 2
     """Redrive it."""
     BULK_ACTION_DELETE: _BulkAction.ValueType  # 3
-    """Delete it, if it has ended and no live task depends on it."""
+    """Delete it if it has ended, unless a live task depends on it or its outbox row may remain."""
 
 class BulkAction(_BulkAction, metaclass=_BulkActionEnumTypeWrapper):
     """What a bulk call does to each task that it finds."""
@@ -51,7 +51,7 @@ BULK_ACTION_CANCEL: BulkAction.ValueType  # 1
 BULK_ACTION_RETRY: BulkAction.ValueType  # 2
 """Redrive it."""
 BULK_ACTION_DELETE: BulkAction.ValueType  # 3
-"""Delete it, if it has ended and no live task depends on it."""
+"""Delete it if it has ended, unless a live task depends on it or its outbox row may remain."""
 Global___BulkAction: _TypeAlias = BulkAction  # noqa: Y015
 
 class _SubmitMode:

@@ -57,7 +57,7 @@ export enum BulkAction {
   CANCEL = 1,
   /** RETRY - Redrive it. */
   RETRY = 2,
-  /** DELETE - Delete it, if it has ended and no live task depends on it. */
+  /** DELETE - Delete it if it has ended, unless a live task depends on it or its outbox row may remain. */
   DELETE = 3,
 }
 
