@@ -27,6 +27,8 @@ from cronoq import (
 )
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.errors import ClosedError
+from cronoq.worker._group import WorkerGroup
+from cronoq.worker._options import RunOptions
 from cronoq.worker._session import WorkerSession
 
 QUICK = Backoff(initial=0.001, maximum=0.01)
@@ -1459,3 +1461,39 @@ def test_a_worker_has_at_least_one_slot(slots: int) -> None:
     """Anything else is a mistake."""
     with pytest.raises(ValueError, match="slots"):
         Worker(slots=slots)
+
+
+@contextlib.asynccontextmanager
+async def _limited(server: ScriptedServer, gate: Gate, max_tasks: int) -> AsyncIterator[WorkStream]:
+    """Runs a worker with four slots until it has started `max_tasks` attempts."""
+    worker = _worker(server)
+    worker.handler("echo")(gate)
+    group = WorkerGroup([worker], RunOptions(max_tasks=max_tasks))
+    running = asyncio.create_task(group.run())
+    stream = await server.stream()
+    await stream.accept(lease_ttl_s=LONG_TTL_S)
+    try:
+        yield stream
+    finally:
+        gate.opened.set()
+        await asyncio.gather(group.stop(drain_timeout=0), _end(stream), running)
+
+
+async def test_max_tasks_limits_the_offered_slots(server: ScriptedServer) -> None:
+    """A surplus lease would use up its task's tokens, so the slot goes before the report."""
+    gate = Gate()
+    gate.opened.set()
+    async with _limited(server, gate, 2) as stream:
+        assert stream.register.slots == 2
+        await stream.lease(make_lease(1))
+        assert (await stream.expect("set_slots")).slots == 1
+        await stream.reports(1)
+
+
+async def test_a_lease_beyond_max_tasks_is_nacked_in_a_drain(server: ScriptedServer) -> None:
+    """Before SetSlots(0) a nack is a rejection, and six of those use an attempt."""
+    async with _limited(server, Gate(), 1) as stream:
+        await stream.lease(make_lease(1), make_lease(2))
+        assert (await stream.expect("set_slots")).slots == 0
+        (report,) = await stream.reports(1)
+        assert report.nack.lease == 2

@@ -20,6 +20,7 @@ from cronoq.transport import _grpc
 from cronoq.transport._connection import post
 from cronoq.transport._gevent import patched_by, run_apart
 
+from ._budget import AttemptBudget
 from ._handlers import Handlers
 from ._health import serve_health
 from ._options import RunOptions
@@ -44,7 +45,7 @@ class Member(Protocol):
     options: WorkerOptions
     _handlers: Handlers
     _child_hooks: ChildHooks
-    _admit: Callable[[], bool] | None
+    _budget: AttemptBudget | None
     _processes: PoolSettings | None
 
     @property
@@ -127,7 +128,6 @@ class WorkerGroup:
         self._prepare = prepare
         self._preparing: asyncio.Future[object] | None = None
         self._is_stopping = False
-        self._admitted = 0
         self._last_stop: asyncio.Task[None] | None = None
         self._before_fork: Callable[[], None] | None = None
         self._signalled: Callable[[signal.Signals], bool] | None = None
@@ -292,18 +292,14 @@ class WorkerGroup:
                 except Exception:
                     logger.exception("hook %r failed", hook)
 
-    def _admit(self) -> bool:
-        """Counts an attempt toward `max_tasks`."""
-        if self._last_stop is not None:
-            return False
-        self._admitted += 1
-        if self._admitted == self._options.max_tasks:
-            self._last_stop = asyncio.create_task(self.stop(drain_timeout=FOREVER_S))
-        return True
+    def _stop_after_last(self) -> None:
+        self._last_stop = asyncio.create_task(self.stop(drain_timeout=FOREVER_S))
 
     async def _run_workers(self) -> None:
+        limit = self._options.max_tasks
+        budget = AttemptBudget(limit, self._stop_after_last) if limit else None
         for worker in self.workers:
-            worker._admit = self._admit if self._options.max_tasks else None
+            worker._budget = budget
         runs = [asyncio.ensure_future(worker.run()) for worker in self.workers]
         waits: list[asyncio.Future[Any]] = [asyncio.gather(*runs)]
         if self._options.until_empty:

@@ -36,6 +36,7 @@ from cronoq.transport._connection import Dialer, post
 from cronoq.transport._endpoint import Endpoint
 from cronoq.transport._reported import Failed, Nacked, Outcome, StepRecord
 
+from ._budget import AttemptBudget
 from ._connection import END_S, WorkerConnection
 from ._declarations import Declarations
 from ._handlers import Handler, Handlers
@@ -92,8 +93,10 @@ class WorkerRun:
         handlers: Handlers,
         hooks: Hooks,
         processes: PoolSettings | None,
+        budget: AttemptBudget | None = None,
     ) -> None:
         self._options = options
+        self._budget = budget
         self._handlers = handlers
         self._hooks = hooks
         self._loop = asyncio.get_running_loop()
@@ -120,8 +123,6 @@ class WorkerRun:
         self._stopped.set_running_or_notify_cancel()  # So that no waiter can cancel it.
         self._pid = os.getpid()
         self._is_connecting = False
-        # Asked before each attempt; one that it refuses is returned to the server.
-        self.admit: Callable[[], bool] | None = None
         self._children: ChildPool | None = None
         if processes is not None:
             self._children = ChildPool(self, processes, handlers.declared_kinds())
@@ -145,7 +146,7 @@ class WorkerRun:
         options = self._options
         return workers_pb2.Register(
             pool=options.pool,
-            slots=options.slots,
+            slots=options.slots if self._budget is None else min(options.slots, self._budget.left),
             prefetch=options.prefetch,
             worker_name=options.name,
             protocol_version=PROTOCOL_VERSION,
@@ -185,12 +186,19 @@ class WorkerRun:
         self._is_connecting = True
         self.connection.start()
 
+    def _offer_slots(self) -> None:
+        slots = self._options.slots if self._children is None else self._children.usable
+        if self._budget is not None:
+            # A lease that comes back unused has still taken its tokens.
+            slots = min(slots, len(self._tasks) + self._budget.left)
+        self.session.set_slots(slots)
+
     def children_changed(self) -> None:
         """Asks for as many slots as there are usable children; connects once they have started."""
         children = self._children
         assert children is not None
         self.failure = self.failure or children.failure
-        self.session.set_slots(children.usable)
+        self._offer_slots()
         if children.has_started and not self._is_connecting and self._stopping is None:
             self._connect()
         if self.session.is_prefetching:
@@ -327,7 +335,8 @@ class WorkerRun:
         if handler is None:
             self.report(run, self._unknown_kind(run))
             return
-        if self.admit is not None and not self.admit():
+        if self._budget is not None and not self._budget.take():
+            self.session.drain()  # First, or the server counts the nack as a rejection.
             self.report(run, self.session.unstarted(STOPPING))
             return
         if entries is not None:
@@ -400,7 +409,7 @@ class WorkerRun:
 
     def _take_for_thread(self) -> RunningAttempt | None:
         """Takes the next waiting lease, unless only the event loop can start it."""
-        if self._backlog or self._stopping is not None or self.admit is not None:
+        if self._backlog or self._stopping is not None or self._budget is not None:
             return None
         for run in self.session.take_waiting(1, time.monotonic(), self._is_plain_blocking):
             self._tasks[run] = None
@@ -435,6 +444,8 @@ class WorkerRun:
                 tasks.pop(run, None)
         if self._children is not None:
             self._start_waiting()  # First, so that the child works while the report is written.
+        if self._budget is not None:
+            self._offer_slots()  # Before the report frees a slot.
         if self.session.report(ended, time.monotonic()):
             self._time_held_reports()
         self._start_waiting()

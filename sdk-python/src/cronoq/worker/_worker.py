@@ -27,6 +27,7 @@ from cronoq.options import (
 from cronoq.transport._convert import as_dict, enum_values
 from cronoq.transport._endpoint import parse_configured
 
+from ._budget import AttemptBudget
 from ._declarations import Definition, warn_of_unstoppable
 from ._group import WorkerGroup
 from ._handlers import AnyHandler, Handler, Handlers
@@ -137,7 +138,7 @@ class Worker:
         }
         self._handlers = Handlers()
         self._child_hooks = ChildHooks()
-        self._admit: Callable[[], bool] | None = None
+        self._budget: AttemptBudget | None = None
         self._before_start: Callable[[], None] | None = None
         self._processes: PoolSettings | None = None
         self._worker_run: WorkerRun | None = None
@@ -265,8 +266,9 @@ class Worker:
             self._before_start()
         if self._processes is None:
             warn_of_unstoppable(self._handlers.definitions, self.options.pool)
-        self._worker_run = WorkerRun(self.options, self._handlers, self._hooks, self._processes)
-        self._worker_run.admit = self._admit
+        self._worker_run = WorkerRun(
+            self.options, self._handlers, self._hooks, self._processes, self._budget
+        )
         self._worker_run.start(self._endpoint)
 
     async def wait_ready(self) -> None:
@@ -330,7 +332,7 @@ class Worker:
             WorkerGroup([self], checked).run_forever()
         finally:
             self.options, self._processes = before
-            self._admit = None
+            self._budget = None
 
     async def __aenter__(self) -> Self:
         self.start()
