@@ -281,9 +281,10 @@ func TestClient_WorksWithOldServers(t *testing.T) {
 	}
 }
 
-// TestClient_SteadyWaitsLeaveAStreamOpen gives a distant server the time to answer.
+// TestClient_SteadyWaitsLeaveAStreamOpen gives a distant server the time to answer, within four
+// streams.
 func TestClient_SteadyWaitsLeaveAStreamOpen(t *testing.T) {
-	requests := make(chan []uint64, 24)
+	requests := make(chan []uint64, 70)
 	tasks := &scriptedTasks{waitMany: func(
 		asked *pb.WaitManyRequest, _ func(*pb.TaskResults) error, ctx context.Context,
 	) error {
@@ -292,11 +293,19 @@ func TestClient_SteadyWaitsLeaveAStreamOpen(t *testing.T) {
 		return nil
 	}}
 	client := newTestClient(t, tasks, ClientOptions{})
-	for id := uint64(1); id <= 24; id++ {
+	var lastAsked []uint64
+	for id := uint64(1); id <= 70; id++ {
 		client.waits.begin(id)
-		if slices.Contains(<-requests, 12) && id != 12 {
-			t.Fatalf("wait %d reopened the pinned stream", id)
+		lastAsked = append(lastAsked, id)
+		for _, target := range <-requests {
+			lastAsked[target-1] = id
 		}
+		if open := slices.Compact(slices.Sorted(slices.Values(lastAsked))); len(open) > 4 {
+			t.Fatalf("the streams of waits %v are open", open)
+		}
+	}
+	if last := slices.Max(lastAsked[:40]); last > 55 {
+		t.Fatalf("wait %d reopened the pinned stream", last)
 	}
 }
 

@@ -26,15 +26,17 @@ const (
 	targetsPerStream = 10_000
 	// gatherTime is how long new waits gather while all streams are in use.
 	gatherTime = 5 * time.Millisecond
-	// Steady new waits could reopen every stream before its answers arrive. So some joins pin their
-	// stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
-	pinEveryJoins = 8
-	pinForJoins   = 200
 	// The server ends a slice by itself; the call's own limit only guards against one that does not.
 	sliceRoom = 30 * time.Second
 	// singleWaitsMax bounds the calls toward a server that has no shared waits.
 	singleWaitsMax = 256
 )
+
+// Steady new waits could reopen every stream before a distant server's answers arrive. So every nth
+// join merges the streams younger than n joins into one, and pins that for n joins. Join 36, say,
+// takes the streams of joins 1 to 35, and is not reopened before join 72. Thus every target gets
+// ever longer turns, up to a second, while at most three streams are pinned.
+var pinSpans = [...]uint64{216, 36, 6}
 
 // waiter is one caller that waits for a task.
 type waiter struct {
@@ -48,6 +50,7 @@ type waitStream struct {
 	targets     map[uint64]struct{}
 	cancel      context.CancelFunc
 	isReplaced  bool
+	openedAt    uint64 // Time is counted in joins.
 	pinnedUntil uint64
 }
 
@@ -158,32 +161,49 @@ func (w *sharedWaits) joinSmallest() {
 	}
 	targets := w.takeFresh()
 	w.joins++
-	unpinned := slices.DeleteFunc(slices.Collect(maps.Keys(w.streams)), func(stream *waitStream) bool {
-		return stream.pinnedUntil > w.joins
-	})
-	if len(unpinned) >= waitStreamsMax {
-		var smallest *waitStream
-		for _, stream := range unpinned {
-			if smallest == nil || len(stream.targets) < len(smallest.targets) {
-				smallest = stream
-			}
+	var pinSpan uint64
+	for _, span := range pinSpans {
+		if w.joins%span == 0 {
+			pinSpan = span
+			break
 		}
-		smallest.isReplaced = true
-		delete(w.streams, smallest)
-		maps.Copy(targets, smallest.targets)
-		smallest.cancel()
 	}
-	var pinnedUntil uint64
-	if w.joins%pinEveryJoins == 0 {
-		pinnedUntil = w.joins + pinForJoins
+	for _, stream := range w.streamsToReopen(pinSpan) {
+		stream.isReplaced = true
+		delete(w.streams, stream)
+		maps.Copy(targets, stream.targets)
+		stream.cancel()
 	}
-	w.open(targets, pinnedUntil)
+	w.open(targets, pinSpan)
+}
+
+// streamsToReopen returns those younger than the span, or else the smallest that is not pinned; the
+// lock is held.
+func (w *sharedWaits) streamsToReopen(pinSpan uint64) []*waitStream {
+	var young []*waitStream
+	var smallest *waitStream
+	for stream := range w.streams {
+		switch {
+		case stream.pinnedUntil > w.joins:
+		case w.joins-stream.openedAt < pinSpan:
+			young = append(young, stream)
+		case smallest == nil || len(stream.targets) < len(smallest.targets):
+			smallest = stream
+		}
+	}
+	if len(young) > 0 || len(w.streams) < waitStreamsMax || smallest == nil {
+		return young
+	}
+	return []*waitStream{smallest}
 }
 
 // open follows new streams for these targets; the lock is held.
-func (w *sharedWaits) open(targets map[uint64]struct{}, pinnedUntil uint64) {
+func (w *sharedWaits) open(targets map[uint64]struct{}, pinSpan uint64) {
 	for ids := range slices.Chunk(slices.Collect(maps.Keys(targets)), targetsPerStream) {
-		stream := &waitStream{targets: map[uint64]struct{}{}, cancel: func() {}, pinnedUntil: pinnedUntil}
+		stream := &waitStream{
+			targets: map[uint64]struct{}{}, cancel: func() {},
+			openedAt: w.joins, pinnedUntil: w.joins + pinSpan,
+		}
 		for _, id := range ids {
 			stream.targets[id] = struct{}{}
 		}

@@ -57,14 +57,16 @@ async def test_few_streams_serve_any_number_of_waits(
 async def test_steady_waits_leave_a_stream_open(
     server: ScriptedServer, client: Client, results: Results
 ) -> None:
-    """Reopening all streams in turn would lose every answer of a distant server."""
-    waits = []
-    for number in range(1, 25):
+    """Every target gets a long turn for a distant server's answer, within four streams."""
+    waits, last_asked = [], {}
+    for number in range(1, 71):
         waits.append(asyncio.create_task(client.wait(number)))
         await results.asked.acquire()
-    await results.end(*(result(n) for n in range(1, 25)))
+        last_asked |= dict.fromkeys(server.requests("WaitMany")[-1].ids, number)
+        assert len(set(last_asked.values())) <= 4
+    assert max(last_asked[number] for number in range(1, 41)) <= 55
+    await results.end(*(result(n) for n in range(1, 71)))
     await asyncio.gather(*waits)
-    assert sum(12 in request.ids for request in server.requests("WaitMany")) == 1
 
 
 async def test_a_wait_survives_a_broken_stream(client: Client, results: Results) -> None:

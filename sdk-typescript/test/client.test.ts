@@ -591,15 +591,19 @@ describe("waits", () => {
     await soon(Promise.all(waits));
   });
 
-  it("that begin steadily leave a stream open for a distant server's answers", async () => {
+  it("that begin steadily give a distant server time to answer, within four streams", async () => {
     const waits: Promise<unknown>[] = [];
-    for (let id = 1n; id <= 24n; id += 1n) {
+    for (let id = 1n; id <= 70n; id += 1n) {
       waits.push(client.result(id));
       await results.opened.take();
     }
-    client.close();
-    await Promise.allSettled(waits);
-    assert.equal(results.asked.filter((ids) => ids.includes(12n)).length, 1);
+    await Promise.allSettled([...waits, client.close()]);
+    const lastAsked = new Map<bigint, number>();
+    for (const [index, ids] of results.asked.entries()) {
+      ids.forEach((id) => lastAsked.set(id, index + 1));
+      assert.ok(new Set(lastAsked.values()).size <= 4);
+    }
+    assert.ok([...lastAsked.values()].slice(0, 40).every((last) => last <= 55));
   });
 
   it("survive a broken stream, and the end of a slice", async () => {

@@ -28,10 +28,11 @@ const STREAMS_MAX: usize = 4;
 const TARGETS_PER_STREAM: usize = 10_000;
 /// How long new waits gather while all streams are in use.
 const GATHER: Duration = Duration::from_millis(5);
-/// Steady new waits could reopen every stream before its answers arrive. So some joins pin their
-/// stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
-const PIN_EVERY_JOINS: u64 = 8;
-const PIN_FOR_JOINS: u64 = 200;
+/// Steady new waits could reopen every stream before a distant server's answers arrive. So every
+/// nth join merges the streams younger than n joins into one, and pins that for n joins. Join 36,
+/// say, takes the streams of joins 1 to 35, and is not reopened before join 72. Thus every target
+/// gets ever longer turns, up to a second, while at most three streams are pinned.
+const PIN_SPANS: [u64; 3] = [216, 36, 6];
 /// Single waits at a time toward a server that has no shared ones.
 const SINGLE_MAX: usize = 256;
 
@@ -41,6 +42,8 @@ type Reply = oneshot::Sender<Result<TaskResult>>;
 struct Stream {
     targets: HashSet<u64>,
     replaced: CancellationToken,
+    /// Time is counted in joins.
+    opened_at: u64,
     pinned_until: u64,
 }
 
@@ -58,6 +61,17 @@ struct State {
 }
 
 impl State {
+    /// Returns those younger than the span, or else the smallest that is not pinned.
+    fn streams_to_reopen(&self, pin_span: u64) -> Vec<u64> {
+        let unpinned = self.streams.iter().filter(|(_, stream)| stream.pinned_until <= self.joins);
+        let (mut chosen, older): (Vec<_>, Vec<_>) =
+            unpinned.partition(|(_, stream)| self.joins - stream.opened_at < pin_span);
+        if chosen.is_empty() {
+            chosen.extend(older.into_iter().min_by_key(|(_, stream)| stream.targets.len()));
+        }
+        chosen.into_iter().map(|(number, _)| *number).collect()
+    }
+
     fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
@@ -245,23 +259,22 @@ impl SharedWaits {
             self.wait_singly(targets);
             return;
         }
-        let is_join = state.streams.len() >= STREAMS_MAX;
-        state.joins += u64::from(is_join);
-        let joins = state.joins;
-        let unpinned = state.streams.iter().filter(|(_, stream)| stream.pinned_until <= joins);
-        if unpinned.clone().count() >= STREAMS_MAX {
-            let by_size = unpinned.min_by_key(|(_, stream)| stream.targets.len());
-            let smallest = by_size.map(|(number, _)| *number);
-            if let Some(stream) = smallest.and_then(|number| state.streams.remove(&number)) {
-                stream.replaced.cancel();
-                targets.extend(stream.targets);
+        let mut pin_span = 0;
+        if state.streams.len() >= STREAMS_MAX {
+            state.joins += 1;
+            let joins = state.joins;
+            pin_span = PIN_SPANS.into_iter().find(|span| joins.is_multiple_of(*span)).unwrap_or(0);
+            for number in state.streams_to_reopen(pin_span) {
+                if let Some(stream) = state.streams.remove(&number) {
+                    stream.replaced.cancel();
+                    targets.extend(stream.targets);
+                }
             }
         }
-        let is_pinned = is_join && joins.is_multiple_of(PIN_EVERY_JOINS);
-        self.open(&mut state, targets, if is_pinned { joins + PIN_FOR_JOINS } else { 0 });
+        self.open(&mut state, targets, pin_span);
     }
 
-    fn open(self: &Arc<Self>, state: &mut State, targets: HashSet<u64>, pinned_until: u64) {
+    fn open(self: &Arc<Self>, state: &mut State, targets: HashSet<u64>, pin_span: u64) {
         let targets: Vec<u64> = targets.into_iter().collect();
         for part in targets.chunks(TARGETS_PER_STREAM) {
             let number = state.number();
@@ -269,7 +282,8 @@ impl SharedWaits {
             let stream = Stream {
                 targets: part.iter().copied().collect(),
                 replaced: replaced.clone(),
-                pinned_until,
+                opened_at: state.joins,
+                pinned_until: state.joins + pin_span,
             };
             state.streams.insert(number, stream);
             let this = Arc::clone(self);

@@ -26,10 +26,11 @@ const STREAMS_MAX = 4;
 const TARGETS_PER_STREAM = 10_000;
 // How long new waits gather while all streams are in use.
 const GATHER_MS = 5;
-// Steady new waits could reopen every stream before its answers arrive. So some joins pin their
-// stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
-const PIN_EVERY_JOINS = 8;
-const PIN_FOR_JOINS = 200;
+// Steady new waits could reopen every stream before a distant server's answers arrive. So every nth
+// join merges the streams younger than n joins into one, and pins that for n joins. Join 36, say,
+// takes the streams of joins 1 to 35, and is not reopened before join 72. Thus every target gets
+// ever longer turns, up to a second, while at most three streams are pinned.
+const PIN_SPANS = [216, 36, 6];
 // The server ends a slice by itself; the call's own limit only guards against one that does not.
 const SLICE_ROOM_MS = 30_000;
 // Single waits at a time toward a server that has no shared ones.
@@ -49,6 +50,8 @@ class Stream {
 
   constructor(
     readonly targets: Set<bigint>,
+    /** Time is counted in joins. */
+    readonly openedAt: number,
     readonly pinnedUntil: number,
   ) {}
 }
@@ -159,25 +162,31 @@ export class SharedWaits {
     this.#timer = undefined;
     const targets = this.#takeFresh();
     this.#joins += 1;
-    const unpinned = [...this.#streams].filter((stream) => stream.pinnedUntil <= this.#joins);
-    if (unpinned.length >= STREAMS_MAX) {
-      const [smallest] = unpinned.sort((a, b) => a.targets.size - b.targets.size);
-      if (smallest !== undefined) {
-        smallest.isReplaced = true;
-        this.#streams.delete(smallest);
-        targets.push(...smallest.targets);
-        smallest.call?.cancel();
-      }
+    const pinSpan = PIN_SPANS.find((span) => this.#joins % span === 0) ?? 0;
+    for (const stream of this.#streamsToReopen(pinSpan)) {
+      stream.isReplaced = true;
+      this.#streams.delete(stream);
+      targets.push(...stream.targets);
+      stream.call?.cancel();
     }
-    const isPinned = this.#joins % PIN_EVERY_JOINS === 0;
-    this.#openStreams(targets, isPinned ? this.#joins + PIN_FOR_JOINS : 0);
+    this.#openStreams(targets, pinSpan);
   }
 
-  #openStreams(targets: readonly bigint[], pinnedUntil = 0): void {
+  /** Returns those younger than the span, or else the smallest that is not pinned. */
+  #streamsToReopen(pinSpan: number): Stream[] {
+    const unpinned = [...this.#streams].filter((stream) => stream.pinnedUntil <= this.#joins);
+    const young = unpinned.filter((stream) => this.#joins - stream.openedAt < pinSpan);
+    return young.length > 0 || this.#streams.size < STREAMS_MAX
+      ? young
+      : unpinned.sort((a, b) => a.targets.size - b.targets.size).slice(0, 1);
+  }
+
+  #openStreams(targets: readonly bigint[], pinSpan = 0): void {
     for (let start = 0; start < targets.length; start += TARGETS_PER_STREAM) {
       const stream = new Stream(
         new Set(targets.slice(start, start + TARGETS_PER_STREAM)),
-        pinnedUntil,
+        this.#joins,
+        this.#joins + pinSpan,
       );
       this.#streams.add(stream);
       void this.#follow(stream);

@@ -30,10 +30,11 @@ STREAMS_MAX = 4
 TARGETS_PER_STREAM = 10_000
 # How long new waits gather while all streams are in use, seconds.
 GATHER_S = 0.005
-# Steady new waits could reopen every stream before its answers arrive. So some joins pin their
-# stream: later joins neither reopen nor count it for a time. That adds at most 25 streams.
-PIN_EVERY_JOINS = 8
-PIN_FOR_JOINS = 200
+# Steady new waits could reopen every stream before a distant server's answers arrive. So every nth
+# join merges the streams younger than n joins into one, and pins that for n joins. Join 36, say,
+# takes the streams of joins 1 to 35, and is not reopened before join 72. Thus every target gets
+# ever longer turns, up to a second, while at most three streams are pinned.
+PIN_SPANS = (216, 36, 6)
 # The server ends a slice by itself; the call's own limit only guards against one that does not.
 SLICE_ROOM_S = 30.0
 # Single waits at a time toward a server that has no shared ones.
@@ -52,11 +53,12 @@ class _Waiter(asyncio.Future[None]):
 class _Stream:
     """One open stream and what it still owes."""
 
-    __slots__ = ("call", "is_replaced", "pinned_until", "targets")
+    __slots__ = ("call", "is_replaced", "opened_at", "pinned_until", "targets")
 
-    def __init__(self, targets: set[int], pinned_until: int) -> None:
+    def __init__(self, targets: set[int], opened_at: int, pin_span: int) -> None:
         self.targets = targets
-        self.pinned_until = pinned_until
+        self.opened_at = opened_at  # Time is counted in joins.
+        self.pinned_until = opened_at + pin_span
         self.call: ServerStream[tasks_pb2.TaskResults] | None = None
         self.is_replaced = False
 
@@ -143,21 +145,28 @@ class SharedWaits:
         self._timer = None
         targets = self._take_fresh()
         self._joins += 1
-        unpinned = [stream for stream in self._streams if stream.pinned_until <= self._joins]
-        if len(unpinned) >= STREAMS_MAX:
-            smallest = min(unpinned, key=lambda stream: len(stream.targets))
-            smallest.is_replaced = True
-            self._streams.discard(smallest)
-            targets |= smallest.targets
-            if smallest.call is not None:
-                smallest.call.cancel()
-        is_pinned = self._joins % PIN_EVERY_JOINS == 0
-        self._open(targets, self._joins + PIN_FOR_JOINS if is_pinned else 0)
+        pin_span = next((span for span in PIN_SPANS if self._joins % span == 0), 0)
+        for stream in self._streams_to_reopen(pin_span):
+            stream.is_replaced = True
+            self._streams.discard(stream)
+            targets |= stream.targets
+            if stream.call is not None:
+                stream.call.cancel()
+        self._open(targets, pin_span)
 
-    def _open(self, targets: set[int], pinned_until: int = 0) -> None:
+    def _streams_to_reopen(self, pin_span: int) -> list[_Stream]:
+        """Returns those younger than the span, or else the smallest that is not pinned."""
+        unpinned = [stream for stream in self._streams if stream.pinned_until <= self._joins]
+        young = [stream for stream in unpinned if self._joins - stream.opened_at < pin_span]
+        if young or len(self._streams) < STREAMS_MAX:
+            return young
+        return sorted(unpinned, key=lambda stream: len(stream.targets))[:1]
+
+    def _open(self, targets: set[int], pin_span: int = 0) -> None:
         ordered = list(targets)
         for start in range(0, len(ordered), TARGETS_PER_STREAM):
-            stream = _Stream(set(ordered[start : start + TARGETS_PER_STREAM]), pinned_until)
+            part = set(ordered[start : start + TARGETS_PER_STREAM])
+            stream = _Stream(part, self._joins, pin_span)
             self._streams.add(stream)
             self._spawn(self._follow(stream))
 

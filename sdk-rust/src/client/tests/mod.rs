@@ -370,17 +370,21 @@ async fn results_are_decoded_or_say_why_not() {
     assert_eq!(gone.kind(), ErrorKind::OutputUnavailable);
 }
 
-/// Reopening all streams in turn would lose every answer of a distant server.
+/// Every target gets a long turn for a distant server's answer, within four streams.
 #[tokio::test]
 async fn steady_waits_leave_a_stream_open() {
     let server = ScriptedServer::start().await;
     let client = client_of(&server);
-    for id in 1..=24_u64 {
+    let mut last_asked = std::collections::BTreeMap::new();
+    for id in 1..=70_u64 {
         server.reply("wait_many", Ok(endless::<proto::TaskResults>(Vec::new())));
         let client = client.clone();
         tokio::spawn(async move { client.wait(id).await });
-        assert_eq!(soon(first_wait(&server)).await.ids.contains(&12), id == 12);
+        let asked = soon(first_wait(&server)).await.ids;
+        last_asked.extend(asked.into_iter().map(|target| (target, id)));
+        assert!(last_asked.values().collect::<std::collections::HashSet<_>>().len() <= 4);
     }
+    assert!(last_asked.values().take(40).all(|last| *last <= 55));
 }
 
 /// A wait by key finds the id first; a wait that takes too long says so.
