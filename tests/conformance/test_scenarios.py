@@ -30,6 +30,15 @@ def everything():
     return list(nodes([(each.steps, each.variables, each.cluster) for each in scenarios]))
 
 
+def test_scenarios_with_a_short_limit_are_timed():
+    """A correct SDK fails them if the machine stalls for a second. Others get no second run."""
+    scenarios = read_scenarios(CONFORMANCE / "scenarios", frozenset(VERBS))
+    is_timed = {each.name: each.is_timed for each in scenarios}
+    for name in ("full-requests", "full-queue", "declared-order", "unsent-at-the-deadline"):
+        assert is_timed[name], name
+    assert not is_timed["pools-apart"]
+
+
 @pytest.mark.parametrize(
     ("expected", "observed", "matches"),
     [

@@ -23,6 +23,9 @@ LEVELS = ("core", "resume", "client", "steps", "feeds", "kinds", "prefetch", "pe
 VARIANTS = ("plain", "tls", "mtls")
 # Steps that check timing, so that a busy machine can make them fail.
 TIMED = frozenset({"beat", "delays", "elapsed", "no_fact", "pause", "received", "still_open"})
+# Time limits of an SDK, which a busy machine can exceed if they are this short.
+TIME_LIMITS = frozenset({"call_deadline", "deadline", "drain_timeout"})
+SHORT_LIMIT_S = 10.0
 STEP_TIMEOUT_S = 30.0
 SAFE_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
@@ -123,12 +126,29 @@ def _has_timed_step(steps: Sequence[Mapping[str, Any]]) -> bool:
     )
 
 
+def _has_short_limit(value: object) -> bool:
+    """Whether a part of a scenario sets a short time limit, or meets that of a lookup (SR-08)."""
+    if isinstance(value, list):
+        return any(map(_has_short_limit, value))
+    if not isinstance(value, dict):
+        return value in ("GetSequenceDefaults", "queue_full")
+    limits = (value[name] for name in value.keys() & TIME_LIMITS)
+    return (
+        "max_tasks_per_batch" in value  # A list that is split begins with a lookup.
+        or any(isinstance(limit, int | float) and limit <= SHORT_LIMIT_S for limit in limits)
+        or any(map(_has_short_limit, value.values()))
+    )
+
+
 def _expand(group: str, entry: Mapping[str, Any]) -> Iterator[Scenario]:
     variants: Sequence[str] = entry.get("variants", ["plain"])
     cases: Sequence[Mapping[str, Any]] = entry.get("cases", [{}])
     peers = entry.get("peers", ["a"] if "cluster" not in entry else [])
     if isinstance(peers, list):
         peers = {name: {} for name in peers}
+    is_timed = (
+        entry.get("timed", False) or _has_timed_step(entry["steps"]) or _has_short_limit(entry)
+    )
     for case in cases:
         for variant in variants:
             labels = [case["case"]] if case else []
@@ -149,5 +169,5 @@ def _expand(group: str, entry: Mapping[str, Any]) -> Iterator[Scenario]:
                 cluster=entry.get("cluster"),
                 languages=tuple(entry.get("languages", ())),
                 timeout_s=float(entry.get("seconds", STEP_TIMEOUT_S)),
-                is_timed=entry.get("timed", False) or _has_timed_step(entry["steps"]),
+                is_timed=is_timed,
             )
