@@ -2,10 +2,12 @@
 
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
 from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter, TaskSpec
+from cronoq_server.api.engine_client import EngineClient
 from tests.api.conftest import serving
 
 JOBS = TaskFilter(kinds=("job",))
@@ -21,13 +23,19 @@ async def _cancelled(client: Client, *specs: TaskSpec) -> None:
     await client.bulk(BulkAction.CANCEL, TaskFilter())
 
 
+async def _page(client: Client, size: int, wanted: TaskFilter = JOBS, **options):
+    """One page from a server with this page size, under a limit that leaves it room to grow."""
+    with patch.object(EngineClient, "page_size", return_value=size):
+        return await client.redrive_many(wanted, limit=100, **options)
+
+
 async def _redrive(
-    client: Client, limit: int, wanted: TaskFilter = JOBS, *, dry_run: bool = False
+    client: Client, size: int, wanted: TaskFilter = JOBS, *, dry_run: bool = False
 ) -> tuple[int, int]:
     """How many tasks all pages have matched and refused."""
     matched = refused = after = 0
     while True:
-        page = await client.redrive_many(wanted, limit=limit, after=after, dry_run=dry_run)
+        page = await _page(client, size, wanted, after=after, dry_run=dry_run)
         assert page.warnings or not page.refused
         matched, refused = matched + page.matched, refused + page.refused
         if not page.next_after:
@@ -59,21 +67,31 @@ async def test_a_new_leader_starts_no_follower_early(tmp_path):
         followers = _job("grandchild", "child"), _job("next", sequence="s")
         last = _job("last", "grandchild")
         await _cancelled(client, _job("child", "parent", "s"), *followers, _job("parent"), last)
-        after = (await client.redrive_many(JOBS, limit=1)).next_after
+        after = (await _page(client, 1)).next_after
     async with serving(_sqlite(tmp_path)) as edge, Client(str(edge.server.address)) as client:
         await client.redrive_many(JOBS, after=after)
         assert await _statuses(client) == ["BLOCKED"] * 3 + ["READY", "BLOCKED"]
 
 
-async def test_a_page_exceeds_its_limit_only_for_its_first_task():
+async def test_a_page_exceeds_its_size_only_for_its_first_task():
     """EN-116: it ends before a later child whose parent is beyond it."""
     async with serving() as edge, Client(str(edge.server.address)) as client:
         await _cancelled(client, _job("a"), _job("child", "c"), *map(_job, "bcdef"))
         after = 0
         for size in (1, 3, 2, 1):
-            page = await client.redrive_many(JOBS, limit=2, after=after)
+            page = await _page(client, 2, after=after)
             assert (page.changed, page.warnings) == (size, ())
             after = page.next_after
+
+
+@pytest.mark.parametrize(("limit", "changed", "warnings"), [(1, 1, 1), (2, 2, 1), (None, 4, 0)])
+async def test_a_page_never_exceeds_the_callers_limit(limit, changed, warnings):
+    """EN-116: a trial redrive of a few tasks must not start thousands."""
+    config = "[limits]\nmax_list = 2\n"
+    async with serving(config) as edge, Client(str(edge.server.address)) as client:
+        await _cancelled(client, _job("child", "c"), *map(_job, "abc"))
+        done = await client.redrive_many(JOBS, limit=limit)
+        assert (done.changed, len(done.warnings)) == (changed, warnings)
 
 
 async def test_a_page_that_cannot_reach_a_parent_warns(monkeypatch):
@@ -82,7 +100,7 @@ async def test_a_page_that_cannot_reach_a_parent_warns(monkeypatch):
     async with serving() as edge, Client(str(edge.server.address)) as client:
         await _cancelled(client, _job("child", "c"), *map(_job, "abc"))
         for dry_run in (True, False):
-            page = await client.redrive_many(JOBS, limit=1, dry_run=dry_run)
+            page = await _page(client, 1, dry_run=dry_run)
             assert (page.matched, len(page.warnings)) == (2, 1)
         assert (await client.redrive_many(JOBS, after=page.next_after)).changed == 2
 

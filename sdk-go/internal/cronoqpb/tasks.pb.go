@@ -1041,7 +1041,7 @@ type BulkRequest struct {
 	// What to do to each. Required.
 	Action BulkAction `protobuf:"varint,2,opt,name=action,proto3,enum=cronoq.v1.BulkAction" json:"action,omitempty"`
 	// Maximum number of tasks to change in this call, at most 1000 (the server's limit may differ).
-	// 0: that limit.
+	// 0: that limit. A redrive may exceed the server's limit to reach a task's later parent.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Continue after this id, from `next_after` of the call before. 0: from the start.
 	After uint64 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`

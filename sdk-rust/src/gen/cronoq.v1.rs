@@ -3243,7 +3243,7 @@ pub struct BulkRequest {
     #[prost(enumeration="BulkAction", tag="2")]
     pub action: i32,
     /// Maximum number of tasks to change in this call, at most 1000 (the server's limit may differ).
-    /// 0: that limit.
+    /// 0: that limit. A redrive may exceed the server's limit to reach a task's later parent.
     #[prost(uint32, tag="3")]
     pub limit: u32,
     /// Continue after this id, from `next_after` of the call before. 0: from the start.

@@ -26,7 +26,9 @@ from .filters import task_filter, with_filter
 from .inputs import target
 from .root import FAILED, WRONG, CommandSession, app, session
 from .show import Output, counted, entry_name, entry_outcome, plain
-from .tasks import PAGE_SIZE
+
+PAGE_MAX = 10_000
+"""The highest `limits.max_list`, so that the server sizes pages, and a redrive's may grow."""
 
 TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
@@ -482,7 +484,7 @@ async def all_pages(
     try:
         with output.working(progress):
             while True:
-                step = await page(after=after, limit=PAGE_SIZE, dry_run=dry_run)
+                step = await page(after=after, limit=PAGE_MAX, dry_run=dry_run)
                 for name in ("matched", "changed", "refused", "skipped_subtasks", "repeated_steps"):
                     counts[name] += getattr(step, name)
                 warnings.update(step.warnings)

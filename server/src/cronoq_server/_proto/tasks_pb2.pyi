@@ -586,7 +586,7 @@ class BulkRequest(_message.Message):
     """What to do to each. Required."""
     limit: _builtins.int
     """Maximum number of tasks to change in this call, at most 1000 (the server's limit may differ).
-    0: that limit.
+    0: that limit. A redrive may exceed the server's limit to reach a task's later parent.
     """
     after: _builtins.int
     """Continue after this id, from `next_after` of the call before. 0: from the start."""

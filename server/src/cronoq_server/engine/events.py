@@ -232,6 +232,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         change: For `RESCHEDULE`: what changes.
         earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
         revived: In their place, if known: all tasks that earlier pages would have made live.
+        caller_limit: For `RETRY`: the limit in the request, up to which a page may grow; 0: none.
         lacks_parents: For `RETRY`: whether `found` had no room for a selected later parent.
     """
 
@@ -253,6 +254,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     change: Rescheduling | None = None
     earlier_parents: frozenset[int] = frozenset()
     revived: set[int] | None = None
+    caller_limit: int = 0
     lacks_parents: bool = False
 
 

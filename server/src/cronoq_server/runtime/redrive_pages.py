@@ -2,7 +2,7 @@
 
 A batch or an awaited key can give a parent a higher id than its child. A page does not end between
 the two, so that the next page needs nothing but its cursor, even on another leader. It ends before
-such a child, or, if it would then be empty, grows beyond its limit.
+such a child, or, if it would then be empty, grows beyond its size, but not the caller's limit.
 """
 
 from __future__ import annotations
@@ -74,6 +74,7 @@ class RedrivePage:
         reach = 0  # the highest selected parent so far
         complete = 0  # how many of the first tasks need no later one
         size = 0
+        tasks_max = min(event.caller_limit or TASKS_MAX, TASKS_MAX)
         part, following = await self._part(event.after, event.limit)
         is_growing = False
         while True:
@@ -83,7 +84,7 @@ class RedrivePage:
                 if is_growing or loader.is_full:
                     if complete:
                         return tasks[:complete], tasks[complete - 1].task_id, False
-                    if len(tasks) >= TASKS_MAX or not loader.may_grow(size):
+                    if len(tasks) >= tasks_max or not loader.may_grow(size):
                         return tasks, tasks[-1].task_id, True
                 tasks.append(task)
                 reach, size = max(reach, last_parent), size + task_bytes(task)

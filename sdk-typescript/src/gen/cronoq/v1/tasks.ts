@@ -261,7 +261,7 @@ export interface BulkRequest {
   action: BulkAction;
   /**
    * Maximum number of tasks to change in this call, at most 1000 (the server's limit may differ).
-   * 0: that limit.
+   * 0: that limit. A redrive may exceed the server's limit to reach a task's later parent.
    */
   limit: number;
   /** Continue after this id, from `next_after` of the call before. 0: from the start. */

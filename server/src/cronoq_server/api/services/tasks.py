@@ -301,6 +301,7 @@ class TaskCalls:
                 force=force,
                 change=change,
                 revived=revived,
+                caller_limit=request.limit,
             ),
         )
         if revived is not None and done.next_after:

@@ -182,7 +182,7 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
     if event.lacks_parents:
         warnings.add(
             "some parents are too far behind their children for one page, and count with their "
-            "old ends; redrive those parents first, or narrow the filter"
+            "old ends; redrive those parents first, narrow the filter, or give no limit"
         )
     selected = {task.task_id for task in matching if not task.spec.starter}
     parents = {t.task_id: ended_parents(state, t, event.parents) & selected for t in matching}

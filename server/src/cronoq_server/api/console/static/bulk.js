@@ -11,7 +11,6 @@ const ACTIONS = {
   cancel: { verb: "Cancel", past: "cancelled", effect: "Those that have not ended are cancelled; running handlers are told to stop.", left: "they are compensating for a failure, or their worker does not answer, and may have started them" },
   delete: { verb: "Delete", past: "deleted", effect: "Those that have ended are deleted with their outputs. This cannot be undone.", left: "live tasks depend on them, or their outbox rows may remain" },
 };
-const PAGE = 1000;
 const DUE = ["ready", "retrying"];
 const WAITING = ["blocked", "scheduled", ...DUE];
 
@@ -54,7 +53,7 @@ export function Bulk({ filter, description, disabled, done }) {
       let after = "0";
       while (after && !mine.stopped && (counting || mine.matched < total)) {
         show();
-        const limit = counting ? PAGE : Math.min(PAGE, total - mine.matched);
+        const limit = counting ? 0 : total - mine.matched; // The server sizes the pages.
         const page = { ...how, filter: wanted, after, limit, dry_run: counting };
         const own = action === "reschedule" ? "/v1/reschedules" : (how.from_entry || how.from_start) && "/v1/redrives";
         const [path, body] = own ? [own, page] : ["/v1/bulk", { action, ...page }];
