@@ -197,6 +197,22 @@ def test_wrong_files_are_named_before_anything_is_served(
     assert "tiger" not in problem.message
 
 
+@pytest.mark.parametrize(
+    ("names", "is_usable"), [(["late", "ca"], True), (["late"], False), (["late", "new"], False)]
+)
+def test_a_ca_bundle_may_hold_an_expired_certificate(
+    place: Place, names: list[str], is_usable: bool
+) -> None:
+    """But not alone, and not beside its renewal, which gRPC may then overlook."""
+    place.issue("late", ["old.example"])
+    (place.folder / "late.pem").rename(place.folder / "new.pem")
+    place.issue("late", ["old.example"], valid_for=-timedelta(hours=1))
+    bundle = place.folder / "bundle.pem"
+    bundle.write_bytes(b"".join((place.folder / f"{name}.pem").read_bytes() for name in names))
+    problems = config.tls_file_problems("server.tls", config.TlsConfig(client_ca=str(bundle)))
+    assert (not problems) is is_usable
+
+
 async def test_development_certificates_work(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

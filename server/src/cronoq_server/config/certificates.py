@@ -36,7 +36,7 @@ def tls_file_problems(path: str, tls: TlsConfig | PeerTlsConfig) -> list[Problem
         file = getattr(tls, name)
         if file is not None:
             try:
-                found[name] = _certificates(file)
+                found[name] = _certificates(file, are_cas=name == ca_key)
             except ValueError as error:
                 problems.append(Problem(f"{path}.{name}", str(error)))
     if tls.key is not None:
@@ -63,8 +63,10 @@ def _read(file: str) -> bytes:
         raise ValueError(f"{file} can't be read: {error.strerror}") from error
 
 
-def _certificates(file: str) -> list[Certificate]:
-    """The certificates in a file, none of them out of date.
+def _certificates(file: str, *, are_cas: bool) -> list[Certificate]:
+    """The certificates in a file, of which only some CAs may be out of date.
+
+    Bundles often keep expired CAs. One is refused beside its renewal, since gRPC may pick it.
 
     Raises:
         ValueError: There are none, or one is invalid.
@@ -78,10 +80,13 @@ def _certificates(file: str) -> list[Certificate]:
             raise
         raise ValueError(f"{file} holds no certificate in PEM") from error
     now = datetime.now(UTC)
-    for certificate in found:
-        if certificate.not_valid_after_utc < now:
-            when = certificate.not_valid_after_utc.isoformat(" ", "seconds")
-            raise ValueError(f"{file} holds a certificate that expired at {when}")
+    expired = [one for one in found if one.not_valid_after_utc < now]
+    if are_cas and 0 < len(expired) < len(found):
+        current = {one.subject for one in found if one not in expired}
+        expired = [one for one in expired if one.subject in current]
+    if expired:
+        when = expired[0].not_valid_after_utc.isoformat(" ", "seconds")
+        raise ValueError(f"{file} holds a certificate that expired at {when}")
     return found
 
 
