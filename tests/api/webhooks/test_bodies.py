@@ -10,6 +10,8 @@ import pytest
 
 from cronoq_server.api.webhooks.bodies import MEMBERS_MAX, CutOff, output_of
 from cronoq_server.api.webhooks.endpoint import Response
+from cronoq_server.api.webhooks.responses import judge
+from cronoq_server.engine import Failed
 
 JSON = "application/json"
 BYTES_MAX = 300_000
@@ -90,3 +92,12 @@ def test_deflate_may_lack_its_header() -> None:
         output(raw[:-2], "deflate", framing="")
     with pytest.raises(ValueError, match="too large"):
         output(zlib.compress(bytes(BYTES_MAX + 1), wbits=-zlib.MAX_WBITS), "deflate")
+
+
+@pytest.mark.parametrize("encoding", ["identity", "UTF-8", "gzip"])
+def test_an_error_is_quoted_unless_it_is_compressed(encoding: str) -> None:
+    """Not every `Content-Encoding` changes the body."""
+    response = Response(400, {"content-encoding": encoding}, b"tiger")
+    report = judge(1, response, BYTES_MAX, 0, str).report
+    assert isinstance(report, Failed)
+    assert ("tiger" in report.message) is (encoding != "gzip")

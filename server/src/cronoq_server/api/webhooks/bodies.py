@@ -27,6 +27,12 @@ class CutOff(Exception):
     """The connection ended within the body."""
 
 
+def codings_of(response: Response) -> list[str]:
+    """The content encodings that have changed the body."""
+    named = response.headers.get("content-encoding", "").lower().split(",")
+    return [name for name in map(str.strip, named) if not UNCHANGED.fullmatch(name)]
+
+
 def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
     """The output and its content type. Some servers compress although the request asks them not to.
 
@@ -38,8 +44,7 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
     if not body:
         return b"", ""  # frameworks name a type even for an empty body, which is not valid JSON
     content_type = validators.clean(headers.get("content-type", ""), validators.LABEL_MAX)
-    named = (name.strip() for name in headers.get("content-encoding", "").lower().split(","))
-    codings = [name for name in named if not UNCHANGED.fullmatch(name)]
+    codings = codings_of(response)
     if len(codings) > 1 or not DECODED.issuperset(codings):
         shown = validators.clean(", ".join(codings), validators.LABEL_MAX)
         raise ValueError(f"its content encoding {shown!r} can't be decoded; send gzip or none")

@@ -11,7 +11,7 @@ from http.client import responses as phrases
 from typing import Final, NamedTuple
 
 from cronoq_server.api.messages import validators
-from cronoq_server.api.webhooks.bodies import CutOff, output_of
+from cronoq_server.api.webhooks.bodies import CutOff, codings_of, output_of
 from cronoq_server.api.webhooks.endpoint import Response
 from cronoq_server.engine import SECOND, Completed, Duration, Failed, FailureInfo, Instant
 
@@ -80,7 +80,7 @@ def judge(
     message = f"the endpoint answered HTTP {status} {phrases.get(status, '')}".rstrip()
     if 300 <= status < 400:
         message += ", and redirects are not followed"
-    elif "content-encoding" not in response.headers:
+    elif not codings_of(response):
         text = " ".join(redact(response.body.decode(errors="replace")).split())
         if text:
             message += f"\n{validators.clean(text[:EXCERPT_MAX])}"
