@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections.abc import Callable
 from contextlib import aclosing
 
@@ -14,6 +15,7 @@ from cronoq_server.engine.model import SECOND, Now
 from cronoq_server.runtime.clock import Alarm
 from cronoq_server.runtime.scaler import Scalers, Webhook
 from cronoq_server.testing.faults import ManualClock
+from tests.api.webhooks.receiver import PATH, receiving
 
 HOOK = Webhook("gpu", "https://scaler.example/pools", "a-token-of-some-length")
 
@@ -184,3 +186,49 @@ def test_webhook_does_not_show_its_secrets() -> None:
     """Neither token nor address gets into a log by way of a repr."""
     assert "token" not in repr(HOOK)
     assert "scaler.example" not in repr(HOOK)
+
+
+async def test_a_tls_alert_is_retried(receiver: Receiver) -> None:
+    """After the handshake, httpx passes on the errors of `ssl` as they are."""
+    clock = Pauses()
+    async with asyncio.timeout(60), scalers(receiver, clock) as notifier:
+        notifier.want("gpu", 1)
+        _, answer = await receiver.asked.get()
+        answer.set_exception(ssl.SSLError())
+        await clock.begun.get()
+        await clock.advance(SECOND)
+        await receiver.asked.get()
+
+
+@pytest.mark.parametrize(
+    ("scheme", "exempt", "is_direct"),
+    [
+        ("http", "fd00::/8,127.0.0.1", True),
+        ("http", "fd00::/8", False),
+        ("socks5", "127.0.0.1", True),
+    ],
+)
+async def test_proxy_settings_for_other_hosts_do_no_harm(
+    monkeypatch: pytest.MonkeyPatch, scheme: str, exempt: str, is_direct: bool
+) -> None:
+    """The receiver also plays the proxy, for a port that nobody connects to."""
+    async with receiving(None) as receiver, aclosing(Scalers(ManualClock())) as notifier:
+        unused = f"{scheme}://127.0.0.1:1"
+        monkeypatch.setenv("http_proxy", unused if is_direct else receiver.origin)
+        monkeypatch.setenv("no_proxy", exempt)
+        notifier.add([Webhook("gpu", receiver.url if is_direct else unused + PATH)])
+        notifier.want("gpu", 1)
+        assert (await receiver.next()).task["desired"] == 1
+
+
+@pytest.mark.parametrize(("user", "sent"), [("", "Bearer tiger"), ("a:b@", "Basic YTpi")])
+async def test_a_token_is_trimmed_and_never_dropped_in_silence(
+    receiver: Receiver, caplog: pytest.LogCaptureFixture, user: str, sent: str
+) -> None:
+    """A Secret made from a file often ends with a line break."""
+    async with scalers(receiver, ManualClock()) as notifier:
+        notifier.add([Webhook("cpu", f"http://{user}scaler.example/", "tiger\n")])
+        notifier.want("cpu", 1)
+        request, _ = await receiver.asked.get()
+    assert request.headers["authorization"] == sent
+    assert ("token_env" in caplog.text) is bool(user)

@@ -144,7 +144,10 @@ def test_a_connection_that_is_lost_at_once_has_sent_nothing(
     assert not failure.was_sent, failure
 
 
-async def test_a_ca_needs_no_key_usage(tmp_path: Path) -> None:
+@pytest.mark.parametrize("use", ["ca", "environment", "proxy", "scaler"])
+async def test_a_ca_needs_no_key_usage(
+    use: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A plain `openssl req -x509` makes such a certificate."""
     ca = trustme.CA()
     ca.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "cert.pem")
@@ -162,13 +165,51 @@ async def test_a_ca_needs_no_key_usage(tmp_path: Path) -> None:
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     pem = plain.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
     (tmp_path / "ca.pem").write_bytes(pem)
-    async with (
-        receiving(ssl_certfile=tmp_path / "cert.pem") as receiver,
-        served(pool(receiver.url, f"ca = '{tmp_path / 'ca.pem'}'")) as server,
-    ):
-        task_id = await server.submit()
-        (await receiver.next()).answer()
-        await server.reaches(task_id, "succeeded")
+    if use != "ca":
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+    async with receiving(None, ssl_certfile=tmp_path / "cert.pem") as receiver:
+        texts = {
+            "ca": pool(receiver.url, f"ca = '{tmp_path / 'ca.pem'}'"),
+            "environment": pool(receiver.url),
+            "proxy": pool(f"http://{BEHIND_PROXY}", f"proxy = '{receiver.origin}'"),
+            "scaler": f"[[pools]]\nname = 'default'\nscaler.webhook = '{receiver.url}'",
+        }
+        async with served(texts[use]) as server:
+            task_id = await server.submit()
+            (await receiver.next()).answer()
+            await server.reaches(task_id, "ready" if use == "scaler" else "succeeded")
+
+
+@pytest.mark.parametrize(("newline", "encoding"), [(" ", "utf-8"), ("\r\n", "utf-16")])
+def test_a_ca_is_read_like_that_of_clients(newline: str, encoding: str, tmp_path: Path) -> None:
+    """Its file may have any form that the check accepts, and it need not be a root."""
+    file, pem = tmp_path / "ca.pem", trustme.CA().cert_pem.bytes().decode()
+    file.write_bytes(pem.replace("\n", newline).encode(encoding))
+    tls = Endpoint.of(WebhookConfig(url=f"https://{BEHIND_PROXY}", ca=str(file))).tls
+    assert tls.get_ca_certs(binary_form=True) == [ssl.PEM_cert_to_DER_cert(pem)]
+    assert tls.verify_flags & ssl.VERIFY_X509_PARTIAL_CHAIN
+
+
+async def test_an_endpoint_that_requires_a_client_certificate_got_nothing(tmp_path: Path) -> None:
+    """In TLS 1.3, its refusal arrives after the request is written."""
+    ca, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    ca.issue_cert("127.0.0.1").configure_cert(tls)
+    tls.verify_mode = ssl.CERT_REQUIRED
+
+    def refuse(listener: socket.socket) -> None:
+        peer = listener.accept()[0]
+        peer.settimeout(60)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a reset drops unsent bytes
+        with suppress(OSError):
+            tls.wrap_socket(peer, server_side=True)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(60)
+        url = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        config = WebhookConfig(url=url, ca=str(tmp_path / "ca.pem"))
+        _, failure = await asyncio.gather(asyncio.to_thread(refuse, listener), failure_of(config))
+    assert not failure.was_sent, failure
 
 
 @pytest.mark.parametrize(("size", "is_named"), [(1000, False), (200_000, True)])

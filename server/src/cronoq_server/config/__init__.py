@@ -14,7 +14,7 @@ from cronoq_server.config.alerts import alert_pool
 from cronoq_server.config.certificates import tls_file_problems
 from cronoq_server.config.contradictions import pools_outside_file, token_digest
 from cronoq_server.config.environment import ignored_variables
-from cronoq_server.config.pem import read_pem, server_context
+from cronoq_server.config.pem import client_context, read_pem, server_context
 from cronoq_server.config.reading import load, parse, read
 from cronoq_server.config.sections import (
     GRPC_ADDRESS,
@@ -93,6 +93,7 @@ __all__ = [
     "parse_address",
     "pools_outside_file",
     "read",
+    "client_context",
     "read_pem",
     "server_context",
     "sharding_problems",

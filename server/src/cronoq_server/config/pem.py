@@ -59,6 +59,32 @@ def server_context(certificate: bytes, key: bytes, client_ca: bytes | None) -> s
     return context
 
 
+def client_context(ca: bytes | None = None, *, for_proxy: bool = False) -> ssl.SSLContext:
+    """An HTTP client's TLS context, which accepts the same chains in every version of Python.
+
+    Args:
+        ca: The CAs to trust, from `read_pem`; None = public ones, or those of `SSL_CERT_FILE`.
+        for_proxy: Trusts both public CAs and the system's instead.
+
+    Raises:
+        OSError: The CAs can't be loaded.
+    """
+    import httpx  # slow to import, and most servers have no webhook
+
+    if for_proxy:
+        context = httpx.create_ssl_context(trust_env=False)
+        context.load_default_certs()
+    elif ca is None:
+        context = httpx.create_ssl_context()
+    else:
+        with _as_file(ca) as ca_file:
+            context = ssl.create_default_context(cafile=ca_file)
+    # Python 3.13 and later refuse the CA that a plain `openssl req -x509` makes.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # earlier ones trust only roots
+    return context
+
+
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
     """A path with this content, since `ssl` loads keys from files only; in memory on Linux."""

@@ -12,11 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+import ssl
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import msgspec
 
+from cronoq_server.config import client_context
 from cronoq_server.engine import SnapshotQuery, SnapshotView
 from cronoq_server.engine.model import SECOND, Duration
 from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
@@ -58,22 +61,37 @@ class Scalers:
         """Args: `transport` replaces the network, for tests."""
         self._clock = clock
         self._transport = transport
-        self._client: httpx.AsyncClient | None = None
+        self._tls: ssl.SSLContext | None = None
+        self._clients: dict[tuple[str, str], httpx.AsyncClient] = {}
         self._lines: dict[str, _Line] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
     def add(self, webhooks: Sequence[Webhook]) -> None:
         """Starts the webhooks of pools that have none yet."""
         for hook in webhooks:
-            if self._client is None:
-                import httpx  # slow to import and set up, and most servers have no webhook
-
-                self._client = httpx.AsyncClient(
-                    timeout=REQUEST_TIMEOUT_S, transport=self._transport
-                )
             if hook.pool not in self._lines:
-                line = self._lines[hook.pool] = _Line(hook, self._client, self._clock)
+                line = self._lines[hook.pool] = _Line(hook, self._client_for, self._clock)
                 self._tasks.append(asyncio.create_task(line.run()))
+                parts = urlsplit(hook.url)
+                if hook.token and (parts.username or parts.password):
+                    text = "scaler.token_env of pool %s has no effect, since its URL has a user"
+                    log.warning(text, hook.pool, extra={"action": "variable_ignored"})
+
+    def _client_for(self, url: str) -> httpx.AsyncClient:
+        """The client for a URL's host, which uses the environment's proxy."""
+        import httpx  # slow to import and set up, and most servers have no webhook
+
+        parts = urlsplit(url)
+        origin = parts.scheme, parts.netloc.rpartition("@")[2]
+        if origin not in self._clients:
+            tls = self._tls = self._tls or client_context()
+            try:
+                client = httpx.AsyncClient(verify=tls, transport=self._transport)
+            except (httpx.InvalidURL, ImportError, ValueError):
+                # It refuses SOCKS proxies and IPv6 ranges, even if they are for other hosts.
+                client = httpx.AsyncClient(verify=tls, proxy=_proxy_for(*origin), trust_env=False)
+            self._clients[origin] = client
+        return self._clients[origin]
 
     def want(self, pool: str, desired: int) -> None:
         """Notes what a pool wants now; pools without a webhook are passed over."""
@@ -98,16 +116,29 @@ class Scalers:
     async def aclose(self) -> None:
         """Ends all requests."""
         await cancel_and_wait(*self._tasks)
-        if self._client is not None:
-            await self._client.aclose()
+        for client in self._clients.values():
+            await client.aclose()
+
+
+def _proxy_for(scheme: str, host: str) -> str | None:
+    """The proxy that the environment names for a host, if any."""
+    from urllib.request import getproxies, proxy_bypass
+
+    proxies = getproxies()
+    proxy = proxies.get(scheme) or proxies.get("all")
+    if not proxy or proxy_bypass(host):
+        return None
+    return proxy if "://" in proxy else f"http://{proxy}"
 
 
 class _Line:
     """One webhook and the newest value for it."""
 
-    def __init__(self, hook: Webhook, client: httpx.AsyncClient, clock: Clock) -> None:
+    def __init__(
+        self, hook: Webhook, client_for: Callable[[str], httpx.AsyncClient], clock: Clock
+    ) -> None:
         self._hook = hook
-        self._client = client
+        self._client_for = client_for
         self._clock = clock
         self._wanted: int | None = None
         self._last_sent: int | None = None
@@ -146,13 +177,17 @@ class _Line:
 
         self._number += 1
         hook = self._hook
-        headers = {"authorization": f"Bearer {hook.token}"} if hook.token else {}
+        headers = {"authorization": f"Bearer {hook.token.strip()}"} if hook.token else {}
         body = {"pool": hook.pool, "desired": desired, "number": self._number}
         try:
-            answer = await self._client.post(hook.url, json=body, headers=headers)
+            answer = await self._client_for(hook.url).post(
+                hook.url, json=body, headers=headers, timeout=REQUEST_TIMEOUT_S
+            )
         except (
             httpx.HTTPError,
             httpx.InvalidURL,
+            OSError,  # a TLS alert after the handshake, or a missing SSL_CERT_FILE
+            ImportError,  # a SOCKS proxy
             ValueError,
             OverflowError,
             ExceptionGroup,

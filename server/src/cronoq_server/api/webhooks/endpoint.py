@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from cronoq_server.config import WebhookConfig, signing_keys
+from cronoq_server.config import WebhookConfig, client_context, read_pem, signing_keys
 
 if TYPE_CHECKING:
     import httpx
@@ -33,6 +33,9 @@ CHUNKS_PER_TURN: Final = 64
 """A response in tiny chunks lets the event loop run after this many."""
 
 NO_TUNNEL: Final = "cannot connect to the endpoint through the proxy"
+
+HANDSHAKE_ALERTS: Final = ("_ALERT_CERTIFICATE_REQUIRED", "_ALERT_BAD_CERTIFICATE")
+"""The ends of OpenSSL's codes for a refused client, which in TLS 1.3 has already begun to send."""
 
 SECRET_PART_MIN: Final = 12
 """A path segment or query value of this length may be a token."""
@@ -82,6 +85,7 @@ class Endpoint:
         sends_payload_only: Whether the payload is the whole body.
         ca: The file of the CA that `tls` trusts; None = public CAs.
         tls: Verifies the endpoint's certificate.
+        proxy_tls: Verifies that of an `https://` proxy.
     """
 
     url: str = field(repr=False)
@@ -92,6 +96,7 @@ class Endpoint:
     sends_payload_only: bool
     ca: str | None
     tls: ssl.SSLContext = field(repr=False, compare=False)
+    proxy_tls: ssl.SSLContext | None = field(repr=False, compare=False)
 
     @classmethod
     def of(cls, config: WebhookConfig) -> Endpoint:
@@ -100,17 +105,14 @@ class Endpoint:
         Raises:
             OSError: The file of its CA can't be read any more.
         """
-        import httpx  # slow to import, and most servers have no webhook
-
         url = config.address()
         if config.ca is not None:
-            tls = ssl.create_default_context(cafile=config.ca)
-            # Python 3.13 and later refuse the CA that a plain `openssl req -x509` makes.
-            tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+            tls = client_context(read_pem(config.ca))
         elif urlsplit(url).scheme == "https":
-            tls = httpx.create_ssl_context()
+            tls = client_context()
         else:
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # unused, and quick to make
+        has_tls_proxy = urlsplit(config.proxy or "").scheme == "https"
         return cls(
             url=url,
             keys=signing_keys(config),
@@ -120,6 +122,7 @@ class Endpoint:
             sends_payload_only=config.body == "payload",
             ca=config.ca,
             tls=tls,
+            proxy_tls=client_context(for_proxy=True) if has_tls_proxy else None,
         )
 
     @property
@@ -161,7 +164,7 @@ class Connections:
     """
 
     def __init__(self, endpoint: Endpoint) -> None:
-        import httpx
+        import httpx  # slow to import, and most servers have no webhook
 
         self.endpoint = endpoint
         self._url = httpx.URL(endpoint.url)
@@ -212,6 +215,9 @@ class Connections:
         except Exception as error:  # noqa: BLE001  # nothing that a peer sends may stop the server
             if transmission.awaits_tunnel:
                 raise NoResponse(f"{NO_TUNNEL}: {_cause(error)}", was_sent=False) from None
+            if isinstance(error, ssl.SSLError) and str(error.reason).endswith(HANDSHAKE_ALERTS):
+                message = "cannot connect to the endpoint: it requires a client certificate"
+                raise NoResponse(message, was_sent=False) from None
             message = f"the endpoint sent no complete response: {_cause(error)}"
             if not has_head and len(body) > LARGE_REQUEST_BYTES:
                 # Some servers and proxies close at their limit, and send no 413.
@@ -255,7 +261,10 @@ class Connections:
         import httpx
 
         limits = httpx.Limits(max_connections=1, keepalive_expiry=KEEPALIVE_S)
-        return httpx.AsyncHTTPTransport(self.endpoint.tls, limits=limits, proxy=self.endpoint.proxy)
+        proxy = None
+        if self.endpoint.proxy is not None:
+            proxy = httpx.Proxy(self.endpoint.proxy, ssl_context=self.endpoint.proxy_tls)
+        return httpx.AsyncHTTPTransport(self.endpoint.tls, limits=limits, proxy=proxy)
 
     async def aclose(self) -> None:
         """Closes the idle connections, and each of the others when its request ends."""
