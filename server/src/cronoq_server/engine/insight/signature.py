@@ -29,6 +29,17 @@ _BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool
 """So does a quotation that follows one of these words."""
 _BEFORE_ENTRY, _AFTER_ENTRY = ("the signal for ", "the result of "), " is not decodable: "
 """The SDKs name a journal entry between these. Either half alone may be about a user's data."""
+_BEFORE_FIELD = (
+    "': argument ",
+    "': unknown argument ",
+    "missing field ",
+    "required field ",
+    "unknown field ",
+    " - at ",
+)
+"""Decoders name the part of a payload that does not fit after these."""
+_AFTER_KIND = (": argument", ": unknown argument ", ": no object of arguments")
+"""Python's `App` names a kind between `task` and these."""
 
 
 def headline(message: str) -> str:
@@ -78,5 +89,6 @@ def _without_values(line: str) -> str:
 def _emptied(quoted: re.Match[str]) -> str:
     before, after = quoted.string[: quoted.start()], quoted.string[quoted.end() :]
     is_entry = before.endswith(_BEFORE_ENTRY) and after.startswith(_AFTER_ENTRY)
-    is_name = is_entry or _BEFORE_NAME.search(before)
+    is_kind = before.endswith("task ") and after.startswith(_AFTER_KIND)
+    is_name = is_entry or is_kind or before.endswith(_BEFORE_FIELD) or _BEFORE_NAME.search(before)
     return quoted[0] if is_name else f"{quoted[0][0]}#{quoted[0][-1]}"
