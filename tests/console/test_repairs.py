@@ -131,6 +131,24 @@ async def test_the_last_run_names_its_occurrence(visit):
     assert not tab.complaints
 
 
+async def test_an_interval_without_starts_has_no_mean_wait(visit):
+    """A wait of zero would make a stalled pool look healthy."""
+    tab = await visit()
+    point = {"at_unix_ns": str(10**18), "ended": {}, "pending": 9, "wait_s": 0}
+    pools = [
+        {"pool": name, "points": [{**point, "started": started}]}
+        for name, started in (("stalled", 0), ("prompt", 1))
+    ]
+    await tab.go("servers", "Servers")
+    await tab.page.route("**/v1/history?*", lambda route: route.fulfill(json={"pools": pools}))
+    await tab.go("", "Overview")
+    chart = tab.page.get_by_role("img", name="Mean wait before a start: stalled")
+    summary = await chart.get_attribute("aria-label")
+    assert "stalled now unknown" in summary
+    assert "prompt now 0 s" in summary
+    assert not tab.complaints
+
+
 async def test_a_search_without_matches_says_what_it_covers(visit):
     """The typed text hides the field's hint."""
     tab = await visit()

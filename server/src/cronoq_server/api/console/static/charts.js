@@ -24,13 +24,15 @@ function lines(pools) {
   const second = (point) => millis(point.at_unix_ns) / 1000;
   const at = [...new Set(pools.flatMap((one) => one.points.map(second)))].sort((a, b) => a - b);
   const tables = pools.map((one) => ({ label: one.pool, points: new Map(one.points.map((point) => [second(point), point])) }));
-  const byPool = (field) => colored(tables.map(({ label, points }) => ({ label, values: at.map((time) => points.get(time)?.[field] ?? null) })));
+  const byPool = (read) => colored(tables.map(({ label, points }) => ({ label, values: at.map((time) => (points.has(time) ? read(points.get(time)) : null)) })));
   const ended = Object.entries(STATUS_COLORS).map(([status, color]) => ({
     label: words(status),
     color: COLORS[color],
     values: at.map((time) => sum(tables.map(({ points }) => points.get(time)?.ended[status] ?? 0))),
   })).filter((one, index) => index === 0 || sum(one.values) > 0);
-  return { at, ended, started: byPool("started"), wait: byPool("wait_s"), pending: byPool("pending") };
+  // Without starts there is no mean, and zero would make a stalled pool look healthy.
+  const wait = byPool((point) => (point.started > 0 ? point.wait_s : null));
+  return { at, ended, wait, started: byPool((point) => point.started), pending: byPool((point) => point.pending) };
 }
 
 // Returns the seconds that charts cover, and the control that sets them.
