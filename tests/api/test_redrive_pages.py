@@ -94,6 +94,17 @@ async def test_a_page_never_exceeds_the_callers_limit(limit, changed, warnings):
         assert (done.changed, len(done.warnings)) == (changed, warnings)
 
 
+async def test_skipped_tasks_do_not_use_up_the_callers_limit():
+    """EN-116: the console's limit is the count of its dry run, which omits them."""
+    async with serving() as edge, Client(str(edge.server.address)) as client:
+        twice = [TaskSpec("job", sequence="s", supersede="waiting")] * 2
+        await _cancelled(client, _job("child", "parent"), *twice, _job("parent"))
+        counted = await client.redrive_many(JOBS, dry_run=True)
+        done = await client.redrive_many(JOBS, limit=counted.matched)
+        assert await _statuses(client) == ["BLOCKED", "CANCELLED", "READY", "READY"]
+        assert (counted.matched, done.changed, done.warnings) == (3, 3, counted.warnings)
+
+
 async def test_a_page_that_cannot_reach_a_parent_warns(monkeypatch):
     """EN-116: so does its dry run, and the cursor still advances."""
     monkeypatch.setattr("cronoq_server.runtime.redrive_pages.TASKS_MAX", 2)

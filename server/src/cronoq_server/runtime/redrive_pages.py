@@ -74,7 +74,7 @@ class RedrivePage:
         reach = 0  # the highest selected parent so far
         complete = 0  # how many of the first tasks need no later one
         size = 0
-        tasks_max = min(event.caller_limit or TASKS_MAX, TASKS_MAX)
+        room = event.caller_limit or TASKS_MAX  # subtasks and superseded tasks take none
         part, following = await self._part(event.after, event.limit)
         is_growing = False
         while True:
@@ -84,11 +84,12 @@ class RedrivePage:
                 if is_growing or loader.is_full:
                     if complete:
                         return tasks[:complete], tasks[complete - 1].task_id, False
-                    if len(tasks) >= tasks_max or not loader.may_grow(size):
+                    if not room or len(tasks) >= TASKS_MAX or not loader.may_grow(size):
                         return tasks, tasks[-1].task_id, True
                 tasks.append(task)
                 reach, size = max(reach, last_parent), size + task_bytes(task)
                 if not task.spec.starter:
+                    room -= matches_redrive(task, self._wanted)
                     await loader.add(task, event.rewind)
             if not following or reach <= following:
                 return tasks, following, False
