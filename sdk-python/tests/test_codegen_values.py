@@ -3,7 +3,7 @@
 import dataclasses
 import enum
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
@@ -12,6 +12,8 @@ import pytest
 from cronoq import Attempt, JsonCodec, MsgpackCodec, PayloadError
 from cronoq._codec.schemas import schema_of
 from cronoq._codegen import WRITERS, KindSchemas, generate
+from cronoq._codegen.model import Record, parts
+from cronoq._codegen.schemas import read_kinds
 from cronoq.testing import run_task
 
 
@@ -248,3 +250,35 @@ def test_typescript_has_no_optional_field_that_every_object_inherits(key: str):
         schema = {"type": "object", "properties": {key: {"type": "string"}}, "required": required}
         source = generate([KindSchemas("p", "job", "", schema)], "typescript").source
         assert ("payload: z.unknown()" in source) == (not required)
+
+
+class Sold(pydantic.BaseModel):
+    """Has two constants with defaults."""
+
+    event: Literal["sold"] = "sold"
+    version: Literal[1] = 1
+
+
+class Refunded(pydantic.BaseModel):
+    """Differs from `Sold` in one of them."""
+
+    event: Literal["refunded"] = "refunded"
+    version: Literal[1] = 1
+
+
+@pytest.mark.parametrize(
+    ("hint", "required"),
+    [
+        (Sold, []),
+        (Sold | None, []),
+        (Sold | Refunded, ["event"]),
+        (Annotated[Sold, pydantic.Field(discriminator="event")], ["event", "version"]),
+    ],
+)
+def test_a_constant_with_a_default_is_required_only_as_a_possible_tag(hint, required):
+    """Go sends zero for a required field that is left out, and the handler refuses that."""
+    schema = pydantic.TypeAdapter(hint).json_schema()
+    found = read_kinds([KindSchemas("p", "job", "", schema, None)])[0].payload
+    while not isinstance(found, Record):
+        found = next(iter(parts(found)))
+    assert [field.key for field in found.fields if field.is_required] == required

@@ -140,11 +140,13 @@ class Record(Named):
         fields: Those properties.
         tag: The one that identifies it in a union.
         is_open: Whether its schema says that it also holds others.
+        possible_tags: Its constants with a default, by key, as required fields.
     """
 
     fields: list[Field] = field(default_factory=list)
     tag: str | None = None
     is_open: bool = False
+    possible_tags: dict[str, Field] = field(default_factory=dict)
 
     def constants(self) -> dict[str, str]:
         """The required properties that can have only one value, a string."""

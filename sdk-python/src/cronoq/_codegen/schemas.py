@@ -111,6 +111,7 @@ class _Reader:
         self._targets: dict[str, tuple[str, list[str]]] = {}
         self._unread: deque[tuple[Record, Schema]] = deque()
         self._unions: list[Union] = []
+        self._alternatives: list[list[Record]] = []
         self._sizes: dict[Type, int] = {}
 
     def read(self, at: _At) -> Type:
@@ -119,6 +120,8 @@ class _Reader:
         found = self._reference("#", at)
         while self._unread:
             self._read_fields(*self._unread.popleft())
+        for records in self._alternatives:
+            _require_tags(records)
         for union in self._unions:
             _find_tag(union)
         return found
@@ -275,6 +278,8 @@ class _Reader:
         if not members:
             return Scalar.NULL
         members = self._with_one_enumeration(members, schema, at)
+        if len(members) > 1 or not has_null:  # A discriminated union can have one member.
+            self._alternatives.append([one for one in members if isinstance(one, Record)])
         found = members[0]
         if len(members) > 1:
             self._unions.append(found := Union(*self._naming(schema, at), members))
@@ -338,8 +343,9 @@ class _Reader:
             # pydantic gives the tags of all of a union's members one title.
             found = self._type({"const": notes["const"]} if "const" in notes else one, at)
             description = summary(_text(notes, "description"))
-            # pydantic does not require a union's tag if it has a default.
-            is_required = key in required or ("const" in notes and "default" in notes)
+            if "const" in notes and "default" in notes:
+                record.possible_tags[key] = Field(key, found, True, description, False)
+            is_required = key in required
             has_default = not is_required and notes.get("default") is not None
             if has_default and len(shown := json.dumps(notes["default"])) <= _DEFAULT_SHOWN_MAX:
                 description = f"{description} Default: {shown}.".lstrip()
@@ -373,6 +379,25 @@ def _null_differs(of: Type, notes: Schema) -> bool:
         return False
     defaults_to_null = "default" in notes and notes["default"] is None
     return bool(notes.get(_NULL_DIFFERS, not defaults_to_null))
+
+
+def _require_tags(records: list[Record]) -> None:
+    """Requires the constants that may select a union's member: pydantic ignores their defaults."""
+    shared = set.intersection(*map(_default_constants, records)) if len(records) > 1 else set()
+    kept = {key for key, _ in shared}
+    for record in records:
+        record.fields[:] = (
+            one if one.key in kept else record.possible_tags.get(one.key, one)
+            for one in record.fields
+        )
+
+
+def _default_constants(record: Record) -> set[tuple[str, object]]:
+    return {
+        (key, one.type.values[0])
+        for key, one in record.possible_tags.items()
+        if isinstance(one.type, Enumeration)
+    }
 
 
 def _find_tag(union: Union) -> None:
