@@ -333,12 +333,19 @@ func (r msgpackReader) readMap(into reflect.Value) error {
 	return err
 }
 
-// readKey also converts between integers and their digits, which are the same key in JSON.
+// readKey also converts between integers or bools and their texts, which are the same key in JSON.
 func (r msgpackReader) readKey(into reflect.Value) error {
 	code, err := r.PeekCode()
 	isText, isInteger, info := msgpcode.IsString(code), isMsgpackInteger(code), infoOf(into.Type())
 	if code == msgpcode.Double && into.Type() == reflect.TypeFor[string]() {
 		return r.readFloatKey(into)
+	}
+	if (code == msgpcode.True || code == msgpcode.False) && into.Type() == reflect.TypeFor[string]() {
+		into.SetString(strconv.FormatBool(code == msgpcode.True))
+		return r.Skip()
+	}
+	if isText && into.Type() == reflect.TypeFor[bool]() {
+		return r.readBoolKey(into)
 	}
 	isPlain := into.Kind() == reflect.String || into.CanInt() || into.CanUint()
 	if err != nil || !(isText || isInteger) || !(isPlain || info.readsText) || into.Kind() == reflect.Interface {
@@ -352,6 +359,16 @@ func (r msgpackReader) readKey(into reflect.Value) error {
 		return setFromText(into, name)
 	}
 	return or(err, setFromText(into, fmt.Sprint(key)))
+}
+
+// readBoolKey reads "true" or "false" into a bool.
+func (r msgpackReader) readBoolKey(into reflect.Value) error {
+	word, err := r.DecodeString()
+	if err == nil && word != "true" && word != "false" {
+		return errors.New(`a map has a key other than "true" and "false"`)
+	}
+	into.SetBool(word == "true")
+	return err
 }
 
 // readFloatKey reads a float into a string. A whole one ends in ".0", as in Python's JSON.

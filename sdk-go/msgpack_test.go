@@ -367,3 +367,20 @@ func TestMsgpack_GivesUnmarshalJSONAWholeFloatAsAnInteger(t *testing.T) {
 		}
 	}
 }
+
+// A handler's map with bool keys is generated as one with text keys.
+func TestMsgpackBoolKeysAndTheirWordsAreTheSameKey(t *testing.T) {
+	var words map[string]int
+	err := recode(MsgpackCodec{}, map[bool]int{true: 5, false: 6}, &words)
+	if err != nil || !reflect.DeepEqual(words, map[string]int{"true": 5, "false": 6}) {
+		t.Errorf("got %v, %v", words, err)
+	}
+	var bools map[bool]int
+	err = recode(MsgpackCodec{}, map[string]int{"true": 5, "false": 6}, &bools)
+	if err != nil || !reflect.DeepEqual(bools, map[bool]int{true: 5, false: 6}) {
+		t.Errorf("got %v, %v", bools, err)
+	}
+	if err := recode(MsgpackCodec{}, map[string]int{"t": 5}, &bools); !errors.Is(err, ErrPayload) {
+		t.Errorf("another text gave %v", err)
+	}
+}

@@ -46,3 +46,13 @@ def test_bool_keys_loosen_no_check(payload: bytes, wanted: Any) -> None:
     """Other keys, wrong values, a lost value and a broken constraint are refused."""
     with pytest.raises(PayloadError):
         JsonCodec().decode(payload, "", wanted)
+
+
+def test_msgpack_converts_between_bool_keys_and_their_words() -> None:
+    """A handler's map with bool keys is generated as one with text keys."""
+    codec, bools, words = MsgpackCodec(), {True: 5, False: 6}, {"true": 5, "false": 6}
+    assert codec.decode(*codec.encode(bools), dict[str, int]) == words
+    assert codec.decode(*codec.encode(words), dict[bool, int]) == bools
+    assert codec.decode(*codec.encode({"1": 5, "0": 6}), dict[bool, int]) == bools
+    with pytest.raises(PayloadError):
+        codec.decode(*codec.encode({True: 5, "true": 6}), dict[str, int])

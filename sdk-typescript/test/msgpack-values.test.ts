@@ -50,3 +50,8 @@ it("writes raw JSON as the value that it stands for", { skip: rawJSON === undefi
   const { payload } = codec.encode([rawJSON?.("12345678901234567890"), rawJSON?.('"a"')]);
   assert.deepEqual(read(payload), [12345678901234567890n, "a"]);
 });
+
+it("reads a boolean key as its word, unless the map also has that", () => {
+  assert.deepEqual(read(Buffer.from("82c305c206", "hex")), { true: 5, false: 6 });
+  assert.throws(() => read(Buffer.from("82c305a47472756506", "hex")), /equal as strings/);
+});

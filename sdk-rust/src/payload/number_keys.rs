@@ -1,4 +1,4 @@
-//! Gives number keys as text to the buffered maps that refuse them. Other maps keep their numbers.
+//! Gives number and bool keys as text to the buffered maps that refuse them. Other maps keep theirs.
 
 use std::collections::HashSet;
 
@@ -20,7 +20,9 @@ pub(crate) fn as_text(reading: &Reading<'_>, read: &mut ReadTyped<'_>) -> Option
     let mut rest = payload;
     let sent = rmpv::decode::read_value(&mut rest).ok().filter(|_| rest.is_empty())?;
     let places = find_places(&sent, marks, &|value, _| {
-        value.as_map().is_some_and(|pairs| pairs.iter().any(|(key, _)| key.is_number()))
+        value
+            .as_map()
+            .is_some_and(|pairs| pairs.iter().any(|(key, _)| key.is_number() || key.is_bool()))
     });
     if places.is_empty() {
         return None;
@@ -57,6 +59,7 @@ fn with_text(sent: &Value, places: &[Place<'_>]) -> Value {
         let Value::Map(pairs) = value_at(&mut changed, &place.path) else { continue };
         for (key, _) in pairs {
             *key = Value::from(match *key {
+                Value::Boolean(flag) => flag.to_string(),
                 Value::Integer(integer) => integer.to_string(),
                 Value::F64(float) if float.is_finite() => serde_json::json!(float).to_string(),
                 _ => continue,

@@ -1,7 +1,7 @@
 //! A `MessagePack` deserializer that gives a type what JSON would, and bytes in any SDK's form.
 //!
 //! `rmp_serde` reads only the form that it writes itself. This one also converts timestamps to text,
-//! map keys between integers and digits, and each way of saying "no arguments" to the others.
+//! map keys to and from their text, and each way of saying "no arguments" to the others.
 
 use std::collections::HashSet;
 
@@ -28,7 +28,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) rest: &'a [u8],
     depth: usize,
     is_key: bool,
-    /// Whether the key just read was converted between a number and text.
+    /// Whether the key just read was converted to or from text.
     is_key_converted: bool,
     marks: Marks<'a>,
     /// Whether the next value is inside a field whose strings are bytes as text.
@@ -53,20 +53,21 @@ fn invalid(error: impl std::fmt::Display) -> Error {
     de::Error::custom(error)
 }
 
-/// Whether the map at the start of these bytes has a key both as a number and as text.
+/// Whether the map at the start of these bytes has a key both as text and in another form.
 fn has_equal_keys(mut map: &[u8]) -> bool {
     let Ok(ValueRef::Map(pairs)) = rmpv::decode::read_value_ref(&mut map) else { return false };
     let mut texts = HashSet::new();
-    let mut numbers = Vec::new();
+    let mut others = Vec::new();
     for (key, _) in pairs {
         match key {
             ValueRef::String(text) => texts.extend(text.into_str()),
-            ValueRef::Integer(integer) => numbers.push(integer.to_string()),
-            ValueRef::F64(float) => numbers.push(serde_json::Value::from(float).to_string()),
+            ValueRef::Boolean(flag) => others.push(flag.to_string()),
+            ValueRef::Integer(integer) => others.push(integer.to_string()),
+            ValueRef::F64(float) => others.push(serde_json::Value::from(float).to_string()),
             _ => {}
         }
     }
-    numbers.iter().any(|number| texts.contains(number.as_str()))
+    others.iter().any(|other| texts.contains(other.as_str()))
 }
 
 /// Hands the next value to `rmp_serde`.
@@ -115,21 +116,24 @@ impl<'a> Reader<'a> {
         Ok(text)
     }
 
-    /// Reads a key that is a number, as the text that it has in JSON.
-    fn number_key(&mut self) -> Option<String> {
+    /// Reads a key that is a number or a bool, as the text that it has in JSON.
+    fn key_as_text(&mut self) -> Option<String> {
         if !self.is_key {
             return None;
         }
         let mut rest = self.rest;
-        let digits = if let Ok(number) = rmp::decode::read_int::<i128, _>(&mut rest) {
+        let text = if let Ok(number) = rmp::decode::read_int::<i128, _>(&mut rest) {
             number.to_string()
+        } else if matches!(self.marker(), Ok(Marker::True | Marker::False)) {
+            rest = self.rest;
+            rmp::decode::read_bool(&mut rest).ok()?.to_string()
         } else {
             rest = self.rest;
             serde_json::Number::from_f64(rmp::decode::read_f64(&mut rest).ok()?)?.to_string()
         };
         self.is_key_converted = true;
         self.rest = rest;
-        Some(digits)
+        Some(text)
     }
 
     /// If the next value is a map of `content` and then `tag`, the bytes from `tag` on, from
@@ -250,6 +254,18 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         }
     }
 
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.is_key
+            && let Ok((word, rest)) = rmp::decode::read_str_from_slice(self.rest)
+            && let Ok(flag) = word.parse()
+        {
+            self.rest = rest;
+            self.is_key_converted = true;
+            return visitor.visit_bool(flag);
+        }
+        self.deserialize_any(visitor)
+    }
+
     integers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
@@ -264,8 +280,8 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.number_key() {
-            Some(digits) => visitor.visit_string(digits),
+        match self.key_as_text() {
+            Some(text) => visitor.visit_string(text),
             None => self.deserialize_any(visitor),
         }
     }
@@ -374,7 +390,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         }
     }
 
-    serde::forward_to_deserialize_any! { bool f32 f64 char tuple_struct map identifier ignored_any }
+    serde::forward_to_deserialize_any! { f32 f64 char tuple_struct map identifier ignored_any }
 }
 
 /// The items of an array, or the pairs of a map.

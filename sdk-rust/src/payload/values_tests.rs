@@ -331,3 +331,21 @@ fn a_map_that_takes_number_keys_keeps_them() {
     made.push(0);
     assert!(read(&made).is_err(), "there is more behind the value");
 }
+
+/// A handler's map with bool keys is generated as one with text keys, also in a union.
+#[test]
+fn bool_keys_and_their_words_are_the_same_key() {
+    #[derive(serde::Deserialize)]
+    #[serde(untagged)]
+    enum Buffered {
+        Votes(BTreeMap<String, u8>),
+    }
+    let by_bool: BTreeMap<bool, u8> = decode(&MsgpackCodec, b"\x81\xa5false\x05", "").unwrap();
+    let by_word: BTreeMap<String, u8> = decode(&MsgpackCodec, b"\x81\xc3\x06", "").unwrap();
+    let Buffered::Votes(buffered) = decode(&MsgpackCodec, b"\x81\xc2\x07", "").unwrap();
+    assert_eq!((by_bool[&false], by_word["true"], buffered["false"]), (5, 6, 7));
+    let both = b"\x82\xc3\x05\xa4true\x06";
+    decode::<BTreeMap<bool, u8>>(&MsgpackCodec, both, "").unwrap_err();
+    decode::<BTreeMap<String, u8>>(&MsgpackCodec, both, "").unwrap_err();
+    decode::<(bool,)>(&MsgpackCodec, b"\x91\xa4true", "").unwrap_err();
+}

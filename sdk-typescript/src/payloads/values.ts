@@ -214,17 +214,17 @@ function packableObject(value: object, key: string | number, depth: number): unk
 
 /** Returns the value in MessagePack; integers beyond the safe range become bigint. */
 export function readMsgpack(payload: Uint8Array): unknown {
-  const keys = { all: 0, numeric: 0 };
+  const keys = { all: 0, converted: 0 };
   const mapKeyConverter = (key: unknown): string => {
     keys.all += 1;
-    keys.numeric += typeof key === "string" ? 0 : 1;
+    keys.converted += typeof key === "string" ? 0 : 1;
     return keyText(key);
   };
   const value = checkingTimestamps(() =>
     unpack(payload, { useBigInt64: true, mapKeyConverter, extensionCodec }),
   );
   if (
-    keys.numeric > 0 &&
+    keys.converted > 0 &&
     countKeys(value) < keys.all &&
     countKeys(value) < countDistinctKeys(payload)
   ) {
@@ -253,8 +253,13 @@ function keyText(key: unknown): string {
   if (key instanceof Date) {
     return timestampKey(key);
   }
-  if (typeof key !== "string" && typeof key !== "number" && typeof key !== "bigint") {
-    throw new TypeError("a map has a key that is neither a string nor a number");
+  if (
+    typeof key !== "string" &&
+    typeof key !== "number" &&
+    typeof key !== "bigint" &&
+    typeof key !== "boolean"
+  ) {
+    throw new TypeError("a map has a key that is not a string, a number or a boolean");
   }
   return String(key);
 }

@@ -5,7 +5,7 @@ Only a payload that its decoder has refused comes here:
     bytes       a list of numbers (Rust), a `Buffer` object (TypeScript), base64 text
     list[int]   binary, which Go writes in MessagePack for an array of bytes
     str         a MessagePack timestamp, which is text in JSON
-    dict keys   numbers and their digits, which are the same key in JSON
+    dict keys   numbers or bools and their texts, which are the same key in JSON
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from msgspec import inspect as info
 
 from .times import check_timestamps, without_carries
 
+BOOL_KEYS = {"1": True, "0": False, "true": True, "false": False}
+
 _JSON = "application/json"
 # Fractions stay unparsed, so that a `Decimal` keeps every digit.
 _read_json = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
@@ -37,7 +39,8 @@ def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_url_safe: boo
     hint = _type_info(wanted)
     altchars = b"-_" if has_url_safe else None
     if media == _JSON:
-        return msgspec.json.encode(_converted(_read_json(payload), hint, altchars))
+        # The hook gets the bool keys, which msgspec does not write.
+        return msgspec.json.encode(_converted(_read_json(payload), hint, altchars), enc_hook=int)
     payload = without_carries(payload)
     check_timestamps(payload)
     return msgspec.msgpack.encode(_converted(msgspec.msgpack.decode(payload), hint, altchars))
@@ -155,6 +158,10 @@ def _key(key: Any, hint: info.Type, altchars: bytes | None) -> Any:
         return str(key)
     if isinstance(hint, info.StrType) and type(key) is float and math.isfinite(key):
         return msgspec.json.encode(key).decode()
+    if isinstance(hint, info.StrType) and type(key) is bool:
+        return str(key).lower()
+    if isinstance(hint, info.BoolType) and isinstance(key, str):
+        return BOOL_KEYS.get(key, key)
     if isinstance(hint, info.FloatType) and isinstance(key, str):
         with contextlib.suppress(msgspec.DecodeError):
             return msgspec.json.decode(key, type=float)

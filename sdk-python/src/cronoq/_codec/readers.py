@@ -22,7 +22,7 @@ from .binary_fields import (
     with_standard_alphabet,
 )
 from .core_schemas import core_schema_of, nodes_in
-from .forms import as_json, in_wanted_form
+from .forms import BOOL_KEYS, as_json, in_wanted_form
 from .json_fields import PARSED_MARK, has_json_field
 from .pydantic import model_base, validator
 from .string_runs import untyped
@@ -51,7 +51,6 @@ Reader = Callable[[Any], Any]
 
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _NESTING_CHECKED = 3
-_BOOL_KEYS = {"1": True, "0": False, "true": True, "false": False}
 _UNTYPED_VALUES: tuple[object, ...] = ({}, [], "", 0, 0.0, b"")
 _COLLECTIONS: dict[object, type] = {
     list: list,
@@ -230,7 +229,7 @@ def _has_bool_keys(hint: Any) -> bool:
 
 def _read_bool_keys(payload: bytes) -> dict[bool, msgspec.Raw]:
     by_text = msgspec.json.decode(payload, type=dict[str, msgspec.Raw])
-    pairs = {_BOOL_KEYS[key]: raw for key, raw in by_text.items() if key in _BOOL_KEYS}
+    pairs = {BOOL_KEYS[key]: raw for key, raw in by_text.items() if key in BOOL_KEYS}
     if len(pairs) < len(by_text):
         raise ValueError("the keys are not distinct bools")
     return pairs
