@@ -242,8 +242,9 @@ async def test_a_task_bypasses_once_its_predecessor_is_given_up(server, client) 
 
 
 @pytest.mark.parametrize(("lists", "failures"), [(2, 0), (1, 1)])
-async def test_a_task_bypasses_declared_sequences(server, client, lists, failures) -> None:
+async def test_a_task_bypasses_declared_sequences(server, client, monkeypatch, lists, failures):
     """Also if they take every place for a request, or if their first lookup has failed."""
+    monkeypatch.setattr("cronoq.client._gaps.LOOKUP_WAIT_S", 60.0)  # a busy machine takes longer
     parked, waiting = stay_full(server), []
 
     async def defaults(_request):

@@ -31,7 +31,7 @@ _UNDECLARED = tasks_pb2.SequenceDefaults()
 class _LookupBudget(msgspec.Struct):
     """How much longer a list, whatever its number of pools, waits for lookups that are optional."""
 
-    left_s: float = LOOKUP_WAIT_S
+    left_s: float
 
 
 class PoolSequences:
@@ -148,7 +148,7 @@ class SequencePlaces:
     def __init__(self) -> None:
         self._pools: dict[str, PoolSequences] = {}
         self._count = 0
-        self._budget = _LookupBudget()
+        self._budget = _LookupBudget(LOOKUP_WAIT_S)
 
     def add(self, spec: object) -> SequencePlace | None:
         """Takes the next task, even one that could not be encoded; None if it has no sequence."""
