@@ -93,11 +93,44 @@ var jsonEscape = regexp.MustCompile(`\\u(?i:d[89ab]..\\ud[c-f]..)|(\\u(?i:d[89a-
 // FailureOf returns the code and details of the outermost [*TaskFailedError], [*SubtaskFailedError],
 // [*StepFailedError] or error of [WithCode] in an error's chain. A handler that returns such an error
 // fails its task with them.
+//
+// Among joined errors, those of a permanent failure win, and those of a snooze beside a failure do not count.
 func FailureOf(err error) FailureInfo {
-	if found, isFound := errors.AsType[failureCarrier](err); isFound {
-		return found.failureInfo()
+	var first FailureInfo
+	for _, carrier := range carriersIn(err) {
+		info := carrier.failureInfo()
+		if _, isPermanent := errors.AsType[*PermanentError](carrier); isPermanent && !info.isZero() {
+			return info
+		}
+		if first.isZero() && (!IsSnooze(carrier) || IsSnooze(err)) {
+			first = info
+		}
 	}
-	return FailureInfo{}
+	return first
+}
+
+// carriersIn returns the outermost carrier of each branch of an error's tree.
+func carriersIn(err error) (found []failureCarrier) {
+	switch err := err.(type) {
+	case failureCarrier:
+		return []failureCarrier{err}
+	case *PermanentError: // It makes the code that it wraps that of a permanent failure.
+		return []failureCarrier{&codedError{cause: err, info: FailureOf(err.Err)}}
+	case interface{ As(any) bool }: // Some lists of errors show their members only this way.
+		var carrier failureCarrier
+		if err.As(&carrier) {
+			found = append(found, carrier)
+		}
+	}
+	switch err := err.(type) {
+	case interface{ Unwrap() error }:
+		found = append(found, carriersIn(err.Unwrap())...)
+	case interface{ Unwrap() []error }:
+		for _, member := range err.Unwrap() {
+			found = append(found, carriersIn(member)...)
+		}
+	}
+	return found
 }
 
 type failureCarrier interface {

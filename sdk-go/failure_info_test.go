@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -74,6 +75,35 @@ func TestSession_WarnsOnceThatCodesAreLost(t *testing.T) {
 		}
 		if got := strings.Count(logged.String(), "\n"); got != warnings {
 			t.Errorf("version %d gave %d warnings", version, got)
+		}
+	}
+}
+
+// TestFailureOf_PrefersTheErrorThatEndsTheTask joins each pair in both orders.
+func TestFailureOf_PrefersTheErrorThatEndsTheTask(t *testing.T) {
+	snooze := WithCode(Snooze(0, "later"), "snooze", nil)
+	retryable := WithCode(errors.New("down"), "retryable", nil)
+	permanent := WithCode(Permanent("no"), "permanent", nil)
+	for _, each := range []struct {
+		one, other error
+		code       string
+	}{
+		{retryable, permanent, "permanent"},
+		{snooze, errors.Join(retryable, permanent), "permanent"},
+		{errors.Join(retryable, Permanent("no code")), permanent, "permanent"},
+		{retryable, Permanent("no: %w", WithCode(errors.New("gone"), "inner", nil)), "inner"},
+		{snooze, retryable, "retryable"},
+		{snooze, Permanent("no code"), ""},
+		{retryable, Permanent("no code"), "retryable"},
+		{&StepFailedError{}, permanent, "permanent"},
+	} {
+		for _, joined := range []error{errors.Join(each.one, each.other), errors.Join(each.other, each.one)} {
+			if code := outcomeOf(fmt.Errorf("paying: %w", joined)).(failed).info.Code; code != each.code {
+				t.Errorf("%q has the code %q, want %q", joined, code, each.code)
+			}
+			if code := FailureOf(WithCode(joined, "outer", nil)).Code; code != "outer" {
+				t.Errorf("%q hides its wrapper's code with %q", joined, code)
+			}
 		}
 	}
 }
