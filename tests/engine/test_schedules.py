@@ -272,6 +272,21 @@ def test_queue_chains_them_whatever_the_outcome(good: bool) -> None:
     assert seen == [f"s@2023-11-14T22:{m}:00Z" for m in (14, 15, 16)]
 
 
+def test_occurrence_behind_a_cancelled_one_says_what_it_waits_for() -> None:
+    """EN-122: its own dependency has ended, so it names an earlier occurrence."""
+    world = World()
+    put(world, overlap=Overlap.QUEUE)
+    world.advance(TO_MINUTE + 3 * MINUTE)
+    first, second, third, last = world.ledger.rows
+    assert world.view(last).waiting_for == (f"dependency {third}",)
+    world.cancel(third)
+    assert world.view(last).waiting_for == (f"schedule s: behind task {first}",)
+    world.crash()
+    assert world.view(last).waiting_for == (f"schedule s: behind task {first}",)
+    world.cancel(first)
+    assert world.view(last).waiting_for == (f"schedule s: behind task {second}",)
+
+
 def test_broken_chain_skips_all_that_follow_until_the_schedule_is_put_again() -> None:
     """EN-122: one end without success is enough, also over a failover."""
     world = World(key_retention=10 * MINUTE)

@@ -25,7 +25,7 @@ def waiting_for_trees(state: State, task: Task) -> tuple[str, ...]:
     """What keeps a blocked task from going on, besides its sequence and its live parents."""
     if state.steps.is_dormant(task.id):
         return (f"the turn of its starter, task {task.spec.starter}",)
-    if ahead := occurrence_before(state, task):
+    if ahead := occurrence_before(state, task) or _queued_behind(state, task):
         return (f"schedule {task.schedule}: behind task {ahead}",)
     branch = awaited_tree(state, task)
     if branch is not None:
@@ -33,3 +33,11 @@ def waiting_for_trees(state: State, task: Task) -> tuple[str, ...]:
     if any(task.id in fence.waiting for fence in state.fences.by_id.values()):
         return ("a bulk cancel that selects it is under way",)
     return ()
+
+
+def _queued_behind(state: State, task: Task) -> int:
+    """The occurrence that a queued one waits for in place of its dependency; 0 = none."""
+    if task.id not in state.schedules.live or not task.unmet:
+        return 0
+    added = state.graph.parents.get(task.id, ())[len(task.spec.dependencies) :]
+    return next((parent for parent in reversed(added) if parent in state.tasks.live), 0)
