@@ -177,3 +177,63 @@ async def test_ssl_does_not_weaken_the_environments_mode(
     monkeypatch.setenv("PGSSLMODE", "verify-full")
     with pytest.raises(Unusable, match="root certificate"):
         await log_in(f"{URL.format(port=hosted.port)}?ssl={value}")
+
+
+@pytest.fixture(scope="module")
+def odd_url(hosted: Cluster) -> str:
+    """Names a role whose password has characters that are special in files."""
+    psql(URL.format(port=hosted.port), r"CREATE ROLE odd LOGIN PASSWORD 'a%b:c\d'")
+    return f"postgresql://odd@127.0.0.1:{hosted.port}/postgres"
+
+
+@pytest.mark.parametrize("password", [r"a%b:c\d", r"a%%b:c\d"])
+async def test_a_services_password_may_hold_a_percent_sign(
+    odd_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, password: str
+) -> None:
+    """It may be written for libpq or for asyncpg. The URL overrides the service."""
+    (services := tmp_path / "services").write_text(f"[q]\npassword={password}\ndbname=none\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(services))
+    await log_in(f"{odd_url}?service=q")
+    await log_in(f"{odd_url}?service=q&dbname=&database=postgres")
+
+
+async def test_a_services_port_is_used_with_its_host_or_reported(
+    hosted: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """With the URL's host, following it could lead an existing store to another database."""
+    (services := tmp_path / "services").write_text(f"[q]\nhost=127.0.0.1\nport={hosted.port}\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(services))
+    url = URL.format(port="") + "?service=q"
+    await log_in(f"{url}&host=")
+    assert "port of the service" not in caplog.text
+    monkeypatch.setenv("PGPORT", str(hosted.port))
+    await log_in(url)
+    assert "port of the service" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("lines", "query"),
+    [
+        (["*:*:*:other:wrong", r"127.0.0.1:*:postgres:odd:a%b\:c\\d"], ""),
+        (["too:short", r"*:*:*:*:a%b\:c\\d:remark"], ""),
+        ([r"localhost:*:*:*:a%b\:c\\d"], "&host=localhost&hostaddr=127.0.0.1"),
+    ],
+)
+async def test_a_password_file_is_read_as_psql_reads_it(
+    odd_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lines: list[str], query: str
+) -> None:
+    """An empty `PGPASSWORD` does not hide it, and one that is written for asyncpg works too."""
+    (file := tmp_path / "passwords").touch(0o600)
+    file.write_text("\n".join(lines))
+    monkeypatch.setenv("PGPASSWORD", "")
+    psql(url := f"{odd_url}?passfile={file}{query}")
+    await log_in(url)
+    monkeypatch.delenv("PGPASSWORD")
+    file.write_text(r"127.0.0.1:*:*:*:a%b:c\d")
+    await log_in(url)
+    file.write_text("too:short\n*:*:*:*:wrong")
+    with pytest.raises(Unusable, match="password authentication failed"):
+        await log_in(url)

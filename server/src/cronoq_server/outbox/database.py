@@ -33,6 +33,7 @@ from cronoq_server.stores.postgres.hosts import (
     route_to,
     store_locations,
 )
+from cronoq_server.stores.postgres.login import log_in
 from cronoq_server.stores.postgres.session import (
     ENCODINGS,
     FAULTS,
@@ -648,8 +649,11 @@ class Database:
 
 async def _attempt(target: Target, dsn: str) -> Reached:
     async with asyncio.timeout(target.connect_timeout_s or CONNECT_TIMEOUT_S):
-        connection = await asyncpg.connect(
-            dsn, statement_cache_size=0, server_settings={"application_name": "cronoq outbox"}
+        connection = await log_in(
+            target,
+            dsn,
+            statement_cache_size=0,
+            server_settings={"application_name": "cronoq outbox"},
         )
         try:
             with reporting_loss(connection):

@@ -31,6 +31,7 @@ from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unavailable, Unusable
 from cronoq_server.stores.postgres import proxies
 from cronoq_server.stores.postgres.hosts import Instance, Reached, Route, route_to
+from cronoq_server.stores.postgres.login import log_in
 from cronoq_server.stores.postgres.url import Target, parse_url
 
 T = TypeVar("T")
@@ -266,8 +267,11 @@ async def _reach(settings: PostgresSettings, url: str, name: str) -> Reached:
 
 async def _attempt(settings: PostgresSettings, target: Target, name: str, dsn: str) -> Reached:
     silent = _silence_s(settings)
-    connection = await asyncpg.connect(
-        dsn, timeout=target.connect_timeout_s or silent, server_settings={"application_name": name}
+    connection = await log_in(
+        target,
+        dsn,
+        timeout=target.connect_timeout_s or silent,
+        server_settings={"application_name": name},
     )
     async with prepared(connection):
         _set_keepalives(connection, silent, target)

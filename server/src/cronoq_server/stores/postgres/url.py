@@ -69,6 +69,13 @@ _UNREAD = {
 }
 """What libpq also takes from a service or from these variables, and is only reported here."""
 
+_FROM_SERVICE = (
+    *("dbname", "database", "gsslib", "host", "krbsrvname", "passfile", "password", "port"),
+    *("ssl_max_protocol_version", "ssl_min_protocol_version", "sslcert", "sslcrl", "sslkey"),
+    *("sslmode", "sslnegotiation", "sslpassword", "sslrootcert", "target_session_attrs", "user"),
+)
+"""What is passed on from a service. asyncpg's own reader fails at a `%`, and 0.30 has none."""
+
 _TCP_OPTIONS = {
     "keepalives_idle": "TCP_KEEPIDLE",
     "keepalives_interval": "TCP_KEEPINTVL",
@@ -92,6 +99,7 @@ class Target(NamedTuple):
         settings: The server settings that it may name, as parameters or in `options`.
         skips_read_only: Whether a primary whose sessions are read-only is passed over.
         hosts: Its hosts and ports, for comparison with another URL's.
+        host_names: Each `hostaddr` with its `host`, by which a password file knows it.
     """
 
     dsns: list[str]
@@ -105,6 +113,7 @@ class Target(NamedTuple):
     settings: frozenset[str] = frozenset()
     skips_read_only: bool = False
     hosts: frozenset[tuple[str, str]] = frozenset()
+    host_names: tuple[tuple[str, str], ...] = ()
 
 
 def parse_url(url: str) -> Target:
@@ -120,7 +129,7 @@ def parse_url(url: str) -> Target:
         if name in params and params[name].lower() not in held
     )
     service = _service(params)
-    if "service" in params and not service:
+    if params.pop("service", None) and not service:
         ignored += ("service",)
     ignored += tuple(
         f"{name} of the service" if name in service else variable
@@ -144,8 +153,11 @@ def parse_url(url: str) -> Target:
     tcp = {option: n for name, option in _TCP_OPTIONS.items() if (n := _integer(params, name))}
     files = [params[n] for n in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if n in params]
     wants_writes = _translate_session_attrs(params, service)
+    names = params.get("host", "").split(",") if "hostaddr" in params else []
     addresses = _addresses(params)
-    dsns = [f"postgresql://?{urlencode(params | address)}" for address in addresses]
+    if service.get("port") and any(one["host"] and not one["port"] for one in addresses):
+        ignored += ("port of the service",)
+    dsns = [_dsn(params | address, service) for address in addresses]
     place = repr((addresses, params.get("dbname")))
     options = re.findall(r"(?:^|\s)(?:-c\s*|--)([\w-]+)=", params.get("options", ""))
     return Target(
@@ -160,7 +172,18 @@ def parse_url(url: str) -> Target:
         settings=frozenset(name.lower().replace("-", "_") for name in (*params, *options)),
         skips_read_only=wants_writes or len(dsns) > 1,
         hosts=frozenset((one["host"], one["port"] or "5432") for one in addresses),
+        host_names=tuple(zip((one["host"] for one in addresses), names, strict=False)),
     )
+
+
+def _dsn(params: dict[str, str], service: dict[str, str]) -> str:
+    defaults = {name: service[name] for name in _FROM_SERVICE if name in service}
+    if params["host"]:  # Another port could lead an existing store to another database.
+        defaults.pop("port", None)
+    if "database" in params:
+        defaults.pop("dbname", None)
+    given = {name: value for name, value in params.items() if value}
+    return f"postgresql://?{urlencode(defaults | given)}"
 
 
 def _service(params: dict[str, str]) -> dict[str, str]:
@@ -168,18 +191,26 @@ def _service(params: dict[str, str]) -> dict[str, str]:
     if (name := params.get("service")) is None:
         return {}
     path = os.environ.get("PGSERVICEFILE", os.path.expanduser("~/.pg_service.conf"))
-    services = configparser.ConfigParser(interpolation=None)
+    services = configparser.ConfigParser()
     try:
         services.read(path)
     except configparser.Error:  # its message may quote a password
         raise ValueError(f"{path} is not a valid service file") from None
     if services.has_section(name):
-        return dict(services[name])
+        return {key: _service_value(services[name], key) for key in services[name]}
     has_host = params.keys() & {"host", "hostaddr"} or os.environ.get("PGHOST")
     has_database = params.keys() & {"dbname", "database"} or os.environ.get("PGDATABASE")
     if not (has_host and has_database):
         raise ValueError(f"service {name!r} is not defined in {path}")
     return {}
+
+
+def _service_value(service: configparser.SectionProxy, key: str) -> str:
+    """A file that is written for asyncpg doubles each `%`."""
+    try:
+        return service[key]
+    except configparser.InterpolationError:
+        return service.get(key, "", raw=True)
 
 
 def _ssl_alias(params: dict[str, str]) -> str:
