@@ -30,7 +30,7 @@ FAILURES = re.compile(
 )
 
 
-def from_report(report: Path, *, with_skipped: bool = True) -> list[str]:
+def from_report(report: Path) -> list[str]:
     """Return the tests of a JUnit report that did not pass."""
     if not report.exists():
         return []
@@ -38,7 +38,7 @@ def from_report(report: Path, *, with_skipped: bool = True) -> list[str]:
         f"{case.get('classname')}.{case.get('name')}: {result.get('message') or result.tag}"
         for case in ElementTree.parse(report).iter("testcase")
         for result in case
-        if result.tag in ("failure", "error") or (with_skipped and result.tag == "skipped")
+        if result.tag in ("failure", "error", "skipped")
     ]
 
 

@@ -40,15 +40,13 @@ TESTS_TIMEOUT_S = 1500
 class Part:
     """One thing to check: a recipe with its arguments, or a set of pytest paths.
 
-    ``after`` names an earlier part that must not run at the same time. With ``has_levels``,
-    skipped tests are scenarios above the levels that the command names, and do not count.
+    ``after`` names an earlier part that must not run at the same time.
     """
 
     name: str
     command: tuple[str, ...]
     counts_tests: bool = False
     after: str = ""
-    has_levels: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +86,6 @@ def found(folder: str, with_: str = "", without: str | None = None) -> list[str]
 TYPESCRIPT = "sdk-typescript"
 
 SDKS = tuple(f"--lang={name}" for name in ("python", "go", "typescript", "rust"))
-JAVA = ("--lang=java", "--level=core", "--match=drain/*")
 
 # In starting order. Parts that mostly wait alternate with parts that compute, and those that take
 # cargo's lock are kept apart.
@@ -120,16 +117,8 @@ PARTS = (
     suite("api", "tests/api"),
     suite("integrations", "tests/integrations", after=TYPESCRIPT),
     suite("sdk-python", "sdk-python/tests", "tests/cli"),
-    # Each scenario starts a JVM, so only one group runs here, and `./justw campaign long` runs all.
-    Part(
-        "conformance java",
-        ("just", "conformance", "--quiet", *JAVA, "--jobs=2"),
-        counts_tests=True,
-        has_levels=True,
-        after="conformance",
-    ),
     suite("console", "tests/console"),
-    suite("new language", "tests/conformance", after="conformance java"),  # both run Maven
+    suite("new language", "tests/conformance", after="conformance"),
     suite("deploy", "tests/deploy", after=TYPESCRIPT),
     suite("engine", "tests/engine"),
     suite("campaigns", "tests/campaigns"),
@@ -218,15 +207,13 @@ def run_part(part: Part, reports: Path) -> Outcome:
     else:
         code, output, cpu_s = run_bounded((*part.command, f"--junitxml={report}"), TESTS_TIMEOUT_S)
         passed, failed, skipped = count_tests(report)
-        if part.has_levels:
-            skipped = 0
         if code != 0 and failed == 0:
             failed = 1  # it crashed, was cut off, or found nothing to run
         if skipped and os.environ.get("CI"):
             failed += skipped  # in CI everything that tests need is expected to be there
     failures = []
     if failed:
-        failures = from_report(report, with_skipped=not part.has_levels) or from_output(output)
+        failures = from_report(report) or from_output(output)
     return Outcome(passed, failed, skipped, time.monotonic() - begun, cpu_s, output, failures)
 
 

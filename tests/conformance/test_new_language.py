@@ -9,18 +9,26 @@ from tools.doc_blocks import blocks_of, commands_of, shows
 
 CONFIG = '[server]\ngrpc_addr = "127.0.0.1:0"\n'
 SEPARATOR = "--- end of command ---"
+# Short runs do not repay the optimizing compiler. The JVM's warnings would go among the facts.
+JVM_OPTIONS = "-Xlog:disable -XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+# Each scenario starts a JVM, so only one group runs here, and `./justw campaign long` runs all.
+DRAIN_SCENARIOS = f"""
+./justw conformance --run "java {JVM_OPTIONS} -cp '$SHOP/target/*' example.Participant" \\
+    --quiet --jobs 2 --level core --match 'drain/*'
+"""
 
 
 def test_the_guide_leads_from_stubs_to_a_conforming_worker(tmp_path):
-    """One shell runs all commands, and each prints what the page shows."""
+    """Each command prints what the page shows, and the worker that they build drains correctly."""
     blocks = [b for b in blocks_of(ROOT / "docs/new-language.md") if b.fate == "tested"]
     commands = [command for block in blocks for command in commands_of(block.text)]
     assert commands
     script = "".join(f"{command}\necho '{SEPARATOR}'\n" for command, _ in commands)
     with running_server(CONFIG) as server:
         environment = os.environ | {"CRONOQ_ENDPOINT": server.address, "TMPDIR": str(tmp_path)}
+        environment["MAVEN_OPTS"] = f"{JVM_OPTIONS} {os.environ.get('MAVEN_OPTS', '')}"
         done = subprocess.run(
-            ["bash", "-euc", script],
+            ["bash", "-euc", script + DRAIN_SCENARIOS],
             cwd=ROOT,
             env=environment,
             capture_output=True,
