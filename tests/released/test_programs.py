@@ -126,22 +126,22 @@ def test_go(name: str) -> None:
 
 @pytest.fixture(scope="module")
 def typescript_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The TypeScript SDK, built once."""
+    """The TypeScript SDK and all programs, compiled together so that types are read once."""
     directory = tmp_path_factory.mktemp("typescript")
     run(PARTICIPANTS / "build_typescript.sh", directory)
-    return directory / "sdk-typescript"
+    package, modules = directory / "sdk-typescript", TREE / "sdk-typescript" / "node_modules"
+    # Inside the built package, "cronoq" resolves through its `exports`.
+    sources = [shutil.copy(source, package) for source in sorted(PROGRAMS.glob("*.mts"))]
+    options = "--strict --skipLibCheck --module nodenext --target es2022 --types node --typeRoots"
+    run("node", modules / "typescript/bin/tsc", *options.split(), modules / "@types", *sources)
+    return package
 
 
 @pytest.mark.usefixtures("server")
 @each_program
 def test_typescript(name: str, typescript_package: Path) -> None:
     """The TypeScript SDK, with its types."""
-    modules = TREE / "sdk-typescript" / "node_modules"
-    # Inside the built package, "cronoq" resolves through its `exports`.
-    source = Path(shutil.copy(PROGRAMS / f"{name}.mts", typescript_package))
-    options = "--strict --skipLibCheck --module nodenext --target es2022 --types node --typeRoots"
-    run("node", modules / "typescript/bin/tsc", *options.split(), modules / "@types", source)
-    run_program("node", source.with_suffix(".mjs"))
+    run_program("node", typescript_package / f"{name}.mjs")
 
 
 @pytest.mark.usefixtures("server")
