@@ -18,6 +18,7 @@ CACHE = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache/cronoq")
 UV = (Path(sys.executable).parent / "uv", "--quiet", "--system-certs", "--cache-dir", CACHE / "uv")
 FIND_PYTHON = ROOT / "tools/find-python"
 FALLBACK_PYTHON = "3.14"
+PATIENCE_S = 400  # ends a hung process; a busy machine can take two minutes for a sound one
 
 
 def run(*command, **options):

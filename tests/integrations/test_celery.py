@@ -11,7 +11,7 @@ from cronoq import ScheduleSpec, TaskFilter, TaskSpec
 from cronoq.blocking import Client
 from tests.bench.peers.brokers import redis
 from tests.campaigns.celery import operations_tests
-from tests.integrations.environments import ROOT, background, python_with, run
+from tests.integrations.environments import PATIENCE_S, ROOT, background, python_with, run
 from tests.ports import free_port
 from tests.processes import running_server
 
@@ -99,9 +99,13 @@ def test_a_shard_that_is_down_holds_up_no_other(tmp_path):
         client.submit("celery.beat:sharded", "report", pool="celery")
         command = "-m", "cronoq.cli", "worker", "celery_shards:app", "--slots=1", "--max-tasks=3"
         with background(python, *command, **options) as worker:
-            assert (worker.wait(110), (tmp_path / "reported").exists()) == (0, True)
+            assert (worker.wait(PATIENCE_S), (tmp_path / "reported").exists()) == (0, True)
         done = subprocess.run(
-            [python, "celery_shards.py"], capture_output=True, text=True, timeout=110, **options
+            [python, "celery_shards.py"],
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+            **options,
         )
     assert "OperationalError" in done.stderr
 
@@ -155,7 +159,7 @@ def test_django_with_sentry_and_tokens(tmp_path):
             (tmp_path / "log").open("w") as log,
             background(*command, "--max-tasks=4", cwd=folder, env=env, stderr=log) as worker,
         ):
-            code, schedules = worker.wait(110), client.schedules()
+            code, schedules = worker.wait(PATIENCE_S), client.schedules()
     printed = (tmp_path / "log").read_text()
     assert code == 0, printed
     assert [(info.name, info.every_s) for info in schedules] == [("mysite:count", 3600)]
@@ -180,7 +184,12 @@ def test_django_on_threads(tmp_path):
         run(python, "publish.py", cwd=folder, env=env)
         command = "-m", "cronoq.cli", "worker", "mysite.celery:app", "--slots=1", "--max-tasks=1"
         done = subprocess.run(
-            [python, *command], cwd=folder, env=env, capture_output=True, text=True, timeout=110
+            [python, *command],
+            cwd=folder,
+            env=env,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
         )
     assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
     assert "time limits are not enforced" in done.stderr

@@ -9,7 +9,14 @@ import pytest
 
 from cronoq import TaskFilter
 from cronoq.testing import find_server
-from tests.integrations.environments import ROOT, background, page_with, python_with, run
+from tests.integrations.environments import (
+    PATIENCE_S,
+    ROOT,
+    background,
+    page_with,
+    python_with,
+    run,
+)
 from tests.ports import free_port
 
 
@@ -25,7 +32,7 @@ def test_backend(version, cases, env, tmp_path):
     command += tuple(f"backend_cases.{name}" for name in cases.split())
     env = env | {"DJANGO_SETTINGS_MODULE": "shop.settings"}
     with background(*command, cwd=project, env=env) as cases:
-        assert cases.wait(110) == 0
+        assert cases.wait(PATIENCE_S) == 0
 
 
 def test_the_fixture_takes_the_place_of_the_settings(env, client, tmp_path):
