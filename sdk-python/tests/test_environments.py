@@ -18,7 +18,7 @@ from cronoq.transport import _connection as _transport
 from cronoq.worker import _connection as _worker_connection
 from cronoq.worker import _run as _worker_run
 from cronoq.worker._session import WorkerSession
-from cronoq.worker._shutdown import run_with_signals
+from cronoq.worker._shutdown import run_loop, run_with_signals
 
 pytest_plugins = ["pytest_cronoq"]
 
@@ -165,6 +165,21 @@ async def test_a_worker_runs_in_a_thread_and_hands_back_what_its_stop_ends(serve
     await asyncio.gather(running, stopping)
     assert stream.register.kinds == ["echo"]
     assert (report.fail.message, report.fail.interrupted) == ("worker stopped", True)
+
+
+def test_an_exit_that_ends_the_loop_is_logged_with_its_origin(caplog):
+    """Otherwise the worker would vanish without a word, and even with exit code 0."""
+
+    async def library_main():
+        sys.exit(0)
+
+    async def handler():
+        await asyncio.gather(library_main())
+
+    with pytest.raises(SystemExit, match="0"):
+        run_loop(handler())
+    (record,) = (each for each in caplog.records if each.name == "cronoq.worker")
+    assert "library_main" in logging.Formatter().format(record)
 
 
 async def test_a_stop_during_registration_gives_up_the_slots_first(server, monkeypatch):

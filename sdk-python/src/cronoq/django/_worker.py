@@ -39,7 +39,7 @@ from cronoq.steps._lease import Stop
 from cronoq.steps._meaning import longest_delay_s, meaning_of
 from cronoq.worker import ChildDeath, Interrupted, RunOptions, WorkerGroup
 from cronoq.worker._group import until_available
-from cronoq.worker._shutdown import run_with_signals
+from cronoq.worker._shutdown import run_loop, run_with_signals
 
 from . import _imports as imports
 from . import _results as results
@@ -171,7 +171,7 @@ class DjangoWorkers:
                 watching.cancel()
 
         with group.template():
-            asyncio.run(run_with_signals(serve, stop_at_signal))
+            run_loop(run_with_signals(serve, stop_at_signal))
         return until is not None and until.done() and not is_signalled
 
     def before_fork(self) -> None:

@@ -24,7 +24,7 @@ from ._budget import AttemptBudget
 from ._handlers import Handlers
 from ._health import serve_health
 from ._options import RunOptions
-from ._shutdown import run_with_signals
+from ._shutdown import run_loop, run_with_signals
 from ._slow_start import exiting_if_signalled, warning_if_slow
 from .processes._child import run_child
 from .processes._options import ChildHooks, ChildOptions
@@ -204,7 +204,7 @@ class WorkerGroup:
             await self.stop(drain_timeout=None if may_drain else 0.0)
 
         with self.template():
-            run_apart(lambda: asyncio.run(run_with_signals(run, stop, self._signalled)))
+            run_apart(lambda: run_loop(run_with_signals(run, stop, self._signalled)))
 
     @contextlib.contextmanager
     def template(self) -> Iterator[None]:

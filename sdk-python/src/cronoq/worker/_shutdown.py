@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 import threading
@@ -11,6 +12,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from ._executor import AttemptExecutor
+
+logger = logging.getLogger("cronoq.worker")
 
 _SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGINT", "SIGBREAK")]
 
@@ -51,6 +54,18 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_guard.before, after_in_parent=_guard.unblock, after_in_child=_guard.in_child
     )
+
+
+def run_loop(main: Coroutine[Any, Any, None]) -> None:
+    """Runs a worker's event loop, and logs where a `sys.exit` that ends it was called.
+
+    asyncio raises it out of the loop, past the handler that awaits the task in which it happened.
+    """
+    try:
+        asyncio.run(main)
+    except SystemExit:
+        logger.warning("the worker stopped, since sys.exit ended its event loop", exc_info=True)
+        raise
 
 
 async def run_with_signals(
