@@ -254,3 +254,52 @@ def test_task_that_is_redriven_between_pages_stays_blocked_after_a_failover():
     world.fail_over()
 
     assert world.status(redriven) == Status.BLOCKED
+
+
+QUOTA = ResourceSettings("bank", "token_bucket", rate=3 / 86_400, burst=3)
+
+
+@pytest.mark.parametrize("resource", [QUOTA, ResourceSettings("bank", permits=3)])
+@pytest.mark.parametrize("waited_s", [0, 200])
+def test_what_was_reserved_for_a_cancelled_task_is_withheld(resource, waited_s):
+    """EN-240: tasks that do not need it still start."""
+    world = Trees(PoolSettings("default", lease_ttl=900 * SECOND), resources=(resource,))
+    first, _, small, unselected = (
+        world.add(spec(resources=(("bank", amount),), tags=tags))
+        for amount, tags in ((1, ()), (3, THEIRS), (1, THEIRS), (2, ()))
+    )
+    world.advance(waited_s * SECOND)
+    cursor = page(world)
+    unrelated = world.add(spec())
+    world.advance(SECOND)
+    assert world.running() == [first, unrelated]
+    assert "bulk cancel" in world.view(unselected).waiting_for[0]
+    other_pages(world, cursor)
+
+    assert (world.view(small).attempt, world.status(unselected)) == (0, Status.RUNNING)
+
+
+def test_slot_that_was_held_for_a_cancelled_fixed_start_is_withheld():
+    """EN-240."""
+    world = Trees()
+    world.step(events.SlotsSet(world.worker, 2))
+    first = world.add(spec())
+    world.add(spec(tags=THEIRS, start_in=5 * SECOND))
+    ready, unselected = world.add(spec(tags=THEIRS), spec())
+    assert world.running() == [first]
+    other_pages(world, page(world))
+
+    assert (world.view(ready).attempt, world.running()) == (0, [first, unselected])
+
+
+def test_task_that_is_held_back_after_a_failover_spends_no_tokens():
+    """EN-240."""
+    world = Trees(PoolSettings("default"), resources=(QUOTA,))
+    world.step(events.SlotsSet(world.worker, 0))
+    world.add(*[spec(resources=(("bank", 1),), tags=THEIRS) for _ in range(2)])
+    cursor = page(world)
+    world.fail_over()
+    other_pages(world, cursor)
+    unselected = world.add(spec(resources=(("bank", 3),)))
+
+    assert world.running() == [unselected]

@@ -160,7 +160,7 @@ class Dispatcher:
 
     def _update_closed(self, account: Resource) -> None:
         """Closes or opens an account by what is left of it and whether it is claimed."""
-        closed = account.claimed or account.available < account.one
+        closed = account.claimed or account.withheld > 0 or account.available < account.one
         if closed == account.closed:
             return
         account.closed = closed
@@ -177,7 +177,7 @@ class Dispatcher:
 
     def _await_refill(self, account: Resource) -> None:
         at = account.instant_of(account.one)
-        if at is not None:
+        if at is not None and not account.withheld:
             heappush(self._reopenings, (at, account.name))
 
     def _round(self, now: int, started: Started) -> None:
@@ -311,7 +311,8 @@ class Dispatcher:
                 continue
             wants: list[PoolQueues | Resource] = [pool, *(account for account, _ in demand.needs)]
             until = pool.yields_until.setdefault(task.id, now + STARVATION_AGE)
-            if until <= now and wanted.isdisjoint(wants):
+            is_withheld = any(account.withheld for account, _ in demand.needs)
+            if until <= now and wanted.isdisjoint(wants) and not is_withheld:
                 self._start(task, demand, pool, started)
             else:
                 wanted.update(wants)

@@ -23,7 +23,7 @@ from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.fifo_queue import queue_order
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, Queue, is_waiting
-from cronoq_server.engine.placement.resources import Resources
+from cronoq_server.engine.placement.resources import Resource, Resources
 from cronoq_server.engine.placement.urgency import deadline_window
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, WaitingTask
 from cronoq_server.engine.placement.window_timers import WindowTimers
@@ -359,6 +359,15 @@ class Placement:
 
     # Questions
 
+    def held_slots(self) -> dict[int, int]:
+        """Returns the session that keeps a slot for each fixed start, by task id."""
+        holds = (hold for pool in self._pools for hold in pool.holds.by_task.values())
+        return {hold.task.id: hold.session.number for hold in holds if hold.session is not None}
+
+    def claims(self) -> dict[Resource, int]:
+        """Returns the accounts at which a task keeps its place, and how many wait for each."""
+        return {account: account.waiting for account in self._dispatcher.last_claims}
+
     def queues_of(self, pool_name: str) -> Sequence[Queue]:
         """Returns the queues of a pool by priority, for reading."""
         return self._by_name[pool_name].queues
@@ -440,6 +449,8 @@ class Placement:
                 lacks.append(f"resource {account.name} cannot hold as much")
             elif amount > account.available:
                 lacks.append(f"resource {account.name}")
+            elif account.withheld:
+                lacks.append(f"resource {account.name} is withheld until a bulk cancel ends")
             elif account in self._dispatcher.last_claims:
                 lacks.append(f"resource {account.name} is reserved for a task ahead of it")
         return tuple(lacks)

@@ -68,6 +68,7 @@ class Resource:
         "stored_digest",
         "template",
         "waiting",
+        "withheld",
     )
 
     def __init__(self, name: str, rules: ResourceRules, mono: int, template: str | None) -> None:
@@ -86,6 +87,7 @@ class Resource:
         self.pools: tuple[int, ...] = ()
         self.claimed = False
         self.closed = False
+        self.withheld = 0  # how many bulk cancels keep it closed
 
     @property
     def digest(self) -> bytes:
@@ -313,6 +315,25 @@ class Resources:
             assert account.available <= account.capacity, account.name
             if account.closed:
                 self.touched.append(account)
+
+    def refund(self, needs: Needs) -> None:
+        """Gives buckets back what a `take` took at this same instant."""
+        for account, amount in needs:
+            if account.is_bucket:
+                account.available += amount
+                self.touched.append(account)
+
+    def withhold(self, account: Resource) -> None:
+        """Closes an account until `stop_withholding`."""
+        account.refs += 1
+        account.withheld += 1
+        self.touched.append(account)
+
+    def stop_withholding(self, account: Resource) -> None:
+        """Ends one `withhold`."""
+        account.withheld -= 1
+        self.touched.append(account)
+        self.unneed(((account, 0),))
 
     def advance(self, mono: int) -> None:
         """Notes the monotonic time; new buckets count from here, unused full ones are dropped."""

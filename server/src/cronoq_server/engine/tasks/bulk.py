@@ -36,7 +36,7 @@ from cronoq_server.engine.tasks.selection import keep_fence, lift_fence
 from cronoq_server.engine.tasks.tombstones import save_tombstone
 from cronoq_server.engine.trees.branches import owned_work
 from cronoq_server.engine.workers.undecided import answer_after
-from cronoq_server.engine.workers.withholding import withhold
+from cronoq_server.engine.workers.withholding import withhold, withhold_reserved
 
 
 def bulk(unit: UnitOfWork, event: Bulk) -> None:
@@ -98,6 +98,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         fence = Fence(StoredFence(0, wanted, event.force), state.ids.last)
         state.fences.add(fence)
     unit.aborted.clear()
+    held_slots, claims = state.placement.held_slots(), state.placement.claims()
     for task in found:
         # An earlier one's end may have skipped this one.
         if task.status < FIRST_TERMINAL:
@@ -108,6 +109,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         lift_fence(unit, fence)
     else:
         _await_next_page(unit, fence)
+        withhold_reserved(unit, fence, held_slots, claims)
     return BulkResult(len(found), len(found) - refused, following, refused=refused), later
 
 

@@ -16,7 +16,7 @@ import msgspec
 from cronoq_server.engine.core.records import Session, Task
 from cronoq_server.engine.model import SECOND, Instant, TaskFilter
 from cronoq_server.engine.mutations import StoredFence
-from cronoq_server.engine.placement.resources import Needs
+from cronoq_server.engine.placement.resources import Needs, Resource
 
 FENCE_TTL: Final = 30 * SECOND
 """A bulk cancel counts as given up if its next page does not come within this time."""
@@ -34,7 +34,8 @@ class Fence(msgspec.Struct, gc=False, eq=False):
             Recovery could not otherwise tell them from tasks that were ready.
         unsaved: Those that this step has added to `kept`.
         rows: The ids of the rows that hold `kept`.
-        withheld: The session and the permits of each attempt that it has cancelled.
+        withheld: The session and the permits of each attempt or hold that it has cancelled.
+        accounts: Those that it keeps closed, since a cancelled task may have reserved them.
         is_recovered: Whether an earlier leader has put it up.
     """
 
@@ -46,6 +47,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
     unsaved: list[int] = []
     rows: list[int] = []
     withheld: list[tuple[Session, Needs]] = []
+    accounts: list[Resource] = []
     is_recovered: bool = False
 
     def keep_blocked(self, task: Task) -> None:

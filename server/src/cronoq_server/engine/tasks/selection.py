@@ -75,6 +75,8 @@ def lift_fence(unit: UnitOfWork, fence: Fence) -> None:
             unit.touched[session.number] = session
         state.capacity.resources.give(needs)
         state.capacity.resources.unneed(needs)
+    for account in fence.accounts:
+        state.capacity.resources.stop_withholding(account)
 
 
 def restore_fences(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:

@@ -60,6 +60,7 @@ def undo_placement(unit: UnitOfWork, session: Session, task: Task) -> None:
     if state.capacity.pools[task.spec.pool].settings.fair_share:
         state.placement.settle(task.spec.pool, (task,), (0,))
     state.placement.finished(task)
+    state.capacity.resources.refund(task.demand.needs)
     unit.requeue(task)
     unit.touched[session.number] = session
 

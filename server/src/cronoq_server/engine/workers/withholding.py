@@ -11,6 +11,7 @@ from cronoq_server.engine.core.records import Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Status
+from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.tasks.fences import Fence
 from cronoq_server.engine.tasks.selection import fence_before
 from cronoq_server.engine.workers.aborted import occupy_permits
@@ -21,6 +22,22 @@ def withhold(state: State, fence: Fence, session: Session, task: Task) -> None:
     """Keeps a slot of a session and the permits of a task unused until the fence is lifted."""
     session.withheld += 1
     fence.withheld.append((session, occupy_permits(state, task)))
+
+
+def withhold_reserved(
+    unit: UnitOfWork, fence: Fence, held_slots: dict[int, int], claims: dict[Resource, int]
+) -> None:
+    """Withholds what a page's waiting tasks had reserved, given the holds and claims before it."""
+    state = unit.state
+    for task_id, number in held_slots.items():
+        if task_id not in state.starts.held:
+            session = unit.touched[number] = state.workers.sessions[number]
+            session.withheld += 1
+            fence.withheld.append((session, ()))
+    for account, waiting in claims.items():
+        if 0 < account.waiting < waiting:
+            state.capacity.resources.withhold(account)
+            fence.accounts.append(account)
 
 
 def admit(unit: UnitOfWork, placed: list[tuple[Task, int]]) -> list[tuple[Task, int]]:
