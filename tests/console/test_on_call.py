@@ -124,7 +124,8 @@ async def test_ready_tasks_have_a_gap_where_no_leader_sampled(visit, monkeypatch
         return course(await (await fetch("/v1/figures?points=true")).json()).ready[0].values;
     }""")
     assert drawn[-4:] == [0, None, None, 1]
-    await expect(tab.page.get_by_label("Ready tasks: default now unknown")).to_be_visible()
+    chart = tab.page.get_by_label("Ready tasks, peak per")
+    assert "default now unknown" in await chart.get_attribute("aria-label")
 
 
 async def test_critical_entries_come_before_all_warnings(visit) -> None:

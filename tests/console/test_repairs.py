@@ -100,6 +100,24 @@ async def test_a_chart_shows_a_single_value(visit, line):
     }""")
 
 
+async def test_a_webhook_pool_before_and_after_its_first_attempt(shared_browser):
+    """It has no wait until then, and no worker that could capture a log."""
+    with reserved_port() as port:
+        config = pool(f"http://127.0.0.1:{port.getsockname()[1]}/")
+        async with served(config) as server, await shared_browser.new_page() as page:
+            address = f"http://{server.edge.server.http_address}/"
+            table = page.get_by_role("table", name="Pools")
+            unknown = table.get_by_role("cell", name="\N{EN DASH}")
+            await page.goto(address)
+            await expect(unknown).to_have_count(2)
+            task = await server.submit()
+            await server.reaches(task, "retrying")
+            await expect(unknown).to_have_count(0)
+            await page.goto(f"{address}#/task/{task}")
+            await expect(page.locator("#log")).to_contain_text("see its endpoint's own log")
+            await expect(page.locator("#log")).not_to_contain_text("LogHandler")
+
+
 async def test_a_pool_says_that_its_webhook_is_down(shared_browser):
     """Also while it offers a slot for a probe."""
     with reserved_port() as port:

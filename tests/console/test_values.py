@@ -11,11 +11,13 @@ from tests.console.incident import working
 
 
 async def test_a_payload_is_never_shown_as_another_value(visit) -> None:
-    """A long decimal keeps its digits, and the number 53 in MessagePack is not the digit 5."""
+    """A decimal keeps its digits, and the number 53 in MessagePack is not the digit 5."""
     tab = await visit()
     async with working(tab.edge, asyncio.Event()) as client:
         for payload, content_type, shown in (
             (b"0.12345678901234567890", "application/json", "0.12345678901234567890"),
+            (b"1.0", "application/json", "1.0"),
+            (b'{"a":[9.50,-0.0,1e3,2]}', "application/json", '{ "a": [ 9.50, -0.0, 1e3, 2 ] }'),
             (b"\x35", "application/msgpack", "NQ=="),
         ):
             task = await client.submit("order", payload, content_type=content_type, delay=3600)

@@ -101,9 +101,22 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
   return answer.status === 204 ? null : JSON.parse(await answer.text(), keepDigits);
 }
 
+// By holder and key, the text of numbers that JavaScript writes differently, such as `1.0`. They stay numbers, as most are figures.
+const numberTexts = new WeakMap();
+
+// A field of an answer as JSON, with its numbers as they were sent.
+export function jsonOf(holder, field, indent) {
+  const asSent = (owner, key) => {
+    const text = numberTexts.get(owner)?.get(key);
+    return text ? JSON.rawJSON(text) : owner[key];
+  };
+  return JSON.stringify(asSent(holder, field), function replace(key) { return asSent(this, key); }, indent);
+}
+
 // Payloads may hold integers and decimals that a JavaScript number would round. A float needs at most 17 digits.
-function keepDigits(_, value, context) {
+function keepDigits(key, value, context) {
   if (typeof value !== "number" || !context?.source) return value;
+  if (context.source !== String(value)) numberTexts.set(this, (numberTexts.get(this) ?? new Map()).set(key, context.source));
   const digits = context.source.replace(/e.*|\D/gi, "").replace(/^0+/, "");
   return digits.length > 17 || Math.abs(value) > Number.MAX_SAFE_INTEGER ? JSON.rawJSON(context.source) : value;
 }

@@ -1,6 +1,7 @@
 // What users wrote: payloads, outputs and errors. Always as text.
 import { useMemo, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
+import { jsonOf } from "./api.js";
 import { counted } from "./format.js";
 import { exceptions } from "./frames.js";
 
@@ -8,7 +9,7 @@ const SHOWN_MAX = 100_000;
 
 // A JSON answer carries contents in one of three fields, by what they are.
 export function textOf(holder, field) {
-  if (holder[field] !== undefined) return JSON.stringify(holder[field], null, 2);
+  if (holder[field] !== undefined) return jsonOf(holder, field, 2);
   return holder[`${field}_text`] ?? holder[`${field}_base64`] ?? "";
 }
 

@@ -1,10 +1,12 @@
 // A task's log and live output, followed by long polling: EventSource could not send the token.
 import { useEffect, useLayoutEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
-import { call, query } from "./api.js";
+import { call, jsonOf, query } from "./api.js";
 import { Copy, Traceback } from "./content.js";
 import { counted } from "./format.js";
+import { usePoll } from "./hooks.js";
 import { Choice, Time, Trouble } from "./parts.js";
+import { seesAll, useWho } from "./roles.js";
 
 const KEPT = { log: 1000, live: 10_000 };
 const LEVELS = ["debug", "info", "warning", "error"].map((level) => [level, level]);
@@ -66,6 +68,15 @@ function Tail({ label, children }) {
 
 const lostEnds = (attempts = []) => [...attempts].map((one) => html`<p class="dim">The end of attempt ${one} may be missing.</p>`);
 
+// A task does not record whether a webhook ran it. Two of its pool's workers tell whether the webhook is alone.
+function NoLines({ pool }) {
+  const mayList = seesAll(useWho());
+  const [view, error] = usePoll(mayList && `/v1/workers${query({ pool, limit: 2 })}`, 0);
+  if (mayList && !view && !error) return html`<p class="dim">No lines.</p>`;
+  if (view?.workers.length === 1 && view.workers[0].sdk === "webhook") return html`<p class="dim">No lines. A webhook serves this pool: see its endpoint's own log.</p>`;
+  return html`<p class="dim">No lines. If a worker runs this task, add one line to the worker to see here what handlers log:</p><pre tabindex="0">${CAPTURE}</pre>`;
+}
+
 export function Log({ task, attempt, setAttempt }) {
   const [level, setLevel] = useState("debug");
   const [failure, setFailure] = useState(null);
@@ -97,14 +108,13 @@ export function Log({ task, attempt, setAttempt }) {
         <div>${line.level === "error" && line.text.includes("\n") ? html`<${Traceback} text=${line.text}/><${Copy} text=${line.text} label="Copy"/>` : line.text}</div></div>
     </div>`)}<//>`}
     ${lostEnds(incomplete)}
-    ${entries?.length === 0 && (query(filter) ? html`<p class="dim">No matching lines.</p>`
-      : html`<p class="dim">No lines. To see here what handlers log, add one line to the worker:</p><pre tabindex="0">${CAPTURE}</pre>`)}
+    ${entries?.length === 0 && (query(filter) ? html`<p class="dim">No matching lines.</p>` : html`<${NoLines} pool=${task.pool}/>`)}
   </section>`;
 }
 
 function chunkText(chunk) {
   const value = "value" in chunk ? chunk.value : chunk.text ?? `${chunk.base64}\n`;
-  return (chunk.missed ? "[…]" : "") + (typeof value === "string" ? value : `${JSON.stringify(value)}\n`);
+  return (chunk.missed ? "[…]" : "") + (typeof value === "string" ? value : `${jsonOf(chunk, "value")}\n`);
 }
 
 export function LiveOutput({ task }) {

@@ -88,8 +88,8 @@ export function PoolTable({ pools, missing, unserved = [], who, changed }) {
     ["Wanted", (pool) => count(pool.desired), "number hide-small"],
     ["Succeeded", (pool) => count(pool.succeeded), "number hide-small"],
     ["Failed", (pool) => html`<${Counted} value=${pool.failed + (pool.missed_or_shed ?? 0)} what=${`failed in ${pool.name}`} filter=${{ pool: pool.name, status: FAILURES }}/>`, "number"],
-    ["Wait p50", (pool) => seconds(pool.wait_p50_s), "number hide-small"],
-    ["p99", (pool) => seconds(pool.wait_p99_s), "number hide-small"],
+    ["Wait p50", (pool) => seconds(pool.dispatched > 0 ? pool.wait_p50_s : null), "number hide-small"],
+    ["p99", (pool) => seconds(pool.dispatched > 0 ? pool.wait_p99_s : null), "number hide-small"],
     ["Oldest ready", (pool) => seconds(pool.oldest_ready_s), "number"],
     who.role === "admin" && ["Actions", (pool) => html`<${Act} label=${pool.paused ? "Resume" : "Pause"} of=${`pool ${pool.name}`} done=${changed}
       path=${`/v1/pools/${encodeURIComponent(pool.name)}/${pool.paused ? "resume" : "pause"}`}

@@ -81,6 +81,6 @@ function Course({ view, kind }) {
     <${Chart} title="Tasks" at=${data.at} series=${data.flow} format=${rate}/>
     <${Chart} title="Failures" at=${data.at} series=${data.failures} format=${rate}/>
     <${Chart} title="Run time, p95" at=${data.at} series=${data.run} format=${seconds}/>
-    <${Chart} title=${kind ? "Ready tasks of all kinds" : "Ready tasks"} at=${data.at} series=${data.ready} format=${count}/>
+    <${Chart} title=${`Ready tasks${kind ? " of all kinds" : ""}, peak per ${seconds(view.step_s)}`} at=${data.at} series=${data.ready} format=${count}/>
   </div></section>`;
 }
