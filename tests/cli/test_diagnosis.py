@@ -37,3 +37,13 @@ async def test_a_pool_whose_webhook_is_down_lacks_no_worker(capsys):
         async with served(pool(f"http://127.0.0.1:{port.getsockname()[1]}/")) as server:
             await server.reaches(await server.submit(), "retrying")
             assert "no slots" in await Terminal(server.edge, capsys).type("pools", "list")
+
+
+async def test_a_pool_has_no_wait_before_its_first_start(capsys):
+    """A wait of zero would make a stalled pool look healthy."""
+    with reserved_port() as port:
+        async with served(pool(f"http://127.0.0.1:{port.getsockname()[1]}/")) as server:
+            terminal = Terminal(server.edge, capsys)
+            assert (await terminal.type("pools", "list")).split().count("-") == 2
+            await server.reaches(await server.submit(), "retrying")
+            assert "-" not in (await terminal.type("pools", "list")).split()

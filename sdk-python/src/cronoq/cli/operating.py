@@ -307,10 +307,11 @@ def pool_rows(found: Any) -> list[tuple[Any, ...]]:
             state = f"runs, {pool.held} held"
         if f"pool {pool.name} is not in the configuration" in pool.waiting_for:
             state = "not configured"
+        waits = map(duration, (pool.wait_p50_s, pool.wait_p99_s)) if pool.dispatched else ("-", "-")
         return (
             pool.name, state, sum(pool.pending_by_class), pool.busy, pool.capacity, pool.desired,
-            pool.succeeded, pool.failed + pool.missed_or_shed, duration(pool.wait_p50_s),
-            duration(pool.wait_p99_s), duration(pool.oldest_ready_s),
+            pool.succeeded, pool.failed + pool.missed_or_shed, *waits,
+            duration(pool.oldest_ready_s),
         )  # fmt: skip
 
     return [row(pool) for pool in found]
