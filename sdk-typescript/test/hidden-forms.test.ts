@@ -56,6 +56,22 @@ it("restores the keys of a Map that are numbers", async () => {
   await assert.rejects(arrives(z.map(z.int(), z.int()), { "1": 1, "01": 2 }), PayloadError);
 });
 
+it("restores the keys of a Map that are booleans", async () => {
+  const counts = z.map(z.boolean(), z.int());
+  const both = new Map([
+    [true, 5],
+    [false, 6],
+  ]);
+  await arrives(counts, both);
+  await arrives(v.map(v.boolean(), v.date()), new Map([[false, AT]]));
+  await arrives(z.map(z.string(), z.int()), new Map([["true", 5]]));
+  const read = async (json: string): Promise<unknown> =>
+    decodeValidated(new JsonCodec(), { payload: Buffer.from(json), contentType: "" }, counts);
+  assert.deepEqual(await read('{"1":5,"0":6}'), both);
+  await assert.rejects(read('{"1":5,"true":6}'), PayloadError);
+  await assert.rejects(read('{"yes":5}'), PayloadError);
+});
+
 it("declares no default that is random or comes from the clock", () => {
   let count = 0;
   const next = (): number => (count += 1);

@@ -162,7 +162,9 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
     const items = after.map(([, item]) => item);
     if (form === "map") {
       const keys = layers.flatMap((it) => (it.takes === "map" ? layersOf(it.keys, "") : []));
-      return new Map(after.map(([key, item]) => [chosen(key, keys, () => numbersOf(key)), item]));
+      const restoredKey = (key: string): unknown =>
+        chosen(key, keys, () => [...numbersOf(key), ...booleansOf(key, given as object)]);
+      return new Map(after.map(([key, item]) => [restoredKey(key), item]));
     }
     if (form === "set") {
       return new Set(items);
@@ -190,6 +192,13 @@ function chosen(value: unknown, layers: readonly Declared[], forms: () => unknow
 function numbersOf(key: string): unknown[] {
   return [Number(key), ...(/^-?\d+$/.test(key) ? [BigInt(key)] : [])].filter(
     (number) => String(number) === key,
+  );
+}
+
+/** Python writes a boolean key as a digit. It counts only without its word, so that no value is lost. */
+function booleansOf(key: string, map: object): boolean[] {
+  return [true, false].filter(
+    (flag) => key === String(Object.hasOwn(map, String(flag)) ? flag : Number(flag)),
   );
 }
 

@@ -357,7 +357,7 @@ function warnOfIterable(key: string | number): void {
 
 function objectOfMap(map: ReadonlyMap<unknown, unknown>, key: string | number): object {
   for (const name of map.keys()) {
-    if (!["string", "number", "bigint"].includes(typeof name)) {
+    if (!["string", "number", "bigint", "boolean"].includes(typeof name)) {
       throw refusal(`a Map with a key of type ${typeof name}`, key);
     }
   }
