@@ -45,6 +45,7 @@ CUSTOMERS = 20
 BACKLOG = 12
 """Tasks of a customer that wait for each other when a bulk cancel selects them."""
 PAGE = 5
+"""The servers' page size. Cancels ask for more, since one that reaches its limit has ended."""
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,8 @@ class Outcome(NamedTuple):
 async def run_scenario(directory: Path, store: str, plan: Plan, timeout_s: float) -> Outcome:
     """Runs every order to its end."""
     async with AsyncExitStack() as stack:
-        servers = [ReplicaProcess(directory, name, store, "lease_ttl_s = 5\n") for name in "ab"]
+        config = f"lease_ttl_s = 5\n[limits]\nmax_list = {PAGE}\n"
+        servers = [ReplicaProcess(directory, name, store, config) for name in "ab"]
         for server in servers:
             stack.push_async_callback(server.kill)
             await server.start()
@@ -281,7 +283,7 @@ class Run:
             while True:
                 with suppress(errors.UnavailableError):
                     page = await self._client.bulk(
-                        BulkAction.CANCEL, TaskFilter(tags=tags), limit=PAGE, after=after
+                        BulkAction.CANCEL, TaskFilter(tags=tags), limit=PAGE + 1, after=after
                     )
                     self._counts["cancelled in bulk"] += page.changed
                     if not (after := page.next_after):

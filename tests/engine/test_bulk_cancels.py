@@ -303,3 +303,35 @@ def test_task_that_is_held_back_after_a_failover_spends_no_tokens():
     unselected = world.add(spec(resources=(("bank", 3),)))
 
     assert world.running() == [unselected]
+
+
+def limited(world, limit, cursor=0):
+    """Cancels one task, for a caller that asks for `limit`; returns the cursor."""
+    event = events.Bulk(world.call(), BY_TAG, BulkAction.CANCEL, 1, cursor, caller_limit=limit)
+    return world.ask(event).next_after
+
+
+@pytest.mark.parametrize("first", [{"start_in": 5 * SECOND}, {"resources": (("bank", 3),)}])
+def test_cancel_that_reaches_its_limit_withholds_nothing(first):
+    """EN-240: its caller need not ask for another page."""
+    world, small = Trees(PoolSettings("default"), resources=(QUOTA,)), (("bank", 1),)
+    world.step(events.SlotsSet(world.worker, 2))
+    world.add(spec(resources=small))
+    world.add(spec(tags=THEIRS, **first), spec(tags=THEIRS, delay=600 * SECOND))
+    unselected = world.add(spec(resources=small))
+    assert world.status(unselected) == Status.READY
+
+    assert limited(world, 1)
+    assert (world.status(unselected), world.ledger.trees) == (Status.RUNNING, {})
+
+
+def test_tasks_are_held_back_only_until_the_limit_is_reached():
+    """EN-240: the console asks for what is left of its count."""
+    world = Trees()
+    head, _, beyond = world.add(*[member(tags=THEIRS) for _ in range(3)])
+    cursor = limited(world, 2)
+    world.handler_returns(head)
+    assert world.running() == []
+
+    assert limited(world, 1, cursor)
+    assert (world.running(), world.ledger.trees) == ([beyond], {})

@@ -1,13 +1,14 @@
 """A bulk cancel that crosses shards starts none of the tasks that it selects."""
 
 from cronoq_server._proto import task_pb2, tasks_pb2
-from tests.sharding.conftest import Cluster, by_id, get
+from tests.sharding.conftest import by_id, get
 
 THEIRS = {"customer": "acme"}
 
 
-async def test_no_selected_task_starts_on_any_shard(cluster: Cluster) -> None:
+async def test_no_selected_task_starts_on_any_shard(shards) -> None:
     """EN-240: pages of one task go through a third shard, while workers have slots to spare."""
+    cluster = await shards("[limits]\nmax_list = 1\n")
     selected, workers = [], {}
     for shard, pool in (("cpu", "default"), ("gpu", "llm")):
         edge = cluster.edges[shard]
@@ -20,7 +21,7 @@ async def test_no_selected_task_starts_on_any_shard(cluster: Cluster) -> None:
         workers[await edge.submit(pool=pool, sequence="s")] = worker
     tasks = cluster.edges["web"].tasks
     request = tasks_pb2.BulkRequest(
-        filter=tasks_pb2.TaskFilter(tags=THEIRS), action=tasks_pb2.BULK_ACTION_CANCEL, limit=1
+        filter=tasks_pb2.TaskFilter(tags=THEIRS), action=tasks_pb2.BULK_ACTION_CANCEL
     )
     while after := (await tasks.Bulk(request)).next_after:
         request.after = after

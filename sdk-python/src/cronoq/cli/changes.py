@@ -27,8 +27,8 @@ from .inputs import target
 from .root import FAILED, WRONG, CommandSession, app, session
 from .show import Output, counted, entry_name, entry_outcome, plain
 
-PAGE_MAX = 10_000
-"""The highest `limits.max_list`, so that the server sizes pages, and a redrive's may grow."""
+PAGE_MAX = 10_001
+"""Above any `limits.max_list`, so that a redrive's page may grow and a full one ends no cancel."""
 
 TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or give a filter.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]

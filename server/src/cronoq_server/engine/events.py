@@ -232,7 +232,8 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
         change: For `RESCHEDULE`: what changes.
         earlier_parents: For a dry `RETRY`: the ids of `parents` that earlier pages have matched.
         revived: In their place, if known: all tasks that earlier pages would have made live.
-        caller_limit: For `RETRY`: the limit in the request, up to which a page may grow; 0: none.
+        caller_limit: The limit in the request; 0: none. A redrive's page may grow up to it, and
+            a cancel's page that reaches it counts as the last.
         lacks_parents: For `RETRY`: whether `found` had no room for a selected later parent.
     """
 

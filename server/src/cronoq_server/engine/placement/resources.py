@@ -5,7 +5,7 @@ Rules a change must keep:
 - Integers only. A semaphore counts permits, a bucket nano-tokens and the remainder of its
   last refill, so no refill is ever lost to rounding.
 - A task acquires all its resources or none, and a semaphore gets back exactly what was
-  taken. A bucket gets nothing back: tokens return with time.
+  taken. Tokens return only with time, unless a placement is undone.
 - Buckets know only the monotonic clock. They start full, unless `set_level` is called.
 - Nothing here refers to a task, a queue or a pool: tasks are untracked by the garbage collector,
   and a path from here back to them would keep a whole dead engine alive.

@@ -77,6 +77,8 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     """Also returns the prefetched tasks that may be cancelled only if they have not started."""
     wanted = within(event.filter, event.scope)
     found, following = candidates(unit.state, event)
+    # Such a caller need not come back, and a fence would stall other tasks until it expires.
+    has_reached_limit = 0 < event.caller_limit <= len(found)
     if not event.force:
         # Later pages would cancel the compensations that earlier ones have started.
         found = [task for task in found if not serves_compensation(unit.state, task)]
@@ -105,7 +107,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
             cancel_task(unit, task, force=event.force)
     cancel_abandoned(unit)
     is_last = not following or scan(state, wanted, following, 1, newest_first=False) == ([], 0)
-    if is_last or not (fence.until or state.ids.left()):
+    if is_last or has_reached_limit or not (fence.until or state.ids.left()):
         lift_fence(unit, fence)
     else:
         _await_next_page(unit, fence)
