@@ -5,10 +5,12 @@ The backup has the layout of a store. Its file appears last, so one that exists 
 
 from __future__ import annotations
 
+import errno
 import os
 import sqlite3
 import tempfile
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from cronoq_server.feeds.sqlite import directory_of, volume_files
@@ -18,6 +20,8 @@ from cronoq_server.stores.base import Unavailable, Unusable
 from cronoq_server.stores.sqlite.file import journal_paths, schema_version
 from cronoq_server.stores.sqlite.forks import mark_as_backup
 from cronoq_server.stores.sqlite.offline import open_existing
+
+_PROGRESS_INSTRUCTIONS = 1000
 
 
 def back_up(store: StoreSettings, target: Path) -> list[Path]:
@@ -33,9 +37,7 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
         hint = "use pg_dump" if store.postgres else "name it with --config or --store"
         raise Unusable(f"only a SQLite store can be backed up, not a {store.kind} store: {hint}")
     logs, figures = directory_of(target), file_of(target)
-    for path in (target, logs, figures, *journal_paths(target)):
-        if os.path.lexists(path):
-            raise Unusable(f"{path} exists: choose another name")
+    _check_unused(target)
     source = Path(store.sqlite.path)
     if not source.is_file():
         raise Unusable(f"{source}: there is no such store")
@@ -45,15 +47,32 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
             _copy_store(source, staged)
             has_logs = _copy_logs(directory_of(source), directory_of(staged))
             has_figures = _copy_figures(file_of(source), file_of(staged))
-            if has_figures:
-                file_of(staged).rename(figures)
-            if has_logs:
-                directory_of(staged).rename(logs)
-            staged.rename(target)
-        _sync(target.parent)
+            _publish(staged, target)
     except (OSError, sqlite3.Error) as error:
         raise Unavailable(f"{source} to {target}: {error}") from error
     return [target, *([logs] if has_logs else []), *([figures] if has_figures else [])]
+
+
+def _check_unused(target: Path) -> None:
+    for path in (target, directory_of(target), file_of(target), *journal_paths(target)):
+        if os.path.lexists(path):
+            raise Unusable(f"{path} exists: choose another name")
+
+
+def _publish(staged: Path, target: Path) -> None:
+    """Gives all parts their final names, or none."""
+    _check_unused(target)  # a rename would replace a backup that has appeared meanwhile
+    with ExitStack() as undo:
+        for part, final in (
+            (file_of(staged), file_of(target)),
+            (directory_of(staged), directory_of(target)),
+            (staged, target),
+        ):
+            if part.exists():
+                part.rename(final)
+                undo.callback(final.rename, part)
+        _sync_directory(target.parent)
+        undo.pop_all()
 
 
 def _copy_store(source: Path, target: Path) -> None:
@@ -77,7 +96,7 @@ def _copy_logs(source: Path, target: Path) -> bool:
             if volume.exists():
                 raise
             (target / volume.name).unlink()  # the server has dropped it meanwhile
-    _sync(target)
+    _sync_directory(target)
     return True
 
 
@@ -94,15 +113,37 @@ def _copy_figures(source: Path, target: Path) -> bool:
 def _copy_file(source: Path, target: Path) -> None:
     """Copies one snapshot, without free pages, and checks the copy."""
     target.touch(mode=0o600, exist_ok=False)
-    with closing(open_existing(source)) as db:
+    with _interruptible(source) as db:
         # Otherwise the copy has stale duplicates of rows, which a later deletion would not erase.
         db.execute("PRAGMA secure_delete = ON")
-        db.execute("VACUUM INTO ?", (str(target.absolute()),))
-    with closing(open_existing(target)) as db:
+        db.execute("VACUUM INTO ?", (target.absolute().as_uri(),))  # a path need not be UTF-8
+    with _interruptible(target) as db:
         (verdict,) = db.execute("PRAGMA integrity_check(1)").fetchone()
     if verdict != "ok":
         raise Unusable(f"the copy of {source} is damaged: {verdict}")
     _sync(target)
+
+
+@contextmanager
+def _interruptible(path: Path) -> Iterator[sqlite3.Connection]:
+    """A connection whose statements a signal can end: its handler runs only in Python code."""
+    with closing(open_existing(path)) as db:
+        db.set_progress_handler(lambda: None, _PROGRESS_INSTRUCTIONS)
+        try:
+            yield db
+        except sqlite3.OperationalError as error:
+            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
+                raise KeyboardInterrupt from error  # sqlite3 drops a callback's exception
+            raise
+
+
+def _sync_directory(path: Path) -> None:
+    """Does nothing if the directory is write-only, or its file system cannot sync one."""
+    try:
+        _sync(path)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EINVAL):
+            raise
 
 
 def _sync(path: Path) -> None:

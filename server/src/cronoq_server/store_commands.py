@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import signal
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -56,11 +57,26 @@ def raise_epoch(config: Config, above: int) -> bool:
 def backup(config: Config, target: Path) -> bool:
     """Backs up a SQLite store, and prints what it has written."""
     try:
-        written = back_up(store_settings(localized(config)), target)
+        with _interrupted_by(signal.SIGTERM, getattr(signal, "SIGHUP", None)):
+            written = back_up(store_settings(localized(config)), target)
     except StoreError as error:
         return _failed(f"no backup was made: {error}")
+    except KeyboardInterrupt:
+        return _failed("no backup was made: interrupted")
     print("\n".join(map(str, written)))
     return True
+
+
+@contextmanager
+def _interrupted_by(*numbers: signal.Signals | None) -> Iterator[None]:
+    """Treats these signals like Ctrl-C, unless they are ignored, so that cleanup runs."""
+    with ExitStack() as restore:
+        for number in filter(None, numbers):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                with suppress(ValueError):  # only the main thread has handlers
+                    before = signal.signal(number, signal.default_int_handler)
+                    restore.callback(signal.signal, number, before)
+        yield
 
 
 def copy(source: Config, target: Config) -> bool:

@@ -1,0 +1,67 @@
+"""A backup is either complete and reported, or leaves nothing."""
+
+import errno
+import os
+import signal
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from cronoq_server.cli import main
+from cronoq_server.stores.sqlite.file import SqliteSettings, connect
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """An empty directory beside a store with figures."""
+    connect(SqliteSettings(str(tmp_path / "queue.db"))).close()
+    with closing(sqlite3.connect(tmp_path / "queue.db-figures")) as db:
+        db.execute("CREATE TABLE figures (content)")
+    (tmp_path / "backups").mkdir()
+    return tmp_path / "backups"
+
+
+def back_up(folder, name="copy.db"):
+    """Returns the command's exit code."""
+    return main(["backup", str(folder / name), "--store", f"sqlite:{folder.parent}/queue.db"])
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("is_ignored", [False, True])
+def test_a_signal_leaves_no_partial_copy(folder, monkeypatch, number, is_ignored):
+    """An ignored one, as under nohup, does not stop the backup."""
+    monkeypatch.setattr(os, "fsync", lambda _: signal.raise_signal(number))
+    before = signal.signal(number, signal.SIG_IGN if is_ignored else lambda *_: None)
+    try:
+        assert back_up(folder) == (0 if is_ignored else 1)
+    finally:
+        signal.signal(number, before)
+    assert bool(os.listdir(folder)) == is_ignored
+
+
+def test_a_backup_that_appeared_meanwhile_is_kept(folder, monkeypatch):
+    """Two runs may be given one name."""
+    monkeypatch.setattr(os, "fsync", lambda _: (folder / "copy.db").write_bytes(b"other"))
+    assert back_up(folder) == 1
+    assert os.listdir(folder) == ["copy.db"]
+
+
+@pytest.mark.parametrize(("number", "code"), [(errno.EACCES, 0), (errno.EINVAL, 0), (errno.EIO, 1)])
+def test_a_directory_that_cannot_be_synced(folder, monkeypatch, number, code):
+    """Only a fault of the disk fails the backup, which is then removed."""
+
+    def fsync(descriptor):
+        if os.path.samestat(os.fstat(descriptor), folder.stat()):
+            raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert back_up(folder) == code
+    assert sorted(os.listdir(folder)) == ([] if code else ["copy.db", "copy.db-figures"])
+
+
+def test_any_file_name_will_do(folder):
+    """Even one that is not UTF-8, and has characters that are special in a URI."""
+    name = os.fsdecode(b"caf\xe9 ?#%41.db")
+    assert back_up(folder, name) == 0
+    assert sorted(os.listdir(folder)) == [name, f"{name}-figures"]
