@@ -25,7 +25,7 @@ from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from tests.api.conftest import Edge, serving
 from tests.api.webhooks import servers
-from tests.api.webhooks.receiver import receiving
+from tests.api.webhooks.receiver import receiving, reserved_port
 from tests.cli.test_cli import Terminal
 
 POOLS = "[[pools]]\nname = 'default'\n[[pools]]\nname = 'alerts'\n"
@@ -103,6 +103,43 @@ async def test_an_alert_fires_once_it_has_lasted_and_outlasts_a_gap() -> None:
         assert cleared["text"] == "[prod] Cleared after 21 min: Pool default has no workers."
         assert cleared["alert"]["id"] == fired["alert"]["id"]
         assert await watch.states(3600) == await watch.states(3600) == ["firing", "cleared"]
+
+
+async def test_a_pause_clears_no_alert_until_its_problem_is_gone() -> None:
+    """The list shows only the pause, which is ignored here."""
+    clock = ManualClock()
+    async with serving(POOLS + PATIENT, clock=clock) as edge:
+        watch = Watch(edge, clock, "after_s = 0\nclear_after_s = 0\nignore = ['pool_paused']")
+        await edge.submit()
+        assert await watch.states(0) == ["firing"]
+        await edge.admin.PausePool(admin_pb2.PausePoolRequest(pool="default"))
+        assert await watch.states(0) == ["firing"]
+        worker = await edge.worker()
+        assert await watch.states(0) == ["firing", "cleared"]
+        await worker.close()
+
+
+async def test_a_pool_stays_behind_when_its_webhook_goes_down() -> None:
+    """The alert clears with the backlog, even during the outage."""
+    with reserved_port() as port:
+        pool = servers.pool(f"http://127.0.0.1:{port.getsockname()[1]}/")
+        async with servers.served(f"{pool}\n[[pools]]\nname = 'alerts'\n{PATIENT}") as server:
+            edge, clock = server.edge, server.clock
+            ignore = "ignore = ['webhook_down', 'tasks_retrying']"
+            watch = Watch(edge, clock, f"after_s = 0\nclear_after_s = 0\n{ignore}")
+            paused = await server.web.post("/v1/kinds/default/held/pause")
+            assert paused.is_success, paused.text
+            held = await edge.submit(kind="held")
+            (fired,) = await watch.after(60)
+            assert fired["alert"]["condition"] == "pool_behind"
+            task = await server.submit()
+            for attempt in (1, 2, 3):
+                await server.reaches(task, "retrying", attempt)
+                await clock.advance(seconds=1)
+            await server.reaches(task, "retrying", 4)
+            assert await watch.states(0) == ["firing"]
+            await cancel(edge, held)
+            assert await watch.states(0) == ["firing", "cleared"]
 
 
 async def test_a_restart_neither_repeats_an_alert_nor_loses_its_end() -> None:

@@ -17,7 +17,7 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2
 
-from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server._proto import attention_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import PERMISSIONS, Operation
 from cronoq_server.api.call_context import FORWARDED_KEY
 from tests.api.conftest import Edge, reason_of
@@ -190,6 +190,14 @@ async def test_ids_are_no_way_around(mtls: Guarded) -> None:
         directions = "WRONG_SHARD" if opens else denied
         assert await _ended(edge, task_id, None) == directions
         assert await _ended(plain, task_id, who.token, MARK) == directions
+
+
+async def test_attention_does_not_call_a_shard_down_that_it_may_not_ask(mtls: Guarded) -> None:
+    """The shard is still listed, so that a check of one shard does not pass for all."""
+    edge = await mtls.edge("here", certificate_of(ADMIN))
+    found = await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())
+    (item,) = (one for one in found.items if one.name in found.unavailable_shards)
+    assert (item.severity, item.title) == ("warning", f"Shard {item.name} was not checked")
 
 
 async def _ended(edge: Edge, task_id: int, token: str | None, *more: tuple[str, str]) -> str:

@@ -141,6 +141,7 @@ def _stores_answer(here: CommandSession) -> bool:
     except (DeadlineError, UnavailableError) as error:
         here.output.warn(f"a read failed ({error}): {hint}")
         return False
+    barred = "your credential cannot be forwarded to it (use a token over TLS)"
     for shard in silent:
-        here.output.warn(f"shard {shard}: a read failed: it is down, or {hint}")
+        here.output.warn(f"shard {shard}: a read failed: it is down, {barred}, or {hint}")
     return not silent

@@ -38,11 +38,13 @@ class CallContext:
         until: Loop time of the caller's deadline, in seconds; None = it has none.
         parked_s: How long a submit may wait for room; None = the deadline decides.
         missing: Names of the shards that the answer lacks, in the order found.
+        barred: Those of them that the caller's credential cannot be forwarded to.
         omits_forgotten: Whether listings leave out the subtasks that their starters forgot.
     """
 
     __slots__ = (
         "authorization",
+        "barred",
         "forwarded",
         "missing",
         "omits_forgotten",
@@ -66,6 +68,7 @@ class CallContext:
         self.omits_forgotten = omits_forgotten
         self.until = None if remaining_s is None else _loop_time() + remaining_s
         self.parked_s: float | None = None
+        self.barred: tuple[str, ...] = ()
         self.missing: list[str] = []
 
     def remaining_s(self) -> float | None:

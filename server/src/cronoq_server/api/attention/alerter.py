@@ -154,7 +154,12 @@ class Alerter:
         opened = await self._engine.ask(tuple, ListAlerts)
         now = self._engine.leader().clock.now()
         for change in self._tracker.changes(
-            config.alerts, found.items, opened, now, more_failures=found.more_failures
+            config.alerts,
+            found.items,
+            opened,
+            now,
+            more_failures=found.more_failures,
+            outranked=found.outranked,
         ):
             await self._apply(change, config, pool)
 

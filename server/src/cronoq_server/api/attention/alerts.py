@@ -11,7 +11,7 @@ If the leader changes at 03:15, the new one finds the alert open, and only clear
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Final, NamedTuple
@@ -71,6 +71,7 @@ class Tracker:
         now: Now,
         *,
         more_failures: bool = False,
+        outranked: Container[tuple[str, str]] = (),
     ) -> list[Change]:
         """What is due after one survey. A change that is not made is due again after the next.
 
@@ -80,6 +81,7 @@ class Tracker:
             opened: The open alerts.
             now: When it ended.
             more_failures: Whether it stopped before it had seen all failures.
+            outranked: Conditions, each with its pool, that fire no alert but keep one open.
         """
         present: dict[str, tuple[OpenAlert, list[Item]]] = {}
         lost_at = 0
@@ -124,6 +126,7 @@ class Tracker:
             alert
             for alert in opened
             if alert.id not in present
+            and ((alert.condition, alert.pool) not in outranked or alert.condition in config.ignore)
             and not (more_failures and self._may_be_hidden(alert, config, now))
         ]
         self._absent_since = {one.id: self._absent_since.get(one.id, now.mono) for one in absent}

@@ -82,6 +82,12 @@ def of_missing_shard(name: str) -> Item:
     return _critical(Condition.SHARD_UNAVAILABLE, f"Shard {name} is unavailable", detail, name=name)
 
 
+def of_barred_shard(name: str) -> Item:
+    """A shard that may be well, but that the caller's credential cannot be forwarded to."""
+    detail = "Your credential cannot be forwarded to it. Ask its endpoint, or use a token over TLS."
+    return _warning(Condition.SHARD_UNAVAILABLE, f"Shard {name} was not checked", detail, name=name)
+
+
 def of_memory(shortage: admin_pb2.MemoryShortage) -> Item:
     """One title for full and nearly full, so that a leader that hovers there has one alert."""
     title = f"{f'Shard {shortage.shard}' if shortage.shard else 'The server'} is short of memory"
@@ -204,6 +210,20 @@ def of_queue(
         pool=pool.name,
         since_unix_ns=now - round(queue.oldest_ready_s * SECOND),
     )
+
+
+def outranked(
+    pool: admin_pb2.PoolSnapshot, *, is_down: bool, has_unserved: bool
+) -> Iterator[Condition]:
+    """What still holds of a stopped pool's queue, though the list names only why it stopped."""
+    if not pool.ready or not (pool.paused or is_down or not pool.capacity):
+        return
+    if not pool.capacity:
+        yield Condition.POOL_WITHOUT_WORKERS
+    if has_unserved or not pool.capacity:
+        yield Condition.NO_SUITABLE_WORKER
+    if pool.oldest_ready_s >= LONG_WAIT_S:
+        yield Condition.POOL_BEHIND
 
 
 def of_outage(pool: admin_pb2.PoolSnapshot, reason: str) -> Item:

@@ -54,11 +54,13 @@ class Findings:
     Attributes:
         notes: For people: what was not checked.
         more_failures: Whether the count of failures stopped at its bound.
+        outranked: Conditions, each with its pool, that hold even if no item names them.
     """
 
     items: list[Item] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     more_failures: bool = False
+    outranked: set[tuple[str, str]] = field(default_factory=set)
 
 
 @dataclass(frozen=True)
@@ -106,7 +108,11 @@ class Survey:
             with_outboxes=Operation.OUTBOXES in PERMISSIONS[who.role] and who.pools is None,
         )
         missing = self._missing_shards(pool)
-        found.items += map(conditions.of_missing_shard, missing)
+        for name in missing:
+            if name in call_context().barred:
+                found.items.append(conditions.of_barred_shard(name))
+            else:
+                found.items.append(conditions.of_missing_shard(name))
         response = attention_pb2.GetAttentionResponse(
             unavailable_shards=missing,
             notes=found.notes,
@@ -147,10 +153,13 @@ class Survey:
         outages = {worker.pool: worker.outage for worker in workers if worker.outage}
         served = {one.pool: one for one in load.served}
         for one in pools:
-            if one.name in outages:
+            unserved = [group for group in load.unserved if group.pool == one.name]
+            is_down = one.name in outages
+            lasting = conditions.outranked(one, is_down=is_down, has_unserved=bool(unserved))
+            found.outranked.update((condition, one.name) for condition in lasting)
+            if is_down:
                 items.append(conditions.of_outage(one, outages[one.name]))
-            if one.name not in outages or one.paused:
-                unserved = (group for group in load.unserved if group.pool == one.name)
+            if not is_down or one.paused:
                 items += conditions.of_queue(one, unserved, served.get(one.name), now)
             items += conditions.of_lost_workers(one, since, now)
         for worker in workers:

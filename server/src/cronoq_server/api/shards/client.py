@@ -101,6 +101,7 @@ class ShardClient:
             raise Refused(_unavailable(route.shards))
         if isinstance(route, FanOut):
             context.add_missing(route.missing)
+            context.barred += tuple(s.name for s in route.barred if s.name not in context.barred)
         return route
 
     def owner(self, subject: Subject) -> Shard:
