@@ -22,6 +22,7 @@ from cronoq_server.config.sections import CONDITIONS
 from cronoq_server.engine import SECOND, Now, OpenAlert
 from cronoq_server.reloading import plan
 from cronoq_server.runtime.manual_clock import ManualClock
+from cronoq_server.store_commands import raise_epoch
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from tests.api.conftest import Edge, serving
 from tests.api.webhooks import servers
@@ -328,6 +329,24 @@ async def test_a_server_checks_by_itself_and_any_worker_gets_the_alert(tmp_path:
         worker = await edge.worker(pool="alerts", kinds=["page"])
         (lease,) = await worker.leases(1)
         assert json.loads(lease.payload)["text"].startswith("Warning: Pool default is paused.")
+        await worker.close()
+
+
+async def test_an_open_alert_fires_again_after_a_restore_without_a_notice(tmp_path: Path) -> None:
+    """It may have cleared since the backup, and `raise-epoch` reports no loss."""
+    text = f"{POOLS}[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
+    clock = ManualClock()
+    async with serving(text, clock=clock) as edge:
+        await edge.submit()
+        (first,) = await Watch(edge, clock, "after_s = 0").after(0)
+        action = tasks_pb2.BULK_ACTION_CANCEL
+        await edge.tasks.Bulk(tasks_pb2.BulkRequest(action=action, filter={"pools": ["alerts"]}))
+    assert await asyncio.to_thread(raise_epoch, configuration.parse(text), 0)
+    async with serving(f"{text}{ALERTS}after_s = 0") as edge:
+        worker = await edge.worker(pool="alerts")
+        (lease,) = await worker.leases(1)
+        again = json.loads(lease.payload)["alert"]
+        assert (again["id"], again["state"]) == (first["alert"]["id"], "firing")
         await worker.close()
 
 

@@ -412,7 +412,10 @@ class Server:
                 timeout_s = self._config.store.commit_timeout_s
                 rewrite = partial(self._store.rewrite, self._leadership, timeout_s)
             survey, began = calls.survey(self.api.backend), self._clock.now()
-            alerter = Alerter(survey, lambda: self._config, self._shards_answering, began, recorder)
+            lost_until = lineage_of(term).lost_until
+            alerter = Alerter(
+                survey, lambda: self._config, self._shards_answering, began, recorder, lost_until
+            )
             shard, alerts = shard_number(self._config), alerter.delete_quoting
             keep = nanoseconds(self._config.store.keep_finished_s)
             scrubbed = Scrubbed(self._store, shard, known, rewrite, recorder, alerts, keep)

@@ -61,6 +61,7 @@ class Alerter:
         shards_answering: Callable[[], Mapping[str, bool]],
         began: Now,
         figures: Recorder,
+        lost_until: Instant | None = None,
     ) -> None:
         """`config` returns the settings as last reloaded."""
         self._survey = survey
@@ -68,7 +69,7 @@ class Alerter:
         self._config = config
         self._figures = figures
         self._shards_answering = shards_answering
-        self._tracker = Tracker(began)
+        self._tracker = Tracker(began, lost_until)
         self._checking = asyncio.Lock()
 
     async def run(self) -> NoReturn:

@@ -56,7 +56,9 @@ class Change(NamedTuple):
 class Tracker:
     """What one leadership has seen of conditions. Which alerts are open is the engine's to know."""
 
-    def __init__(self, began: Now) -> None:
+    def __init__(self, began: Now, lost_until: Instant | None = None) -> None:
+        """`lost_until` also covers a loss without a notice: after `raise-epoch`, or dismissed."""
+        self._lost_until = lost_until or 0
         self._began = began
         self._inherited: set[str] | None = None
         self._present_since: dict[str, Now] = {}
@@ -84,7 +86,7 @@ class Tracker:
             outranked: Conditions, each with its pool, that fire no alert but keep one open.
         """
         present: dict[str, tuple[OpenAlert, list[Item]]] = {}
-        lost_at = 0
+        lost_at = self._lost_until
         for item in items:
             if item.condition == Condition.STORE_LOSS:
                 lost_at = max(lost_at, item.since_unix_ns)
