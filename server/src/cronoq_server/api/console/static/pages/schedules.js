@@ -97,7 +97,7 @@ export function Schedules({ who, values }) {
       ["Kind", (one) => html`<${Named} of="kind" name=${one.kind} pool=${one.pool}/>`, "text"],
       ["Overlap", (one) => !one.quarantined && words(one.overlap), "hide-small"],
       ["Next", (one) => (one.next_unix_ns ? html`<${Time} ns=${one.next_unix_ns}/>` : "never again"), "short"],
-      rows?.some((one) => one.skipped_unix_ns) && ["Last skipped", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
+      rows?.some((one) => one.skipped_unix_ns) && ["Skip recorded", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
     ]}/><${Pager} path="schedules" filter=${filter} next=${view?.next_after}/></section>
     ${open && seesAll(who) && !rows?.[0]?.quarantined && html`
       <${Recent} filter=${{ schedule: open, pool }} last=${rows?.[0]?.last_task_id}/>
