@@ -79,11 +79,11 @@ def test_a_delay_beyond_the_fixed_start_is_reported(delay):
         (spec(on_miss=MissPolicy.FAIL), True),
         (spec(delay=SECOND), False),
         (spec(start_in=SECOND, on_miss=MissPolicy.SKIP), False),
-        (spec(on_miss=MissPolicy.SKIP, tags=((SCHEDULE_TAG, "s"),)), False),
+        (spec(on_miss=MissPolicy.SKIP, tags=((SCHEDULE_TAG, "s"),)), True),
     ],
 )
 def test_a_miss_policy_without_a_fixed_start_is_reported(task, is_reported):
-    """Triggers and backfills are not: their template's policy is for due occurrences."""
+    """So is that of a schedule's task, which a trigger or backfill creates without one."""
     world = World()
     world.add(task)
     assert (MissPolicyIgnored(task.kind) in world.taken[-1].step.effects) == is_reported

@@ -140,7 +140,7 @@ def _warn_of_delay(effect: DelayIgnored) -> None:
 def _warn_of_on_miss(effect: MissPolicyIgnored) -> None:
     log.warning(
         "a task of kind %r has no fixed start, so on_miss and tolerance have no effect; "
-        "set start_at or start_in, or use expires_in",
+        "set start_at or start_in, or use expires_in, which also limits triggers and backfills",
         effect.kind,
         extra={"action": "on_miss_ignored"},
     )

@@ -265,7 +265,7 @@ def new_tasks(unit: UnitOfWork, ids: Sequence[int], specs: Sequence[TaskSpec]) -
             arm_instants(state, task)
             if overrides_delay(task):
                 unit.effects.append(DelayIgnored(task.spec.kind))
-        if task.spec.on_miss in _ENDING_POLICIES and task.miss_at is None and not task.schedule:
+        if task.spec.on_miss in _ENDING_POLICIES and task.miss_at is None:
             unit.effects.append(MissPolicyIgnored(task.spec.kind))
         if task.spec.sequence:
             admit(unit, task)
