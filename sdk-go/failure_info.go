@@ -45,7 +45,8 @@ func (f FailureInfo) Decode(into any) error {
 // if this failure ends the task or the step, and [FailureOf] reads them. It returns nil for nil.
 //
 // The details may be nil. They are encoded as [JSONCodec] would, whatever the worker's codec. If that
-// fails or takes more than 4096 bytes, they are dropped and the message says so.
+// fails or takes more than 4096 bytes, they are dropped and the message says so. A [Cancel] is no failure,
+// so it drops the code too, in the same way.
 func WithCode(err error, code string, details any) error {
 	if err == nil {
 		return nil
@@ -107,6 +108,16 @@ func FailureOf(err error) FailureInfo {
 		}
 	}
 	return first
+}
+
+// droppedCodeNote returns what to add to the reason of a [Cancel] that [WithCode] has wrapped.
+func droppedCodeNote(err error) string {
+	for _, carrier := range carriersIn(err) {
+		if _, isCancel := errors.AsType[*CancelError](carrier); isCancel && !carrier.failureInfo().isZero() {
+			return "\nits code and details were dropped: a cancel has none"
+		}
+	}
+	return ""
 }
 
 // carriersIn returns the outermost carrier of each branch of an error's tree.

@@ -36,6 +36,20 @@ func TestWithCode_EncodesDetailsOrDropsThem(t *testing.T) {
 	}
 }
 
+// TestWithCode_OnACancelIsReported also shows that another error's code leaves the reason alone.
+func TestWithCode_OnACancelIsReported(t *testing.T) {
+	for err, isReported := range map[error]bool{
+		WithCode(Cancel("no"), "gone", nil):                               true,
+		fmt.Errorf("paying: %w", WithCode(Cancel("no"), "", 1)):           true,
+		WithCode(Cancel("no"), "", nil):                                   false,
+		errors.Join(Cancel("no"), WithCode(errors.New("x"), "gone", nil)): false,
+	} {
+		if reason := outcomeOf(err).(cancelled).reason; (reason != "no") != isReported {
+			t.Errorf("%q gave the reason %q", err, reason)
+		}
+	}
+}
+
 // TestTryHandler_CarriesCodes also shows that the errors keep their types and fields.
 func TestTryHandler_CarriesCodes(t *testing.T) {
 	var codes []string

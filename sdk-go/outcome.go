@@ -269,7 +269,7 @@ func outcomeOf(err error) outcome {
 	case errors.As(err, &permanent):
 		return failed{message: err.Error(), isPermanent: true, info: FailureOf(err)}
 	case errors.As(err, &cancel):
-		return cancelled{cancel.Reason}
+		return cancelled{cancel.Reason + droppedCodeNote(err)}
 	case errors.As(err, &reject):
 		return nacked{reject.Reason}
 	case IsSnooze(err):

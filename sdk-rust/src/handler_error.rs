@@ -78,7 +78,7 @@ impl HandlerError {
     }
 
     /// Names the kind of a permanent or retryable failure for programs, such as `out_of_stock`. The
-    /// code is kept if this failure ends the task or the step.
+    /// code is kept if this failure ends the task or the step. A cancel drops it, and says so.
     #[must_use]
     pub fn with_code(mut self, code: impl AsRef<str>) -> Self {
         self.0.change_failure(|info| {
@@ -133,6 +133,12 @@ impl Ending {
     }
 
     fn change_failure(&mut self, change: impl FnOnce(&mut FailureInfo) -> Result<(), String>) {
+        const DROPPED: &str = "\nits code and details were dropped: a cancel has none";
+        if let Self::Cancel(reason) = self
+            && !reason.ends_with(DROPPED)
+        {
+            reason.push_str(DROPPED);
+        }
         if let Self::Retryable { message, coding, .. } | Self::Permanent(message, coding) = self
             && let Err(problem) = coding.change(change)
         {
@@ -269,4 +275,16 @@ impl fmt::Display for HandlerError {
 pub(crate) fn text_of(thrown: &(dyn Any + Send)) -> &str {
     let borrowed = thrown.downcast_ref::<&'static str>().copied();
     borrowed.or_else(|| thrown.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::HandlerError;
+
+    /// A cancelled task has no failure that could hold them.
+    #[test]
+    fn a_cancel_says_once_that_its_code_and_details_are_dropped() {
+        let error = HandlerError::cancel("no").with_code("gone").with_details(1);
+        assert_eq!(error.0.message(), "no\nits code and details were dropped: a cancel has none");
+    }
 }
