@@ -156,14 +156,18 @@ impl Schemas {
     {
         let settings = schemars::generate::SchemaSettings::draft2020_12;
         let writer = || settings().for_serialize().into_generator();
+        let reader = || settings().for_deserialize().into_generator();
         let mut payload = without_changing_defaults(|| {
-            let reader = settings().for_deserialize().into_generator();
-            let mut read = reader.into_root_schema_for::<T>().to_value();
+            let mut read = reader().into_root_schema_for::<T>().to_value();
             state_null_defaults(&mut read, writer().into_root_schema_for::<T>().as_value());
             read
         });
-        let mut output =
-            without_changing_defaults(|| writer().into_root_schema_for::<T::Output>().to_value());
+        let mut output = without_changing_defaults(|| {
+            let mut written = writer().into_root_schema_for::<T::Output>().to_value();
+            let read = reader().into_root_schema_for::<T::Output>();
+            state_optional_fields(&mut written, read.as_value());
+            written
+        });
         state_encoded_bytes::<T>(&mut payload);
         state_encoded_bytes::<T::Output>(&mut output);
         Self::new(Some(payload.to_string()), Some(output.to_string()))
@@ -213,9 +217,6 @@ fn state_encoded_bytes<T: 'static>(schema: &mut serde_json::Value) {
 fn state_null_defaults(read: &mut serde_json::Value, written: &serde_json::Value) {
     use serde_json::Value;
 
-    let lists = |names: &Value, name: &str| {
-        names.as_array().is_some_and(|names| names.iter().any(|one| one == name))
-    };
     let required = read["required"].clone();
     for (keyword, part) in read.as_object_mut().into_iter().flatten() {
         match (keyword.as_str(), part) {
@@ -242,6 +243,52 @@ fn state_null_defaults(read: &mut serde_json::Value, written: &serde_json::Value
             (_, inner) => state_null_defaults(inner, &written[keyword]),
         }
     }
+}
+
+/// Makes the fields of an output optional that its type can be read without.
+///
+/// schemars requires every field that is always written. But callers also read the outputs of older
+/// handlers, such as those in a journal, which lack the fields that were added since.
+#[cfg(feature = "schemars")]
+fn state_optional_fields(written: &mut serde_json::Value, read: &serde_json::Value) {
+    use serde_json::Value;
+
+    let mut required = written["required"].as_array().cloned().unwrap_or_default();
+    for (keyword, part) in written.as_object_mut().into_iter().flatten() {
+        match (keyword.as_str(), part) {
+            ("default" | "examples" | "const" | "enum", _) => {}
+            ("properties" | "$defs", Value::Object(named)) => {
+                for (name, inner) in named {
+                    state_optional_fields(inner, &read[keyword][name]);
+                    let is_optional = match read[keyword].get(name) {
+                        Some(_) => keyword == "properties" && !lists(&read["required"], name),
+                        None => inner["readOnly"] == true,
+                    };
+                    if is_optional && required.iter().any(|one| one == name) {
+                        required.retain(|one| one != name);
+                        // Without a default, callers would tell null from a missing field.
+                        if let Some(field) = inner.as_object_mut() {
+                            field.entry("default").or_insert(Value::Null);
+                        }
+                    }
+                }
+            }
+            (_, Value::Array(members)) => {
+                for (index, member) in members.iter_mut().enumerate() {
+                    state_optional_fields(member, &read[keyword][index]);
+                }
+            }
+            (_, inner) => state_optional_fields(inner, &read[keyword]),
+        }
+    }
+    if let Some(names) = written.get_mut("required") {
+        *names = required.into();
+    }
+}
+
+#[cfg(feature = "schemars")]
+fn lists(names: &serde_json::Value, name: &str) -> bool {
+    names.as_array().is_some_and(|names| names.iter().any(|one| one == name))
 }
 
 /// A [`Task`] with options; see [`Task::spec`].

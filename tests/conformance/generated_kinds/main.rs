@@ -100,7 +100,7 @@ struct Patch {
     skipped: Option<Option<u8>>,
 }
 
-task!(Patch, "patch", ());
+task!(Patch, "patch", Patch);
 task!(Order, "ship", Receipt);
 task!(Draw, "draw", Drawing);
 
@@ -164,6 +164,9 @@ async fn main() -> anyhow::Result<()> {
     let patch: serde_json::Value = serde_json::from_str(&Patch::schemas().payload.unwrap())?;
     let has_default = |name| patch["properties"][name].get("default").is_some();
     assert_eq!(["plain", "defaulted", "skipped"].map(has_default), [true, false, false]);
+    // The output of an older handler lacks the fields that were added since.
+    let output: serde_json::Value = serde_json::from_str(&Patch::schemas().output.unwrap())?;
+    assert_eq!(output["required"], serde_json::json!([]));
     ship!(client, python_kinds);
     ship!(client, go_kinds);
     ship!(client, typescript_kinds);
