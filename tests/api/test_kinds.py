@@ -12,11 +12,13 @@ from cronoq_server import config
 from cronoq_server._proto import admin_pb2, kinds_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.submission import Columns
+from cronoq_server.api.outbox.admission import read_row
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import SECOND, ResourceSettings
+from cronoq_server.outbox.database import Row
 from tests.api.conftest import ANY_PORT, serving
 from tests.api.web import browsing, refused
-from tests.engine.harness import World
+from tests.engine.harness import WALL_ZERO, World
 from tests.engine.test_kinds import declare
 
 KIND = "/v1/kinds/default/greet"
@@ -153,6 +155,37 @@ async def test_no_task_passes_a_refused_one_of_its_kind_s_sequence(web):
     assert answer.json()["tasks"][1]["error"]["reason"] == "predecessor_refused"
 
 
+async def test_a_kind_s_expiry_does_not_end_a_task_before_its_start(web):
+    """The caller of a reminder does not know that expiry."""
+    await web.put(KIND, json={"options": {"expires_in_s": 3600}})
+
+    async def submit(**start):
+        task = (await web.post("/v1/tasks", json={"kind": "greet", **start})).json()
+        return (await web.get(f"/v1/tasks/{task['id']}/detail")).json()
+
+    now = int((await submit())["task"]["created_unix_ns"])
+    for wait, expiry in (60, 3600), (7200, None):
+        at = str(now + wait * SECOND)
+        starts = {
+            "delay_s": wait,
+            "start_in_s": wait,
+            "not_before_unix_ns": at,
+            "start_unix_ns": at,
+        }
+        for name, value in starts.items():
+            assert (await submit(**{name: value}))["spec"].get("expires_in_s") == expiry, name
+
+
+def test_an_outbox_row_s_start_is_compared_with_the_expiry_from_its_call():
+    """Its start is 30 s ahead, but only 10 s of the expiry are left."""
+    world, reader = World(), SpecReader(LimitsConfig(), ["default"])
+    declare(world, expires_in=60 * SECOND)
+    text = f'{{"kind": "work", "not_before_unix_ns": "{WALL_ZERO + 30 * SECOND}"}}'
+    row = Row(1, 1, "k", text, age=50 * SECOND, address="")
+    task = read_row(reader, row, WALL_ZERO, world.engine.kind_defaults(WALL_ZERO))
+    assert task.expires_in is None
+
+
 def test_columns_get_the_same_defaults_as_rows():
     """Columns resolve them once for tasks that are alike."""
     for seed in range(150):
@@ -164,7 +197,7 @@ def _compare_columns_with_rows(seed):
     world = World(resources=(ResourceSettings("db", permits=5),))
     possible = {"priority": 1, "tags": (("a", ""),), "resources": (("db", 2),), "sequence": "k"}
     possible |= {"supersede": 1, "delay": 2 * SECOND, "max_delay": 4 * SECOND, "timeout": SECOND}
-    possible |= {"hold_on_failure": True}
+    possible |= {"hold_on_failure": True, "expires_in": 3 * SECOND}
     for kind in "ab":
         declare(world, kind, **dict(rng.sample(list(possible.items()), rng.choice([1, 2, 6]))))
     request = tasks_pb2.SubmitTasksRequest(
@@ -180,7 +213,7 @@ def _compare_columns_with_rows(seed):
         column.counts.extend(rng.choices([0, 1], k=rng.choice([0, count])))
         column.names.extend(rng.choices(["db", "own"], k=sum(column.counts)))
         column.values.extend([value] * sum(column.counts))
-    reader, defaults = SpecReader(LimitsConfig(), ["default"]), world.engine.kind_defaults()
+    reader, defaults = SpecReader(LimitsConfig(), ["default"]), world.engine.kind_defaults(0)
     tasks = Columns(request, reader)
     assert tasks.specs(reader, defaults) == tasks.in_rows().specs(reader, defaults), seed
 

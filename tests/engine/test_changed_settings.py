@@ -97,7 +97,7 @@ def test_task_is_redriven_after_its_resource_became_per_value():
 )
 def test_kind_keeps_its_limit_after_the_resource_became_per_value(own, filled):
     """A task that names a value is limited by that alone."""
-    defaults = KindDefaults(World(resources=(BANKS,)).engine._state)
+    defaults = KindDefaults(World(resources=(BANKS,)).engine._state, 0)
     changes = defaults.changes(spec(resources=NEEDS), spec(resources=own), has_priority=True)
     assert changes["resources"] == filled
 

@@ -232,6 +232,13 @@ RETRY = RetryPolicy(7, 3, jitter=False)
         ({"expires_in": 5, "deadline_in": 6}, {}, {"expires_in": 5, "deadline_in": 6}),
         ({"deadline_in": 6, "delay": 5}, {"deadline_at": 9, "not_before": 9}, {}),
         ({"delay": 5}, {"start_in": 9}, {}),
+        ({"delay": 5}, {"expires_in": 5}, {}),
+        ({"delay": 5}, {"expires_in": 6}, {"delay": 5}),
+        ({"expires_in": 5}, {"delay": 5}, {}),
+        ({"expires_in": 0}, {"delay": 0}, {"expires_in": 0}),
+        ({"expires_in": 5}, {"delay": 9, "start_in": 1}, {"expires_in": 5}),
+        ({"expires_in": 5}, {"not_before": 9, "max_delay": 4}, {"expires_in": 5}),
+        ({"expires_in": 5, "delay": 9}, {}, {"delay": 9}),
         ({"tags": (("a", "1"),)}, {"tags": (("b", "2"),)}, {}),
         ({"labels": (("a", "1"),), "priority": 1}, {}, {"labels": (("a", "1"),), "priority": 1}),
         ({"retry": RETRY}, {}, {"retry": RETRY}),
@@ -267,7 +274,7 @@ def test_each_option_has_its_rule(declared, given, added):
     world = World(resources=(DB,))
     declare(world, **declared)
     world.crash()
-    assert world.engine.kind_defaults().fill(spec(**given), False) == spec(**given | added)
+    assert world.engine.kind_defaults(0).fill(spec(**given), False) == spec(**given | added)
 
 
 @pytest.mark.parametrize(
@@ -284,7 +291,7 @@ def test_a_default_that_is_left_out_is_reported(given, left_out):
     world, reports = World(resources=(DB,)), []
     declare(world, supersede=1, hold_on_failure=True, max_delay=SECOND, resources=(("db", 1),))
     world.crash(resources=())
-    world.engine.kind_defaults(reports.append).fill(spec(**given), False)
+    world.engine.kind_defaults(0, reports.append).fill(spec(**given), False)
     assert [report.option for report in reports] == ["resource 'db'", *left_out]
 
 
@@ -292,10 +299,10 @@ def test_defaults_belong_to_one_pool_and_follow_a_changed_resource():
     """A resource that has shrunk still limits the kind; one that is gone does not refuse it."""
     world = World(PoolSettings("default"), PoolSettings("other"), resources=(DB,))
     declare(world, resources=(("db", 2),))
-    assert world.engine.kind_defaults().fill(spec(pool="other"), False) == spec(pool="other")
+    assert world.engine.kind_defaults(0).fill(spec(pool="other"), False) == spec(pool="other")
     for resources, amounts in (((replace(DB, permits=1),), (("db", 1),)), ((), ())):
         world.crash(resources=resources)
-        assert world.engine.kind_defaults().fill(spec(), False).resources == amounts
+        assert world.engine.kind_defaults(0).fill(spec(), False).resources == amounts
 
 
 @pytest.mark.parametrize(("permits", "left_out"), [(2, []), (1, ["amount of 2 for resource 'db'"])])
@@ -304,7 +311,7 @@ def test_a_lowered_amount_is_reported(permits, left_out):
     world, reports = World(resources=(DB,)), []
     declare(world, resources=(("db", 2),))
     world.crash(resources=(replace(DB, permits=permits),))
-    world.engine.kind_defaults(reports.append).fill(spec(), False)
+    world.engine.kind_defaults(0, reports.append).fill(spec(), False)
     assert [report.option for report in reports] == left_out
 
 
@@ -362,9 +369,9 @@ def test_a_stored_task_keeps_its_options_when_its_kind_changes():
     """Through a resubmit under its key, a failover and a redrive."""
     world = World()
     declare(world, timeout=SECOND)
-    task = world.add(world.engine.kind_defaults().fill(spec(key="k"), False))
+    task = world.add(world.engine.kind_defaults(0).fill(spec(key="k"), False))
     declare(world, timeout=2 * SECOND)
-    assert world.add(world.engine.kind_defaults().fill(spec(key="k"), False)) == task
+    assert world.add(world.engine.kind_defaults(0).fill(spec(key="k"), False)) == task
     world.cancel(task)
     world.crash()
     assert world.ask(

@@ -66,7 +66,7 @@ from cronoq_server.engine.kinds.defaults import KindDefaults
 from cronoq_server.engine.kinds.views import get_kind, list_kinds
 from cronoq_server.engine.memory import fan_out, guards, limits, payloads, upkeep
 from cronoq_server.engine.memory.recovery import lighten
-from cronoq_server.engine.model import SECOND, EngineSettings, Now, TaskRef
+from cronoq_server.engine.model import SECOND, EngineSettings, Instant, Now, TaskRef
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk, StoredTask
 from cronoq_server.engine.schedules import recurring
 from cronoq_server.engine.sequences import holds
@@ -271,14 +271,14 @@ class Engine:
         return len(state.tasks.finished) < most
 
     def kind_defaults(
-        self, report: Callable[[Effect], object] | None = None
+        self, wall: Instant, report: Callable[[Effect], object] | None = None
     ) -> KindDefaults | None:
-        """The defaults of kinds, for a submit that is about to enter; None if no kind has any.
+        """The defaults of kinds, for a submit that enters at `wall`; None if no kind has any.
 
         They may be ahead of the store, but are committed before the tasks that get them.
         `report` hears of those that are left out.
         """
-        return KindDefaults(self._state, report) if self._state.kinds.options else None
+        return KindDefaults(self._state, wall, report) if self._state.kinds.options else None
 
     @property
     def tally(self) -> Tally:

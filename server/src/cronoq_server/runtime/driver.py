@@ -226,7 +226,8 @@ class Driver:
 
     def kind_defaults(self) -> KindDefaults | None:
         """See `Engine.kind_defaults`."""
-        return self._engine.kind_defaults(lambda effect: self._delivery.release((effect,)))
+        wall = self.clock.now().wall
+        return self._engine.kind_defaults(wall, lambda effect: self._delivery.release((effect,)))
 
     def has_pool(self, name: str) -> bool:
         """See `Engine.has_pool`."""

@@ -61,7 +61,7 @@ _DEPEND_ON = {
     "priority": ("priority",),
     "tags": ("tags",),
     "resources": ("resources",),
-    "delay_s": ("delay", "max_delay"),
+    "delay_s": ("delay", "max_delay", "expires_in"),
     "sequence": ("sequence", "supersede", "max_delay", "hold_on_failure"),
 }
 """For a column, the declared options whose defaults depend on it."""

@@ -162,8 +162,9 @@ def read_row(
     try:
         task, message = _task(row.text.encode())
         message.key = row.key
-        defaults = defaults if task.kind_defaults else None
-        return _backdated(reader.read(message, defaults=defaults), wall, row.age + since_read)
+        age = row.age + since_read
+        defaults = defaults.at(wall - age) if defaults and task.kind_defaults else None
+        return _backdated(reader.read(message, defaults=defaults), wall, age)
     except Refused as refused:
         return parse.renamed(refused.refusal)
 

@@ -1,6 +1,6 @@
 """Fills the options that a task leaves unset from those that its kind declares.
 
-A default never makes a valid task invalid: one that would is left out, and reported.
+A default that would make a task invalid, or expire before it is due, is left out and reported.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from cronoq_server.engine.core.policies import max_backoff_of
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import DefaultLeftOut
-from cronoq_server.engine.model import RetryPolicy, TaskSpec
+from cronoq_server.engine.model import Duration, Instant, RetryPolicy, TaskSpec
 
-_IF_NONE: Final = ("timeout", "duration_hint", "expires_in")
+_IF_NONE: Final = ("timeout", "duration_hint")
 _IF_EMPTY: Final = ("labels", "tags", "sequence")
 
 
@@ -26,14 +26,19 @@ class KindDefaults:
         options: By pool and name, of the kinds that declare any.
     """
 
-    __slots__ = ("_report", "_state", "options")
+    __slots__ = ("_report", "_state", "_wall", "options")
 
     def __init__(
-        self, state: State, report: Callable[[DefaultLeftOut], object] | None = None
+        self, state: State, wall: Instant, report: Callable[[DefaultLeftOut], object] | None = None
     ) -> None:
         self._report = report
         self._state = state
+        self._wall = wall
         self.options = state.kinds.options
+
+    def at(self, wall: Instant) -> KindDefaults:
+        """The same defaults, for tasks whose relative times count from `wall`."""
+        return KindDefaults(self._state, wall, self._report)
 
     def fill(self, spec: TaskSpec, has_priority: bool) -> TaskSpec:
         """A spec with its kind's defaults; `has_priority` says whether it states its priority."""
@@ -80,6 +85,7 @@ class KindDefaults:
                 changes["hold_on_failure"] = True
         if spec.start_at is None and spec.start_in is None:
             self._add_delays(changes, options, spec)
+        self._add_expiry(changes, options, spec)
         return changes
 
     def sequences(self, pool: str) -> dict[str, tuple[str, bool]]:
@@ -117,7 +123,11 @@ class KindDefaults:
     def _add_delays(self, changes: dict[str, Any], options: TaskSpec, spec: TaskSpec) -> None:
         delay = spec.delay
         if options.delay is not None and delay is None and spec.not_before is None:
-            delay = changes["delay"] = options.delay
+            # A task's own `max_delay` is invalid without a delay.
+            if spec.max_delay is None and _expires_first(spec.expires_in, options.delay):
+                self.left_out(spec, "delay", "it would expire before it is due")
+            else:
+                delay = changes["delay"] = options.delay
         if options.max_delay is None or spec.max_delay is not None:
             return
         is_delayed = delay is not None or spec.not_before is not None
@@ -126,6 +136,27 @@ class KindDefaults:
             self.left_out(spec, "max_delay", "its delay is longer")
         elif supersedes and is_delayed:
             changes["max_delay"] = options.max_delay
+
+    def _add_expiry(self, changes: dict[str, Any], options: TaskSpec, spec: TaskSpec) -> None:
+        if options.expires_in is None or spec.expires_in is not None:
+            return
+        if _expires_first(options.expires_in, _due_in(replace(spec, **changes), self._wall)):
+            self.left_out(spec, "expires_in", "it would expire before it is due")
+        else:
+            changes["expires_in"] = options.expires_in
+
+
+def _due_in(spec: TaskSpec, wall: Instant) -> Duration:
+    if spec.start_at is not None:
+        return spec.start_at - wall
+    if spec.start_in is not None:
+        return spec.start_in
+    wait = (spec.delay or 0) if spec.not_before is None else spec.not_before - wall
+    return wait if spec.max_delay is None else min(wait, spec.max_delay)
+
+
+def _expires_first(expires_in: Duration | None, due_in: Duration) -> bool:
+    return expires_in is not None and due_in > 0 and expires_in <= due_in
 
 
 def _retry(own: RetryPolicy | None, declared: RetryPolicy) -> RetryPolicy:

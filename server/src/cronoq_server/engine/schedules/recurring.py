@@ -517,7 +517,7 @@ def _occurrence_spec(
     state, spec = unit.state, schedule.stored.spec
     template = spec.template
     if spec.kind_defaults and (options := state.kinds.options.get((template.pool, template.kind))):
-        defaults = KindDefaults(state, unit.effects.append)
+        defaults = KindDefaults(state, unit.now.wall, unit.effects.append)
         if behind is not None and options.supersede:
             defaults.left_out(template, "supersede", "queued occurrences would cancel each other")
             options = replace(options, supersede=0)

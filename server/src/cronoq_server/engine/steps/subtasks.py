@@ -56,7 +56,7 @@ def with_kind_defaults(unit: UnitOfWork, starter: Task, spec: TaskSpec) -> TaskS
     options = state.kinds.options.get((spec.pool or starter.spec.pool, spec.kind))
     if options is None:
         return spec
-    defaults = KindDefaults(state, unit.effects.append)
+    defaults = KindDefaults(state, unit.now.wall, unit.effects.append)
     placed = replace(spec, pool=spec.pool or starter.spec.pool)
     if options.sequence and not spec.sequence:
         member = replace(_inherited(starter, spec), sequence=options.sequence)
