@@ -95,10 +95,13 @@ class History:
         `stored` samples replace those of the time that they cover.
         """
         own = (*self._minutes, *self._samples)
-        later = (one for one in own if not stored or one.at > stored[-1].at)
+        later = [one for one in own if not stored or one.at > stored[-1].at]
         by_time = {one.at: one for one in (*stored, *later) if one.at > after}
+        # The test clock gives many samples one instant; rates count from the earliest of them.
+        earliest = {(one.epoch, one.at): one for one in reversed(later)}
         kept: list[Instant] = []
-        for _, (first, *others) in groupby(sorted(by_time), key=lambda at: by_time[at].epoch):
+        for epoch, (first, *others) in groupby(sorted(by_time), key=lambda at: by_time[at].epoch):
+            by_time[first] = earliest.get((epoch, first), by_time[first])
             kept += (first, *{at // step: at for at in others}.values())
         return [by_time[at] for at in kept]
 
