@@ -229,6 +229,19 @@ def test_bulk_cancel_leaves_running_compensations_alone():
     assert run_all(world) == ["undo"]
 
 
+def test_compensations_take_none_of_a_bulk_cancels_limit():
+    """EN-240: the console's limit is its count, so a counted task would start beyond it."""
+    world = start("undo")
+    world.give_up()
+    world.read_journals()
+    world.add(spec(sequence="s", delay=TTL), spec("behind", sequence="s"))
+    cancel = TaskFilter(), BulkAction.CANCEL
+    count = world.ask(events.Bulk(world.call(), *cancel, 10, dry_run=True)).matched
+    done = world.ask(events.Bulk(world.call(), *cancel, count, caller_limit=count))
+
+    assert (list(running(world)), done.matched) == (["undo"], count)
+
+
 @pytest.mark.parametrize("dry_run", [True, False])
 @pytest.mark.parametrize("status", ENDS)
 def test_bulk_cancel_refuses_a_task_that_compensates_for_a_failure(status, dry_run):

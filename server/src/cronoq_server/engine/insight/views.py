@@ -7,7 +7,7 @@ the same values, so that no caller can tell where a task was found. Pages put bo
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import msgspec
@@ -538,9 +538,14 @@ def live_page(
 
 
 def scan(
-    state: State, wanted: TaskFilter, after: int, limit: int, newest_first: bool
+    state: State,
+    wanted: TaskFilter,
+    after: int,
+    limit: int,
+    newest_first: bool,
+    is_exempt: Callable[[State, Task], bool] | None = None,
 ) -> tuple[list[Task], int]:
-    """Live tasks that match a filter, from a cursor on.
+    """Live tasks that match a filter and are not exempt, from a cursor on.
 
     The filter's text is not checked against an abridged message; the runtime does that.
 
@@ -559,7 +564,8 @@ def scan(
         looked_at += 1
         last = task_id
         status = state.workers.shown_status(task) if task.lease else task.status
-        if may_pass(task.spec, status, wanted, task.message):
+        matches = may_pass(task.spec, status, wanted, task.message)
+        if matches and not (is_exempt and is_exempt(state, task)):
             found.append(task)
     return found, 0
 

@@ -55,7 +55,10 @@ def candidates(state: State, event: Bulk) -> tuple[list[Task], int]:
     """The live tasks that a page may select, and the cursor after them."""
     wanted = within(event.filter, event.scope)
     if event.selected is None:
-        return scan(state, wanted, event.after, event.limit, newest_first=False)
+        # Later pages would cancel the compensations that earlier ones have started.
+        is_unforced_cancel = event.action == BulkAction.CANCEL and not event.force
+        exempt = serves_compensation if is_unforced_cancel else None
+        return scan(state, wanted, event.after, event.limit, newest_first=False, is_exempt=exempt)
     ids = event.selected[: event.limit]
     live = [state.tasks.live[task_id] for task_id in ids if task_id in state.tasks.live]
     shown = state.workers.shown_status
@@ -80,7 +83,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     # Such a caller need not come back, and a fence would stall other tasks until it expires.
     has_reached_limit = 0 < event.caller_limit <= len(found)
     if not event.force:
-        # Later pages would cancel the compensations that earlier ones have started.
+        # A search has selected its tasks in an earlier step.
         found = [task for task in found if not serves_compensation(unit.state, task)]
     state = unit.state
     refused = 0 if event.force else sum(_is_failing(state, task) for task in found)
