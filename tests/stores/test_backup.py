@@ -60,8 +60,20 @@ def test_a_directory_that_cannot_be_synced(folder, monkeypatch, number, code):
     assert sorted(os.listdir(folder)) == ([] if code else ["copy.db", "copy.db-figures"])
 
 
-def test_any_file_name_will_do(folder):
-    """Even one that is not UTF-8, and has characters that are special in a URI."""
-    name = os.fsdecode(b"caf\xe9 ?#%41.db")
-    assert back_up(folder, name) == 0
-    assert sorted(os.listdir(folder)) == [name, f"{name}-figures"]
+def is_valid_name(path):
+    """Whether the file system takes it: that of macOS takes only UTF-8."""
+    try:
+        path.touch()
+    except OSError as error:
+        if error.errno != errno.EILSEQ:
+            raise
+        return False
+    return True
+
+
+@pytest.mark.parametrize("encoded", [b"copy ?#%41.db", b"caf\xe9.db"])
+def test_only_the_file_system_restricts_the_name(folder, encoded):
+    """It may have characters that are special in a URI, and need not be UTF-8."""
+    name = os.fsdecode(encoded)
+    expected = (0, [name, f"{name}-figures"]) if is_valid_name(folder.parent / name) else (1, [])
+    assert (back_up(folder, name), sorted(os.listdir(folder))) == expected
