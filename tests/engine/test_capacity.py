@@ -279,3 +279,14 @@ def test_subtask_waits_under_a_temporary_resize() -> None:
     assert (world.status(starter), world.status(waiting)) == (Status.BLOCKED, Status.READY)
     resize(world, "gpu", restore=True)
     assert world.status(waiting) == Status.RUNNING
+
+
+def test_a_removed_resource_that_is_still_in_force_hides_no_reason() -> None:
+    """Its tasks can start until the next leadership, so it is not what they wait for."""
+    world = World(resources=(ResourceSettings("gpu", permits=1),))
+    task = world.add(spec(resources=(("gpu", 1),)))
+    reasons = world.view(task).waiting_for
+    world.step(Reconfigured(EngineSettings((PoolSettings("default"),), ())))
+    note = "(resource gpu is removed, and lasts only until a restart or failover)"
+    assert world.view(task).waiting_for == (*reasons, note)
+    assert world.lease(world.join()).task_id == task

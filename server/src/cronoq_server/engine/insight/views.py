@@ -7,7 +7,7 @@ the same values, so that no caller can tell where a task was found. Pages put bo
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 
 import msgspec
@@ -116,8 +116,19 @@ def waiting_for(
     if task.status == Status.RUNNING:
         trouble = _worker_trouble(state, state.workers.sessions[task.session])
         return trouble or ((PREFETCHED,) if state.workers.is_prefetched(task) else ())
-    if missing := _unconfigured(state, task.spec):
+    removed = _unconfigured(state, task.spec, state.capacity.orphans)
+    if removed and (missing := _unconfigured(state, task.spec, state.capacity.placeholders)):
         return tuple(f"{name} is not in the configuration" for name in missing)
+    reasons = _reasons(state, task, silent)
+    if reasons and removed:
+        reasons += tuple(
+            f"({name} is removed, and lasts only until a restart or failover)" for name in removed
+        )
+    return reasons
+
+
+def _reasons(state: State, task: Task, silent: dict[str, SilentWorkers] | None) -> tuple[str, ...]:
+    """Why a task waits whose pool and resources are in force."""
     if task.status == Status.READY:
         if outage := state.workers.outage_of(task.spec.pool):
             return (f"the pool's webhook is down: {outage}",)
@@ -203,13 +214,13 @@ def _describe(wait: OpenWait) -> str:
     return f"signal {wait.signal}" if wait.signal else f"sleep {wait.name}"
 
 
-def _unconfigured(state: State, spec: TaskSpec) -> list[str]:
-    """The pool and the resources of a spec that the configuration lacks, in words."""
+def _unconfigured(state: State, spec: TaskSpec, absent: Collection[str]) -> list[str]:
+    """A spec's pool if the configuration lacks it, and its resources among `absent`, in words."""
     missing = [] if state.capacity.has_pool(spec.pool) else [f"pool {spec.pool}"]
-    if state.capacity.orphans:
+    if absent:
         for name, _ in spec.resources:
             rules = state.capacity.resources.rules_of(state.capacity.resources.account_name(name))
-            if rules is None or rules.name in state.capacity.orphans:
+            if rules is None or rules.name in absent:
                 missing.append(f"resource {name}")
     return missing
 
@@ -224,16 +235,15 @@ class Orphan(msgspec.Struct, frozen=True):
 
 def orphans(state: State) -> list[Orphan]:
     """Everything that is used and not configured, the most used first."""
-    if not state.capacity.orphans and all(
-        pool.configured for pool in state.capacity.pools.values()
-    ):
+    absent = state.capacity.orphans
+    if not absent and all(pool.configured for pool in state.capacity.pools.values()):
         return []
     tasks = Counter(
-        name for t in state.tasks.live.values() for name in _unconfigured(state, t.spec)
+        name for t in state.tasks.live.values() for name in _unconfigured(state, t.spec, absent)
     )
     stored = (schedule.stored for schedule in state.schedules.by_name.values())
     templates = (each.spec.template for each in stored if not each.is_quarantined)
-    schedules = Counter(name for spec in templates for name in _unconfigured(state, spec))
+    schedules = Counter(name for spec in templates for name in _unconfigured(state, spec, absent))
     names = (tasks + schedules).most_common()
     return [Orphan(name, tasks[name], schedules[name]) for name, _ in names]
 
