@@ -37,26 +37,60 @@ pub(crate) enum Coding {
     #[default]
     None,
     Given(Box<FailureInfo>),
-    /// From the step that returned this error, which the attempt's ledger knows.
-    OfStep(Box<StepError>),
+    /// From the step that returned this error, which the attempt's ledger knows, except for a part
+    /// that was given since.
+    OfStep(Box<StepError>, Option<Box<(Part, FailureInfo)>>),
+}
+
+/// The part of a failure that a handler sets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    Code,
+    Details,
 }
 
 impl Coding {
     /// What was given, as it is reported.
     pub(crate) fn given(&self) -> Option<proto::FailureInfo> {
-        let Self::Given(info) = self else { return None };
-        let FailureInfo { code, details_json } = info.as_ref().clone();
+        self.applied_to(proto::FailureInfo::default())
+    }
+
+    /// The same, with the step's own value for each part that was not given.
+    pub(crate) fn applied_to(&self, step: proto::FailureInfo) -> Option<proto::FailureInfo> {
+        let step = FailureInfo::from(step);
+        let FailureInfo { code, details_json } = match self {
+            Self::None => return None,
+            Self::Given(info) => info.as_ref().clone(),
+            Self::OfStep(_, changed) => match changed.as_deref().cloned() {
+                None => step,
+                Some((Part::Code, info)) => FailureInfo { code: info.code, ..step },
+                Some((Part::Details, info)) => FailureInfo { code: step.code, ..info },
+            },
+        };
         (!code.is_empty() || !details_json.is_empty())
             .then(|| proto::FailureInfo { code, details: details_json.into() })
     }
 
-    pub(crate) fn change<R>(&mut self, change: impl FnOnce(&mut FailureInfo) -> R) -> R {
-        let mut info = match std::mem::take(self) {
-            Self::Given(info) => info,
-            Self::None | Self::OfStep(_) => Box::default(),
+    pub(crate) fn change<R>(
+        &mut self,
+        part: Part,
+        change: impl FnOnce(&mut FailureInfo) -> R,
+    ) -> R {
+        let mut info = match self {
+            Self::None => FailureInfo::default(),
+            Self::Given(info) => return change(info),
+            Self::OfStep(_, changed) => {
+                let (first, info) =
+                    &mut **changed.get_or_insert_with(|| Box::new((part, FailureInfo::default())));
+                if *first == part {
+                    return change(info);
+                }
+                // With both parts given, nothing is left of the step's.
+                std::mem::take(info)
+            }
         };
         let result = change(&mut info);
-        *self = Self::Given(info);
+        *self = Self::Given(Box::new(info));
         result
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::errors::Error;
-use crate::failure_info::{Coding, FailureInfo};
+use crate::failure_info::{Coding, FailureInfo, Part};
 use crate::payload::Encoded;
 use crate::proto;
 
@@ -81,7 +81,7 @@ impl HandlerError {
     /// code is kept if this failure ends the task or the step. A cancel drops it, and says so.
     #[must_use]
     pub fn with_code(mut self, code: impl AsRef<str>) -> Self {
-        self.0.change_failure(|info| {
+        self.0.change_failure(Part::Code, |info| {
             info.set_code(code.as_ref());
             Ok(())
         });
@@ -92,7 +92,7 @@ impl HandlerError {
     /// cannot be encoded or takes more than 4096 bytes, it is dropped and the message says so.
     #[must_use]
     pub fn with_details(mut self, details: impl Serialize) -> Self {
-        self.0.change_failure(|info| info.set_details(&details));
+        self.0.change_failure(Part::Details, |info| info.set_details(&details));
         self
     }
 
@@ -132,7 +132,11 @@ impl Ending {
         }
     }
 
-    fn change_failure(&mut self, change: impl FnOnce(&mut FailureInfo) -> Result<(), String>) {
+    fn change_failure(
+        &mut self,
+        part: Part,
+        change: impl FnOnce(&mut FailureInfo) -> Result<(), String>,
+    ) {
         const DROPPED: &str = "\nits code and details were dropped: a cancel has none";
         if let Self::Cancel(reason) = self
             && !reason.ends_with(DROPPED)
@@ -140,7 +144,7 @@ impl Ending {
             reason.push_str(DROPPED);
         }
         if let Self::Retryable { message, coding, .. } | Self::Permanent(message, coding) = self
-            && let Err(problem) = coding.change(change)
+            && let Err(problem) = coding.change(part, change)
         {
             message.push_str("\nits details were dropped: ");
             message.push_str(&problem);

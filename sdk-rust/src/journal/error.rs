@@ -37,7 +37,7 @@ pub enum JournalError {
 impl JournalError {
     fn coding(&self) -> Coding {
         match self {
-            Self::StepFailed(message) => Coding::OfStep(Box::new(StepError::of(message))),
+            Self::StepFailed(message) => Coding::OfStep(Box::new(StepError::of(message)), None),
             Self::SubtaskFailed(TaskFailure { failure: Some(info), .. }) => {
                 Coding::Given(Box::new(info.clone()))
             }

@@ -119,10 +119,14 @@ impl Ledger {
 
     /// The code and details to report for an error.
     pub(crate) fn failure_of(&self, coding: &Coding) -> Option<proto::FailureInfo> {
-        let Coding::OfStep(wanted) = coding else { return coding.given() };
+        let Coding::OfStep(error, _) = coding else { return coding.given() };
+        coding.applied_to(self.recorded_failure(error).unwrap_or_default())
+    }
+
+    fn recorded_failure(&self, wanted: &StepError) -> Option<proto::FailureInfo> {
         let mut alike =
             self.step_errors.iter().rev().filter(|(_, error, _)| error.message == wanted.message);
-        if let Some((.., failure)) = alike.clone().find(|(_, error, _)| error == &**wanted) {
+        if let Some((.., failure)) = alike.clone().find(|(_, error, _)| error == wanted) {
             return failure.clone();
         }
         // A clone that several steps may have returned gets no code, rather than a wrong one.

@@ -57,3 +57,24 @@ async fn large_details_are_dropped_and_the_code_stays() {
     let failure = outcome.failure_info.unwrap();
     assert_eq!((&*failure.code, failure.details::<Option<u8>>().unwrap()), ("declined", None));
 }
+
+/// Callers still act on the code after a handler has added details, and the reverse.
+#[tokio::test]
+async fn a_new_code_or_new_details_keep_the_other_part() {
+    type Change = fn(HandlerError) -> HandlerError;
+    let cases: [(Change, &str, &[u8]); 4] = [
+        (|error| error.with_details(2), "declined", b"2"),
+        (|error| error.with_code("unpaid"), "unpaid", b"[1]"),
+        (|error| error.with_code("").with_details(2), "", b"2"),
+        (|error| error.with_details("x".repeat(4095)), "declined", b""),
+    ];
+    for (change, code, details) in cases {
+        let handler = move |attempt, ()| async move { order(attempt, ()).await.map_err(change) };
+        let subtask = TaskScript::default().fail_subtask_with("ship", coded("declined"));
+        let step = TaskScript::default().fail_step("card", coded("declined"));
+        for script in [subtask, step] {
+            let failure = run_task(handler, script).await.unwrap().failure.unwrap();
+            assert_eq!((&*failure.code, &*failure.details_json), (code, details));
+        }
+    }
+}
