@@ -197,8 +197,16 @@ func (r *feedReader) fetch(ctx context.Context) (*pb.FeedPart, error) {
 		part, err := call(slice, c, "read feed", c.tasks.ReadFeed, r.request, true)
 		cancel()
 		isTransient := errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDeadline) || errors.Is(err, ErrTooManyRequests)
-		if !isTransient || !c.pause(ctx, series.next(err)) {
+		switch {
+		case !isTransient:
 			return part, err
+		case c.pause(ctx, series.next(err)):
+		case c.isClosed():
+			return nil, failure(ErrClosed, "the client is closed")
+		case errors.Is(ctx.Err(), context.Canceled):
+			return nil, outOfTime(ctx, "read feed", nil)
+		default:
+			return nil, err // At a deadline, calls report what stood in the way.
 		}
 	}
 }

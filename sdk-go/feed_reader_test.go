@@ -2,9 +2,11 @@ package cronoq
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -35,6 +37,32 @@ func TestFollowing_OutlastsABusyServer(t *testing.T) {
 	}
 	if tasks.reads != 2 {
 		t.Errorf("got %d reads", tasks.reads)
+	}
+}
+
+// A follower that is ended between two tries reports that, and not the server's last refusal.
+func TestFollowing_EndsForItsOwnReasonAtABusyServer(t *testing.T) {
+	for _, want := range []error{context.Canceled, ErrClosed} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			life, end := context.WithCancel(t.Context())
+			defer end()
+			options, connection, _ := ClientOptions{}.filled()
+			tasks := &busyTasks{busy: refusal(t, codes.ResourceExhausted, "too_many_requests", "busy", nil)}
+			client := &Client{caller: &caller{options: options, connection: connection, tasks: tasks, life: life}}
+			go func() {
+				synctest.Wait()
+				map[error]func(){context.Canceled: cancel, ErrClosed: end}[want]()
+			}()
+			var last error
+			for _, err := range client.Logs(ctx, ByID(1), LogOptions{Follow: true}) {
+				last = err
+			}
+			if !errors.Is(last, want) {
+				t.Errorf("got %v, want %v", last, want)
+			}
+		})
 	}
 }
 
