@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -211,7 +212,11 @@ func (j jsonText) MarshalText() ([]byte, error) {
 	if err, isError := j.value.(error); isError && !isMarshaler {
 		return []byte(err.Error()), nil
 	}
-	raw, err := json.Marshal(j.value)
+	var encoded bytes.Buffer
+	encoder := json.NewEncoder(&encoded)
+	encoder.SetEscapeHTML(false)
+	err := encoder.Encode(j.value)
+	raw := bytes.TrimSpace(encoded.Bytes())
 	if text := ""; err == nil && raw[0] == '"' && json.Unmarshal(raw, &text) == nil {
 		return []byte(text), nil
 	}

@@ -58,6 +58,18 @@ func TestLogHandler_OmitsFieldsThatJSONOmits(t *testing.T) {
 	}
 }
 
+// Unlike json.Marshal, slog's JSON handler leaves &, < and > as they are.
+func TestLogHandler_DoesNotEscapeHTML(t *testing.T) {
+	logger := slog.New(LogHandler(slog.NewJSONHandler(io.Discard, nil)))
+	result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		logger.InfoContext(ctx, "get", "paths", []string{"/?a&b"})
+		return nil
+	})
+	if want := `get paths="[\"/?a&b\"]"`; result.Lines[0] != want {
+		t.Errorf("got %q", result.Lines)
+	}
+}
+
 // ReplaceAttr also gets the groups that were opened before the handler was wrapped.
 func TestLogHandler_RedactsByEarlierGroups(t *testing.T) {
 	options := &slog.HandlerOptions{ReplaceAttr: func(groups []string, attr slog.Attr) slog.Attr {
