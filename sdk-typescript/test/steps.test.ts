@@ -201,6 +201,23 @@ describe("feeds", () => {
     assert.equal(printed.mock.callCount(), 4);
   });
 
+  /** Node calls a listener in the async context of whoever aborts: here, another attempt. */
+  it("capture the lines of an abort listener for its own attempt", async () => {
+    const stream = logStream(null);
+    const ending = new AbortController();
+    const { logs } = await runHandler(
+      async (_, attempt) => {
+        attempt.signal.addEventListener("abort", () => stream.write("cleaning up"));
+        await runHandler(() => {
+          ending.abort();
+        }, null);
+      },
+      null,
+      { signal: ending.signal },
+    );
+    assert.deepEqual(logs, [{ level: "info", text: "cleaning up" }]);
+  });
+
   it("make emit wait for a silent server once, for 5 s", async (t) => {
     t.mock.timers.enable({ apis: ["setTimeout"] });
     const writer = new FeedWriter();

@@ -34,10 +34,17 @@ export const capture = shared<Capture>("capture", () => ({}));
 
 /** Calls a handler so that what it writes is captured for its attempt. */
 export function capturing(attempt: Attempt, handler: () => unknown): unknown {
+  const { current } = capture;
+  if (current === undefined) {
+    return handler();
+  }
+  const reference = new WeakRef(attempt);
+  // Abort listeners run in the async context of whoever aborts.
+  insideOf(attempt).run.aroundAbort = (abort) => {
+    current.run(reference, abort);
+  };
   // Awaited inside, since a wait that the handler returns begins only then.
-  return capture.current === undefined
-    ? handler()
-    : capture.current.run(new WeakRef(attempt), async () => await handler());
+  return current.run(reference, async () => await handler());
 }
 
 /**

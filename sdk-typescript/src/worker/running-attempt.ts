@@ -44,6 +44,8 @@ export class RunningAttempt {
   journal: object | undefined;
   /** Wraps the function of each step that runs; tracing sets it. */
   aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
+  /** Wraps the abort of `signal`; log capture sets it. */
+  aroundAbort: ((abort: () => void) => void) | undefined;
   /** Returns the function to call instead of a step's own; the test driver sets it. */
   replaceStep: ((name: string) => (() => unknown) | undefined) | undefined;
   /** What the journal of a handler in a thread says about its end. */
@@ -119,7 +121,12 @@ export class RunningAttempt {
   requestStop(stop: Stop, reason = ""): void {
     this.#stop = stop;
     this.#stopReason = reason;
-    this.#controller?.abort(new StopError(this.stopText));
+    const abort = (): void => this.#controller?.abort(new StopError(this.stopText));
+    if (this.aroundAbort === undefined) {
+      abort();
+    } else {
+      this.aroundAbort(abort);
+    }
     this.#wakers?.forEach((wake) => {
       wake();
     });
@@ -149,7 +156,7 @@ export class RunningAttempt {
   end(): void {
     this.isEnded = true;
     this.entries = [];
-    this.journal = this.thrown = undefined;
+    this.journal = this.thrown = this.aroundAbort = undefined;
   }
 
   /** Records the handler's progress. */
