@@ -56,8 +56,9 @@ export interface ThreadOptions {
   /** Maximum number of threads; the machine's available parallelism by default. */
   readonly threads?: number | undefined;
   /**
-   * Ends a thread whose handler was asked to stop and has not ended by then, ms; its slot is free at
-   * once. Never if not given.
+   * Ends a thread whose handler was asked to stop and has not ended by then, ms. Never if not given.
+   * Its slot is free once it has exited. Node cannot interrupt a synchronous native call, such as
+   * `execFileSync`, so give such a call its own timeout.
    */
   readonly terminateAfterMs?: number | undefined;
   /** What each thread finds in `workerData` of node:worker_threads. */
