@@ -471,14 +471,24 @@ def test_trigger_runs_one_now() -> None:
     assert world.view(answer.task_id).spec.key == "s@2023-11-14T22:14:00.000000000Z"
     assert world.view(answer.task_id).spec.start_at is None
     assert len(world.out[session]) == 2
-    again = world.ask(TriggerSchedule(world.call(), "s"))
-    assert again == answer
     put(world, name="q", overlap=Overlap.QUEUE)
     first = world.ask(TriggerSchedule(world.call(), "q"))
     world.leap(1)
     second = world.ask(TriggerSchedule(world.call(), "q"))
     assert world.status(first.task_id) == Status.RUNNING
     assert world.status(second.task_id) == Status.BLOCKED
+
+
+def test_triggers_at_one_instant_each_create_an_occurrence() -> None:
+    """SC-31: also after the first has ended, and for schedules that share their keys."""
+    world = World()
+    for name in "ab":
+        world.ask(putting(world, name=name, template=spec(key="shared")))
+    first = world.ask(TriggerSchedule(world.call(), "a")).task_id
+    world.cancel(first)
+    later = [world.ask(TriggerSchedule(world.call(), name)).task_id for name in "aab"]
+    assert len({first, *later}) == 4
+    assert len({world.view(task).spec.key for task in later}) == 3
 
 
 def test_backfill_creates_a_range_once() -> None:

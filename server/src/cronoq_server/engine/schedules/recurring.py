@@ -249,10 +249,11 @@ def trigger(unit: UnitOfWork, event: TriggerSchedule) -> None:
     if not unit.state.ids.left():
         unit.refuse(event.call, ErrorReason.IDS_EXHAUSTED, "no task id is left in this range")
         return
-    key = trigger_key(_key_base(schedule), unit.now.wall)
-    known = unit.state.tasks.keys.get(key)
-    task_id = known if known is not None else _create(unit, schedule, key, None)
-    unit.reply(event.call, Triggered(task_id))
+    instant, taken = unit.now.wall, unit.state.tasks.keys
+    while (key := trigger_key(_key_base(schedule), instant)) in taken:
+        # Calls of one step share its instant. A stride of one would try each earlier call's key.
+        instant += len(taken)
+    unit.reply(event.call, Triggered(_create(unit, schedule, key, None)))
 
 
 def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
