@@ -597,7 +597,8 @@ describe("waits", () => {
       waits.push(client.result(id));
       await results.opened.take();
     }
-    await Promise.allSettled([...waits, client.close()]);
+    client.close();
+    await Promise.allSettled(waits);
     const lastAsked = new Map<bigint, number>();
     for (const [index, ids] of results.asked.entries()) {
       ids.forEach((id) => lastAsked.set(id, index + 1));
