@@ -73,6 +73,19 @@ async def test_second_server_on_a_port_is_refused(edge: Edge) -> None:
         Server(parse(f"[server]\ngrpc_addr = '{address}'"))
 
 
+async def test_port_is_held_while_the_server_is_assembled(monkeypatch) -> None:
+    """Otherwise the system may assign it to another process that asks for a free one."""
+
+    def listener_after_a_rival(address, *args, **options):
+        with socket.socket() as rival, pytest.raises(OSError, match="in use"):
+            rival.bind((address.host, address.port))
+        return Listener(address, *args, **options)
+
+    monkeypatch.setattr("cronoq_server.app.Listener", listener_after_a_rival)
+    async with serving() as edge:
+        assert edge.server.address.port
+
+
 async def test_port_is_held_before_anything_is_served(listener: Listener) -> None:
     """Between the start and the first role nobody else gets the port, by chance or by wish."""
     with pytest.raises(AddressInUse, match=f"{listener.address} is already in use"):

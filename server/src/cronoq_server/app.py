@@ -26,7 +26,7 @@ import msgspec
 from cronoq_server import __version__
 from cronoq_server.api import calls
 from cronoq_server.api.access.auth import Authenticator
-from cronoq_server.api.addresses import claim
+from cronoq_server.api.addresses import claim, reserved
 from cronoq_server.api.attention.alerter import Alerter
 from cronoq_server.api.console import pages
 from cronoq_server.api.console.pages import About, Shown
@@ -137,9 +137,15 @@ class Server:
             AddressInUse: The address is taken.
         """
         config = within_store_limits(config)
-        self.address = claim(config.server.grpc_addr)
-        if config.server.http_addr.port:
-            claim(config.server.http_addr)
+        with reserved(config.server.grpc_addr) as address:
+            self.address = address
+            if config.server.http_addr.port:
+                claim(config.server.http_addr)
+            self._assemble(config, store, clock, tracing)
+
+    def _assemble(
+        self, config: Config, store: Store | None, clock: Clock | None, tracing: Tracing | None
+    ) -> None:
         self._config = config
         self._config_of_engine = config
         self._leadership: Leadership | None = None

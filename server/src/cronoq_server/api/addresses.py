@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from cronoq_server.config import Address
@@ -103,3 +105,18 @@ def claim(address: Address) -> Address:
         for probe in probes:
             probe.close()
     return claimed
+
+
+@contextmanager
+def reserved(address: Address) -> Iterator[Address]:
+    """Like `claim`, but keeps the port bound, so that the system assigns it to nobody else.
+
+    Raises:
+        AddressInUse: Somebody listens there, or it is not this machine's.
+    """
+    keepers = bind(claim(address) if address.port else address, shared=True)
+    try:
+        yield Address(address.host, keepers[0].getsockname()[1])
+    finally:
+        for keeper in keepers:
+            keeper.close()
