@@ -285,6 +285,11 @@ SUPERSEDING = spec(sequence="a", supersede=Supersede.ALL)
         ({"cron": "", "every": HOUR, "fold": Fold.BOTH}, "`fold`"),
         ({"cron": "*/5 * * * *", "zone": "Europe/Berlin", "gap": Gap.SKIP}, "`gap`"),
         ({"zone": "Europe/Berlin", "gap": Gap.SKIP}, None),
+        ({"cron": "0 0 9 1/1 * MON"}, "'1/1' matches every day"),
+        ({"cron": "0 9 15 * 0-6"}, "'0-6' matches every day"),
+        ({"cron": "0 9 15 * 0-6", "both_days": True}, None),
+        ({"cron": "0 9 1-31 * 0-6"}, None),
+        ({"cron": "0 0 9 1/1 * ?"}, None),
     ],
 )
 def test_setting_without_effect_gets_a_warning(fields: dict[str, Any], setting: str | None) -> None:

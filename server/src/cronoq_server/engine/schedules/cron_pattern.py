@@ -272,13 +272,30 @@ def pitfalls(expression: str, *, both_days: bool) -> list[str]:
                     f"{shape[1] or field.low} matches; use `every` for an interval"
                 )
                 break  # each warning is an HTTP header, and a list can be long
-    days = (texts[_DAY], texts[_WEEKDAY])
-    if not both_days and _UNRESTRICTED.isdisjoint(days) and any(day[0] == "*" for day in days):
-        found.append(
+    if not both_days and (warning := _either_day_pitfall(texts[_DAY], texts[_WEEKDAY])):
+        found.append(warning)
+    return found
+
+
+def _either_day_pitfall(day: str, weekday: str) -> str:
+    if day in _UNRESTRICTED or weekday in _UNRESTRICTED:
+        return ""
+    if "*" in (day[0], weekday[0]):
+        return (
             "a day matches if either day field does, whereas cron requires both when one begins "
             "with '*'; set `both_days` to require both"
         )
-    return found
+    try:
+        has_all_days = _read_days(day)[0] == _days_upto(31)
+        has_all_weekdays = _read_weekdays(weekday)[0] == _bits(range(7))
+    except _UnreadableError:
+        return ""
+    if has_all_days == has_all_weekdays:
+        return ""
+    return (
+        f"a day matches if either day field does, and {day if has_all_days else weekday!r} "
+        "matches every day; write '*' there to let the other field decide"
+    )
 
 
 def _split(expression: str) -> list[str]:

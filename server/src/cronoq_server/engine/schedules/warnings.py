@@ -12,7 +12,7 @@ from cronoq_server.engine.schedules.timetable import has_local_days
 def schedule_warnings(stored: StoredSchedule) -> list[str]:
     """Returns a note for each such setting."""
     spec, template = stored.spec, stored.spec.template
-    found = pitfalls(spec.cron, both_days=spec.both_days) if "/" in spec.cron else []
+    found = pitfalls(spec.cron, both_days=spec.both_days) if spec.cron else []
     if spec.every and spec.zone != "UTC" and not stored.counts_local_days:
         remedy = "use whole days or a cron expression"
         if has_local_days(spec):
