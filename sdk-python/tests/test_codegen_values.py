@@ -296,3 +296,42 @@ def test_a_constant_with_a_default_is_required_only_as_a_possible_tag(hint, requ
     while not isinstance(found, Record):
         found = next(iter(parts(found)))
     assert [field.key for field in found.fields if field.is_required] == required
+
+
+TEXT = {"type": "string"}
+EITHER = [{"properties": {key: TEXT}, "required": [key]} for key in "ab"]
+
+
+@pytest.mark.parametrize(
+    ("schema", "is_raw"),
+    [
+        ({"allOf": [{"properties": {"meta": one}} for one in EITHER]}, True),
+        ({"allOf": [{"properties": {"meta": EITHER[0]}}] * 2}, False),
+        ({"allOf": [EITHER[0], {"properties": {"a": TEXT | {"const": "sold"}}}]}, False),
+        ({"allOf": [{"enum": ["a", 1]}, {"enum": ["a", 2]}]}, True),
+        ({"oneOf": EITHER, "unevaluatedProperties": True}, True),
+        ({"oneOf": EITHER, "unevaluatedProperties": TEXT}, True),
+        ({"oneOf": EITHER, "unevaluatedProperties": False}, False),
+        ({"allOf": EITHER, "unevaluatedProperties": TEXT}, True),
+        ({"type": "array", "prefixItems": [TEXT], "maxItems": 1}, True),
+        ({"type": "array", "prefixItems": [TEXT], "items": False}, True),
+        ({"type": "array", "prefixItems": [TEXT]}, False),
+    ],
+)
+def test_a_type_that_would_drop_or_refuse_valid_values_is_raw_json(schema, is_raw):
+    """As for zod's `and`, serde's flattened enum beside a map, and a tuple of optional items."""
+    assert len(generate([KindSchemas("p", "job", "", schema)], "rust").warnings) == is_raw
+
+
+@pytest.mark.parametrize(
+    ("schema", "hint"),
+    [
+        (TEXT | {"allOf": [{"pattern": "^a"}, {"pattern": "z$"}]}, "str"),
+        (TEXT | {"contentEncoding": "base64", "allOf": [{"pattern": "^A"}]}, "str"),
+        (TEXT | {"format": "date-time", "allOf": [{"pattern": "000Z$"}]}, "str"),
+        ({"type": "integer", "multipleOf": 2, "allOf": [{"multipleOf": 3}]}, "int"),
+    ],
+)
+def test_several_constraints_keep_the_type(schema, hint):
+    """A keyword can appear only once, so zod lists the constraints in `allOf`."""
+    assert f"Kind[{hint}, " in generate([KindSchemas("p", "job", "", schema)], "python").source

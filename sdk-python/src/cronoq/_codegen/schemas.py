@@ -41,6 +41,8 @@ PARTS_MAX = 1000
 _SAFE = 2**53
 _WIDTH = re.compile(r"(u?)int(8|16|32|64|128)")
 _SCALARS = {"null": Scalar.NULL, "boolean": Scalar.BOOLEAN, "number": Scalar.NUMBER}
+_SCALAR_TYPES = ("string", "integer", *_SCALARS)
+_REPEATABLE = {"pattern", "multipleOf"}
 _NULL_DIFFERS = "x-cronoq-null-differs"
 _NOT_THE_TYPE = ("$defs", "definitions", "$schema", "$id", "default", "description", _NULL_DIFFERS)
 _DEFAULT_SHOWN_MAX = 40
@@ -142,6 +144,9 @@ class _Reader:
         return self._shared[key]
 
     def _new_type(self, schema: Schema, at: _At) -> Type:
+        schema = _with_own_constraints(schema)
+        if schema.get("unevaluatedProperties", False) is not False:
+            return Unsupported(at.place, "an object with both named and arbitrary properties")
         if "allOf" in schema or ("$ref" in schema and "properties" in schema):
             return self._intersection(schema, at)
         if "$ref" in schema:
@@ -302,7 +307,8 @@ class _Reader:
             return self._type(members[0], at.again(at.title))
         if "$ref" in schema:
             members = [{"$ref": schema["$ref"]}, *members]
-        properties, required = {}, []
+        properties: Schema = {}
+        required = []
         own = {name: value for name, value in schema.items() if name not in ("$ref", "allOf")}
         for member in (*members, {"type": "object", **own}):
             if isinstance(member, dict) and "$ref" in member and "properties" not in member:
@@ -314,10 +320,15 @@ class _Reader:
                 or _map_values(member)
             ):
                 return Unsupported(at.place, "an intersection of types other than plain objects")
-            properties.update(_dict(member, "properties"))
+            for key, one in _dict(member, "properties").items():
+                if key in properties and not _can_replace(one, properties[key]):
+                    return Unsupported(at.place, f"an intersection with two types for {key!r}")
+                properties[key] = one
             required += _list(member, "required")
             if _is_open(member):
                 own.setdefault("additionalProperties", True)
+        if not properties:
+            return Unsupported(at.place, "an intersection without named properties")
         return self._object({**own, "properties": properties, "required": required}, at)
 
     def _object(self, schema: Schema, at: _At) -> Type:
@@ -357,7 +368,9 @@ class _Reader:
         items = schema.get("items", True)
         if fixed := _list(schema, "prefixItems") or _list(schema, "items"):
             has_rest = isinstance(items, dict) and schema.get("maxItems") != len(fixed)
-            if has_rest or schema.get("minItems", len(fixed)) != len(fixed):
+            # `minItems` defaults to 0, but older zod states neither bound for a fixed tuple.
+            is_bounded = items is False or "maxItems" in schema
+            if has_rest or schema.get("minItems", 0 if is_bounded else len(fixed)) != len(fixed):
                 return Unsupported(at.place, "a tuple of varying length")
             numbered = enumerate(fixed)
             found = [self._type(one, at.item(f"[{n}]", f"Item{n + 1}")) for n, one in numbered]
@@ -371,6 +384,24 @@ class _Reader:
         if items == {"type": "integer", "minimum": 0, "maximum": 255} and "maxItems" in schema:
             return ListOf(byte)
         return ListOf(item)
+
+
+def _with_own_constraints(schema: Schema) -> Schema:
+    """Dissolves an `allOf` that only lists constraints, as zod writes for two patterns."""
+    members = _list(schema, "allOf")
+    if not members or not all(type(one) is dict and one.keys() <= _REPEATABLE for one in members):
+        return schema
+    if schema.get("format") == "date-time":
+        return {"type": "string"}  # The patterns may refuse the text that an instant writes.
+    return {
+        key: value for one in (*members, schema) for key, value in one.items() if key != "allOf"
+    }
+
+
+def _can_replace(schema: Any, other: Any) -> bool:
+    """Whether a schema's type keeps all of a value that also matches another schema."""
+    is_scalar = isinstance(schema, dict) and schema.get("type") in _SCALAR_TYPES
+    return is_scalar or _canonical(schema) == _canonical(other)
 
 
 def _null_differs(of: Type, notes: Schema) -> bool:
