@@ -67,6 +67,27 @@ describe("a declaration", () => {
     assert.deepEqual(declared(z.object({ text }))?.["properties"], { text: anyOf[0] });
   });
 
+  it("gives a loose record's values a type only if it checks all of them", () => {
+    for (const keys of [z.string().regex(/^n/), z.enum(["n"])]) {
+      const schema = declared(z.looseRecord(keys, z.number()));
+      assert.deepEqual(schema?.["additionalProperties"], { "x-cronoq-undescribed": true });
+      assert.equal(schema["patternProperties"] ?? schema["propertyNames"], undefined);
+    }
+    const checked = declared(z.looseRecord(z.string(), z.number()));
+    assert.deepEqual(checked?.["additionalProperties"], { type: "number" });
+  });
+
+  it("gives no type to the items of an array that ends in others", () => {
+    const schema = declared(type(["...", "string[]", "number"]));
+    assert.deepEqual(schema?.["items"], { "x-cronoq-undescribed": true });
+  });
+
+  it("tells any object from an empty one", () => {
+    assert.deepEqual(declared(type("object[]"))?.["items"], { type: "object" });
+    assert.equal(declared(type({ "+": "reject" }))?.["additionalProperties"], false);
+    assert.deepEqual(declared(z.object({}))?.["properties"], {});
+  });
+
   it("has no schema where the library gives none", () => {
     for (const schema of [plain<number>(), v.string(), z.unknown(), { parse: Number }]) {
       assert.equal(declared(schema), undefined);

@@ -28,6 +28,7 @@ interface ZodType {
     readonly in?: ZodType;
     readonly innerType?: ZodType;
     readonly items?: readonly ZodType[];
+    readonly mode?: string;
     readonly options?: readonly ZodType[];
     readonly valueType?: ZodType;
   };
@@ -72,11 +73,20 @@ function convert(schema: unknown, nesting: Nesting): JsonSchema | undefined {
 /** Returns a copy, since a library may hand out an object that it keeps. */
 function convertWhole(schema: Schema): JsonSchema {
   const definitions = {};
-  const made = convert(originalOf(schema), { depth: 0, definitions }) ?? {};
+  const original = originalOf(schema) as { "~standard"?: { vendor?: string } };
+  const made = convert(original, { depth: 0, definitions }) ?? {};
   if (Object.keys(definitions).length > 0) {
     made["$defs"] = Object.assign(definitions, made["$defs"]);
   }
-  return JSON.parse(JSON.stringify(made)) as JsonSchema;
+  const replacer = original["~standard"]?.vendor === "arktype" ? withAnyObject : undefined;
+  return JSON.parse(JSON.stringify(made, replacer)) as JsonSchema;
+}
+
+/** arktype gives `object` empty `properties`, for which callers would get a struct without fields. */
+function withAnyObject(_key: string, part: unknown): unknown {
+  const { properties, type } = (part ?? {}) as JsonSchema;
+  const isEmpty = type === "object" && isDeepStrictEqual(properties, {});
+  return isEmpty ? { ...(part as JsonSchema), properties: undefined } : part;
 }
 
 /**
@@ -214,6 +224,17 @@ function zodForm(
         type: "object",
         additionalProperties: jsonSchema["additionalProperties"] ?? itemsOf(zodSchema, nesting),
       };
+    case "record": {
+      // A loose record passes the values of other keys unchecked.
+      const takesAllKeys = isDeepStrictEqual(jsonSchema["propertyNames"], { type: "string" });
+      return zodSchema.def?.mode === "loose" && !takesAllKeys
+        ? {
+            additionalProperties: UNDESCRIBED,
+            patternProperties: undefined,
+            propertyNames: undefined,
+          }
+        : undefined;
+    }
     case "void":
     case "undefined":
       return path.length === 0 ? NOTHING : undefined;
@@ -225,6 +246,9 @@ function zodForm(
 function arkForm({ code, domain, proto }: ArkContext): JsonSchema | undefined {
   if (code === "date") {
     return TIME;
+  }
+  if (code === "arrayPostfix") {
+    return { items: UNDESCRIBED };
   }
   return domain === "bigint" ? INT64 : isBytes(proto) ? BASE64 : undefined;
 }
