@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, get_args
 
@@ -180,3 +181,22 @@ async def test_no_field_has_several_types(routes: list[Route]) -> None:
             options = part.get("items", part).get("anyOf", [])
             assert len([one for one in options if one != {"type": "null"}]) <= 1, (name, field)
             assert "object" not in [one.get("type") for one in options], (name, field)
+
+
+@pytest.mark.parametrize(
+    ("path", "name", "is_allowed"),
+    [
+        ("/v1/kinds/{pool}/{name}", "billing/charge", True),
+        ("/v1/kinds/{pool}/{name}/pause", "k" * 256, True),
+        ("/v1/resources/{name}", "mails:ann@example.com", True),
+        ("/v1/schedules/{name}", "billing/charge", False),
+    ],
+    ids=["kind", "long kind", "resource value", "schedule"],
+)
+async def test_a_path_allows_the_names_that_the_server_takes(
+    routes: list[Route], path: str, name: str, is_allowed: bool
+) -> None:
+    """Generated clients check a pattern before they send."""
+    for operation in openapi.document("1", routes)["paths"][path].values():
+        (schema,) = (one["schema"] for one in operation["parameters"] if one["name"] == "name")
+        assert bool(re.search(schema.get("pattern", ""), name)) == is_allowed

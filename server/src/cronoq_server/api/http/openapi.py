@@ -178,7 +178,7 @@ def _schema(shape: type) -> dict[str, Any]:
 
 
 def _parameters(route: Route) -> list[dict[str, Any]]:
-    described = [_variable(name) for name in _VARIABLE.findall(route.path)]
+    described = [_variable(name, route.path) for name in _VARIABLE.findall(route.path)]
     described += query_parameters(route.query)
     described += [
         {"name": name, "in": "header", "description": text, "schema": {"type": "string"}}
@@ -187,12 +187,16 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
     return described
 
 
-def _variable(name: str) -> dict[str, Any]:
-    schema = (
-        {"type": "string", "pattern": "^[0-9]{1,20}$", "example": "72057594037927937"}
-        if name == "id"
-        else {"type": "string", "pattern": "^[A-Za-z0-9_.:-]{1,64}$"}
-    )
+def _variable(name: str, path: str) -> dict[str, Any]:
+    schema: dict[str, Any] = {"type": "string"}
+    if name == "id":
+        schema |= {"pattern": "^[0-9]{1,20}$", "example": "72057594037927937"}
+    elif name == "name" and path.startswith(("/v1/kinds/", "/v1/resources/")):
+        schema["minLength"] = (
+            1  # A kind, and the value in a resource's `name:value`, are free text.
+        )
+    else:
+        schema["pattern"] = "^[A-Za-z0-9_.:-]{1,64}$"
     words = "Id of the task." if name == "id" else "Its name."
     return {"name": name, "in": "path", "required": True, "description": words, "schema": schema}
 
