@@ -67,7 +67,7 @@ WORDS = {
     "limits.max_pending_total": "maximum pending tasks across all pools",
     "limits.max_memory_bytes": "memory for tasks, beyond which submits are refused; by default "
     "half of what the process may use beyond 128 MiB",
-    "limits.max_message_bytes": "largest message that is built; a payload may have 64 KiB less",
+    "limits.max_message_bytes": "largest message that is built; a whole task may have 64 KiB less",
     "limits.max_http_body_bytes": "largest body of an HTTP request",
     "limits.max_key_len": "bytes of a key; at most 2692 on PostgreSQL",
     "limits.max_tags": "tags of a task",
