@@ -21,6 +21,7 @@ from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     SECOND,
     EntryState,
+    FailureInfo,
     PoolSettings,
     ResourceSettings,
     RetryPolicy,
@@ -30,6 +31,8 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import (
     DeclarationsChanged,
     DeclaredResource,
+    HoldRemoved,
+    HoldSaved,
     JournalAppended,
     Mutation,
     TaskDeleted,
@@ -87,9 +90,9 @@ class Offline:
         async def changes() -> list[Mutation]:
             store, found = open_store(self.settings), list[Mutation]()
             async with leading(store, "test", "store", 0) as term:
-                found += [
-                    TreesChanged(c.trees) async for c in store.recover(term, LATEST) if c.trees
-                ]
+                found += map(HoldRemoved, world.ledger.holds)
+                async for chunk in store.recover(term, LATEST):
+                    found += [TreesChanged(chunk.trees), *map(HoldSaved, chunk.holds)]
                 stored = {t.task_id: t for t in await store.load_tasks(list(world.ledger.rows))}
                 for task_id in world.ledger.rows:
                     if task_id not in stored:
@@ -228,6 +231,45 @@ def test_what_needs_a_server_is_left_and_reported(offline: Offline) -> None:
     ended = {task_id for task_id in world.ledger.rows if world.status(task_id) >= FIRST_TERMINAL}
     assert ended == {saga, *world.subtasks}
     assert world.status(running) != Status.CANCELLED
+
+
+def test_a_forced_cancel_keeps_the_failure_that_a_task_compensates_for(offline: Offline) -> None:
+    """Its starter gets that failure, and its sequence is held until a release."""
+    world = Trees(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    root = world.add(spec("tree"))
+    part = world.starts(root, sequence="s", hold_on_failure=True)
+    later = world.add(spec("next", sequence="s"))
+    world.registers(part)
+    failure = FailureInfo("denied")
+    lease = world.lease_of(part).lease
+    world.report(world.worker, events.Failed(lease, "no cover", True, failure=failure))
+    world.compensation()
+    offline.save(world)
+    printed = offline.run("cancel", "--kind", "sub", "--force")
+    offline.reopen(world)
+    for end in world.ledger.changes[part], fold(world.ledger.journals[root])[0]:
+        assert (end.status, end.failure) == (Status.FAILED, failure)
+        assert end.message.startswith("no cover")
+    assert cancelling.KEEP_FAILURE in printed
+    world.work()
+    world.hang(2 * TTL)
+    assert world.holds() == [(part, 1)]
+    world.end(root)
+    assert world.release_sequence()
+    assert world.drain() == [later]
+    assert world.is_clean()
+
+
+def test_a_deletion_warns_if_it_releases_a_sequence(offline: Offline) -> None:
+    """So does its dry run, but not one that selects no hold."""
+    world = Trees(checks=False)
+    world.add(spec("head", sequence="s", hold_on_failure=True), spec("other"))
+    world.fail(world.worker, permanent=True)
+    offline.save(world)
+    assert "sequences" not in offline.run("delete", "--kind", "other")
+    assert "sequences" in offline.run("delete", "--kind", "head", "--dry-run")
+    assert "sequences" in offline.run("delete", "--kind", "head")
 
 
 @pytest.mark.parametrize("work", ["handler", "compensation"])

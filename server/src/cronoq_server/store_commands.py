@@ -119,6 +119,8 @@ def rescue(config: Config, given: argparse.Namespace) -> bool:
     print(f"{verb}: {backlog.done.total()}")
     for reason, count in backlog.left.items():
         print(f"left: {count}, since {reason}")
+    for warning in sorted(backlog.warnings):
+        print(f"cronoq-server: {warning}", file=sys.stderr)
     # No refusal: a pool that has moved may have left tasks in this store.
     foreign = set(given.pool) - {pool.name for pool in config.pools}
     for shard in config.shards:

@@ -23,6 +23,7 @@ class Backlog:
         store: The store.
         done: Tasks that were changed, or would be in a dry run, by pool and kind.
         left: Tasks that match and were not changed, by the reason.
+        warnings: Consequences that the counts do not show.
     """
 
     def __init__(
@@ -36,6 +37,7 @@ class Backlog:
         self.store = store
         self.done: Counter[tuple[str, str]] = Counter()
         self.left: Counter[str] = Counter()
+        self.warnings: set[str] = set()
         self._term = term
         self._dry_run = dry_run
         self._progress = progress

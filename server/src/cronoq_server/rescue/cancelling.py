@@ -2,7 +2,7 @@
 
 Each commit leaves a store that a server can open, so a run may be interrupted and repeated. The
 ends are written here, and so is what recovery cannot derive: a cancelled subtask's outcome in the
-journal of its starter, a broken chain of occurrences, the end of a hold, and a tree that is not
+journal of its starter, a broken chain of occurrences, a change of a hold, and a tree that is not
 quiet. The next leader does the rest: it skips dependants, passes turns on, and cancels subtasks
 that had to be left.
 
@@ -33,7 +33,9 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import (
     DeclaredPool,
+    Hold,
     HoldRemoved,
+    HoldSaved,
     JournalAppended,
     JournalEntry,
     JournalState,
@@ -44,12 +46,16 @@ from cronoq_server.engine.mutations import (
     StoredTask,
     TreesChanged,
 )
+from cronoq_server.engine.sequences.options import sequence_of
+from cronoq_server.engine.steps.compensation import end_message
 from cronoq_server.engine.steps.journal import kind_of, size_of
 from cronoq_server.rescue.backlog import Backlog
-from cronoq_server.rescue.trees import UnquietTrees
+from cronoq_server.rescue.trees import UnquietTrees, stored_position
 from cronoq_server.stores.base import ChangeStore, FinishedQuery
 
 CANCELLED: Final = "cancelled by an operator while no server ran"
+SKIPPED: Final = "a forced cancel skipped its compensations while no server ran"
+KEEP_FAILURE: Final = "some tasks were compensating for a failure, and end with that failure"
 
 RUNNING: Final = "they may still be running"
 COMPENSATES: Final = "they have compensations to run, or are part of one; --force skips those"
@@ -155,6 +161,7 @@ class Cancelling:
         change = self._change(task)
         if task.task_id in self._losers:
             change = _as_loser(change)
+        ending = None if change.journal is None else change.journal.ending
         if change.journal is not None:
             rows = [self._row(change, wait, EntryState.FAILED) for wait in change.journal.waits]
             journal = self._append(change, rows, ()).journal
@@ -164,11 +171,20 @@ class Cancelling:
         end = replace(
             change, status=Status.CANCELLED, at=self._now, retry_at=None, message=CANCELLED
         )
+        if ending is not None:
+            message = end_message(ending, SKIPPED)
+            end = replace(end, status=ending.status, message=message, failure=ending.failure)
+        if has_failed := end.status != Status.CANCELLED:
+            self._backlog.warnings.add(KEEP_FAILURE)
         self._backlog.write([end])
         self._backlog.count(task.spec)
         if (branch := self._trees.branch(task, self._holds.get(task.task_id))) is not None:
             self._backlog.write([TreesChanged((branch,))])
-        if task.task_id in self._holds:
+        position = stored_position(task, self._holds.get(task.task_id))
+        if has_failed and task.spec.hold_on_failure and position is not None:
+            hold = Hold(task.task_id, *sequence_of(task.spec), self._now, position)
+            self._backlog.write([HoldSaved(hold)])
+        elif task.task_id in self._holds:
             self._backlog.write([HoldRemoved(task.task_id)])
         for name, value in task.spec.tags:
             if name == SCHEDULE_TAG and value in self._schedules:
@@ -212,8 +228,7 @@ class Cancelling:
         if journal is None or not (over := [w for w in journal.waits if w.subtask in subtasks]):
             return []
         over = over[:1] if journal.first else over
-        failed = [self._row(change, wait, EntryState.FAILED) for wait in over]
-        rows = [replace(row, status=Status.CANCELLED, message=CANCELLED) for row in failed]
+        rows = [self._outcome(change, wait) for wait in over]
         names = {wait.name for wait in over}
         still_open = tuple(wait for wait in journal.waits if wait.name not in names)
         losers: list[int] = []
@@ -223,6 +238,16 @@ class Cancelling:
             still_open = ()
         self._backlog.write([replace(self._append(change, rows, still_open), at=self._now)])
         return losers
+
+    def _outcome(self, change: StatusChanged, wait: OpenWait) -> JournalEntry:
+        end = self._ends[wait.subtask]
+        return replace(
+            self._row(change, wait, EntryState.FAILED),
+            status=end.status,
+            message=end.message,
+            failure=end.failure,
+            superseded_by=end.superseded_by,
+        )
 
     async def _mark_lost(self, losers: list[int]) -> None:
         """Keeps them from being redriven, also once their starter's journal is gone."""

@@ -13,6 +13,7 @@ from cronoq_server.stores.base import FinishedQuery
 
 UNFINISHED: Final = "they have not ended; cancel them first"
 PARENTS: Final = "an unfinished task depends on them"
+RELEASES: Final = "some tasks hold their sequences; deleting them lets the next tasks run"
 
 _PAGE: Final = 200
 """Few enough for the longest histories."""
@@ -39,6 +40,7 @@ async def delete(backlog: Backlog, wanted: TaskFilter) -> None:
                 backlog.left[PARENTS] += 1
                 continue
             if task.task_id in holds:
+                backlog.warnings.add(RELEASES)
                 backlog.write([HoldRemoved(task.task_id)])
             if backlog.store.capabilities.tombstones:
                 backlog.write([stored_tombstone(task)])

@@ -64,14 +64,14 @@ class UnquietTrees:
             return None
         spec = task.spec
         row = self._rows.get(task.task_id) or StoredBranch(task.task_id, spec.starter, spec.pool)
-        if row.position is None and (position := _position(task, held_at)) is not None:
+        if row.position is None and (position := stored_position(task, held_at)) is not None:
             row = replace(row, sequence=name_digest(*sequence_of(spec)), position=position)
         schedule = dict(spec.tags).get(SCHEDULE_TAG)
         digest = name_digest(schedule) if schedule else b""
         return replace(row, is_undoing=False, blocks_followers=True, schedule=digest)
 
 
-def _position(task: StoredTask, held_at: int | None) -> int | None:
+def stored_position(task: StoredTask, held_at: int | None) -> int | None:
     """As `sequences.nesting.position_of`; None if the task is in no sequence."""
     change = task.change
     journal = None if change is None else change.journal

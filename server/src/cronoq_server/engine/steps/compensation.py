@@ -16,7 +16,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.filters import COMPENSATION_TAG
 from cronoq_server.engine.model import EntryKind, EntryState, Status
-from cronoq_server.engine.mutations import JournalEntry, OpenWait
+from cronoq_server.engine.mutations import Ending, JournalEntry, OpenWait
 from cronoq_server.engine.schedules.starts import miss_if_late
 from cronoq_server.engine.sequences.undoing import take_turns
 from cronoq_server.engine.steps.closing import ENDS_AFTER_COMPENSATION
@@ -95,13 +95,18 @@ def end(unit: UnitOfWork, task: Task, journal: Journal, note: str = "") -> None:
     """Ends a compensating task with its original status and message."""
     ending = journal.ending
     assert ending is not None
+    message = end_message(ending, note)
+    finish(unit, task, ENDS_AFTER_COMPENSATION[Status(ending.status)], message, ending.failure)
+
+
+def end_message(ending: Ending, note: str) -> str:
+    """The original message, the compensations that failed, and a note."""
     lines = [ending.message]
     for name, subtask in ending.failed:
         lines.append(f"compensation {name!r} failed" + (f" (task {subtask})" if subtask else ""))
     if ending.failures > len(ending.failed):
         lines.append(f"{ending.failures - len(ending.failed)} more compensations failed")
-    message = "\n".join(line for line in (*lines, note) if line)
-    finish(unit, task, ENDS_AFTER_COMPENSATION[Status(ending.status)], message, ending.failure)
+    return "\n".join(line for line in (*lines, note) if line)
 
 
 def is_compensating(state: State, task_id: int) -> bool:
