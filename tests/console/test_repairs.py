@@ -212,3 +212,15 @@ async def test_a_schedule_s_page_follows_changes_made_elsewhere(visit):
         await expect(upcoming).to_contain_text("3:22:00")
         await expect(tab.page.get_by_role("button", name="Resume")).to_be_visible()
     assert not tab.complaints
+
+
+async def test_a_pool_names_the_order_of_its_ready_tasks(visit):
+    """A redriven task is listed first, although another has been ready for longer."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        first, _ = await client.submit_batch([TaskSpec("redriven"), TaskSpec("waiting")])
+        await first.cancel()
+        await client.redrive(first.id)
+    await tab.go("pool?name=default", "Pool default")
+    table = tab.page.get_by_label("Ready tasks in order of creation")
+    await expect(table.locator("tbody tr")).to_contain_text(["redriven", "waiting"])

@@ -1,4 +1,4 @@
-// One pool: what is wrong with it, what its workers run, and what waits longest.
+// One pool: what is wrong with it, what its workers run, and its running and ready tasks.
 import { html } from "../markup.js";
 import { Attention } from "../attention.js";
 import { Charts, usePeriod } from "../charts.js";
@@ -32,12 +32,13 @@ export function Pool({ who, values }) {
       ${seesAll(who) && html`<${RecentErrors} pool=${name}/>`}
       <section class="card"><h2>Workers</h2><${WorkerTable} workers=${workers?.workers}/>
         <${Pager} path="workers" filter=${{ pool: name }} next=${workers?.next_after}/></section>
-      ${seesAll(who) && ["running", "ready"].map((status) => html`<${Oldest} filter=${{ pool: name, status }}/>`)}`}`;
+      ${seesAll(who) && ["Running", "Ready"].map((title) => html`<${FirstCreated} title=${title} filter=${{ pool: name, status: title.toLowerCase() }}/>`)}`}`;
 }
 
-function Oldest({ filter }) {
+// Listings go by id, so after a delay, retry or redrive the first task need not have waited longest.
+function FirstCreated({ title, filter }) {
   const [page, error] = useTasks(filter, 5, 5000);
-  const label = `Oldest ${filter.status} tasks`;
+  const label = `${title} tasks in order of creation`;
   return html`<section class="card">
     <div class="head"><h2>${label}</h2><${Link} href=${to.tasks(filter)}>All ${filter.status} tasks<//></div>
     <${Trouble} error=${error}/><${TaskTable} page=${page} label=${label}/>
