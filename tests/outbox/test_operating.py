@@ -1,11 +1,15 @@
 """Configuration, reload, metrics and `cronoq outbox`."""
 
 import asyncio
+import math
 
 import pytest
 
 from cronoq.cli.app import run
 from cronoq_server import config
+from cronoq_server.api.attention import conditions
+from cronoq_server.engine.memory import limits
+from cronoq_server.outbox import relay
 from tests.api.conftest import ANY_PORT
 from tests.api.web import browsing
 from tests.outbox.rig import POOLS, eventually, relaying, task_keys
@@ -77,3 +81,37 @@ async def test_rows_reach_a_pool_that_a_reload_adds(shop, caplog):
         await shop.drained()
         assert sorted(await task_keys(client)) == sorted([key, known])
     assert "outbox_not_durable" in [vars(record).get("action") for record in caplog.records]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"pool": "small"}, "max_pending"),
+        ({"pool": "small", "delay": 86_400}, "max_memory_bytes"),
+        ({"pool": "small", "deps": ["typo"]}, "typo"),
+    ],
+    ids=["full pool", "memory", "unknown parent"],
+)
+async def test_an_outbox_says_why_rows_wait(shop, capsys, monkeypatch, options, reason):
+    """Only while the row is there, and not among the problems of another pool."""
+    monkeypatch.setattr(limits, "FAR_FUTURE_PERCENT", 0)
+    monkeypatch.setattr(conditions, "LONG_WAIT_S", 0)
+    monkeypatch.setattr(relay, "GRACE_S", math.inf)
+    async with shop.app.transaction():
+        await shop.submit(pool="small")
+        key = await shop.submit(**options)
+    async with relaying(POOLS + shop.outbox()) as (edge, client), browsing(edge) as web:
+
+        async def wait_reason():
+            return (await client.outboxes())[0].wait_reason
+
+        said = await eventually(wait_reason)
+        assert reason in said
+        assert (await web.get("/v1/outboxes")).json()["outboxes"][0]["wait_reason"] == said
+        await asyncio.to_thread(run, ["--endpoint", str(edge.server.address), "outbox"])
+        assert "up, but rows wait: " in capsys.readouterr().out
+        for pool in "small", "default":
+            items = (await client.attention(pool=pool)).items
+            assert any(said in item.detail for item in items) == (pool == "small")
+        await client.cancel(key)
+        assert not await wait_reason()

@@ -3026,7 +3026,9 @@ type OutboxInfo struct {
 	// Rows that were refused.
 	Refused uint64 `protobuf:"varint,5,opt,name=refused,proto3" json:"refused,omitempty"`
 	// The newest of them, newest first; at most 20.
-	RefusedRows   []*RefusedRow `protobuf:"bytes,6,rep,name=refused_rows,json=refusedRows,proto3" json:"refused_rows,omitempty"`
+	RefusedRows []*RefusedRow `protobuf:"bytes,6,rep,name=refused_rows,json=refusedRows,proto3" json:"refused_rows,omitempty"`
+	// Human-readable reason why a waiting row was not admitted. Empty: the answering shard knows none.
+	WaitReason    string `protobuf:"bytes,7,opt,name=wait_reason,json=waitReason,proto3" json:"wait_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3101,6 +3103,13 @@ func (x *OutboxInfo) GetRefusedRows() []*RefusedRow {
 		return x.RefusedRows
 	}
 	return nil
+}
+
+func (x *OutboxInfo) GetWaitReason() string {
+	if x != nil {
+		return x.WaitReason
+	}
+	return ""
 }
 
 // The outboxes.
@@ -4974,7 +4983,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x12\n" +
 	"\x04pool\x18\x02 \x01(\tR\x04pool\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
-	"\amessage\x18\x04 \x01(\tR\amessage\"\xbf\x01\n" +
+	"\amessage\x18\x04 \x01(\tR\amessage\"\xe6\x01\n" +
 	"\n" +
 	"OutboxInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
@@ -4982,7 +4991,9 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\awaiting\x18\x03 \x01(\x04R\awaiting\x12\x19\n" +
 	"\boldest_s\x18\x04 \x01(\x01R\aoldestS\x12\x18\n" +
 	"\arefused\x18\x05 \x01(\x04R\arefused\x128\n" +
-	"\frefused_rows\x18\x06 \x03(\v2\x15.cronoq.v1.RefusedRowR\vrefusedRows\"I\n" +
+	"\frefused_rows\x18\x06 \x03(\v2\x15.cronoq.v1.RefusedRowR\vrefusedRows\x12%\n" +
+	"\vwait_reason\x18\a \x01(\tB\x04\xa0\x9f\x19\bR\n" +
+	"waitReason\"I\n" +
 	"\x14ListOutboxesResponse\x121\n" +
 	"\boutboxes\x18\x01 \x03(\v2\x15.cronoq.v1.OutboxInfoR\boutboxes\"\x86\x01\n" +
 	"\x12RefusedRowsRequest\x12\x12\n" +

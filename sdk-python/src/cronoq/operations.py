@@ -261,7 +261,10 @@ class RefusedRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutboxInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """One outbox; `error` is empty while it is up, and `refused_rows` has the newest 20."""
+    """One outbox; `error` is empty while it is up, and `refused_rows` has the newest 20.
+
+    `wait_reason` says why a waiting row was not admitted, if the answering shard knows that.
+    """
 
     name: str
     error: str
@@ -269,6 +272,7 @@ class OutboxInfo(msgspec.Struct, frozen=True, kw_only=True):
     oldest_s: float
     refused: int
     refused_rows: Sequence[RefusedRow]
+    wait_reason: str = ""
 
 
 class HeldSequence(msgspec.Struct, frozen=True, kw_only=True):

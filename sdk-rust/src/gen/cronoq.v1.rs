@@ -2299,6 +2299,9 @@ pub struct OutboxInfo {
     /// The newest of them, newest first; at most 20.
     #[prost(message, repeated, tag="6")]
     pub refused_rows: ::prost::alloc::vec::Vec<RefusedRow>,
+    /// Human-readable reason why a waiting row was not admitted. Empty: the answering shard knows none.
+    #[prost(string, tag="7")]
+    pub wait_reason: ::prost::alloc::string::String,
 }
 /// The outboxes.
 #[derive(Clone, PartialEq, ::prost::Message)]

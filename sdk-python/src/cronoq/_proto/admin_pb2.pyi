@@ -1600,6 +1600,7 @@ class OutboxInfo(_message.Message):
     OLDEST_S_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     REFUSED_ROWS_FIELD_NUMBER: _builtins.int
+    WAIT_REASON_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name in the configuration."""
     error: _builtins.str
@@ -1610,6 +1611,8 @@ class OutboxInfo(_message.Message):
     """Age of the oldest of them in seconds. 0: none waits."""
     refused: _builtins.int
     """Rows that were refused."""
+    wait_reason: _builtins.str
+    """Human-readable reason why a waiting row was not admitted. Empty: the answering shard knows none."""
     @_builtins.property
     def refused_rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedRow]:
         """The newest of them, newest first; at most 20."""
@@ -1623,10 +1626,11 @@ class OutboxInfo(_message.Message):
         oldest_s: _builtins.float = ...,
         refused: _builtins.int = ...,
         refused_rows: _abc.Iterable[Global___RefusedRow] | None = ...,
+        wait_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "name", b"name", "oldest_s", b"oldest_s", "refused", b"refused", "refused_rows", b"refused_rows", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "name", b"name", "oldest_s", b"oldest_s", "refused", b"refused", "refused_rows", b"refused_rows", "wait_reason", b"wait_reason", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,8 @@ from typing import Annotated
 
 import typer
 
+from cronoq.operations import OutboxInfo
+
 from .root import app, session
 from .show import duration
 
@@ -28,9 +30,9 @@ def show(context: typer.Context) -> None:
         here.output.value(list(found))
         return
     rows = [
-        (o.name, None, None, None, f"down: {o.error}")
+        (o.name, None, None, None, _state(o))
         if o.error
-        else (o.name, o.waiting, duration(o.oldest_s) if o.waiting else None, o.refused, "up")
+        else (o.name, o.waiting, duration(o.oldest_s) if o.waiting else None, o.refused, _state(o))
         for o in found
     ]
     here.output.table(("name", "waiting", "oldest", "refused", "state"), rows)
@@ -55,6 +57,12 @@ def drop(context: typer.Context, name: Name, keys: Keys = None, every: All = Fal
     chosen = _chosen(keys, every)
     changed = session(context).run(lambda client: client.drop_outbox(name, chosen))
     _report(context, chosen, changed, "deleted")
+
+
+def _state(info: OutboxInfo) -> str:
+    if info.error:
+        return f"down: {info.error}"
+    return f"up, but rows wait: {info.wait_reason}" if info.wait_reason else "up"
 
 
 def _chosen(keys: list[str] | None, every: bool) -> list[str] | None:

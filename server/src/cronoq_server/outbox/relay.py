@@ -112,6 +112,7 @@ class _Queue:
         gaps: Its refused rows; read only for batches that may have `hold_on_failure`.
         list_at: No listing before this monotonic time.
         list_took: How long the last listing took.
+        last_wait: The key of the row that last had to wait, and why.
     """
 
     pools: Sequence[str] = ()
@@ -126,6 +127,7 @@ class _Queue:
     gaps: Gaps = field(default_factory=Gaps)
     list_at: float = 0.0
     list_took: Duration = 0
+    last_wait: tuple[str, str] | None = None
 
 
 class Relay:
@@ -162,6 +164,10 @@ class Relay:
     def may_remain(self, key: str) -> bool:
         """Whether a task's row may be left: it waited at the last count, or was submitted since."""
         return self._remaining is None or key in self._remaining
+
+    def wait_reasons(self) -> dict[str, str]:
+        """By key, why one row of each pool had to wait; the row may have gone since."""
+        return dict(queue.last_wait for queue in self._queues.values() if queue.last_wait)
 
     async def run(self) -> NoReturn:
         """Relays until it is cancelled."""
@@ -231,6 +237,7 @@ class Relay:
             queue.is_empty = names not in found
             if queue.is_empty:
                 queue.deferred.clear()
+                queue.last_wait = None
                 queue.listing = Listing()
                 queue.is_skipping, queue.rewind_at = False, 0.0
                 continue
@@ -296,9 +303,7 @@ class Relay:
             self._remaining.update(row.key for row in tried)
             if len(self._remaining) > KEYS_HELD_MAX:
                 self._remaining = None
-        by_index = (
-            await self._admission.admit(self._config, tried, names, behind_gap) if tried else {}
-        )
+        by_index = await self._admit(queue, tried, names, behind_gap) if tried else {}
         rejected = {tried[index].id: why for index, why in by_index.items()}
         admitted = [row for row in tried if row.id not in rejected]
         self._admitted += admitted
@@ -323,6 +328,8 @@ class Relay:
             for id_ in gone:
                 queue.deferred.pop(id_, None)
         deferred = {row.id for row, _ in others} - refused
+        if waiting := full or [row for row, _ in others if row.id in deferred]:
+            queue.last_wait = (waiting[0].key, rejected[waiting[0].id].refusal.message)
         now, pause_s, again = time.monotonic(), min(self._config.poll_s, RECONNECT_S), []
         for row in rows:
             if row.id in gone:
@@ -343,6 +350,15 @@ class Relay:
         size = max(BATCH_MIN, 2 * len(admitted)) if again else 2 * queue.limit
         queue.limit = min(BATCH_MAX, size)
         return again
+
+    async def _admit(
+        self, queue: _Queue, rows: list[Row], names: dict[int, Name], behind_gap: Collection[int]
+    ) -> dict[int, Rejection]:
+        try:
+            return await self._admission.admit(self._config, rows, names, behind_gap)
+        except Refused as refused:
+            queue.last_wait = (rows[0].key, refused.refusal.message)
+            raise
 
     async def _delete_admitted(self) -> None:
         """They are kept across an outage, which may outlast the retention of their keys."""

@@ -673,6 +673,8 @@ export interface OutboxInfo {
   refused: bigint;
   /** The newest of them, newest first; at most 20. */
   refusedRows: RefusedRow[];
+  /** Human-readable reason why a waiting row was not admitted. Empty: the answering shard knows none. */
+  waitReason: string;
 }
 
 /** The outboxes. */
@@ -5015,7 +5017,7 @@ export const RefusedRow: MessageFns<RefusedRow> = {
 };
 
 function createBaseOutboxInfo(): OutboxInfo {
-  return { name: "", error: "", waiting: 0n, oldestS: 0, refused: 0n, refusedRows: [] };
+  return { name: "", error: "", waiting: 0n, oldestS: 0, refused: 0n, refusedRows: [], waitReason: "" };
 }
 
 export const OutboxInfo: MessageFns<OutboxInfo> = {
@@ -5043,6 +5045,9 @@ export const OutboxInfo: MessageFns<OutboxInfo> = {
     }
     for (const v of message.refusedRows) {
       RefusedRow.encode(v!, writer.uint32(50).fork()).join();
+    }
+    if (message.waitReason !== "") {
+      writer.uint32(58).string(message.waitReason);
     }
     return writer;
   },
@@ -5108,6 +5113,14 @@ export const OutboxInfo: MessageFns<OutboxInfo> = {
             message.refusedRows.push(RefusedRow.decode(reader, reader.uint32()));
             continue;
           }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.waitReason = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5131,6 +5144,7 @@ export const OutboxInfo: MessageFns<OutboxInfo> = {
     message.oldestS = object.oldestS ?? 0;
     message.refused = (object.refused !== undefined && object.refused !== null) ? BigInt(object.refused) : 0n;
     message.refusedRows = object.refusedRows?.map((e) => RefusedRow.fromPartial(e)) || [];
+    message.waitReason = object.waitReason ?? "";
     return message;
   },
 };

@@ -381,7 +381,8 @@ def of_outbox(one: admin_pb2.OutboxInfo) -> Iterator[Item]:
         cause = f"{which}: {one.refused_rows[0].message}" if one.refused_rows else ""
         detail = f"{counted(one.refused, 'row')} refused (see `cronoq outbox`){cause}"
     elif one.oldest_s >= LONG_WAIT_S:
-        detail = f"{counted(one.waiting, 'row')} waiting, the oldest for {rounded(one.oldest_s)}."
+        detail = f"{counted(one.waiting, 'row')} waiting, the oldest for {rounded(one.oldest_s)}"
+        detail += f": {one.wait_reason}" if one.wait_reason else "."
     else:
         return
     title, count = f"Outbox {one.name} holds tasks back", one.refused or one.waiting

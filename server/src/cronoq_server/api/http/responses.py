@@ -614,6 +614,9 @@ class Outbox(Answer, kw_only=True):
     oldest_s: Annotated[float, Meta(description="Age of the oldest waiting row.")]
     refused: Counted
     refused_rows: Annotated[list[RefusedRow], Meta(description="The newest 20.")]
+    wait_reason: Annotated[
+        str | None, Meta(description="Why a waiting row of the answering shard was not admitted.")
+    ] = None
 
 
 class Outboxes(Answer, kw_only=True):

@@ -61,6 +61,7 @@ class OutboxCalls:
             with self._connect(outbox) as database:
                 info.waiting, age = await database.waiting(pools)
                 info.oldest_s = age / SECOND
+                info.wait_reason = await _wait_reason(outbox, database, pools)
                 info.refused = await database.count_refused(pools=pools)
                 for row in await database.newest_refused(ROWS_SHOWN, pools):
                     info.refused_rows.add(
@@ -135,6 +136,14 @@ class OutboxCalls:
     def _connect(self, outbox: Outbox) -> closing[Database]:
         timeout_s = self._engine.limits.request_timeout_s
         return closing(Database(outbox.config.database(), timeout_s, outbox.relay.claim.pin.check))
+
+
+async def _wait_reason(outbox: Outbox, database: Database, pools: list[str] | None) -> str:
+    """The reason of the oldest row that the relay could not admit, and that still waits."""
+    reasons = outbox.relay.wait_reasons()
+    rows = await database.find(reasons) if reasons else []
+    waiting = [row for row in rows if not row.reason and (pools is None or row.pool in pools)]
+    return reasons.get(min(waiting, key=lambda row: row.id).key, "") if waiting else ""
 
 
 def _refused(name: str, error: OutboxError) -> Refused:
