@@ -22,6 +22,8 @@ type BulkOptions struct {
 // Bulk applies an action to the tasks a filter finds. Without a limit it makes as many requests as
 // it takes; with one it makes a single request, and the outcome's NextAfter says where to continue.
 // After an error the outcome counts what was done before it.
+//
+// A nil or empty slice is no condition: a filter with only empty Keys selects every task.
 func (c *Client) Bulk(
 	ctx context.Context, action BulkAction, wanted TaskFilter, options BulkOptions,
 ) (BulkOutcome, error) {
@@ -29,6 +31,7 @@ func (c *Client) Bulk(
 	if err := cmp.Or(err, wanted.validate()); err != nil {
 		return BulkOutcome{}, err
 	}
+	c.warnOfEmptySlices(ctx, wanted)
 	request := &pb.BulkRequest{
 		Filter: writeFilter(wanted), Action: pb.BulkAction(action),
 		Limit: limit, After: options.After, DryRun: options.DryRun, Force: options.Force,
@@ -40,6 +43,21 @@ func (c *Client) Bulk(
 		request.After = after
 		return call(ctx, c.caller, "bulk", c.caller.tasks.Bulk, request, options.DryRun)
 	})
+}
+
+// warnOfEmptySlices logs each slice that is set but empty, since its caller may mean no task.
+func (c *Client) warnOfEmptySlices(ctx context.Context, wanted TaskFilter) {
+	check := func(field string, isSet bool, length int) {
+		if isSet && length == 0 {
+			c.caller.options.Logger.WarnContext(ctx,
+				"cronoq: an empty slice in the filter does not narrow this bulk change", "field", field)
+		}
+	}
+	check("Pools", wanted.Pools != nil, len(wanted.Pools))
+	check("Statuses", wanted.Statuses != nil, len(wanted.Statuses))
+	check("Kinds", wanted.Kinds != nil, len(wanted.Kinds))
+	check("Keys", wanted.Keys != nil, len(wanted.Keys))
+	check("Tenants", wanted.Tenants != nil, len(wanted.Tenants))
 }
 
 // sumPages makes one request if there is a limit, and else as many as it takes.

@@ -94,6 +94,7 @@ func (c *Client) RedriveMany(ctx context.Context, wanted TaskFilter, options Red
 	if err := cmp.Or(err, wanted.validate()); err != nil {
 		return BulkOutcome{}, err
 	}
+	c.warnOfEmptySlices(ctx, wanted)
 	request := &pb.RedriveManyRequest{
 		Filter: writeFilter(wanted), FromEntry: options.From, FromStart: options.FromStart,
 		DryRun: options.DryRun, Limit: limit, KeepCompensations: options.KeepCompensations,

@@ -66,6 +66,7 @@ func (c *Client) RescheduleMany(
 	if err := cmp.Or(limitErr, changeErr, wanted.validate()); err != nil {
 		return BulkOutcome{}, err
 	}
+	c.warnOfEmptySlices(ctx, wanted)
 	request := &pb.RescheduleManyRequest{
 		Filter: writeFilter(wanted), Change: change, DryRun: options.DryRun, Limit: limit,
 	}

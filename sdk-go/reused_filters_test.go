@@ -2,6 +2,8 @@ package cronoq
 
 import (
 	"context"
+	"log/slog"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -46,5 +48,20 @@ func TestClient_WatchKeepsItsFilter(t *testing.T) {
 			break
 		}
 		keys[0] = "b"
+	}
+}
+
+// TestClient_BulkChangesWarnOfAnEmptySlice covers an emptied slice, which selects all tasks.
+func TestClient_BulkChangesWarnOfAnEmptySlice(t *testing.T) {
+	var log strings.Builder
+	client := newTestClient(t, &scriptedTasks{}, ClientOptions{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	// The server implements none of these calls; the warning precedes the request.
+	_, _ = client.Bulk(t.Context(), BulkDelete, TaskFilter{Pools: []string{"mail"}, Keys: []string{}}, BulkOptions{})
+	_, _ = client.RedriveMany(t.Context(), TaskFilter{Tenants: []string{}}, RedriveManyOptions{})
+	_, _ = client.RescheduleMany(t.Context(), TaskFilter{Kinds: []string{}}, RescheduleManyOptions{})
+	for field, want := range map[string]int{"Keys": 1, "Tenants": 1, "Kinds": 1, "Pools": 0, "Statuses": 0} {
+		if got := strings.Count(log.String(), "field="+field); got != want {
+			t.Errorf("%s: got %d warnings, want %d", field, got, want)
+		}
 	}
 }

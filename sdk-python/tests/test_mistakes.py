@@ -145,6 +145,21 @@ async def test_bulk_goes_through_all_pages(server, client):
     assert server.requests("Bulk")[0].filter.pools == ["mail"]
 
 
+async def test_bulk_changes_warn_of_an_empty_list(server, client, caplog):
+    """It selects all tasks, where its caller may mean none."""
+
+    async def page(_request):
+        return tasks_pb2.BulkResponse()
+
+    for method in ("Bulk", "RedriveMany", "RescheduleMany"):
+        server.on(method, page)
+    await client.bulk(BulkAction.DELETE, TaskFilter(pools=["mail"], keys=[]))
+    await client.redrive_many(TaskFilter(tenants=set()))
+    await client.reschedule_many(TaskFilter(kinds=iter([])))
+    warned = [record.args for record in caplog.records if "is empty" in record.message]
+    assert warned == [("keys",), ("tenants",), ("kinds",)]
+
+
 async def test_every_event_has_a_cursor_that_skips_nothing(server, client):
     """Even if the server sends only one per message."""
 

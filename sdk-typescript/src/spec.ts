@@ -244,7 +244,10 @@ export interface TaskSpec extends TaskOptions {
   readonly spec?: never;
 }
 
-/** Selects tasks for a listing or bulk call. All given conditions must match. */
+/**
+ * Selects tasks for a listing or bulk call. All non-empty conditions must match, so `{ keys: [] }`
+ * selects every task.
+ */
 export interface TaskFilter {
   /** Any of these pools. */
   readonly pools?: readonly string[] | undefined;

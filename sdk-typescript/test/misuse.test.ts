@@ -9,7 +9,11 @@ import { status as Code } from "@grpc/grpc-js";
 import { z } from "zod";
 
 import { StatusEvent, TaskInfo } from "../src/gen/cronoq/v1/task.js";
-import type { GetRequest, SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
+import {
+  BulkResponse,
+  type GetRequest,
+  type SubmitManyRequest,
+} from "../src/gen/cronoq/v1/tasks.js";
 import {
   Client,
   defineTask,
@@ -58,6 +62,18 @@ describe("a client", () => {
     client.watch(promise);
     const names = warn.mock.calls.map((call) => String(call.arguments[0]).split(": ")[1]);
     assert.deepEqual(names, ["resources", "labels", "options", "argument"]);
+  });
+
+  it("warns of an empty list in the filter of a bulk change", async (context) => {
+    const warn = context.mock.method(console, "warn", () => undefined);
+    for (const method of ["bulk", "redriveMany", "rescheduleMany"] as const) {
+      server.on(method, () => BulkResponse.create());
+    }
+    await client.bulk("delete", { pools: ["mail"], keys: [] });
+    await client.redriveMany({ tenants: [] });
+    await client.rescheduleMany({ kinds: [] });
+    const log = warn.mock.calls.map((call) => String(call.arguments[0])).join();
+    assert.deepEqual(log.match(/\w+(?= is empty)/g), ["keys", "tenants", "kinds"]);
   });
 
   it("refuses wrong options by name, and sends nothing", async () => {

@@ -294,6 +294,8 @@ class TaskOptions(_SharedOptions, total=False):
 class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     """Selects tasks for a listing or bulk call. All non-empty conditions must match.
 
+    An empty list is no condition: `TaskFilter(keys=[])` selects every task.
+
     Attributes:
         pools: Any of these pools.
         statuses: Any of these statuses.

@@ -162,6 +162,8 @@ impl Client {
 
     /// Changes the tasks that a search finds. Without a limit it makes as many requests as it takes;
     /// with one it makes a single request, and `next_after` says where to continue.
+    ///
+    /// An empty list is no condition: a search with only empty `keys` finds every task.
     pub async fn bulk_change(
         &self,
         change: BulkChange,

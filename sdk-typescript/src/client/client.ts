@@ -18,7 +18,7 @@ import {
   OutputUnavailableError,
   TaskFailedError,
 } from "../errors.js";
-import { catchRejection } from "../logger.js";
+import { catchRejection, type Logger } from "../logger.js";
 import {
   type Chunk,
   type FollowOptions,
@@ -730,7 +730,10 @@ export class Client extends KindCalls implements AsyncDisposable {
 
   /** Redrives all tasks that match, except subtasks; the deadline applies to each request. */
   async redriveMany(wanted: TaskFilter, options: RedriveManyOptions = {}): Promise<BulkOutcome> {
-    const request = { filter: writeFilter(wanted), ...writeRedrive(options) };
+    const request = {
+      filter: writeBulkFilter(wanted, this.caller.settings.logger),
+      ...writeRedrive(options),
+    };
     const how = { idempotent: request.dryRun, shape: REDRIVE_MANY_OPTIONS };
     return await inPages(options, (page) =>
       this.call(TasksService.redriveMany, { ...request, ...page }, options, how),
@@ -757,7 +760,10 @@ export class Client extends KindCalls implements AsyncDisposable {
     wanted: TaskFilter,
     options: RescheduleManyOptions = {},
   ): Promise<BulkOutcome> {
-    const request = { filter: writeFilter(wanted), ...writeReschedule(options) };
+    const request = {
+      filter: writeBulkFilter(wanted, this.caller.settings.logger),
+      ...writeReschedule(options),
+    };
     const how = { idempotent: request.dryRun, shape: RESCHEDULE_MANY_OPTIONS };
     return await inPages(options, (page) =>
       this.call(TasksService.rescheduleMany, { ...request, ...page }, options, how),
@@ -781,7 +787,7 @@ export class Client extends KindCalls implements AsyncDisposable {
     options: BulkOptions = {},
   ): Promise<BulkOutcome> {
     const dryRun = options.dryRun ?? false;
-    const filter = writeFilter(wanted);
+    const filter = writeBulkFilter(wanted, this.caller.settings.logger);
     const number = numberOf(WireAction, action, "action");
     const request = {
       filter,
@@ -796,6 +802,17 @@ export class Client extends KindCalls implements AsyncDisposable {
       this.call(TasksService.bulk, { ...request, ...page }, options, how),
     );
   }
+}
+
+/** Returns a bulk call's filter; warns of an empty list, whose caller may mean no task. */
+function writeBulkFilter(wanted: TaskFilter, logger: Logger): ReturnType<typeof writeFilter> {
+  const filter = writeFilter(wanted);
+  for (const name of ["pools", "statuses", "kinds", "keys", "tenants"] as const) {
+    if (wanted[name] && filter[name].length === 0) {
+      logger.warn(`filter: ${name} is empty, so it does not narrow this bulk change`);
+    }
+  }
+  return filter;
 }
 
 function refusalOf(error: unknown): CronoqError {

@@ -284,7 +284,7 @@ class Erasure:
     async def _cancel_all(self, live: Sequence[int]) -> dict[int, _Task]:
         """Cancels by filter, so that none starts because another ended; returns all tasks anew."""
         tenant, tags = self._customer
-        wanted = TaskFilter(tenants=[tenant] if tenant else [], tags=tags)
+        wanted = TaskFilter(tenants=[tenant] if tenant else (), tags=tags)
         # A shard that is down ends a bulk call, so one begins at each shard that has answered.
         for _, ids in groupby(live, lambda task_id: task_id >> SHARD_SHIFT):
             with suppress(CronoqError):  # then they are cancelled one by one

@@ -81,7 +81,7 @@ def task_filter(
     ended_since, ended_before = window(since, before)
     return TaskFilter(
         pools=pool or (),
-        statuses=[words(TaskStatus, one, "--status") for one in status or ()],
+        statuses=tuple(words(TaskStatus, one, "--status") for one in status or ()),
         kinds=kind or (),
         keys=key or (),
         tags=pairs(tag, "--tag"),

@@ -85,7 +85,7 @@ from ._columns import EncodedTask, as_columns, as_rows
 from ._figure_calls import FigureCalls
 from ._gaps import SequencePlaces
 from ._kind_calls import KindCalls
-from ._pages import TaskPages, run_bulk
+from ._pages import TaskPages, fill_bulk_filter, run_bulk
 from ._snapshots import NextChunk, in_chunks, original_of, snapshot
 from ._waits import SharedWaits
 from ._watch import watch_events
@@ -716,7 +716,7 @@ class Client(FigureCalls, KindCalls):
             after=after,
             dry_run=dry_run,
         )
-        fill_filter(request.filter, wanted)
+        fill_bulk_filter(request.filter, wanted)
         return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
 
     async def reschedule(
@@ -772,7 +772,7 @@ class Client(FigureCalls, KindCalls):
         request = tasks_pb2.RescheduleManyRequest(
             change=change, limit=limit, after=after, dry_run=dry_run
         )
-        fill_filter(request.filter, wanted)
+        fill_bulk_filter(request.filter, wanted)
         return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
 
     async def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:
@@ -812,7 +812,7 @@ class Client(FigureCalls, KindCalls):
         """
         request = tasks_pb2.BulkRequest(limit=limit, after=after, dry_run=dry_run, force=force)
         request.action = action  # type: ignore[assignment]
-        fill_filter(request.filter, wanted)
+        fill_bulk_filter(request.filter, wanted)
         return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
 
     def list(

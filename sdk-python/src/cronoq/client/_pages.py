@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, UnsupportedError
+from cronoq.spec import TaskFilter
 from cronoq.transport._calls import (
     BULK,
     LIST_TASKS,
@@ -17,7 +18,7 @@ from cronoq.transport._calls import (
     Caller,
     no_sequences,
 )
-from cronoq.transport._convert import instant_of, is_search, read_info
+from cronoq.transport._convert import fill_filter, instant_of, is_search, read_info
 from cronoq.views import BulkOutcome, TaskInfo
 
 logger = logging.getLogger("cronoq.client")
@@ -92,6 +93,15 @@ class TaskPages:
             step = abs(page.next_after - request.after)
             self.scanned += step if step < _ID_JUMP else len(page.tasks)
             request.after = page.next_after
+
+
+def fill_bulk_filter(message: tasks_pb2.TaskFilter, wanted: TaskFilter) -> None:
+    """Fills in a bulk call's filter; warns of an empty list, whose caller may mean no task."""
+    fill_filter(message, wanted)
+    for name in ("pools", "statuses", "kinds", "keys", "tenants"):
+        # The empty tuple is the default.
+        if not getattr(message, name) and not isinstance(getattr(wanted, name), tuple):
+            logger.warning("filter: %s is empty, so it does not narrow this bulk change", name)
 
 
 async def run_bulk(
