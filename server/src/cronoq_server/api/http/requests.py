@@ -174,7 +174,7 @@ class Search(Request, kw_only=True):
 
 
 class TaskFilter(Search):
-    """Which tasks are meant: those that meet every condition that is given."""
+    """The tasks that meet every given condition. An empty list is no condition."""
 
     pools: Annotated[list[str], Meta(description="Any of these.")] = []
     statuses: Annotated[list[StatusName], Meta(description="Any of these.")] = []
