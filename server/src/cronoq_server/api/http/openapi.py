@@ -192,9 +192,8 @@ def _variable(name: str, path: str) -> dict[str, Any]:
     if name == "id":
         schema |= {"pattern": "^[0-9]{1,20}$", "example": "72057594037927937"}
     elif name == "name" and path.startswith(("/v1/kinds/", "/v1/resources/")):
-        schema["minLength"] = (
-            1  # A kind, and the value in a resource's `name:value`, are free text.
-        )
+        # A kind, and the value in a resource's `name:value`, are free text.
+        schema["minLength"] = 1
     else:
         schema["pattern"] = "^[A-Za-z0-9_.:-]{1,64}$"
     words = "Id of the task." if name == "id" else "Its name."
