@@ -316,6 +316,20 @@ EITHER = [{"properties": {key: TEXT}, "required": [key]} for key in "ab"]
         ({"type": "array", "prefixItems": [TEXT], "maxItems": 1}, True),
         ({"type": "array", "prefixItems": [TEXT], "items": False}, True),
         ({"type": "array", "prefixItems": [TEXT]}, False),
+        ({"type": "array", "prefixItems": [TEXT], "minItems": 1}, False),
+        ({"type": "array", "prefixItems": [TEXT], "minItems": 1, "items": True}, True),
+        ({"type": "array", "items": [TEXT], "additionalItems": TEXT}, True),
+        ({"type": "array", "items": TEXT, "contains": {"const": "a"}}, False),
+        ({"anyOf": EITHER, "oneOf": [{"required": ["c"]}]}, True),
+        (EITHER[0] | {"if": EITHER[0], "then": EITHER[1]}, True),
+        (EITHER[0] | {"if": EITHER[0], "then": {"properties": {"a": {"minLength": 1}}}}, False),
+        ({"allOf": EITHER, "dependentRequired": {"a": ["b"]}}, False),
+        ({"allOf": [EITHER[0], {"x-cronoq-undescribed": True}]}, True),
+        ({"allOf": [{"properties": {"n": {"type": one}}} for one in ("integer", "number")]}, True),
+        ({"type": "object", "patternProperties": {"^a": TEXT}, "propertyNames": TEXT}, False),
+        ({"type": "object", "patternProperties": {"^a": TEXT}, "additionalProperties": {}}, True),
+        ({"properties": {"a": {"$id": "inner", "properties": {"b": {"$ref": "#"}}}}}, True),
+        ({"$id": "root", "type": ["object", "null"], "properties": {"a": {"$ref": "#"}}}, False),
     ],
 )
 def test_a_type_that_would_drop_or_refuse_valid_values_is_raw_json(schema, is_raw):
@@ -335,3 +349,19 @@ def test_a_type_that_would_drop_or_refuse_valid_values_is_raw_json(schema, is_ra
 def test_several_constraints_keep_the_type(schema, hint):
     """A keyword can appear only once, so zod lists the constraints in `allOf`."""
     assert f"Kind[{hint}, " in generate([KindSchemas("p", "job", "", schema)], "python").source
+
+
+def test_a_number_includes_the_integer_constants_beside_it():
+    """`Literal[0] | float` would refuse 2."""
+    schema = {"anyOf": [{"const": 0}, {"type": "number"}]}
+    assert "Kind[float, " in generate([KindSchemas("p", "job", "", schema)], "python").source
+
+
+@pytest.mark.parametrize(
+    ("language", "text"),
+    [("python", "a: msgspec.UnsetType | None"), ("go", "**struct{}"), ("rust", '= "present"')],
+)
+def test_an_optional_field_that_is_only_null_can_be_sent(language, text):
+    """As for zod's `null().optional()`."""
+    schema = {"properties": {"a": {"type": "null"}}}
+    assert text in generate([KindSchemas("p", "job", "", schema)], language).source

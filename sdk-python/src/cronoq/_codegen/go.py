@@ -138,7 +138,7 @@ class GoWriter(Writer):
         found = self._type(field.type)
         if found == "any" and field.null_differs:
             return "**any"
-        if found in _INCLUDES_NULL:
+        if found in _INCLUDES_NULL and not (field.type is Scalar.NULL and field.null_differs):
             return found
         if field.null_differs:
             return f"*{found}"  # nil leaves it out, and a pointer to nil sends null.

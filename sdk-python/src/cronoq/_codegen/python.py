@@ -128,7 +128,9 @@ class PythonWriter(Writer):
         hint, default = self._type(field.type), ""
         if field.null_differs:
             default = "msgspec.UNSET"
-            if hint != "Any":
+            if hint == "None":
+                hint = "msgspec.UnsetType | None"
+            elif hint != "Any":
                 hint = f"{hint.removesuffix(' | None')} | msgspec.UnsetType | None"
         elif not field.is_required:
             hint, default = _or_none(hint), "None"

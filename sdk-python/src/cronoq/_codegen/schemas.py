@@ -1,6 +1,7 @@
 """Reads JSON Schemas, in the forms that the SDKs' schema libraries write, into types.
 
-Only what a type can say is read; constraints such as patterns are left to the handler.
+Only what a type can say is read; constraints such as patterns are left to the handler. Each form
+names the keywords that it reads, and `_checked` gives up its type if the others may add structure.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from .model import (
     Union,
     Unsupported,
     parts,
+    reachable,
 )
 from .text import Scope, distinct_names, kind_names, pascal, summary
 
@@ -46,6 +48,18 @@ _REPEATABLE = {"pattern", "multipleOf"}
 _NULL_DIFFERS = "x-cronoq-null-differs"
 _NOT_THE_TYPE = ("$defs", "definitions", "$schema", "$id", "default", "description", _NULL_DIFFERS)
 _DEFAULT_SHOWN_MAX = 40
+
+# With `properties`, these are all applicators of JSON Schema from draft 7 to 2020-12.
+_IN_PLACE = ("allOf", "anyOf", "oneOf", "not", "if", "then", "else")
+_DEPENDENT = ("dependencies", "dependentRequired", "dependentSchemas")
+_ITEMS = ("prefixItems", "items", "additionalItems", "unevaluatedItems")
+_MAP = ("additionalProperties", "patternProperties")
+_NOT_INSPECTED = (
+    *_ITEMS,
+    *_MAP,
+    *("contains", "propertyNames", "unevaluatedProperties"),
+    *("$ref", "$dynamicRef", "$recursiveRef", "x-cronoq-undescribed"),
+)
 
 Schema = dict[str, Any]
 
@@ -147,34 +161,38 @@ class _Reader:
         schema = _with_own_constraints(schema)
         if schema.get("unevaluatedProperties", False) is not False:
             return Unsupported(at.place, "an object with both named and arbitrary properties")
+        if "$id" in schema and schema is not self._root and _has_own_references(schema):
+            return Unsupported(at.place, "references relative to an inner '$id'")
         if "allOf" in schema or ("$ref" in schema and "properties" in schema):
             return self._intersection(schema, at)
         if "$ref" in schema:
-            return self._reference(_text(schema, "$ref"), at)
+            found = self._reference(_text(schema, "$ref"), at)
+            return _checked(found, _without(schema, "$ref"), self._properties(schema), at)
         if "const" in schema:
             return self._enumeration([schema["const"]], schema, at)
         if "enum" in schema:
             return self._enumeration(_list(schema, "enum"), schema, at)
-        if members := _list(schema, "anyOf") or _list(schema, "oneOf"):
+        keyword = "anyOf" if "anyOf" in schema else "oneOf"
+        if members := _list(schema, keyword):
             if "properties" in schema:
                 return Unsupported(at.place, "an object with alternative sets of properties")
-            return self._union(members, schema, at)
+            return _checked(self._union(members, schema, at), _without(schema, keyword), {}, at)
         declared = schema.get("type")
         if isinstance(declared, list):
-            rest = {name: value for name, value in schema.items() if name != "title"}
+            rest = _without(schema, "title", "$id")
             return self._union([{**rest, "type": one} for one in declared], schema, at)
         if declared == "object" or (declared is None and "properties" in schema):
             return self._object(schema, at)
         if declared == "array":
-            return self._array(schema, at)
+            return _checked(self._array(schema, at), _without(schema, *_ITEMS), {}, at)
         if declared == "string":
             return _string(schema)
         if declared == "integer":
             return _integer(schema)
         if schema.get("x-cronoq-undescribed"):
             return Unsupported(at.place, "a type that its worker could not describe")
-        if declared is None and not schema.keys() & {"not", "if", "$dynamicRef"}:
-            return Scalar.ANY
+        if declared is None and not schema.keys() & {"not", "if"}:
+            return _checked(Scalar.ANY, schema, {}, at)
         if isinstance(declared, str) and declared in _SCALARS:
             return _SCALARS[declared]
         return Unsupported(at.place, "a schema without a known type")
@@ -201,6 +219,12 @@ class _Reader:
                 found = {str(index): item for index, item in enumerate(found)}
             found = found.get(step) if isinstance(found, dict) else None
         return found
+
+    def _properties(self, schema: Any) -> Schema:
+        """The properties of a schema, or of the one that it refers to."""
+        if isinstance(schema, dict) and "$ref" in schema:
+            schema = self._resolve(_text(schema, "$ref"))
+        return _dict(schema, "properties") if isinstance(schema, dict) else {}
 
     def _reference(self, reference: str, at: _At) -> Type:
         if reference in self._references:
@@ -282,6 +306,8 @@ class _Reader:
                 return member
         if not members:
             return Scalar.NULL
+        if Scalar.NUMBER in members:  # msgspec would try only the enum for a whole number.
+            members = [one for one in members if not isinstance(one, Enumeration) or one.is_text]
         members = self._with_one_enumeration(members, schema, at)
         if len(members) > 1 or not has_null:  # A discriminated union can have one member.
             self._alternatives.append([one for one in members if isinstance(one, Record)])
@@ -304,14 +330,16 @@ class _Reader:
         """Reads `allOf`, or a reference with further properties, as one object."""
         members = _list(schema, "allOf")
         if len(members) == 1 and not schema.keys() & {"$ref", "properties"}:
-            return self._type(members[0], at.again(at.title))
+            found = self._type(members[0], at.again(at.title))
+            return _checked(found, _without(schema, "allOf"), self._properties(members[0]), at)
         if "$ref" in schema:
             members = [{"$ref": schema["$ref"]}, *members]
         properties: Schema = {}
-        required = []
-        own = {name: value for name, value in schema.items() if name not in ("$ref", "allOf")}
+        required, unread = [], []
+        own = _without(schema, "$ref", "allOf")
         for member in (*members, {"type": "object", **own}):
             if isinstance(member, dict) and "$ref" in member and "properties" not in member:
+                unread.append(_without(member, "$ref"))
                 member = self._resolve(_text(member, "$ref"))
             if (
                 not isinstance(member, dict)
@@ -325,24 +353,35 @@ class _Reader:
                     return Unsupported(at.place, f"an intersection with two types for {key!r}")
                 properties[key] = one
             required += _list(member, "required")
+            unread.append(_without(member, "properties", *_MAP))
             if _is_open(member):
                 own.setdefault("additionalProperties", True)
         if not properties:
             return Unsupported(at.place, "an intersection without named properties")
-        return self._object({**own, "properties": properties, "required": required}, at)
+        merged = {**own, "properties": properties, "required": required, "allOf": unread}
+        return self._object(merged, at)
 
     def _object(self, schema: Schema, at: _At) -> Type:
         values = _map_values(schema)
-        if len(values) > 1 or (values and _dict(schema, "properties")):
+        unread = _without(schema, "properties", *_MAP)
+        if len(values) > 1 or (values and (_dict(schema, "properties") or _is_open(schema))):
             return Unsupported(at.place, "an object with both named and arbitrary properties")
         if values:
-            return MapOf(self._type(values[0], at.item("[]", "Value")))
+            # pydantic gives only the keys' pattern, so no other key is expected unless it is named.
+            if "additionalProperties" in schema:
+                unread = _without(unread, "required", "propertyNames")
+            elif not _dict(schema, "propertyNames").keys() & {"enum", "const"}:
+                unread = _without(unread, "propertyNames")
+            found = MapOf(self._type(values[0], at.item("[]", "Value")))
+            return _checked(found, _without(unread, "minProperties"), {}, at)
         is_closed = schema.get("additionalProperties", "properties" not in schema) is False
         if not _dict(schema, "properties") and not is_closed:
             return MapOf(Scalar.ANY)
         record = Record(*self._naming(schema, at), is_open=_is_open(schema))
         self._unread.append((record, schema))
-        return record
+        return (
+            record if record.is_open else _checked(record, unread, _dict(schema, "properties"), at)
+        )
 
     def _read_fields(self, record: Record, schema: Schema) -> None:
         required = {key for key in _list(schema, "required") if isinstance(key, str)}
@@ -367,10 +406,7 @@ class _Reader:
     def _array(self, schema: Schema, at: _At) -> Type:
         items = schema.get("items", True)
         if fixed := _list(schema, "prefixItems") or _list(schema, "items"):
-            has_rest = isinstance(items, dict) and schema.get("maxItems") != len(fixed)
-            # `minItems` defaults to 0, but older zod states neither bound for a fixed tuple.
-            is_bounded = items is False or "maxItems" in schema
-            if has_rest or schema.get("minItems", 0 if is_bounded else len(fixed)) != len(fixed):
+            if not _has_length(schema, len(fixed)):
                 return Unsupported(at.place, "a tuple of varying length")
             numbered = enumerate(fixed)
             found = [self._type(one, at.item(f"[{n}]", f"Item{n + 1}")) for n, one in numbered]
@@ -384,6 +420,64 @@ class _Reader:
         if items == {"type": "integer", "minimum": 0, "maximum": 255} and "maxItems" in schema:
             return ListOf(byte)
         return ListOf(item)
+
+
+def _checked(found: Type, unread: Schema, known: Schema, at: _At) -> Type:
+    """Returns a type, unless keywords that were not read may add to its `known` properties.
+
+    They only narrow a type without objects and tuples, which therefore stays.
+    """
+    for keyword in sorted(unread):
+        if _adds_structure({keyword: unread[keyword]}, known) and (
+            found is Scalar.ANY or any(map(_limits_parts, reachable(found)))
+        ):
+            return Unsupported(at.place, f"what {keyword!r} adds to a schema")
+    return found
+
+
+def _limits_parts(of: Type) -> bool:
+    return isinstance(of, Record | TupleOf) or (isinstance(of, MapOf) and of.item is not Scalar.ANY)
+
+
+def _adds_structure(start: Schema, properties: Schema) -> bool:
+    """Whether a schema may describe more of a value than these properties do."""
+    waiting: list[tuple[Any, Schema]] = [(start, properties)]
+    while waiting:
+        schema, known = waiting.pop()
+        if not isinstance(schema, dict):
+            continue
+        names = [*_list(schema, "required"), *_dict(schema, "properties")]
+        for keyword in _DEPENDENT:
+            for name, one in _dict(schema, keyword).items():
+                names += [name, *one] if isinstance(one, list) else [name]
+                waiting.append((one, known))
+        constants = [schema.get("const"), *_list(schema, "enum")]
+        if (
+            any(schema.get(keyword, False) is not False for keyword in _NOT_INSPECTED)
+            or any(isinstance(name, str) and name not in known for name in names)
+            or any(isinstance(one, dict | list) for one in constants)
+            or (isinstance(count := schema.get("minProperties"), int) and count > len(known))
+        ):
+            return True
+        for keyword in schema.keys() & _IN_PLACE:
+            waiting += ((one, known) for one in _list(schema, keyword) or [schema[keyword]])
+        waiting += ((one, {}) for one in _dict(schema, "properties").values())
+    return False
+
+
+def _has_length(schema: Schema, length: int) -> bool:
+    """Whether a tuple always has all of its listed items, and no others."""
+    further = "items" if _list(schema, "prefixItems") else "additionalItems"
+    if not schema.keys() & {further, "unevaluatedItems", "maxItems"}:
+        # For a fixed tuple, older zod states no bound, and msgspec's `array_like` only the lower.
+        return bool(schema.get("minItems", length) == length)
+    rest = schema.get(further, schema.get("unevaluatedItems"))
+    return schema.get("minItems") == length and (rest is False or schema.get("maxItems") == length)
+
+
+def _has_own_references(schema: Schema) -> bool:
+    """Whether a schema refers to a root or to definitions, and could mean its own."""
+    return any(one == "#" or schema.keys() & _steps(one)[:1] for one in _references_in(schema))
 
 
 def _with_own_constraints(schema: Schema) -> Schema:
@@ -401,12 +495,14 @@ def _with_own_constraints(schema: Schema) -> Schema:
 def _can_replace(schema: Any, other: Any) -> bool:
     """Whether a schema's type keeps all of a value that also matches another schema."""
     is_scalar = isinstance(schema, dict) and schema.get("type") in _SCALAR_TYPES
+    if is_scalar and schema["type"] == "number":  # A float would round the other's integers.
+        return isinstance(other, dict) and other.get("type") == "number"
     return is_scalar or _canonical(schema) == _canonical(other)
 
 
 def _null_differs(of: Type, notes: Schema) -> bool:
     """Whether an optional field's null must be kept: yes, unless the schema says otherwise."""
-    if not isinstance(of, Nullable | Unsupported) and of is not Scalar.ANY:
+    if not isinstance(of, Nullable | Unsupported) and of not in (Scalar.ANY, Scalar.NULL):
         return False
     defaults_to_null = "default" in notes and notes["default"] is None
     return bool(notes.get(_NULL_DIFFERS, not defaults_to_null))
@@ -534,9 +630,11 @@ def _restored(name: str, schema: Any) -> str:
 
 
 def _own(schema: Any) -> Any:
-    if not isinstance(schema, dict):
-        return schema
-    return {name: value for name, value in schema.items() if name not in _NOT_THE_TYPE}
+    return _without(schema, *_NOT_THE_TYPE) if isinstance(schema, dict) else schema
+
+
+def _without(schema: Schema, *keywords: str) -> Schema:
+    return {name: value for name, value in schema.items() if name not in keywords}
 
 
 def _canonical(schema: Any) -> str:
