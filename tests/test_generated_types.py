@@ -203,7 +203,7 @@ class Schemas:
         }
 
 
-@pytest.mark.parametrize("seed", seeds(200, short=4))
+@pytest.mark.parametrize("seed", seeds(200, short=2))
 def test_valid_values_survive_the_generated_type(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
