@@ -176,3 +176,16 @@ def test_value_with_a_lowered_burst_is_forgotten_in_the_end() -> None:
 
     assert "user:ann" not in shown(world)
     assert not world.ledger.buckets
+
+
+def test_erasure_removes_a_bucket_while_an_aborted_handler_keeps_its_permit() -> None:
+    """Its token is spent, so the handler holds nothing of the bucket."""
+    world = World(resources=(PER_USER, ResourceSettings("line", permits=1)))
+    task = world.add(spec(resources=(("line", 1), ("user:bob", 1))))
+    world.join()
+    world.cancel(task)
+    world.ask(ForgetBuckets(world.call(), ("user:bob",)))
+
+    assert "user:bob" not in shown(world)
+    assert not world.ledger.buckets
+    assert run(world, "line", 1) == 0

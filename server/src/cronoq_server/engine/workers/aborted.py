@@ -27,7 +27,9 @@ def occupy_permits(state: State, task: Task) -> Needs:
         return ()
     needs = state.capacity.resources.needs(task.spec.resources)
     state.capacity.resources.occupy(needs)
-    return needs
+    # Tokens are not given back, and a bucket that is needed cannot be erased.
+    state.capacity.resources.unneed(tuple(pair for pair in needs if pair[0].is_bucket))
+    return tuple(pair for pair in needs if not pair[0].is_bucket)
 
 
 def hold_unknown(unit: UnitOfWork, pool: str, task: Task | None) -> HeldPermits:
