@@ -316,6 +316,27 @@ def test_children_are_forked_without_standard_input(site, files):
     assert site.call("is_forked")
 
 
+CLOSED_STREAMS_APP = """
+import os
+from cronoq import App
+
+app = App()
+
+@app.task
+def are_null() -> list[bool]:
+    return [os.path.samefile(descriptor, os.devnull) for descriptor in range(3)]
+
+os.closerange(0, 3)
+app.run_forever()
+"""
+
+
+def test_the_event_loop_does_not_take_the_place_of_closed_standard_streams(site):
+    """It would read what a library writes to stderr as signal numbers, and stop the worker."""
+    site.python("-c", CLOSED_STREAMS_APP)
+    assert site.call("are_null") == [True, True, True]
+
+
 @BOTH_METHODS
 def test_a_default_socket_timeout_does_not_end_a_child(site, method):
     """A child takes a failed read for the death of its parent."""

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from ._descriptors import fill_standard_descriptors
 from ._executor import AttemptExecutor
 
 logger = logging.getLogger("cronoq.worker")
@@ -83,6 +84,8 @@ def run_loop(main: Coroutine[Any, Any, None]) -> None:
 
     asyncio raises it out of the loop, past the handler that awaits the task in which it happened.
     """
+    # As descriptor 2, the loop's wake-up socket would take error output for signal numbers.
+    fill_standard_descriptors()
     try:
         asyncio.run(_warning_of_slow_exit(main))
     except SystemExit:

@@ -32,6 +32,8 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
+from cronoq.worker._descriptors import fill_standard_descriptors
+
 from ._messages import STOP_SIGNALS
 
 FORK_TIMEOUT_S: Final = 30.0
@@ -50,7 +52,7 @@ class Template:
 
     def __init__(self, programs: Sequence[RunChild]) -> None:
         """Forks the template, which can start children with any of these programs."""
-        _fill_standard_descriptors()
+        fill_standard_descriptors()
         self._requests, theirs = socket.socketpair()
         gc.collect()
         gc.freeze()  # A collection writes to every object, which would copy the shared pages.
@@ -194,13 +196,6 @@ class _Forker:
             if (status := self._statuses.pop(pid, None)) is not None:
                 with status:
                     _send(status, os.waitstatus_to_exitcode(state))
-
-
-def _fill_standard_descriptors() -> None:
-    """Opens the null device for closed standard streams, so that no socket gets their numbers."""
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) in range(3):
-        os.set_inheritable(descriptor, True)
-    os.close(descriptor)
 
 
 def _reseed_numpy() -> None:
