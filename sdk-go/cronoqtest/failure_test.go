@@ -2,6 +2,7 @@ package cronoqtest_test
 
 import (
 	"context"
+	"errors"
 	"testing"
 
 	"github.com/cronoq/cronoq/sdk-go"
@@ -46,5 +47,33 @@ func TestRunTask_PassesProgressToLaterAttempts(t *testing.T) {
 	}
 	if run, err := cronoqtest.RunTask(t.Context(), resume, nil, cronoqtest.Script{}); err != nil || run.Output != "a" {
 		t.Errorf("the run gave %+v, %v", run, err)
+	}
+}
+
+// A scripted end keeps its status when it is given a code and details.
+func TestRunTask_PassesOnTheCodeOfAScriptedEnd(t *testing.T) {
+	end := cronoq.WithCode(&cronoq.SubtaskFailedError{Status: cronoq.DeadLettered}, "quota", []int{1})
+	var seen *cronoq.SubtaskFailedError
+	run, err := cronoqtest.RunTask(t.Context(), func(ctx context.Context, _ struct{}) (int, error) {
+		_, err := cronoq.Subtask[int](ctx, cronoq.TaskSpec{Kind: "ship"}).Get()
+		if errors.As(err, &seen) && seen.Status != cronoq.DeadLettered {
+			t.Error(seen)
+		}
+		return 0, err
+	}, nil, cronoqtest.Script{Subtasks: map[string]any{"ship": end}})
+	if err != nil || run.Failure.Code != "quota" || string(run.Failure.Details) != "[1]" {
+		t.Error(run.Failure, err)
+	}
+}
+
+// A store that takes only higher tokens accepts the write of a retry.
+func TestRunTask_RaisesTheFencingToken(t *testing.T) {
+	var tokens []uint64
+	_, err := cronoqtest.RunTask(t.Context(), func(ctx context.Context, _ struct{}) (int, error) {
+		tokens = append(tokens, cronoq.AttemptFrom(ctx).FencingToken())
+		return 0, cronoq.RetryAfter(0, "again")
+	}, nil, cronoqtest.Script{MaxAttempts: 2})
+	if err != nil || len(tokens) != 2 || tokens[1] <= tokens[0] {
+		t.Error(tokens, err)
 	}
 }

@@ -26,13 +26,35 @@ func RunKind[In, Out any](
 	return RunTask(ctx, handler, spec.Payload, script)
 }
 
-// WithSubtask returns a copy of the script in which a handler runs the subtasks of a kind.
+// WithSubtask returns a copy of the script in which a handler runs the subtasks of a kind. As on a server,
+// one that is submitted by name or by a generated definition gets the kind's tags, timeout and number of
+// attempts, unless it sets them.
 func WithSubtask[In, Out any](
 	script Script, kind cronoq.Kind[In, Out], handler func(context.Context, In) (Out, error),
 ) Script {
 	subtasks := map[string]any{}
 	maps.Copy(subtasks, script.Subtasks)
 	subtasks[kind.Name()] = handler
+	if spec := kind.Spec(*new(In)); spec.Retry != nil || spec.Timeout != nil || len(spec.Tags) > 0 {
+		subtasks[kind.Name()] = declared{handler, spec}
+	}
 	script.Subtasks = subtasks
 	return script
+}
+
+// declared is a handler with the options that its worker would declare.
+type declared struct {
+	handler  any
+	defaults cronoq.TaskSpec
+}
+
+// fill sets the options that a subtask has left unset.
+func (d declared) fill(script *Script) {
+	script.Task.Timeout = cmp.Or(script.Task.Timeout, d.defaults.Timeout)
+	if len(script.Task.Tags) == 0 {
+		script.Task.Tags = d.defaults.Tags
+	}
+	if d.defaults.Retry != nil {
+		script.MaxAttempts = cmp.Or(script.MaxAttempts, d.defaults.Retry.MaxAttempts)
+	}
 }

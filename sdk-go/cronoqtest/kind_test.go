@@ -27,3 +27,30 @@ func TestRunKind_PassesOnPriorityAndTimeout(t *testing.T) {
 		t.Error(run.Output, err)
 	}
 }
+
+// As on a server, a subtask gets its handler's options where it leaves them unset, except the priority.
+func TestWithSubtask_AppliesTheDefaultsOfTheKind(t *testing.T) {
+	part := cronoq.NewKind[int, int]("part", cronoq.TaskOptions{
+		Retry: &cronoq.RetryPolicy{MaxAttempts: 1}, Timeout: new(time.Hour),
+		Tags: map[string]string{"a": "b"}, Priority: cronoq.High,
+	})
+	var last string
+	script := cronoqtest.WithSubtask(cronoqtest.Script{}, part, func(ctx context.Context, _ int) (int, error) {
+		attempt := cronoq.AttemptFrom(ctx)
+		last = fmt.Sprint(attempt.Number(), attempt.Timeout(), attempt.Tags(), attempt.Priority())
+		return 0, cronoq.RetryAfter(0, "again")
+	})
+	for want, spec := range map[string]cronoq.TaskSpec{
+		"1 1h0m0s map[a:b] normal": {},
+		"2 1h0m0s map[c:d] normal": {Retry: &cronoq.RetryPolicy{MaxAttempts: 2}, Tags: map[string]string{"c": "d"}},
+		"3 2h0m0s map[] normal":    {SkipKindDefaults: true, Timeout: new(2 * time.Hour)},
+	} {
+		spec.Kind, spec.Payload = "part", 1
+		_, err := cronoqtest.RunTask(t.Context(), func(ctx context.Context, _ struct{}) (int, error) {
+			return cronoq.Subtask[int](ctx, spec).Get()
+		}, nil, script)
+		if err != nil || last != want {
+			t.Errorf("got %q, %v; want %q", last, err, want)
+		}
+	}
+}

@@ -149,6 +149,7 @@ func (d *driver) runAttempt(ctx context.Context, input Value) (*pb.Report, []str
 		Prepare: func(lease *pb.Lease) {
 			lease.Attempt, lease.Generation, lease.LastAttempt = number, generation, last
 			lease.Payload, lease.ContentType = slices.Clone(input.Content), input.ContentType
+			lease.Lease = uint64(number) // The fencing token.
 			lease.Tried = slices.Clone(d.journal.tried)
 			lease.Entries, lease.Journal, lease.JournalBytes = copyContents(entries), uint32(rows), uint64(size)
 		},

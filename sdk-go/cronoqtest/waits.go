@@ -3,6 +3,7 @@ package cronoqtest
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"reflect"
@@ -188,11 +189,22 @@ func (d *driver) subtaskID(name string) uint64 {
 	return cmp.Or(d.script.Task.TaskID, 1) + uint64(index) + 1
 }
 
+// scriptedEnd returns a SubtaskFailedError that is scripted by itself or with a code.
+func scriptedEnd(scripted any) (end *cronoq.SubtaskFailedError, _ *pb.FailureInfo) {
+	if err, isError := scripted.(error); isError {
+		if info := cronoq.FailureOf(err); (info.Code != "" || len(info.Details) > 0) && errors.As(err, &end) {
+			return end, &pb.FailureInfo{Code: info.Code, Details: info.Details}
+		}
+	}
+	end, _ = scripted.(*cronoq.SubtaskFailedError)
+	return end, nil
+}
+
 // finishSubtask runs the scripted result as the handler of a task of its own.
 func (d *driver) finishSubtask(ctx context.Context, wait plannedWait, entry *pb.JournalEntry) error {
-	if given, isEnd := wait.result.(*cronoq.SubtaskFailedError); isEnd && given.Status != 0 {
+	if given, failure := scriptedEnd(wait.result); given != nil && given.Status != 0 {
 		entry.State, entry.Status = pb.EntryState_ENTRY_STATE_FAILED, pb.TaskStatus(given.Status)
-		entry.Message, entry.SupersededBy = given.Message, given.SupersededBy
+		entry.Message, entry.SupersededBy, entry.Failure = given.Message, given.SupersededBy, failure
 		return nil
 	}
 	spec, starter := wait.GetSubtask(), d.script.Task
@@ -202,6 +214,12 @@ func (d *driver) finishSubtask(ctx context.Context, wait plannedWait, entry *pb.
 		Tags: spec.Tags, Codec: starter.Codec,
 		Priority: cmp.Or(options.Priority, starter.Priority), Timeout: options.Timeout,
 	}}
+	if kind, isDeclared := wait.result.(declared); isDeclared {
+		wait.result = kind.handler
+		if wait.KindDefaults && script.Task.Kind == kind.defaults.Kind {
+			kind.fill(&script)
+		}
+	}
 	subtask := newDriver(script, func(decode func(any) error) (inprocess.Function, error) {
 		var arguments []reflect.Value
 		if isFunction(wait.result) {
