@@ -16,6 +16,7 @@ from cronoq import (
     Permanent,
     Priority,
     Retryable,
+    RetryPolicy,
     Step,
     StepFailedError,
     SubtaskFailedError,
@@ -339,3 +340,34 @@ async def test_cancelling_a_test_is_no_outcome_of_its_handler() -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as limit:
             await run_handler(stuck)
+
+
+@pytest.mark.parametrize(
+    ("spec", "declares", "expected"),
+    [
+        (TaskSpec("part"), True, (1, {"a": "b"})),
+        (TaskSpec("part", retry=RetryPolicy(initial_backoff=1)), True, (1, {"a": "b"})),
+        (TaskSpec("part", retry=RetryPolicy(max_attempts=2), tags={"c": ""}), True, (2, {"c": ""})),
+        (TaskSpec("part", skip_kind_defaults=True), True, (3, {})),
+        (TaskSpec("part"), False, (3, {})),
+        (TaskSpec("other"), True, (3, {})),
+    ],
+)
+async def test_a_task_by_kind_gets_the_declared_options(
+    spec: TaskSpec, declares: bool, expected: tuple[int, dict[str, str]]
+) -> None:
+    """As on a server, they fill what is unset, but a subtask inherits its priority."""
+    own, seen = App(declare_kinds=declares), []
+
+    @own.task(kind="part", retries=0, tags={"a": "b"}, priority=Priority.HIGH)
+    async def part(task: Attempt) -> None:
+        seen.append((task.number, dict(task.tags), task.priority))
+        raise Retryable("again")
+
+    async def whole(task: Attempt) -> None:
+        await task.subtask(spec)
+
+    await run_task(part, spec)
+    assert seen[-1] == (*expected, Priority.HIGH if expected[1] else Priority.NORMAL)
+    await run_task(whole, subtasks={spec.kind: part})
+    assert seen[-1] == (*expected, Priority.NORMAL)

@@ -50,6 +50,7 @@ class Submitter(Protocol):
     codec: Codec
     check_arguments: bool
     send_defaults: bool
+    _worker_options: dict[str, Any]
 
     async def submit(
         self, task: TaskFunction[..., Any], /, *args: Any, **kwargs: Any

@@ -44,7 +44,7 @@ from cronoq.transport._reported import (
 from cronoq.views import Progress
 from cronoq.worker._handlers import AnyHandler, Handler
 
-from ._local_host import LocalHost, default_codec, prepare
+from ._local_host import LocalHost, default_codec, prepare, with_kind_defaults
 from ._task_driver import TaskRun, run_task, run_task_blocking
 
 __all__ = [
@@ -130,6 +130,7 @@ def _prepare(
     fields: dict[str, Any],
     interceptors: Sequence[Interceptor],
 ) -> tuple[Handler, Attempt, RunningAttempt]:
+    payload = with_kind_defaults(handler, payload)
     prepared, lease = prepare(handler, payload, host.codec, fields, interceptors)
     run = host.begin(lease)
     return prepared, Attempt(run, host), run

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.structs import replace
+
 from cronoq._codec.payload import Codec, JsonCodec
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.app._task_function import TaskFunction
@@ -40,6 +42,23 @@ def default_codec(handler: AnyHandler, payload: Any) -> Codec:
     if isinstance(handler, TaskFunction) and isinstance(payload, TaskSpec):
         return handler._app.codec
     return JsonCodec()
+
+
+def with_kind_defaults(handler: AnyHandler, payload: Any) -> Any:
+    """Gives a spec the declared options that its attempts can notice, as a server does."""
+    if not isinstance(handler, TaskFunction) or not isinstance(payload, TaskSpec):
+        return payload
+    is_declared = payload.kind == handler.kind and handler._app._worker_options["declare_kinds"]
+    if payload.skip_kind_defaults or not is_declared:
+        return payload
+    declared = handler._spec
+    return replace(
+        payload,
+        retry=payload.retry if payload.retry and payload.retry.max_attempts else declared.retry,
+        timeout=declared.timeout if payload.timeout is None else payload.timeout,
+        tags=payload.tags or declared.tags,
+        priority=payload.priority or declared.priority,
+    )
 
 
 def _attempt_fields(spec: TaskSpec, codec: Codec) -> dict[str, Any]:

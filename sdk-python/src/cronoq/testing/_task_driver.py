@@ -37,7 +37,7 @@ from cronoq.transport._reported import (
 )
 from cronoq.worker._handlers import AnyHandler, Handler
 
-from ._local_host import default_codec, entry_of, prepare
+from ._local_host import default_codec, entry_of, prepare, with_kind_defaults
 from ._simulated_task import WAIT_S_MAX, WAITS_MAX, SimulatedTask, subtask_problem
 
 DEFAULT_MAX_ATTEMPTS = 3
@@ -167,6 +167,7 @@ class _Driver:
     async def run(
         self, handler: AnyHandler, payload: Any, max_attempts: int | None, fields: Mapping[str, Any]
     ) -> TaskRun:
+        payload = with_kind_defaults(handler, payload)
         prepared, lease = prepare(handler, payload, self._codec, fields, self._script.interceptors)
         retry = payload.retry if isinstance(payload, TaskSpec) else None
         budget = max_attempts or (retry.max_attempts if retry else 0) or DEFAULT_MAX_ATTEMPTS
@@ -306,7 +307,10 @@ class _Driver:
     async def _run_subtask(self, wait: workers_pb2.JournalWait, handler: Any) -> Entry | None:
         message = wait.subtask
         payload = message.payload if message.content_type else NO_PAYLOAD
-        spec, starter = replace(read_spec(message), payload=payload), self._task.lease
+        spec = replace(
+            read_spec(message), payload=payload, skip_kind_defaults=not wait.kind_defaults
+        )
+        starter = self._task.lease
         self._script.last_task_id += 1
         fields: dict[str, Any] = {
             "task_id": self._script.last_task_id,
@@ -388,7 +392,7 @@ async def run_task(
         subtasks: By the wait's name or the kind: an output, an exception, or a handler to run.
         steps: By name: a result, an exception, or a function to call with the step's arguments.
         codec: When None, the app's or JSON.
-        max_attempts: When None, that of the spec, or 3.
+        max_attempts: When None, that of the spec or the one that its kind declares, or 3.
         max_restarts: Stops an endless task after so many.
         interceptors: Entered around each attempt; those of an app apply only if given here.
         fields: Attributes of the attempts, as for `run_handler`.
