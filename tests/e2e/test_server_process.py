@@ -260,3 +260,12 @@ async def test_log_is_text_on_a_terminal() -> None:
     await process.communicate()
     os.close(screen)
     assert b" WARNING environment variable CRONOQ_LOG_LEVEL has no effect" in shown
+
+
+async def test_it_stops_cleanly_without_standard_input() -> None:
+    """If the event loop had taken descriptor 0, libuv would abort when it closes."""
+    wrapper = ("sh", "-c", 'exec "$@" <&-', "sh")
+    async with spawned_server(*ANY_PORTS, wrapper=wrapper) as (process, _):
+        process.terminate()
+        await process.communicate()
+    assert process.returncode == 0

@@ -14,6 +14,7 @@ The server itself is imported only when it is to run, so that `--version` answer
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import gc
 import io
@@ -181,9 +182,18 @@ def _store(store: StoreConfig, text: str, flag: str = "--store") -> StoreConfig:
     return dataclasses.replace(store, **named)  # type: ignore[arg-type]
 
 
+def _fill_standard_descriptors() -> None:
+    """Opens the null device for closed standard streams: libuv aborts if it gets their numbers."""
+    with contextlib.suppress(FileNotFoundError, PermissionError):  # a sandbox may lack the device
+        while (descriptor := os.open(os.devnull, os.O_RDWR)) in range(3):
+            os.set_inheritable(descriptor, True)
+        os.close(descriptor)
+
+
 def _serve(
     config: Config, reread: Callable[[], Config], overrides: list[str], *, test_clock: bool
 ) -> int:
+    _fill_standard_descriptors()
     fit_address_space()
     reuse_large_buffers()
     if (path := localized(config).store.path) is not None:
