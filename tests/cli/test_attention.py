@@ -186,14 +186,15 @@ async def test_no_match_needs_no_confirmation(terminal: Terminal, line: str) -> 
     [("skip", "come due"), ("queue_on_success", "end as skipped"), ("queue", ""), ("allow", "")],
 )
 async def test_a_backfill_warns_of_skips(terminal: Terminal, overlap: str, warning: str) -> None:
-    """Also in a dry run, but not if it creates nothing."""
+    """Also in a dry run. If it creates nothing, it warns only of a stopped schedule."""
     await terminal.type("schedules", "put", "s", "0 0 29 2 *", "pay", "--overlap", overlap)
     await terminal.type("cancel", (await terminal.ask("schedules", "trigger", "s"))["task_id"])
     words = ("schedules", "backfill", "s", "2020-01-01", "2021-01-01")
     for options in ["--dry-run"], []:
         assert await terminal.ask(*words, *options) == {"created": 1}
         assert warning in terminal.errors if warning else not terminal.errors
-    assert (await terminal.ask(*words), terminal.errors) == ({"created": 0}, "")
+    assert await terminal.ask(*words) == {"created": 0}
+    assert "redrive" in terminal.errors if overlap == "queue_on_success" else not terminal.errors
 
 
 async def test_lost_workers_name_a_leader_that_records_none(

@@ -302,7 +302,7 @@ class OperatorCalls:
             raise validators.invalid("to_unix_ns", "must not be before from_unix_ns")
         if end > self._engine.wall():
             raise validators.invalid("to_unix_ns", "must not be in the future")
-        warnings = backfill_warnings(await self._stored(request))
+        stored = await self._stored(request)
         facts = {"schedule": name, "from_unix_ns": start, "to_unix_ns": end}
         with audit.change(
             caller(), Operation.BACKFILL_SCHEDULE, is_audited=not request.dry_run, **facts
@@ -315,7 +315,7 @@ class OperatorCalls:
         return admin_pb2.BackfillRecurringResponse(
             created=done.created,
             next_unix_ns=done.next_at,
-            warnings=warnings if done.created else (),
+            warnings=backfill_warnings(stored, done.created),
         )
 
     async def preview_schedule(

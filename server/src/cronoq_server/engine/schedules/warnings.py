@@ -36,14 +36,20 @@ def schedule_warnings(stored: StoredSchedule) -> list[str]:
     return found
 
 
-def backfill_warnings(stored: StoredSchedule) -> list[str]:
+def backfill_warnings(stored: StoredSchedule, created: int) -> list[str]:
     """Returns a note if a backfill's occurrences are skipped, or cause others to be."""
     if stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and stored.chain_broken:
+        if not created:
+            return [
+                "`queue_on_success` has stopped this schedule, and a backfill does not repeat "
+                "occurrences that ended as skipped; put the schedule again, and redrive them"
+            ]
         return [
             "`queue_on_success` has stopped this schedule, so backfilled occurrences end as "
             "skipped and run only if redriven; put the schedule again before a backfill"
         ]
-    if stored.spec.overlap == Overlap.SKIP and stored.next_at is not None and not stored.paused:
+    is_active = stored.next_at is not None and not stored.paused
+    if created and stored.spec.overlap == Overlap.SKIP and is_active:
         return [
             "overlap is `skip`, so occurrences that come due before the backfilled ones have "
             "ended are skipped; backfill those afterwards, or set overlap to `queue`"
