@@ -99,3 +99,14 @@ async def test_the_others_that_failed_like_a_retry_can_run_now(visit):
         await dialog.get_by_role("button", name="Reschedule 1 task").click()
         await expect(dialog).to_contain_text("1 of 2 tasks rescheduled")
         assert [task.status.name async for task in client.list()] == ["FAILED", "READY", "READY"]
+
+
+async def test_a_cancelled_task_is_not_said_to_have_failed(visit):
+    """Its link leads to the tasks that ended for the same reason."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit("mail")
+        await client.cancel(task.id)
+    await tab.open_task(task.id)
+    await tab.page.get_by_role("link", name="Others that ended like this").click()
+    await expect(tab.page.get_by_label("Select task")).to_have_count(1)

@@ -105,9 +105,10 @@ function Failure({ task, signature, attempts }) {
   // A retry whose backoff is over is ready, and can stay so for long behind a limit.
   const alike = ["ready", "retrying"].includes(task.status) ? ["ready", "retrying"] : [task.status];
   const status = [...new Set([...FAILURES, ...alike])];
+  const hasFailed = !["cancelled", "skipped"].includes(task.status);
   return html`<section class="card" aria-label="Error">
-    <div class="head"><h2>${["cancelled", "skipped"].includes(task.status) ? "Why it ended" : "Error"}</h2>
-      ${signature && html`<a href=${to.tasks({ kind: task.kind, signature, status })}>Others that failed like this</a>`}
+    <div class="head"><h2>${hasFailed ? "Error" : "Why it ended"}</h2>
+      ${signature && html`<a href=${to.tasks({ kind: task.kind, signature, status })}>Others that ${hasFailed ? "failed" : "ended"} like this</a>`}
       <${Copy} text=${text} label="Copy error"/></div>
     <${Traceback} text=${text}/>
     <${FailureInfo} failure=${task.failure}/>
