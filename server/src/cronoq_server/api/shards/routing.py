@@ -279,8 +279,9 @@ async def scrub(
                 part = await _scrub_remote(shards, shard, method, request)
         except Refused as refused:
             part = admin_pb2.ScrubResponse(left=[refused.refusal.message])
-        left += (f"shard {shard.name}: {line}" for line in part.left)
-        also += (f"shard {shard.name}: {line}" for line in part.also_removed)
+        prefix = f"shard {shard.name}: "  # a remote shard's answer may have it already
+        left += (prefix + line.removeprefix(prefix) for line in part.left)
+        also += (prefix + line.removeprefix(prefix) for line in part.also_removed)
     return admin_pb2.ScrubResponse(
         left=left, also_removed=also, unavailable_shards=missing_shards()
     )
