@@ -1256,3 +1256,18 @@ def test_a_handler_whose_lease_expired_stays_hung_when_its_worker_reconnects() -
     assert hung() == [1]
     world.beat(world.resume(session, lease), lease)
     assert hung() == [1]
+
+
+def test_a_cancelled_webhook_request_is_not_hung_before_its_timeout() -> None:
+    """Its handler cannot learn of the cancel, and the request ends by itself."""
+    world = World(webhook_timeouts=(("default", 2 * TTL),))
+    session = world.join()
+    task = world.add(spec())
+    lease = world.lease(session).lease
+    world.cancel(task)
+    hung = []
+    for _ in range(6):
+        world.advance(TTL // 2)
+        world.beat(session, lease)
+        hung += [one.hung for one in world.ask(ListWorkers(world.call()))]
+    assert hung == [0, 0, 0, 0, 0, 1]

@@ -311,6 +311,8 @@ def _hung_handlers(state: State, session: Session, lease_now: int) -> int:
     if not session.stuck or _is_unresponsive(state, session, lease_now):
         return 0
     ttl = state.capacity.pools[session.pool].leases.length
+    # A webhook's handler is not told of an abort, so it has until its request times out.
+    ttl += dict(state.settings.webhook_timeouts).get(session.pool, 0)
     return sum(
         # A worker that let a lease expire may have read the abort only when it answered again.
         lease_now - (session.named_at.get(lease, lease_now) if held is None else held.since) >= ttl
