@@ -20,12 +20,14 @@ from cronoq_server.engine import events
 from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     SECOND,
+    BulkAction,
     EntryState,
     FailureInfo,
     PoolSettings,
     ResourceSettings,
     RetryPolicy,
     Status,
+    TaskFilter,
     TaskSpec,
 )
 from cronoq_server.engine.mutations import (
@@ -259,6 +261,58 @@ def test_a_forced_cancel_keeps_the_failure_that_a_task_compensates_for(offline: 
     assert world.release_sequence()
     assert world.drain() == [later]
     assert world.is_clean()
+
+
+def _tree_with_a_compensation(world: Trees, key: str, **fields: Any) -> tuple[int, int]:
+    """Adds a root, and two levels below it a leaf that has registered one; returns both."""
+    root = world.add(spec("tree", key=key, **fields))
+    (middle,) = world.waits(root, subtask("middle"), sleep())
+    leaf = world.starts(middle, "leaf")
+    world.registers(leaf)
+    world.waits(leaf, sleep())
+    return root, leaf
+
+
+def test_force_skips_only_the_compensations_of_selected_trees(offline: Offline) -> None:
+    """Those include a tree that an earlier run began, but none that a server cancelled."""
+    world = Trees(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    root, online = _tree_with_a_compensation(world, "online")
+    world.cancel(root)
+    undo = world.compensation()
+    world.waits(undo, sleep())
+    _, other = _tree_with_a_compensation(world, "other")
+    _, begun = _tree_with_a_compensation(world, "begun")
+    _, below_ended = _tree_with_a_compensation(world, "live")
+    world.cancel(world.ledger.rows[below_ended].spec.starter)
+    world.waits(world.compensation(), sleep())
+    offline.save(world)
+    assert offline.run("cancel", "--key", "none", "--force") == "cancelled: 0\n"
+    assert "left: 2," in offline.run("cancel", "--key", "other", "--key", "begun")
+    assert cancelling.SERVES in offline.run("cancel", "--kind", "undo", "--force")
+    offline.run("cancel", "--key", "online", "--key", "begun", "--key", "live", "--force")
+    offline.reopen(world)
+    assert {world.status(each) for each in (begun, below_ended)} == {Status.CANCELLED}
+    assert max(world.status(each) for each in (online, undo, other)) < FIRST_TERMINAL
+
+
+@pytest.mark.parametrize("forced", ["offline", "online"])
+def test_a_tag_reaches_below_a_cancelled_task(offline: Offline, forced: str) -> None:
+    """Subtasks inherit no tags. One cancel runs offline, and the other on a server."""
+    world = Trees(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    tags = (("customer", "7"),)
+    root, leaf = _tree_with_a_compensation(world, "order", tags=tags)
+    if forced == "offline":
+        world.cancel(root)
+    offline.save(world)
+    offline.run("cancel", "--tag", "customer=7", *(["--force"] if forced == "offline" else []))
+    offline.reopen(world)
+    if forced == "online":
+        world.ask(
+            events.Bulk(world.call(), TaskFilter(tags=tags), BulkAction.CANCEL, 9, force=True)
+        )
+    assert world.status(leaf) == Status.CANCELLED
 
 
 def test_a_deletion_warns_if_it_releases_a_sequence(offline: Offline) -> None:

@@ -596,6 +596,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
         permits: Digest of the name of each semaphore, and what each handler holds of it.
         released: Like `leases`, of the handlers that keep permits although nothing waits for them.
         is_deleted: Whether the task was deleted, so that nothing its handlers report is stored.
+        is_cancelled_offline: Whether `cronoq-server cancel` ended the task; a leader may drop this.
     """
 
     id: int
@@ -614,6 +615,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
     permits: tuple[tuple[bytes, int], ...] = ()
     released: tuple[tuple[int, bytes], ...] = ()
     is_deleted: bool = False
+    is_cancelled_offline: bool = False
 
 
 class StoredFence(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):

@@ -49,6 +49,7 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.steps.compensation import end_message
 from cronoq_server.engine.steps.journal import kind_of, size_of
+from cronoq_server.engine.trees.branches import is_by_owner
 from cronoq_server.rescue.backlog import Backlog
 from cronoq_server.rescue.trees import UnquietTrees, stored_position
 from cronoq_server.stores.base import ChangeStore, FinishedQuery
@@ -59,6 +60,7 @@ KEEP_FAILURE: Final = "some tasks were compensating for a failure, and end with 
 
 RUNNING: Final = "they may still be running"
 COMPENSATES: Final = "they have compensations to run, or are part of one; --force skips those"
+SERVES: Final = "they compensate for a task that is not cancelled; select that too"
 REDRIVEN: Final = "a redriven task depends on them or is their subtask; cancel that first"
 
 _STARTERS_AT_ONCE: Final = 100
@@ -88,6 +90,7 @@ class Cancelling:
         self._trees = UnquietTrees()
         self._awaited: set[TaskRef] = set()
         self._ended_starters: set[int] = set()
+        self._selected: set[int] = set()  # ended starters whose trees the filter covers
         self._compensating: set[int] = set()  # starters that are part of a compensation
         self._outcomes: defaultdict[int, set[int]] = defaultdict(set)  # subtasks, by starter
         self._ends: dict[int, StatusChanged] = {}  # of those subtasks
@@ -125,11 +128,21 @@ class Cancelling:
 
     async def _find_ended_starters(self, tasks: Sequence[StoredTask]) -> None:
         """Finds those that an interrupted run has cancelled before it reached their subtasks."""
-        unknown = sorted({task.spec.starter for task in tasks} - self._ended_starters - {0})
+        starters = {each for task in tasks for each in self._starters_of(task)}
+        unknown = sorted(starters - self._ended_starters - {0})
         for start in range(0, len(unknown), _STARTERS_AT_ONCE):
             query = FinishedQuery(ids=tuple(unknown[start : start + _STARTERS_AT_ONCE]))
             page = await self._backlog.store.find_finished(query)
             self._ended_starters.update(ended.task_id for ended in page.tasks)
+            self._selected.update(
+                ended.task_id
+                for ended in page.tasks
+                if (is_by_owner(self._wanted) or self._trees.is_cancelled_offline(ended.task_id))
+                and passes(ended.spec, Status.CANCELLED, self._wanted)
+            )
+
+    def _starters_of(self, task: StoredTask) -> tuple[int, ...]:
+        return task.spec.starter, *self._trees.starters_above(task.spec.starter)
 
     def _visit(self, task: StoredTask) -> None:
         spec, change = task.spec, task.change
@@ -140,17 +153,25 @@ class Cancelling:
         if serves and is_starter:
             self._compensating.add(task.task_id)
         status, message = (Status.READY, "") if change is None else (change.status, change.message)
-        if not (is_orphan or passes(spec, status, self._wanted, message)):
-            return
+        is_selected = passes(spec, status, self._wanted, message) or (
+            is_orphan and not self._selected.isdisjoint(self._starters_of(task))
+        )
         compensates = journal is not None and (journal.compensations or journal.ending is not None)
+        # Any leader would cancel an orphan too, but would let its compensations run.
+        if not is_selected and (not is_orphan or compensates or serves):
+            return
         if status == Status.RUNNING:
             self._backlog.left[RUNNING] += 1
-        elif (compensates and not self._force) or (serves and not (is_orphan and self._force)):
+        elif (compensates or serves) and not self._force:
             self._backlog.left[COMPENSATES] += 1
+        elif serves and not is_orphan:
+            self._backlog.left[SERVES] += 1
         elif task.task_id in self._awaited or (spec.key and spec.key in self._awaited):
             self._backlog.left[REDRIVEN] += 1
         else:
             end = self._cancel(task)
+            if is_selected and self._trees.is_busy(task.task_id):
+                self._selected.add(task.task_id)
             if is_starter:
                 self._ended_starters.add(task.task_id)
             if spec.starter and spec.starter not in self._ended_starters:

@@ -15,6 +15,7 @@ from cronoq_server.engine.filters import SCHEDULE_TAG, is_compensation
 from cronoq_server.engine.model import Status
 from cronoq_server.engine.mutations import RecoveredChunk, StoredBranch, StoredTask
 from cronoq_server.engine.sequences.options import name_digest, sequence_of
+from cronoq_server.engine.trees.branches import owner_digests
 
 
 class UnquietTrees:
@@ -58,6 +59,15 @@ class UnquietTrees:
             task_id = row.starter
             yield task_id
 
+    def is_busy(self, task_id: int) -> bool:
+        """Whether a task has work below it that may take time."""
+        return task_id in self._busy
+
+    def is_cancelled_offline(self, task_id: int) -> bool:
+        """Whether an earlier run ended this task while it had such work below it."""
+        row = self._rows.get(task_id)
+        return row is not None and row.is_cancelled_offline
+
     def branch(self, task: StoredTask, held_at: int | None) -> StoredBranch | None:
         """The row for a task that is cancelled now; `held_at` is the position of its hold."""
         if task.task_id not in self._busy:
@@ -68,7 +78,14 @@ class UnquietTrees:
             row = replace(row, sequence=name_digest(*sequence_of(spec)), position=position)
         schedule = dict(spec.tags).get(SCHEDULE_TAG)
         digest = name_digest(schedule) if schedule else b""
-        return replace(row, is_undoing=False, blocks_followers=True, schedule=digest)
+        return replace(
+            row,
+            is_undoing=False,
+            blocks_followers=True,
+            schedule=digest,
+            owner=owner_digests(spec),
+            is_cancelled_offline=True,
+        )
 
 
 def stored_position(task: StoredTask, held_at: int | None) -> int | None:

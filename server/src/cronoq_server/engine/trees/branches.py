@@ -102,13 +102,18 @@ def owner_digests(spec: TaskSpec) -> tuple[bytes, ...]:
     return name_digest(spec.tenant), *(name_digest(*pair) for pair in spec.tags)
 
 
+def is_by_owner(wanted: TaskFilter) -> bool:
+    """Whether a filter selects by tenant or tags, and otherwise at most by pools."""
+    by_owner = TaskFilter(pools=wanted.pools, tenants=wanted.tenants, tags=wanted.tags)
+    return wanted == by_owner and bool(wanted.tenants or wanted.tags)
+
+
 def owned_work(state: State, wanted: TaskFilter, last_id: int | None) -> list[Task]:
     """The nearest live tasks below the ended ones that a filter selects by tenant and tags alone.
 
     Subtasks inherit no tags, so the filter itself would miss them. `last_id` bounds the ended ones.
     """
-    by_owner = TaskFilter(pools=wanted.pools, tenants=wanted.tenants, tags=wanted.tags)
-    if wanted != by_owner or not (wanted.tenants or wanted.tags):
+    if not is_by_owner(wanted):
         return []
     tags = {name_digest(*pair) for pair in wanted.tags}
     tenants = {name_digest(tenant) for tenant in wanted.tenants}
