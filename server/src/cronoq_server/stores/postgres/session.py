@@ -32,6 +32,7 @@ from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unava
 from cronoq_server.stores.postgres import proxies
 from cronoq_server.stores.postgres.hosts import Instance, Reached, Route, route_to
 from cronoq_server.stores.postgres.login import log_in
+from cronoq_server.stores.postgres.streaming import StreamingConnection
 from cronoq_server.stores.postgres.url import Target, parse_url
 
 T = TypeVar("T")
@@ -272,6 +273,7 @@ async def _attempt(settings: PostgresSettings, target: Target, name: str, dsn: s
         dsn,
         timeout=target.connect_timeout_s or silent,
         server_settings={"application_name": name},
+        connection_class=StreamingConnection,
     )
     async with prepared(connection):
         _set_keepalives(connection, silent, target)
