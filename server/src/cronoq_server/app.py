@@ -563,10 +563,10 @@ def run(
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     try:
-        import uvloop
-    except ImportError:  # not made for every platform
+        from cronoq_server.runtime.event_loop import EventLoop
+    except ImportError:  # uvloop is not made for every platform
         return asyncio.new_event_loop()
-    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
+    loop: asyncio.AbstractEventLoop = EventLoop()
     return loop
 
 
