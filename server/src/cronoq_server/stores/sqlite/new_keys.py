@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cronoq_server.stores.sqlite.sql import IDS, id_list
+from cronoq_server.stores.sqlite.sql import IDS, InsertingConnection, id_list
 
 BATCH_MIN = 64
 """Fewer keys go straight into the index, so that a store under light load needs no memory here."""
@@ -202,7 +202,7 @@ class NewKeys:
                 return
 
 
-class Connection(sqlite3.Connection):
+class Connection(InsertingConnection):
     """A connection that keeps its index of new keys from one lookup to the next."""
 
     new_keys: NewKeys

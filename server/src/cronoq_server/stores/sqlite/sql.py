@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import chain
+from operator import length_hint
 from typing import Any
 
 import msgspec
@@ -14,6 +15,9 @@ from cronoq_server.stores.groups import BLOCK_MASK, Group, spans
 
 ROWS_MAX = 1024
 """Rows written by one statement."""
+
+BOUND_BYTES_MAX = 8 << 20
+"""Bytes of parameters that inserts before the last one may keep."""
 
 IDS = "(SELECT value FROM json_each(?))"
 """A list of numbers, given as one JSON text."""
@@ -72,6 +76,27 @@ def groups(db: sqlite3.Connection, numbers: Iterable[int]) -> list[Group]:
     return [Group(*row) for row in rows]
 
 
+class InsertingConnection(sqlite3.Connection):
+    """A connection that bounds the memory of its prepared inserts.
+
+    `sqlite3` leaves a copy of its last parameters in each cached statement.
+    """
+
+    @cached_property
+    def _bound_bytes(self) -> dict[str, int]:
+        return {}
+
+    def make_room(self, statement: str, parameters: Sequence[Any]) -> None:
+        """Notes an insert, and frees the parameters of others by running them with only padding."""
+        bound = self._bound_bytes
+        bound.pop(statement, None)
+        while sum(bound.values()) > BOUND_BYTES_MAX:
+            largest = max(bound, key=bound.__getitem__)
+            self.execute(largest, [""] * largest.count("?"))
+            del bound[largest]
+        bound[statement] = sum(map(length_hint, parameters))
+
+
 def insert(db: sqlite3.Connection, into: str, rows: Sequence[tuple[Any, ...]]) -> None:
     """Inserts rows with `into`, which selects from them as `column1` and so on."""
     if rows:
@@ -90,7 +115,10 @@ def insert_values(
         part = values[start : start + ROWS_MAX * width]
         size = _size(len(part) // width)
         part += [""] * (size * width - len(part))
-        db.execute(_statement(into, width, size), (*shared, *part))
+        statement, parameters = _statement(into, width, size), (*shared, *part)
+        if isinstance(db, InsertingConnection):
+            db.make_room(statement, parameters)
+        db.execute(statement, parameters)
 
 
 @lru_cache(maxsize=256)
