@@ -250,7 +250,11 @@ class Server:
         config = self._config
         place = "" if config.server.shard is None else f", shard {config.server.shard}"
         return About(
-            __version__, f"{config.store.kind}{place}", str(self.address), self._shown_shards
+            __version__,
+            f"{config.store.kind}{place}",
+            str(self.address),
+            self._shown_shards,
+            lambda: bool(self._config.outboxes),
         )
 
     def _shown_shards(self, pools: frozenset[str] | None) -> list[Shown]:

@@ -73,12 +73,14 @@ class About(msgspec.Struct, frozen=True):
         store: Its kind of store.
         grpc_addr: Where it serves gRPC.
         shards: The shards that a caller may know of; by pools (None = all).
+        has_outboxes: Whether any outbox is configured.
     """
 
     version: str
     store: str
     grpc_addr: str
     shards: Callable[[frozenset[str] | None], list[Shown]]
+    has_outboxes: Callable[[], bool]
 
 
 class _Who(msgspec.Struct, frozen=True):
@@ -99,6 +101,7 @@ class _Server(msgspec.Struct, frozen=True):
     commit_p99_s: float
     who: _Who
     shards: list[Shown]
+    has_outboxes: bool
     leading_since_unix_ns: str
 
 
@@ -181,6 +184,7 @@ def routes(history: History, about: About, authenticator: Authenticator) -> Sequ
                 version=about.version,
                 store=about.store,
                 grpc_addr=about.grpc_addr,
+                has_outboxes=about.has_outboxes(),
                 epoch=last.epoch if last is not None else 0,
                 commit_p50_s=last.commit_p50_s if last is not None else 0.0,
                 commit_p99_s=last.commit_p99_s if last is not None else 0.0,

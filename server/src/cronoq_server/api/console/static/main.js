@@ -128,7 +128,7 @@ function Console({ server, onLeave }) {
       </div>
     </header>
     <main id="content" tabindex="-1"><${Allowed.Provider} value=${pages.map((one) => one.path)}><${Who.Provider} value=${server.who}>
-      <${current.page} key=${at.parts.join("/")} who=${server.who} shards=${server.shards} parts=${at.parts} values=${at.values}/><//><//></main>`;
+      <${current.page} key=${at.parts.join("/")} who=${server.who} shards=${server.shards} hasOutboxes=${server.has_outboxes} parts=${at.parts} values=${at.values}/><//><//></main>`;
 }
 
 // "g" and a letter goes to a page, "/" to the first field. It listens before the first paint.

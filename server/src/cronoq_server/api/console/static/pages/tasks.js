@@ -1,7 +1,7 @@
 // Searching for tasks. The filter lives in the address, so that it can be sent to somebody else.
 import { useLayoutEffect, useState } from "../lib/preact.js";
 import { html } from "../markup.js";
-import { call } from "../api.js";
+import { call, query } from "../api.js";
 import { Bulk } from "../bulk.js";
 import { forInput, fromInput, instant, isTime, nanos, typed, words } from "../format.js";
 import { usePoll, useTasks, useTitle } from "../hooks.js";
@@ -37,7 +37,14 @@ function described(field, values) {
   return `${{ signature: "error", starter: "subtask of" }[field] ?? field}: ${(field === "status" ? values.map(words) : values).join(", ")}`;
 }
 
-export function Tasks({ who, shards, values }) {
+// No listing has the rows of an outbox, but a lookup by key gives them with id 0.
+function OutboxRow({ name }) {
+  const [task, error] = usePoll(`/v1/task-by-key${query({ key: name })}`, 10_000);
+  return !error && task?.id === "0" && html`<p class="note warn">
+    The task with the key <span class="name">${name}</span> still waits in ${task.waiting_for[0]}, so it is not listed yet.</p>`;
+}
+
+export function Tasks({ who, shards, hasOutboxes, values }) {
   const given = Object.fromEntries(FIELDS.map((field) => [field, values.getAll(field).filter(Boolean)]));
   const after = values.get("after");
   const [listing, filter] = requests(given);
@@ -46,6 +53,7 @@ export function Tasks({ who, shards, values }) {
   const again = () => { listAgain(); countAgain(); };
   const selection = useSelection(to.tasks({ ...given, after }), livePage);
   const { page } = selection;
+  const unlistedKeys = [...new Set([...given.text, ...given.key])].filter((key) => page?.tasks.every((task) => task.key !== key));
   const active = FIELDS.filter((field) => given[field].length).map((field) => [field, described(field, given[field])]);
   const chips = active.filter(([field]) => field !== "status" || !tabOf(given.status));
   // Bulk changes wait until the filter in effect is the one on the screen. They cannot filter by starter.
@@ -66,6 +74,7 @@ export function Tasks({ who, shards, values }) {
       <a class="badge tag" href=${to.tasks({ ...given, [field]: [] })} aria-label=${`Remove filter ${text}`}><span class="name">${text}</span> ×</a>`)}<a href="#/tasks">Clear</a></p>`}
     <${Trouble} error=${error}/>
     <${Missing} shards=${page?.unavailable_shards}/>
+    ${hasOutboxes && unlistedKeys.map((key) => html`<${OutboxRow} key=${key} name=${key}/>`)}
     ${!page?.searching && page?.pages >= LONG_SEARCH_PAGES && html`<p class="dim">
       This long search is seldom repeated. It last ran at <${Time} ns=${nanos(page.at)}/>. <button onClick=${again}>Search again</button></p>`}
     ${!(error && !page?.tasks.length) && html`<section class="card">

@@ -1,0 +1,18 @@
+"""What the console says of rows that are not tasks yet."""
+
+from playwright.async_api import expect
+
+from tests.console.conftest import Visit, browser, browser_path  # noqa: F401 (fixtures)
+from tests.outbox.rig import POOLS, relaying
+
+
+async def test_a_search_for_a_key_names_its_outbox(shop, hold, browser):  # noqa: F811
+    """Also beside a task whose key only contains it."""
+    hold(0)
+    for key in "order-10", "order-1", "order-2":
+        await shop.submit(pool="small", key=key)
+    async with relaying(POOLS + shop.outbox()) as (edge, _), await browser.new_page() as page:
+        await shop.drained(left=2)
+        for field, key in ("text", "order-1"), ("key", "order-2"):
+            await Visit(page, edge).go(f"tasks?{field}={key}", "Tasks")
+            await expect(page.locator("main")).to_contain_text(f"{key} still waits in outbox shop")
