@@ -31,6 +31,9 @@ pub(crate) enum Gap {
     First,
     /// A variant that refuses the probe has first made all the errors that it makes without it.
     Last,
+    /// The last resort: an adjacently tagged enum is buffered if its tag comes after its content,
+    /// and may then refuse what it reads in the sender's order.
+    InPlace,
 }
 
 /// `MessagePack` with a gap for one value.
@@ -97,9 +100,10 @@ impl Excerpt {
             Value::Map(pairs) => {
                 let kept = kept(pairs.len(), cut.shortens_map(pairs));
                 write_map_len(&mut self.packed, kept.len().try_into().ok()?).ok()?;
+                let moved = next.filter(|_| self.order != Gap::InPlace);
                 let (first, last) =
-                    if self.order == Gap::First { (next, None) } else { (None, next) };
-                let others = kept.filter(|index| Some(*index) != next);
+                    if self.order == Gap::First { (moved, None) } else { (None, moved) };
+                let others = kept.filter(|index| Some(*index) != moved);
                 for index in first.into_iter().chain(others).chain(last) {
                     write_value(&mut self.packed, &pairs[index].0).ok()?;
                     self.write(&pairs[index].1, inner(index), cut)?;

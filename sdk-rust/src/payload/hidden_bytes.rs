@@ -96,7 +96,11 @@ fn read_value(value: &Value, marks: Marks<'_>, read: &mut ReadTyped<'_>) -> Resu
 impl Trials<'_, '_> {
     /// Tries each place with the first of the cuts that the type reads as it reads the whole.
     fn fields(&mut self, places: &[Place<'_>], cuts: &[Cut]) -> Vec<Field> {
-        let field = |place| cuts.iter().find_map(|cut| self.field_at(place, *cut));
+        let field = |place| {
+            cuts.iter()
+                .find_map(|cut| self.field_at(place, *cut, Gap::Last))
+                .or_else(|| self.field_at(place, Cut::Nothing, Gap::InPlace))
+        };
         let fields: Vec<_> =
             places.iter().map(field).map(|it| it.unwrap_or(Field::Unknown)).collect();
         if cuts.len() == 1 || self.detours == 0 || self.whole_agrees(places, &fields) {
@@ -120,8 +124,8 @@ impl Trials<'_, '_> {
     }
 
     /// Returns `None` if this cut cannot tell. Common fields are decided by the fewest trials.
-    fn field_at(&mut self, place: &Place<'_>, cut: Cut) -> Option<Field> {
-        let excerpt = self.excerpt(place, cut, Gap::Last)?;
+    fn field_at(&mut self, place: &Place<'_>, cut: Cut, gap: Gap) -> Option<Field> {
+        let excerpt = self.excerpt(place, cut, gap)?;
         let binary = self.answer(&excerpt, &place.binary_probe());
         let usual = match (binary.is_read, binary.errors.as_slice()) {
             (false, [only]) if only.cause == Cause::Binary && !excerpt.may_shift_tuple => {

@@ -375,3 +375,16 @@ fn text_beside_bytes_keeps_its_letters() {
     // These counts are those of another payload.
     assert_reads_as("base64;strings=1+1", &json!(["AP8="]), &[bytes()]);
 }
+
+/// With its tag first, such an enum is not buffered, even if the tag looks like base64.
+#[test]
+fn an_adjacently_tagged_enum_reads_plain_bytes() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(tag = "op", content = "with")]
+    enum Edit {
+        Mark { png: Vec<u8> },
+    }
+    let sent = json!([{"op": "Mark", "with": {"png": "AP8="}}, "x"]);
+    let text: Either<u32, String> = Second("x".into());
+    assert_reads(&sent, &(Edit::Mark { png: vec![0, 255] }, text));
+}

@@ -50,7 +50,11 @@ pub(crate) fn check(reading: &Reading<'_>, read: &mut ReadTyped<'_>) -> Result<(
     for place in &places {
         let is_number = place.value.is_number();
         let is_lost = if is_number { loses_number } else { is_plain_bytes };
-        match cuts_for(payload, &places).iter().find_map(|cut| is_lost(&mut trials, place, *cut)) {
+        let gap = if is_number { Gap::Last } else { Gap::First };
+        let found = cuts_for(payload, &places)
+            .iter()
+            .find_map(|cut| is_lost(&mut trials, place, *cut, gap));
+        match found.or_else(|| is_lost(&mut trials, place, Cut::Nothing, Gap::InPlace)) {
             Some(false) => {}
             Some(true) if is_number => reading.report(place.name, Doubt::ChangedNumber)?,
             Some(true) => reading.report(place.name, Doubt::RefusedBytes)?,
@@ -76,8 +80,13 @@ fn has_unfit_number(reading: &Reading<'_>) -> bool {
 
 /// A rounded integer is lost unless its field is a float or ignored. NaN is lost in a JSON `Value`,
 /// which takes other types, unlike a float, and refuses binary, unlike an `rmpv::Value`.
-fn loses_number(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> Option<bool> {
-    let excerpt = trials.excerpt(place, cut, Gap::Last)?;
+fn loses_number(
+    trials: &mut Trials<'_, '_>,
+    place: &Place<'_>,
+    cut: Cut,
+    gap: Gap,
+) -> Option<bool> {
+    let excerpt = trials.excerpt(place, cut, gap)?;
     let usual = trials.usual_detours(&excerpt, place, cut)?;
     let mut takes = |probe| trials.answer(&excerpt, &probe).detours() == Some(usual);
     // An earlier variant may take one of the two.
@@ -90,8 +99,13 @@ fn loses_number(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> Opt
 }
 
 /// A `Vec<u8>` refuses a list for an item that is no byte, and also binary, unlike `serde_bytes`.
-fn is_plain_bytes(trials: &mut Trials<'_, '_>, place: &Place<'_>, cut: Cut) -> Option<bool> {
-    let excerpt = trials.excerpt(place, cut, Gap::First)?;
+fn is_plain_bytes(
+    trials: &mut Trials<'_, '_>,
+    place: &Place<'_>,
+    cut: Cut,
+    gap: Gap,
+) -> Option<bool> {
+    let excerpt = trials.excerpt(place, cut, gap)?;
     let list = trials.answer(&excerpt, &Value::Array(vec![NOT_A_BYTE.into()])).errors;
     let own = trials.answer(&excerpt, place.value);
     let has_cut_tuple = cut == Cut::Most && own.errors.iter().any(|it| it.cause == Cause::Length);
