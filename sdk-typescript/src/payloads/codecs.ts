@@ -232,9 +232,29 @@ export function encodeOutput(codec: Codec, value: unknown): Encoded {
     // One bad report would take the whole message with it.
     throw new PayloadError("its content type is not ASCII");
   }
-  // It is sent later, maybe twice; by then the handler may have reused its buffer.
-  const isBorrowed = payload === value || payload.buffer === value;
-  return isBorrowed ? { payload: Buffer.from(payload), contentType } : encoded;
+  // It is sent later, maybe twice; by then the handler or its codec may have reused the buffer.
+  if (payload === value || payload.buffer === value) {
+    return { payload: Buffer.from(payload), contentType };
+  }
+  return isBuiltIn(codec, "encode") ? encoded : { payload: copyOf(payload), contentType };
+}
+
+/** Copies bytes that are part of a message, since a transfer of their buffer would empty all of it. */
+export function unshared(bytes: Uint8Array): Uint8Array {
+  return bytes.length === bytes.buffer.byteLength ? bytes : copyOf(bytes);
+}
+
+/** Keeps the class, and stays out of the pool of `Buffer`. */
+function copyOf(bytes: Uint8Array): Uint8Array {
+  const copy = new Uint8Array(bytes);
+  return Buffer.isBuffer(bytes) ? Buffer.from(copy.buffer) : copy;
+}
+
+function isBuiltIn(codec: Codec, method: keyof Codec): boolean {
+  return (
+    codec[method] === JsonCodec.prototype[method] ||
+    codec[method] === MsgpackCodec.prototype[method]
+  );
 }
 
 /** Decodes with a codec of the user's: whatever it throws is a PayloadError. */
@@ -245,7 +265,12 @@ export function decodeWith(
   wanted: Parser<unknown> | undefined,
 ): unknown {
   try {
-    return codec.decode(payload, contentType, wanted);
+    if (!isBuiltIn(codec, "decode")) {
+      // It may work in place, on bytes that are still to be sent or read again.
+      return codec.decode(copyOf(payload), contentType, wanted);
+    }
+    const mayReturnView = wanted === BYTES || contentType !== JSON_TYPE;
+    return codec.decode(mayReturnView ? unshared(payload) : payload, contentType, wanted);
   } catch (error) {
     if (error instanceof PayloadError) {
       throw error;

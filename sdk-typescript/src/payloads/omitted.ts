@@ -1,6 +1,13 @@
 /** Names unsent defaults in a content type, so that Go does not read them as zero. See docs/payloads.md. */
 
-import { type Codec, type Encoded, JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK } from "./codecs.js";
+import {
+  type Codec,
+  decodeWith,
+  type Encoded,
+  JSON_TYPE,
+  MSGPACK_TYPE,
+  TRANSFORM_MARK,
+} from "./codecs.js";
 import type { Path } from "./forms.js";
 
 // Leaves room for transforms in a content type, which has at most 256 characters.
@@ -31,7 +38,7 @@ export function withOmitted(encoded: Encoded, paths: readonly Path[], codec: Cod
 
 function reads(codec: Codec, { contentType, payload }: Encoded): boolean {
   try {
-    codec.decode(payload, contentType);
+    decodeWith(codec, payload, contentType, undefined);
     return true;
   } catch {
     return false;

@@ -12,6 +12,7 @@ import {
 import type { StepRecord } from "../gen/cronoq/v1/workers.js";
 import { needOfTaskSpec } from "../gen/needs.js";
 import {
+  BYTES_TYPE,
   type Codec,
   type Encoded,
   encodeOutput,
@@ -91,10 +92,10 @@ export async function compensate(
   return { value: undefined, position };
 }
 
-/** Bytes in MessagePack get the class of their record, which is `Buffer` when a server sends it. */
+/** Bytes get the class of their record, which is `Buffer` only if it comes straight from a server. */
 function withBuffer<T extends { content: Uint8Array; contentType: string }>(entry: T): T {
   const { buffer, byteOffset, length } = entry.content;
-  return entry.contentType.startsWith("application/msgpack")
+  return entry.contentType === BYTES_TYPE || entry.contentType.startsWith("application/msgpack")
     ? { ...entry, content: Buffer.from(buffer, byteOffset, length) }
     : entry;
 }

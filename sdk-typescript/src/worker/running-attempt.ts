@@ -1,7 +1,7 @@
 /** The state of one lease in this process: its message, its progress, its stop. */
 
 import { EntryKind, type JournalEntry } from "../gen/cronoq/v1/task.js";
-import type { Encoded } from "../payloads/codecs.js";
+import { type Encoded, JSON_TYPE, unshared } from "../payloads/codecs.js";
 import { isReplayable } from "../steps/entries.js";
 import type { GrantedLease } from "../transport/columns.js";
 import type { Progress } from "../views.js";
@@ -71,6 +71,9 @@ export class RunningAttempt {
   /** `ttlMs` is the session's, for leases that name none. */
   constructor(message: GrantedLease, arrivedAt: number, ttlMs: number) {
     this.message = message;
+    if (message.contentType !== JSON_TYPE) {
+      message.payload = unshared(message.payload); // The handler may get these very bytes.
+    }
     this.input = message;
     this.lease = message.lease;
     this.taskId = message.taskId;
