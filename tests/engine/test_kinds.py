@@ -431,6 +431,24 @@ def test_a_paused_kind_does_not_wait_for_a_resource():
     assert waiting() == {"db": 3, "host": 3, "host:a": 2}
 
 
+def test_a_task_with_two_values_waits_once_for_their_resource():
+    """That holds in a scope that shows only one of them, too. A paused task does not count."""
+    hosts = ResourceSettings("host", "semaphore", permits=1, per_value=True)
+    world = World(PoolSettings("default"), PoolSettings("mail"), resources=(hosts,))
+    world.join()
+    world.add(*[spec(resources=(("host:a", 1), ("host:b", 1)))] * 3)
+    world.add(spec(pool="mail", resources=(("host:b", 1),)))
+
+    def waiting(scope=None):
+        load = world.ask(events.GetLoad(world.call(), limit=2, scope=scope))
+        return {one.name: one.waiting for one in load.resources}
+
+    assert waiting() == {"host": 3, "host:a": 2, "host:b": 3}
+    assert waiting(frozenset({"mail"})) == {"host": 3, "host:b": 3}
+    pause(world)
+    assert waiting() == {"host": 1, "host:a": 0, "host:b": 1}
+
+
 def test_a_paused_kind_holds_no_slot_and_books_none():
     """Both come back with the resume."""
     world = World(PoolSettings("default", max=2))

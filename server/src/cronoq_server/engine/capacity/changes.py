@@ -114,7 +114,8 @@ def prefetched_beyond(state: State, names: Container[str]) -> list[Task]:
 
 def resource_view(state: State, name: str) -> ResourceView:
     """The present figures of a resource or of one of its values."""
-    return _view(state, name, _paused_waiters(state))
+    accounts = state.capacity.resources.all()
+    return _view(state, name, _paused_waiters(state), _repeated_waiters(state, accounts), accounts)
 
 
 def _rules_of(state: State, name: str) -> ResourceRules | None:
@@ -365,7 +366,8 @@ def resource_views(state: State, scope: Scope, text: str, limit: int) -> tuple[R
         limit, values, key=lambda one: (one.waiting - paused[one], one.name in resized, one.held)
     )
     shown = (*names, *(one.name for one in busiest))
-    return tuple(_view(state, name, paused, accounts) for name in shown)
+    repeated = _repeated_waiters(state, accounts)
+    return tuple(_view(state, name, paused, repeated, accounts) for name in shown)
 
 
 def _paused_waiters(state: State) -> Counter[Resource]:
@@ -379,15 +381,31 @@ def _paused_waiters(state: State) -> Counter[Resource]:
     return counts
 
 
+def _repeated_waiters(state: State, visible: Iterable[Resource]) -> Counter[str]:
+    """For each resource, how often the sum over its visible values counts a task again."""
+    counts: Counter[str] = Counter()
+    templates = {one: one.template for one in visible if one.template and one.waiting}
+    for pool in state.capacity.pools if templates else ():
+        paused = state.placement.paused_kinds(pool)
+        for demand in state.placement.demands(pool):
+            if demand.waiting and len(demand.private) > 1 and demand.kind not in paused:
+                names = [templates[one] for one in demand.private if one in templates]
+                for name in dict.fromkeys(names):
+                    counts[name] += (names.count(name) - 1) * demand.waiting
+    return counts
+
+
 def _view(
-    state: State, name: str, paused: Counter[Resource], visible: Iterable[Resource] | None = None
+    state: State,
+    name: str,
+    paused: Counter[Resource],
+    repeated: Counter[str],
+    visible: Iterable[Resource],
 ) -> ResourceView:
     """A resource with counters per value shows the sums of those that are visible."""
     rules = _rules_of(state, name)
     assert rules is not None
     account = state.capacity.resources.find(name)
-    if visible is None:
-        visible = state.capacity.resources.all()
     accounts = [account] if account else [one for one in visible if one.template == name]
     permits, rate, burst = _size(rules)
     return ResourceView(
@@ -398,7 +416,7 @@ def _view(
         burst=burst,
         held=sum(each.held for each in accounts),
         tokens=_tokens(state, account) if account is not None else 0,
-        waiting=sum(each.waiting - paused[each] for each in accounts),
+        waiting=sum(each.waiting - paused[each] for each in accounts) - repeated[name],
         overridden=name in state.capacity.overrides or rules.name in state.capacity.overrides,
         per_value=rules.per_value,
         values=0 if account else len(accounts),
