@@ -3,7 +3,7 @@
 import sqlite3
 from contextlib import closing
 
-from cronoq_server.stores.sqlite import sql
+from cronoq_server.stores.sqlite import pruning, sql
 from cronoq_server.stores.sqlite.new_keys import Connection
 
 
@@ -24,3 +24,10 @@ def test_idle_statements_keep_few_bytes(monkeypatch):
             sql.insert_values(db, into, [1, bytes(600 // count)] * count, 2, (b"s",))
             assert sum(last.values()) <= 1000 + 601
         assert db.execute("SELECT count(*) FROM sink").fetchone() == (210,)
+
+        db.execute("CREATE TABLE cronoq_tasks (id, payloads, specs, offsets, names)")
+        db.execute("INSERT INTO cronoq_tasks (id) VALUES (0)")
+        for count in range(1, 21):
+            rows = [(n, bytes(600 // count), None, None, None) for n in range(count)]
+            pruning._update_groups(db, rows)
+            assert sum(last.values()) <= 1000 + 600

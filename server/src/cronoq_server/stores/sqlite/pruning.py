@@ -17,7 +17,7 @@ from cronoq_server.stores.codec import signed_list, unsigned
 from cronoq_server.stores.groups import ERASED_COLUMNS, Group, in_parts
 from cronoq_server.stores.parent_keys import blob_with_ids
 from cronoq_server.stores.sqlite import children, live, tombstones
-from cronoq_server.stores.sqlite.sql import IDS, IN_SPANS, groups, id_list, span_list
+from cronoq_server.stores.sqlite.sql import IDS, IN_SPANS, groups, id_list, span_list, write_rows
 
 # One row of JSON, because SQLite releases the GIL for each row.
 _GROUPS = (
@@ -188,7 +188,8 @@ def _incomplete_groups(db: sqlite3.Connection, numbers: list[int]) -> list[tuple
 def _update_groups(db: sqlite3.Connection, altered: list[tuple[Any, ...]]) -> None:
     for start in range(0, len(altered), _UPDATES_MAX):
         rows = altered[start : start + _UPDATES_MAX]
-        db.execute(
+        write_rows(
+            db,
             f"UPDATE cronoq_tasks SET ({', '.join(ERASED_COLUMNS)}) = "
             "(v.column2, v.column3, v.column4, v.column5) "
             f"FROM (VALUES {','.join(['(?,?,?,?,?)'] * len(rows))}) v WHERE id = v.column1",

@@ -17,7 +17,7 @@ ROWS_MAX = 1024
 """Rows written by one statement."""
 
 BOUND_BYTES_MAX = 8 << 20
-"""Bytes of parameters that inserts before the last one may keep."""
+"""Bytes of parameters that writes before the last one may keep."""
 
 IDS = "(SELECT value FROM json_each(?))"
 """A list of numbers, given as one JSON text."""
@@ -77,7 +77,7 @@ def groups(db: sqlite3.Connection, numbers: Iterable[int]) -> list[Group]:
 
 
 class InsertingConnection(sqlite3.Connection):
-    """A connection that bounds the memory of its prepared inserts.
+    """A connection that bounds the memory of its prepared writes.
 
     `sqlite3` leaves a copy of its last parameters in each cached statement.
     """
@@ -87,7 +87,7 @@ class InsertingConnection(sqlite3.Connection):
         return {}
 
     def make_room(self, statement: str, parameters: Sequence[Any]) -> None:
-        """Notes an insert, and frees the parameters of others by running them with only padding."""
+        """Notes a write, and frees the parameters of others by running them with only padding."""
         bound = self._bound_bytes
         bound.pop(statement, None)
         while sum(bound.values()) > BOUND_BYTES_MAX:
@@ -115,10 +115,14 @@ def insert_values(
         part = values[start : start + ROWS_MAX * width]
         size = _size(len(part) // width)
         part += [""] * (size * width - len(part))
-        statement, parameters = _statement(into, width, size), (*shared, *part)
-        if isinstance(db, InsertingConnection):
-            db.make_room(statement, parameters)
-        db.execute(statement, parameters)
+        write_rows(db, _statement(into, width, size), (*shared, *part))
+
+
+def write_rows(db: sqlite3.Connection, statement: str, parameters: Sequence[Any]) -> None:
+    """Runs a statement that comes in many sizes; given only empty strings, it must do nothing."""
+    if isinstance(db, InsertingConnection):
+        db.make_room(statement, parameters)
+    db.execute(statement, parameters)
 
 
 @lru_cache(maxsize=256)
