@@ -315,6 +315,48 @@ def test_a_tag_reaches_below_a_cancelled_task(offline: Offline, forced: str) -> 
     assert world.status(leaf) == Status.CANCELLED
 
 
+def test_force_reaches_subtasks_for_which_nothing_waits(offline: Offline) -> None:
+    """Their starter compensates too, or was deleted."""
+    world = Trees(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    below: dict[str, list[int]] = {"7": [], "8": []}
+    for customer, is_deleted in itertools.product(below, (False, True)):
+        root = world.add(spec("tree", tags=(("customer", customer),)))
+        if not is_deleted:
+            world.registers(root)
+        leaf = world.starts(root)
+        world.registers(leaf)
+        world.waits(leaf, sleep())
+        world.cancel(root)
+        undo = world.compensation()
+        world.waits(undo, sleep())
+        below[customer] += leaf, undo
+        if is_deleted:
+            world.delete(root)
+    offline.save(world)
+    assert "cancelled: 5\n" in offline.run("cancel", "--tag", "customer=7", "--force")
+    offline.reopen(world)
+    assert set(map(world.status, below["7"])) == {Status.CANCELLED}
+    assert max(map(world.status, below["8"])) < FIRST_TERMINAL
+
+
+def test_a_tag_reaches_a_redriven_subtask_only_by_force(offline: Offline) -> None:
+    """As on a server; its starter, which has the tag, has failed."""
+    world = Trees(checks=False)
+    root = world.add(spec("tree", tags=(("customer", "7"),)))
+    leaf = world.starts(root)
+    world.end(leaf, failure="broken")
+    world.end(root, failure="broken")
+    world.redrive(task=leaf)
+    world.waits(leaf, sleep())
+    offline.save(world)
+    assert offline.run("cancel", "--tag", "customer=7") == "cancelled: 0\n"
+    assert "cancelled: 1\n" in offline.run("cancel", "--tag", "customer=7", "--force")
+    offline.reopen(world)
+    assert world.status(leaf) == Status.CANCELLED
+    assert world.is_clean()
+
+
 def test_a_deletion_warns_if_it_releases_a_sequence(offline: Offline) -> None:
     """So does its dry run, but not one that selects no hold."""
     world = Trees(checks=False)

@@ -90,6 +90,7 @@ class Cancelling:
         self._trees = UnquietTrees()
         self._awaited: set[TaskRef] = set()
         self._ended_starters: set[int] = set()
+        self._revived: set[int] = set()  # live, though their branches record an end
         self._selected: set[int] = set()  # ended starters whose trees the filter covers
         self._compensating: set[int] = set()  # starters that are part of a compensation
         self._outcomes: defaultdict[int, set[int]] = defaultdict(set)  # subtasks, by starter
@@ -140,6 +141,12 @@ class Cancelling:
                 if (is_by_owner(self._wanted) or self._trees.is_cancelled_offline(ended.task_id))
                 and passes(ended.spec, Status.CANCELLED, self._wanted)
             )
+        # Of a starter that was deleted or has expired, only the branch is left.
+        self._revived.update(filter(self._trees.has_ended, (task.task_id for task in tasks)))
+        for gone in filter(self._trees.has_ended, starters - self._ended_starters - self._revived):
+            self._ended_starters.add(gone)
+            if self._trees.is_owned(gone, self._wanted):
+                self._selected.add(gone)
 
     def _starters_of(self, task: StoredTask) -> tuple[int, ...]:
         return task.spec.starter, *self._trees.starters_above(task.spec.starter)
@@ -148,13 +155,15 @@ class Cancelling:
         spec, change = task.spec, task.change
         journal = None if change is None else change.journal
         is_starter = journal is not None and any(wait.subtask for wait in journal.waits)
-        is_orphan = spec.starter in self._ended_starters and not (change and change.put_back)
+        is_below_end = spec.starter in self._ended_starters
+        is_orphan = is_below_end and not (change and change.put_back)
+        is_reached = is_orphan or (is_below_end and self._force and is_by_owner(self._wanted))
         serves = is_compensation(spec) or spec.starter in self._compensating
         if serves and is_starter:
             self._compensating.add(task.task_id)
         status, message = (Status.READY, "") if change is None else (change.status, change.message)
         is_selected = passes(spec, status, self._wanted, message) or (
-            is_orphan and not self._selected.isdisjoint(self._starters_of(task))
+            is_reached and not self._selected.isdisjoint(self._starters_of(task))
         )
         compensates = journal is not None and (journal.compensations or journal.ending is not None)
         # Any leader would cancel an orphan too, but would let its compensations run.
@@ -164,7 +173,7 @@ class Cancelling:
             self._backlog.left[RUNNING] += 1
         elif (compensates or serves) and not self._force:
             self._backlog.left[COMPENSATES] += 1
-        elif serves and not is_orphan:
+        elif serves and not is_reached:
             self._backlog.left[SERVES] += 1
         elif task.task_id in self._awaited or (spec.key and spec.key in self._awaited):
             self._backlog.left[REDRIVEN] += 1
@@ -172,7 +181,7 @@ class Cancelling:
             end = self._cancel(task)
             if is_selected and self._trees.is_busy(task.task_id):
                 self._selected.add(task.task_id)
-            if is_starter:
+            if is_starter or self._trees.is_busy(task.task_id):  # its waits may be closed
                 self._ended_starters.add(task.task_id)
             if spec.starter and spec.starter not in self._ended_starters:
                 self._outcomes[spec.starter].add(task.task_id)

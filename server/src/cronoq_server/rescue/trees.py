@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from cronoq_server.engine.filters import SCHEDULE_TAG, is_compensation
-from cronoq_server.engine.model import Status
+from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import RecoveredChunk, StoredBranch, StoredTask
 from cronoq_server.engine.sequences.options import name_digest, sequence_of
-from cronoq_server.engine.trees.branches import owner_digests
+from cronoq_server.engine.trees.branches import is_by_owner, owner_digests
 
 
 class UnquietTrees:
@@ -67,6 +67,20 @@ class UnquietTrees:
         """Whether an earlier run ended this task while it had such work below it."""
         row = self._rows.get(task_id)
         return row is not None and row.is_cancelled_offline
+
+    def has_ended(self, task_id: int) -> bool:
+        """Whether the branch of a task records an end, which a redrive may have undone."""
+        return task_id in self._rows and bool(self._rows[task_id].owner)
+
+    def is_owned(self, task_id: int, wanted: TaskFilter) -> bool:
+        """Whether a filter selects the branch of an ended task, as in `owned_work`."""
+        row = self._rows[task_id]
+        return (
+            is_by_owner(wanted)
+            and (not wanted.pools or row.pool in wanted.pools)
+            and (not wanted.tenants or any(name_digest(t) in row.owner for t in wanted.tenants))
+            and all(name_digest(*pair) in row.owner for pair in wanted.tags)
+        )
 
     def branch(self, task: StoredTask, held_at: int | None) -> StoredBranch | None:
         """The row for a task that is cancelled now; `held_at` is the position of its hold."""
