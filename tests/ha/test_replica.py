@@ -16,7 +16,7 @@ from cronoq_server.engine.mutations import RecoveredChunk
 from cronoq_server.ha import Outcome
 from cronoq_server.ha import replica as replicas
 from cronoq_server.runtime import Refused, after, driver
-from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.base import Unavailable, Unusable
 from cronoq_server.stores.memory import MemoryDisk
 from cronoq_server.testing.faults import Fault, ManualClock, settle
 from tests.ha import rig
@@ -291,3 +291,14 @@ async def test_dead_companion_never_leaves_a_leader_half_alive(
         await node.running
     assert node.roles[-1:] != ["leads 1"]
     assert disk.holder is None
+
+
+async def test_a_server_that_gives_up_loading_does_not_stand_by(
+    disk: MemoryDisk, clock: ManualClock, monkeypatch
+) -> None:
+    """A listener needs memory, and gRPC would abort the process before it has said why it ends."""
+    node = Node(disk, clock)
+    monkeypatch.setattr(node.store, "recover", Mock(side_effect=Unusable("does not fit")))
+    with pytest.raises(Unusable):
+        await node.replica.run()
+    assert node.roles == []

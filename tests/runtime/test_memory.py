@@ -81,6 +81,22 @@ async def test_recovery_reads_long_histories_in_small_chunks(tmp_path: Path) -> 
         await recovering.abandon()
 
 
+@pytest.mark.parametrize(("taken", "warnings"), [(500_000, 0), (750_000, 1)])
+async def test_recovery_advises_while_it_still_has_room(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, taken: int, warnings: int
+) -> None:
+    """The next chunk, or the queues that follow the last, may take all that is left."""
+    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db"), full_sync=False))
+    async with leading(store, "test", "store", 0) as term:
+        await stored_failures(store, term, 1000)
+        engine = Engine(EngineSettings((PoolSettings("default"),)), Highest())
+        recovering = Recovering(engine, store, term, lambda: (taken, 1_000_000, 0))
+        await recovering.load(0)
+    assert recovering.live == 1000
+    actions = [vars(record).get("action") for record in caplog.records]
+    assert actions.count("backlog_large") == warnings
+
+
 async def test_reported_subtasks_stop_the_reading_of_streams() -> None:
     """One report may bring a thousand of them."""
     inbox = Inbox(SystemClock(), Loader(open_store(StoreSettings())), submitted_bytes_max=1 << 20)

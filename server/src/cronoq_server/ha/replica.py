@@ -39,6 +39,7 @@ from cronoq_server.stores.base import (
     Store,
     StoreError,
     Unavailable,
+    Unusable,
 )
 
 log = logging.getLogger(__name__)
@@ -174,10 +175,14 @@ class Replica:
 
     async def _lead(self, leadership: Leadership) -> Ending:
         """Runs one leadership, and drops all references to its state before standing by."""
+        gives_up = False
         try:
             return await self._have_term(leadership)
+        except Unusable:
+            gives_up = True  # without memory for a standby's listener, gRPC would abort the process
+            raise
         finally:
-            if not self.stopping:
+            if not self.stopping and not gives_up:
                 await self._stage.stand_by()
 
     async def _have_term(self, leadership: Leadership) -> Ending:

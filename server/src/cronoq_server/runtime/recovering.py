@@ -31,6 +31,12 @@ ENDED_FIRST = 2000
 GIVE_UP_PERCENT = 94
 """Share of its cap at which a process stops loading, so that it can say why before it is killed."""
 
+ADVISE_PERCENT = 65
+"""Share at which it warns, since it cannot give up while it builds the queues after the last chunk.
+For tenants of one task each, those take half as much as the tasks."""
+
+_ADVICE = "see what is there with `cronoq-server cancel --all --dry-run` and cancel some of it"
+
 ORPHANS_LOGGED = 20
 """A resource with a counter per value leaves one orphan per value."""
 
@@ -48,6 +54,7 @@ class Recovering:
         self, engine: Engine, store: Store, leadership: Leadership, gauge: Gauge | None = None
     ) -> None:
         self._gauge = gauge
+        self._has_advised = False
         self.live = 0
         self.ended = 0
         self.schedules = 0
@@ -95,8 +102,19 @@ class Recovering:
             raise Unusable(
                 f"its backlog does not fit in memory: after {self.live} unfinished tasks the "
                 f"process takes {taken} of the {cap} bytes that it may{beside}. Give it more, or "
-                "see what is there with `cronoq-server cancel --all --dry-run` and cancel some "
-                "of it"
+                f"{_ADVICE}"
+            )
+        is_near = 100 * taken >= ADVISE_PERCENT * cap
+        if is_near and not self._has_advised and 10 * self._engine.memory().used >= cap:
+            self._has_advised = True
+            log.warning(
+                "after %d unfinished tasks the process takes %d of the %d bytes that it may. If "
+                "it dies before it serves, the backlog does not fit: give it more memory, or %s",
+                self.live,
+                taken,
+                cap,
+                _ADVICE,
+                extra={"action": "backlog_large", "tasks": self.live},
             )
 
     def warn_of_orphans(self) -> None:
