@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
-from datetime import date, timedelta
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -178,3 +178,51 @@ async def test_a_named_partial_gets_only_its_unbound_parameters() -> None:
     handler = functools.update_wrapper(functools.partial(later, 2), later)
     async with Scheduler(pools=[Pool("default", handler)]) as scheduler:
         assert await scheduler.result(await scheduler.submit("2027-01-01")) == "2027-01-03"
+
+
+async def listed(scheduler: Scheduler, **conditions: Any) -> list[int]:
+    """The ids of the tasks that an SDK filter with these conditions selects."""
+    return [view.task_id async for view in scheduler.list(cronoq.TaskFilter(**conditions))]
+
+
+async def test_a_filter_takes_the_values_that_a_client_takes() -> None:
+    """Datetimes, single values and any iterables work, beside the engine's nanoseconds."""
+    now, second = datetime.fromtimestamp(1_700_000_000, UTC), timedelta(seconds=1)
+    clock = ManualClock(1_700_000_000 * 10**9)
+    async with Scheduler(pools=[Pool("default")], clock=clock) as scheduler:
+        await scheduler.submit(key="live")
+        await scheduler.cancel(task := await scheduler.submit(key="ended"))
+        assert await listed(scheduler, ended_since=now, ended_before=now + second) == [task]
+        assert await listed(scheduler, ended_since=now + second) == []
+        assert await listed(scheduler, ended_before=now) == []
+        assert await listed(scheduler, ended_since=clock.now().wall) == [task]
+        for keys in ("ended", iter(["ended"]), {"ended": 1}.keys()):
+            assert await listed(scheduler, keys=keys) == [task]
+        for before in (now - second, now.replace(tzinfo=None)):
+            with pytest.raises(SchedulerError):
+                await listed(scheduler, ended_since=now, ended_before=before)
+
+
+async def test_the_empty_tenant_also_selects_stored_tasks(tmp_path: Path) -> None:
+    """A task without a tenant stays in the listing when it ends, alone or from a mixed batch."""
+    async with Scheduler(pools=[Pool("default")], store=SqliteStore(tmp_path / "q")) as scheduler:
+        tasks = [await scheduler.submit()]
+        tasks += await scheduler.submit_batch([(1, {}), (2, {"tenant": "a"}), (3, {"tenant": "b"})])
+        for task in tasks:
+            await scheduler.cancel(task)
+        assert await listed(scheduler, tenants=[""]) == tasks[:2]
+        assert await listed(scheduler, tenants=["", "a"]) == tasks[:3]
+
+
+async def test_an_apps_task_as_a_handler_warns(caplog: pytest.LogCaptureFixture) -> None:
+    """Its options would be lost in silence. The form that the warning advises works."""
+
+    @cronoq.App().task(retries=0)
+    async def add(left: int, right: int) -> int:
+        return left + right
+
+    async with Scheduler(pools=[Pool("default", add.handler())]) as scheduler:
+        assert await scheduler.result(await scheduler.submit({"left": 1, "right": 2})) == 3
+    assert "@app.task" not in caplog.text
+    Scheduler(pools=[Pool("default", add)])
+    assert "@app.task" in caplog.text

@@ -9,7 +9,7 @@ from .steps._journal import Journal, JournalLimits
 from .steps._lease import Stop
 from .steps._running import RunningAttempt
 from .steps._threads import HandlerThreads
-from .transport._convert import as_dict, fill_ref, fill_spec, read_redrive
+from .transport._convert import as_dict, fill_ref, fill_spec, one_or_many, read_redrive, unix_ns
 from .transport._reported import (
     Cancelled,
     Completed,
@@ -46,12 +46,14 @@ __all__ = [
     "fill_ref",
     "fill_report",
     "fill_spec",
+    "one_or_many",
     "read_redrive",
     "read_reschedule",
     "seconds",
     "signature_of",
     "task_pb2",
     "type_hints",
+    "unix_ns",
     "workers_pb2",
     "write_change",
 ]

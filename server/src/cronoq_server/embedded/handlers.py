@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
@@ -11,6 +12,8 @@ from typing import Any, TypeAlias
 
 import cronoq
 from cronoq._embedding import Handler, Stop, signature_of
+
+log = logging.getLogger(__name__)
 
 Function: TypeAlias = Callable[..., Any]
 
@@ -43,6 +46,14 @@ class Handlers:
         def wrap(function: object) -> Handler:
             if not callable(function):
                 raise TypeError(f"pool {pool!r}: a handler must be callable, not {function!r}")
+            if isinstance(function, cronoq.TaskFunction):
+                log.warning(
+                    "pool %r: %r is called as a plain synchronous function, without the options "
+                    "and schedule of @app.task; pass its `.handler()`, submit its arguments as a "
+                    "dict, and give the options to `submit` or `put_schedule`",
+                    pool,
+                    function,
+                )
             return Handler(function, codec, interceptors, signature=_signature(function))
 
         self.codec = codec

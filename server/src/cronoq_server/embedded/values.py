@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 import cronoq
-from cronoq._embedding import as_dict, fill_spec
+from cronoq._embedding import as_dict, fill_spec, one_or_many, unix_ns
 from cronoq.operations import HeldSequence
 from cronoq.spec import _SharedOptions
 from cronoq_server._proto import task_pb2
@@ -93,7 +93,7 @@ def reference_of(target: object) -> TaskRef:
 def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None, starter: int = 0) -> TaskFilter:
     """The engine's form of a filter, with its field types checked."""
     try:
-        fields = {} if wanted is None else msgspec.to_builtins(msgspec.structs.asdict(wanted))
+        fields = {} if wanted is None else _plain_fields(wanted)
         fields["tags"] = sorted(as_dict(fields.get("tags") or ()).items())
         if fields.get("excluded_shards"):
             raise ValueError("excluded_shards: an embedded scheduler has no shards")
@@ -104,8 +104,25 @@ def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None, starter: int = 0) -
         if starter:
             fields["starter"] = starter
         return msgspec.convert(fields, TaskFilter)
-    except (TypeError, ValueError, msgspec.ValidationError) as error:
+    except (TypeError, ValueError, msgspec.ValidationError, cronoq.CronoqError) as error:
         raise InvalidArgument(f"filter: {error}") from error
+
+
+def _plain_fields(wanted: TaskFilter | cronoq.TaskFilter) -> dict[str, Any]:
+    """A filter's fields as built-in values, with instants in nanoseconds."""
+    fields = msgspec.structs.asdict(wanted)
+    for name in fields.keys() & {"pools", "statuses", "kinds", "keys", "tenants"}:
+        fields[name] = list(one_or_many(fields[name]))
+    if isinstance(fields.get("tags"), Iterable) and fields["tags"]:
+        fields["tags"] = list(as_dict(fields["tags"]).items())
+    instants = {
+        name: unix_ns(fields[name])
+        for name in ("ended_since", "ended_before")
+        if isinstance(fields.get(name), datetime)
+    }
+    if len(instants) > 1 and instants["ended_before"] < instants["ended_since"]:
+        raise ValueError("ended_before: must not be earlier than ended_since")
+    return cast(dict[str, Any], msgspec.to_builtins(fields | instants))
 
 
 def overlap_of(overlap: str | cronoq.Overlap) -> int:

@@ -289,7 +289,7 @@ def _spec_conditions(
         ("kind", wanted.kinds),
         ("tenant", wanted.tenants),
     ):
-        if values:
+        if values and "" not in values:  # an empty tenant is not stored, so SQL cannot find it
             some = values if len(values) <= _VALUES_MAX else ()
             named = " OR ".join(s.contains(records, _encode(field) + _encode(v)) for v in some)
             found.append(_by_layout(s.among(f"t.{field}", values), named or "TRUE"))
