@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -69,6 +70,32 @@ def test_a_time_of_day_is_its_last_occurrence(text: str) -> None:
     found = moment(text, "--since")
     assert timedelta(0) <= datetime.now(UTC) - found <= timedelta(hours=25)
     assert text in f"{found.astimezone():%H:%M:%S}"
+
+
+@pytest.mark.parametrize(
+    ("zone", "text", "local"),
+    [
+        ("CET-1", "2026-01-05 03:20", "2026-01-05 04:20:00+01:00"),
+        ("EST5", "2026-01-05", "2026-01-04 19:00:00-05:00"),
+        ("CET-1", "2026-01-05T03:20Z", ""),
+        ("UTC0", "2026-01-05T03:20", ""),
+        ("EST5", "0001-01-01", ""),
+        ("CET-1", "9999-12-31T23:59", ""),
+    ],
+)
+def test_a_date_without_an_offset_warns_outside_utc(
+    zone: str, text: str, local: str, capsys
+) -> None:
+    """It stays UTC, although the command prints local times in the same form."""
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", zone)
+            time.tzset()
+            assert moment(text, "--since") == datetime.fromisoformat(text).replace(tzinfo=UTC)
+    finally:
+        time.tzset()
+    warning = capsys.readouterr().err
+    assert local in warning if local else not warning
 
 
 @pytest.mark.parametrize("text", ["", "noon", "25:00", "9" * 30 + "d"])

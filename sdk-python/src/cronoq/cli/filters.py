@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from collections.abc import Callable
 from datetime import UTC, datetime, time, timedelta
 from typing import Annotated, Any
@@ -35,9 +36,26 @@ def moment(text: str, option: str) -> datetime:
             hour, minute, second = [*map(int, text.split(":")), 0][:3]
             local = datetime.combine(now.astimezone().date(), time(hour, minute, second))
             return (local if local.astimezone() <= now else local - timedelta(days=1)).astimezone()
-        return instant(text, option)
+        found = instant(text, option)
     except (ValueError, OverflowError, typer.BadParameter):
         raise typer.BadParameter(f"{option}: must be {MOMENTS}, not {text!r}") from None
+    if datetime.fromisoformat(text).tzinfo is None:
+        _warn_of_utc(text, option, found)
+    return found
+
+
+def _warn_of_utc(text: str, option: str, found: datetime) -> None:
+    """Tables show local times without an offset, but scripts rely on these being read as UTC."""
+    try:
+        local = found.astimezone()
+    except (ValueError, OverflowError, OSError):
+        return  # a date such as 0001-01-01 stands for no bound
+    if local.utcoffset():
+        print(
+            f"cronoq: {option}: {text} is read as UTC, which is {local} here; "
+            "end the time with your offset, or with Z for UTC",
+            file=sys.stderr,
+        )
 
 
 def window(since: str | None, before: str | None) -> tuple[datetime | None, datetime | None]:
