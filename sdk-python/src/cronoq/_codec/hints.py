@@ -39,7 +39,10 @@ def return_type(function: Callable[..., Any]) -> Any:
         function = function.__func__
     elif not isinstance(function, types.FunctionType):
         function = type(function).__call__
-    hint = getattr(function, "__annotations__", {}).get("return", NO_HINT)
+    try:
+        hint = getattr(function, "__annotations__", {}).get("return", NO_HINT)
+    except (NameError, TypeError):  # Since Python 3.14, that evaluates the parameters' hints too.
+        hint = _annotations(function).get("return", NO_HINT)
     if hint is NO_HINT or hint is Any or type(hint) is type:
         return hint
     # By code, since a nested function is a new object in every attempt.
@@ -50,6 +53,17 @@ def return_type(function: Callable[..., Any]) -> Any:
             _RESOLVED.clear()
         known = _RESOLVED[id(code)] = (code, hint, _resolve(hint, function))
     return known[2]
+
+
+def _annotations(function: Callable[..., Any]) -> dict[str, Any]:
+    """A function's annotations, with forward references for those that cannot be evaluated."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        written = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+    else:
+        written = inspect.get_annotations(function)
+    return written
 
 
 def _resolve(hint: Any, function: Callable[..., Any]) -> Any:
@@ -70,14 +84,8 @@ def inner_hints(function: Callable[..., Any], also: tuple[Any, ...] = ()) -> dic
     inner = _behind_wrappers(function)
     if inner is None:
         return {}
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        written = annotationlib.get_annotations(inner, format=annotationlib.Format.FORWARDREF)
-    else:
-        written = inspect.get_annotations(inner)
     hints = {}
-    for name, annotation in written.items():
+    for name, annotation in _annotations(inner).items():
         holder = types.SimpleNamespace(__annotations__={name: annotation})
         with contextlib.suppress(Exception):  # An annotation may be any expression.
             hint = typing.get_type_hints(holder, getattr(inner, "__globals__", {}))[name]

@@ -1,0 +1,25 @@
+"""The return hint of a step whose other hints only a type checker can evaluate."""
+
+import sys
+from decimal import Decimal
+
+import pytest
+
+from cronoq._codec.hints import NO_HINT, return_type
+
+
+def define(signature: str):
+    """A function with deferred annotations, in the way that this Python has them."""
+    header = "" if sys.version_info >= (3, 14) else "from __future__ import annotations\n"
+    scope = {"Decimal": Decimal}
+    exec(f"{header}def step{signature}: ...", scope)
+    return scope["step"]
+
+
+@pytest.mark.parametrize("hint", ["Unimported", "Decimal[int]"])
+def test_only_the_return_hint_must_resolve(hint):
+    """A parameter's type may be imported under `TYPE_CHECKING`, or be generic only in stubs."""
+    assert return_type(define(f"(db: {hint}) -> list[Decimal]")) == list[Decimal]
+    assert return_type(define(f"(db: {hint})")) is NO_HINT
+    with pytest.raises(NameError, match="Missing"):
+        return_type(define(f"(db: {hint}) -> list[Missing]"))
