@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import concurrent.futures
 import contextlib
 import itertools
@@ -69,7 +70,9 @@ class Link:
         self._socket = socket.socket(fileno=descriptor)
         self._socket.setblocking(True)  # The program may have set a default timeout.
         self._socket.set_inheritable(False)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        self._unsent: collections.deque[bytes] = collections.deque()
+        self._is_writing = False
         self._pid = os.getpid()
         self._numbers = itertools.count(1)
         self._on_reply: dict[int, Callable[[Any], None]] = {}
@@ -97,7 +100,15 @@ class Link:
 
     def _write(self, data: bytes) -> None:
         with self._lock, contextlib.suppress(ConnectionError):
-            self._socket.sendall(data)
+            self._unsent.append(data)
+            # A signal handler or finalizer may log in the middle of a write on its own thread.
+            # The interrupted call then sends that message too.
+            while self._unsent and not self._is_writing:
+                try:
+                    self._is_writing = True
+                    self._socket.sendall(self._unsent.popleft())
+                finally:
+                    self._is_writing = False
 
     def expect_reply(self, on_reply: Callable[[Any], None]) -> int:
         """Returns the number for a new request."""
