@@ -16,7 +16,7 @@ import cronoq
 import cronoq_server
 from cronoq import errors
 from cronoq_server import Pool, Scheduler, SchedulerError, SqliteStore
-from cronoq_server.engine import Status
+from cronoq_server.engine import Status, TaskFilter
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing import Fault, FaultyStore, ManualClock
 
@@ -201,6 +201,18 @@ async def test_a_filter_takes_the_values_that_a_client_takes() -> None:
         for before in (now - second, now.replace(tzinfo=None)):
             with pytest.raises(SchedulerError):
                 await listed(scheduler, ended_since=now, ended_before=before)
+
+
+async def test_a_filter_never_widens_to_every_task() -> None:
+    """An emptied list would do so, as would an iterator, which only the SDK's filter can repeat."""
+    async with Scheduler(pools=[Pool("default")], settings={"limits": {"max_list": 1}}) as one:
+        await one.submit_batch([(1, {"kind": kind}) for kind in "abab"])
+        kinds = ["a"]
+        async for view in one.list(cronoq.TaskFilter(kinds=kinds)):
+            assert view.spec.kind == "a"
+            kinds.clear()
+        with pytest.raises(SchedulerError, match="kinds"):
+            await anext(one.list(TaskFilter(kinds=iter(["a"]))))
 
 
 async def test_the_empty_tenant_also_selects_stored_tasks(tmp_path: Path) -> None:

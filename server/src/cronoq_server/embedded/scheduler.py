@@ -603,10 +603,10 @@ class Scheduler:
         self, wanted: TaskFilter | cronoq.TaskFilter | None = None, *, starter: int = 0
     ) -> AsyncGenerator[TaskView, None]:
         """Yields all tasks that match a filter, in id order; with `starter`, only its subtasks."""
-        after = 0
+        checked, after = filter_of(wanted, starter), 0
         while True:
             with refusals():
-                page = await self._calls.page(filter_of(wanted, starter), after)
+                page = await self._calls.page(checked, after)
             for view in page.tasks:
                 yield with_status(view)
             after = page.next_after

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar, cast
 
@@ -111,6 +111,9 @@ def filter_of(wanted: TaskFilter | cronoq.TaskFilter | None, starter: int = 0) -
 def _plain_fields(wanted: TaskFilter | cronoq.TaskFilter) -> dict[str, Any]:
     """A filter's fields as built-in values, with instants in nanoseconds."""
     fields = msgspec.structs.asdict(wanted)
+    for name, value in fields.items():
+        if isinstance(value, Iterator):  # once exhausted, it would select every task
+            raise TypeError(f"{name}: only cronoq.TaskFilter takes an iterator")
     for name in fields.keys() & {"pools", "statuses", "kinds", "keys", "tenants"}:
         fields[name] = list(one_or_many(fields[name]))
     if isinstance(fields.get("tags"), Iterable) and fields["tags"]:
