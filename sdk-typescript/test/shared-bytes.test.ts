@@ -5,7 +5,7 @@ import { it } from "node:test";
 
 import { type Attempt, type Codec, JsonCodec, TransformingCodec } from "../src/index.js";
 import { BYTES_TYPE, decodeOutput, JSON_TYPE } from "../src/payloads/codecs.js";
-import { runHandler } from "../src/testing.js";
+import { runHandler, runTask } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
 
 /** A byte stream transfers what is enqueued, too. */
@@ -54,4 +54,40 @@ it("a thread gets a step's bytes as a Buffer in every attempt", async () => {
   const first = await runHandler(handler);
   const replay = await runHandler(handler, undefined, { steps: first.steps });
   assert.deepEqual([first.value(), replay.value()], ["cv", "cv"]);
+});
+
+/** The caller may send the same bytes again. */
+it("a transform that wraps in place leaves the caller's bytes", () => {
+  const reverse = (bytes: Uint8Array): Uint8Array => bytes.reverse();
+  const codec = new TransformingCodec(new JsonCodec(), [
+    { name: "mirror", wrap: reverse, unwrap: reverse },
+  ]);
+  const bytes = Buffer.from("abc");
+  assert.deepEqual([codec.encode(bytes).payload, bytes].map(String), ["cba", "abc"]);
+});
+
+/** A decompressor in WebAssembly may return a view of its memory. */
+it("a transform that reuses its buffer gives each reader its own bytes", () => {
+  const reused = Buffer.alloc(1);
+  const codec = new TransformingCodec(new JsonCodec(), [
+    { name: "same", wrap: (bytes) => bytes, unwrap: (bytes) => reused.fill(bytes) },
+  ]);
+  const read = (text: string): unknown =>
+    codec.decode(Buffer.from(text), `${BYTES_TYPE};transform=same`);
+  assert.deepEqual([read("a"), read("b")].map(String), ["a", "b"]);
+});
+
+/** As a server does. The step's result is too long for the pool of `Buffer`. */
+it("runTask replays the original bytes to a handler that changes them", async () => {
+  const original = (): Buffer => Buffer.alloc(Buffer.poolSize, 1);
+  const run = await runTask(async (payload: Buffer, attempt) => {
+    const result = await attempt.step("read", original);
+    const seen = [payload[0], result[0]];
+    payload.fill(2);
+    result.fill(2);
+    await attempt.sleep("pause", 1);
+    return seen;
+  }, original());
+  assert.deepEqual(run.value(), [1, 1]);
+  assert.deepEqual(run.steps, { read: original() });
 });

@@ -140,6 +140,9 @@ export class TransformingCodec implements Codec {
 
   encode(value: unknown): Encoded {
     let { payload, contentType } = this.#inner.encode(value);
+    if (types.isUint8Array(payload) && isBorrowed(payload, value)) {
+      payload = copyOf(payload); // A transform may work in place.
+    }
     for (const transform of this.#transforms) {
       const wrapped = transform.wrap(payload);
       if (wrapped !== undefined) {
@@ -162,6 +165,9 @@ export class TransformingCodec implements Codec {
         throw notConfigured(name);
       }
       plain = transform.unwrap(plain);
+    }
+    if (plain !== payload && types.isUint8Array(plain) && mayReturnView(plainType, wanted)) {
+      plain = copyOf(plain); // A transform may reuse its buffer.
     }
     return this.#inner.decode(plain, plainType, wanted);
   }
@@ -233,7 +239,7 @@ export function encodeOutput(codec: Codec, value: unknown): Encoded {
     throw new PayloadError("its content type is not ASCII");
   }
   // It is sent later, maybe twice; by then the handler or its codec may have reused the buffer.
-  if (payload === value || payload.buffer === value) {
+  if (isBorrowed(payload, value)) {
     return { payload: Buffer.from(payload), contentType };
   }
   return isBuiltIn(codec, "encode") ? encoded : { payload: copyOf(payload), contentType };
@@ -245,9 +251,17 @@ export function unshared(bytes: Uint8Array): Uint8Array {
 }
 
 /** Keeps the class, and stays out of the pool of `Buffer`. */
-function copyOf(bytes: Uint8Array): Uint8Array {
+export function copyOf(bytes: Uint8Array): Uint8Array {
   const copy = new Uint8Array(bytes);
   return Buffer.isBuffer(bytes) ? Buffer.from(copy.buffer) : copy;
+}
+
+function isBorrowed(payload: Uint8Array, value: unknown): boolean {
+  return payload === value || payload.buffer === value;
+}
+
+function mayReturnView(contentType: string, wanted: Parser<unknown> | undefined): boolean {
+  return wanted === BYTES || contentType !== JSON_TYPE;
 }
 
 function isBuiltIn(codec: Codec, method: keyof Codec): boolean {
@@ -269,8 +283,8 @@ export function decodeWith(
       // It may work in place, on bytes that are still to be sent or read again.
       return codec.decode(copyOf(payload), contentType, wanted);
     }
-    const mayReturnView = wanted === BYTES || contentType !== JSON_TYPE;
-    return codec.decode(mayReturnView ? unshared(payload) : payload, contentType, wanted);
+    const bytes = mayReturnView(contentType, wanted) ? unshared(payload) : payload;
+    return codec.decode(bytes, contentType, wanted);
   } catch (error) {
     if (error instanceof PayloadError) {
       throw error;

@@ -11,7 +11,14 @@ import {
 import { failureField } from "../failure-info.js";
 import type { StepRecord } from "../gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "../options.js";
-import { decodeOutput, decodeResult, type Encoded, type Parser } from "../payloads/codecs.js";
+import {
+  copyOf,
+  decodeOutput,
+  decodeResult,
+  type Encoded,
+  JSON_TYPE,
+  type Parser,
+} from "../payloads/codecs.js";
 import { decodeValidated } from "../payloads/schema.js";
 import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
@@ -236,7 +243,11 @@ class Driver<T> extends FakeHost<T> {
     const isLast = this.#failures + 1 >= this.#maxAttempts && !(renewable && this.#hasProgressed);
     const lastAttempt = isLast ? { renewable, place: this.#lastPlace } : undefined;
     const stored = {
-      entries: [...entries],
+      // The handler may change the bytes that it gets.
+      payload: copyOf(lease.payload),
+      entries: entries.map((entry) =>
+        entry.contentType === JSON_TYPE ? entry : { ...entry, content: copyOf(entry.content) },
+      ),
       tried: [...this.journal.tried],
       generation,
       journal: rows,
@@ -391,7 +402,7 @@ class Driver<T> extends FakeHost<T> {
 
   override record(run: RunningAttempt, record: StepRecord): Promise<void> {
     try {
-      this.journal.record(record);
+      this.journal.record({ ...record, output: copyOf(record.output) });
     } catch (error) {
       this.#refusal ??= error as Refusal;
       run.requestStop(Stop.ABORTED, this.#refusal.message);

@@ -7,6 +7,7 @@ import { Lease, type Output, type StepRecord } from "../gen/cronoq/v1/workers.js
 import { CONSOLE, type Logger } from "../logger.js";
 import {
   type Codec,
+  copyOf,
   decodeResult,
   decodeWith,
   type Encoded,
@@ -156,7 +157,7 @@ export class FakeHost<T> implements Host {
       this.written.steps.set(
         name,
         failure === undefined
-          ? decodeResult(this.codec, output, contentType, undefined)
+          ? decodeResult(this.codec, copyOf(output), contentType, undefined)
           : new StepFailedError(failure, name, errorType, readFailure(record.failureInfo)),
       );
     }
