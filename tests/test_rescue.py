@@ -357,6 +357,43 @@ def test_a_tag_reaches_a_redriven_subtask_only_by_force(offline: Offline) -> Non
     assert world.is_clean()
 
 
+@pytest.mark.parametrize("kind", ["tree", "part"])
+def test_the_leader_forces_a_running_subtask_that_was_left(offline: Offline, kind: str) -> None:
+    """Its starter is cancelled, or it loses a `first`. The force does not outlast recovery."""
+    world = Trees(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    root, other = world.add(spec("tree"), spec("other"))
+    racers = (events.WaitSpec(name, subtask=spec("part")) for name in "ab")
+    running, asleep = world.waits(root, *racers, first="race")
+    awaited = world.starts(other, "part")
+    world.waits(asleep, sleep())
+    world.registers(running)
+    world.registers(awaited)
+    offline.save(world)
+    assert cancelling.RUNNING in offline.run("cancel", "--kind", kind, "--force")
+    offline.reopen(world)
+    assert world.status(running) == Status.CANCELLED
+    assert awaited not in world.ledger.trees
+    assert world.cancel(awaited).compensating
+
+
+def test_a_redriven_loser_of_a_first_is_cancelled(offline: Offline) -> None:
+    """Recovery spares other redriven subtasks for which nothing waits."""
+    world = Trees(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    root = world.add(spec("tree"))
+    bad, loser = world.waits(root, subtask("bad"), subtask("loser"), first="race")
+    world.waits(bad, sleep())
+    world.waits(loser, sleep())
+    world.lose(world.worker, clean=True)
+    world.cancel(root)
+    world.redrive(task=root)
+    offline.save(world)
+    assert offline.run("cancel", "--kind", "bad").endswith("cancelled: 1\n")
+    offline.reopen(world)
+    assert world.status(loser) == Status.CANCELLED
+
+
 def test_a_deletion_warns_if_it_releases_a_sequence(offline: Offline) -> None:
     """So does its dry run, but not one that selects no hold."""
     world = Trees(checks=False)

@@ -597,6 +597,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
         released: Like `leases`, of the handlers that keep permits although nothing waits for them.
         is_deleted: Whether the task was deleted, so that nothing its handlers report is stored.
         is_cancelled_offline: Whether `cronoq-server cancel` ended the task; a leader may drop this.
+        is_left_to_force: Whether that command selected the task with `--force`, and left it.
     """
 
     id: int
@@ -616,6 +617,7 @@ class StoredBranch(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
     released: tuple[tuple[int, bytes], ...] = ()
     is_deleted: bool = False
     is_cancelled_offline: bool = False
+    is_left_to_force: bool = False
 
 
 class StoredFence(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):

@@ -186,6 +186,9 @@ class Cancelling:
             if spec.starter and spec.starter not in self._ended_starters:
                 self._outcomes[spec.starter].add(task.task_id)
                 self._ends[task.task_id] = end
+            return
+        if self._force and is_selected and spec.starter and (is_reached or not serves):
+            self._backlog.write([TreesChanged((self._trees.left_to_force(task),))])
 
     def _cancel(self, task: StoredTask) -> StatusChanged:
         change = self._change(task)

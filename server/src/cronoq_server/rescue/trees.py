@@ -86,8 +86,7 @@ class UnquietTrees:
         """The row for a task that is cancelled now; `held_at` is the position of its hold."""
         if task.task_id not in self._busy:
             return None
-        spec = task.spec
-        row = self._rows.get(task.task_id) or StoredBranch(task.task_id, spec.starter, spec.pool)
+        spec, row = task.spec, self._row(task)
         if row.position is None and (position := stored_position(task, held_at)) is not None:
             row = replace(row, sequence=name_digest(*sequence_of(spec)), position=position)
         schedule = dict(spec.tags).get(SCHEDULE_TAG)
@@ -99,7 +98,16 @@ class UnquietTrees:
             schedule=digest,
             owner=owner_digests(spec),
             is_cancelled_offline=True,
+            is_left_to_force=False,
         )
+
+    def left_to_force(self, task: StoredTask) -> StoredBranch:
+        """The row of a subtask that is left: if recovery cancels it, it does so by force."""
+        return replace(self._row(task), is_left_to_force=True)
+
+    def _row(self, task: StoredTask) -> StoredBranch:
+        spec = task.spec
+        return self._rows.get(task.task_id) or StoredBranch(task.task_id, spec.starter, spec.pool)
 
 
 def stored_position(task: StoredTask, held_at: int | None) -> int | None:

@@ -41,6 +41,10 @@ def restore_trees(
     for task in subtasks:
         if task.id not in state.steps.subtasks:
             _restore_role(unit, task)
+        if task.id in rows and rows[task.id].is_left_to_force:
+            unit.forced.add(task.id)  # for this step only, which also clears the row's flag
+            if state.trees.branches[task.id].role == Role.UNDOING:
+                _abandon_orphan(unit, task)
     for task_id, change in changes.items():
         if _is_deferred(change):
             state.trees.defer(state.tasks.live[task_id])
@@ -129,7 +133,12 @@ def _restore_role(unit: UnitOfWork, task: Task) -> None:
     if branch.role and not state.steps.is_dormant(task.id):
         return
     is_undoing = is_compensation(task.spec) or (journal is not None and journal.ending is not None)
-    is_redriven = task.put_back and not state.steps.is_dormant(task.id)
+    has_lost = journal is not None and journal.lost  # an offline cancel decided its `first`
+    is_redriven = task.put_back and not has_lost and not state.steps.is_dormant(task.id)
     state.trees.set_role(branch, Role.REDRIVEN if is_redriven and not is_undoing else Role.UNDOING)
     if not is_redriven:  # unless it compensates, its starter is damaged or was cancelled offline
-        unit.abandoned.append((task.id, f"its starter, task {task.spec.starter}, has ended"))
+        _abandon_orphan(unit, task)
+
+
+def _abandon_orphan(unit: UnitOfWork, task: Task) -> None:
+    unit.abandoned.append((task.id, f"its starter, task {task.spec.starter}, has ended"))
