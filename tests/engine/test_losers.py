@@ -190,6 +190,35 @@ async def test_redrive_names_the_skipped_compensation_of_a_subtask_that_it_leave
     assert named == ([] if how in ("undone", "runs") else [f"'undo' of task {undoer}"])
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("is_repaired", [False, True])
+async def test_going_back_names_the_failed_compensation_of_a_subtask(is_repaired, is_nested):
+    """It cannot be redriven once a starter above it is forgotten. A bulk redrive warns too."""
+    world = Trees()
+    world.task = world.add(spec())
+    leg = world.starts(world.task)
+    undoer = world.starts(leg) if is_nested else leg
+    world.registers(undoer)
+    world.waits(undoer, receive())
+    world.cancel(world.task)
+    undo = world.compensation()
+    world.end(undo, failure="down")
+    if is_repaired:
+        world.redrive(task=undo)
+        world.end(undo)
+    event = world.redrive_event(Rewind(""), dry_run=True)
+    stored = event.found[world.task]
+    loader = HistoryLoader(LedgerReader(world.ledger), 2**20)
+    await loader.add(stored, event.rewind)
+    single = world.ask(replace(event, histories=loader.histories))
+    page = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 9, found=(stored,))
+    bulk = world.ask(replace(page, rewind=event.rewind, histories=loader.histories))
+
+    expected = [] if is_repaired else [True]
+    assert [f"undo (task {undo})" in each for each in single.warnings] == expected
+    assert ["failed or skipped compensations" in each for each in bulk.warnings] == expected
+
+
 async def test_redrive_says_that_it_has_not_checked_all_that_it_leaves(monkeypatch):
     """Each tree of a page has its own limit, and a bulk redrive warns too."""
     monkeypatch.setattr("cronoq_server.runtime.histories.ROWS_AT_ONCE", 2)

@@ -99,7 +99,9 @@ class HistoryLoader:
                 if count and (rows := await load_rows(self._store, task.task_id, count)):
                     histories.subtasks[task.task_id], histories.journals[task.task_id] = task, rows
                     self._bytes += task_bytes(task) + sum(map(size_of, rows))
-                    wanted += unsuccessful(fold(rows))
+                    entries = fold(rows)
+                    wanted += unsuccessful(entries)
+                    await self._add_repaired(failed_compensations(entries))
 
     async def _add_starters(self, task: StoredTask) -> None:
         """Loads the starters above a subtask with their journals, up to the first that is gone."""

@@ -57,7 +57,12 @@ from cronoq_server.engine.steps.repair import (
     plan_repair,
     repeated_steps,
 )
-from cronoq_server.engine.steps.skipped import hold_warning, left_behind_warnings, unsuccessful
+from cronoq_server.engine.steps.skipped import (
+    hold_warning,
+    left_behind_warnings,
+    unrepaired_warning,
+    unsuccessful,
+)
 from cronoq_server.engine.steps.suspension import suspend
 from cronoq_server.engine.tasks.admission import derive_instants, drop_past
 from cronoq_server.engine.tasks.ending import refuse_unknown
@@ -152,6 +157,8 @@ def redrive_stored(
     repair, journal = plans[0].repair, plans[0].end.journal
     left_behind = list(left_behind_warnings(stored.task_id, _left_behind(plans), histories))
     left_behind += _unknown_loser_warnings(unit.state, plans, histories)
+    if unrepaired := unrepaired_warning(repair.abandoned, histories):
+        left_behind.append(unrepaired)
     holds = unit.state.sequences.holds
     if holds and (held := hold_warning(_left_behind(plans), histories, holds)):
         left_behind.append(held)
