@@ -102,6 +102,13 @@ async def test_an_incident_is_explained_and_its_backlog_moved(
     error = cells(tab, "Errors", "no product named", "Failed", "Redriven", "Recovered", "Tenants")
     await expect(error).to_have_text(["3", "3", "5", "acme 3zeta 2"])
     await expect(cells(tab, "Kinds", "charge", "Slowdown")).to_have_text("2.00\u00d7")
+
+    # A tenant's link keeps the window.
+    await page.get_by_role("link", name="zeta").click()
+    await expect(error.last).to_have_text("zeta 2")
+    assert f"since={THREE:%Y-%m-%d}" in page.url
+    tasks = page.get_by_role("link", name="All tasks of this tenant")
+    await expect(tasks).to_have_attribute("href", "#/tasks?tenant=zeta")
     assert not tab.complaints
     exporter.stream.cancel()
     await worker.close()

@@ -75,9 +75,7 @@ async def test_a_paused_kind_lacks_no_worker(visit):
     assert not tab.complaints
 
 
-@pytest.mark.parametrize(
-    "line", [{"values": [None, 5, None], "spansGaps": True}, {"values": [5, None, 7, None, 6]}]
-)
+@pytest.mark.parametrize("line", [{"values": [None, 5, None]}, {"values": [5, None, 7, None, 6]}])
 async def test_a_chart_shows_a_single_value(visit, line):
     """A nightly task's run time makes no line, nor does a value between two outages."""
     tab = await visit()

@@ -85,7 +85,7 @@ const hasFewValues = (chart, line) => chart.data[line].filter((value) => value !
 
 // Nor does a value between two gaps. Returns their indexes, or null to leave the points as they are.
 function isolated(chart, line, showsAll) {
-  if (showsAll || chart.series[line].spanGaps) return null;
+  if (showsAll) return null;
   const has = (index) => Number.isFinite(chart.data[line][index]);
   return [...chart.data[line].keys()].filter((index) => has(index) && !has(index - 1) && !has(index + 1));
 }
@@ -115,7 +115,7 @@ export function Chart({ title, at, series, format }) {
           values: (_, ticks, _axis, _space, step) => ticks.map((tick) => (step >= DAY_S ? day : clock).format(tick * 1000)) },
         { ...axis, size: axisWidth, space: 28, values: (_, ticks) => ticks.map(format) },
       ],
-      series: [{}, ...series.map((one) => ({ stroke: one.color, fill: `${one.color}1a`, width: 1.5, spanGaps: Boolean(one.spansGaps), points: { show: hasFewValues, filter: isolated } }))],
+      series: [{}, ...series.map((one) => ({ stroke: one.color, fill: `${one.color}1a`, width: 1.5, points: { show: hasFewValues, filter: isolated } }))],
     }, data, box);
     plot.current = chart;
     const watch = new ResizeObserver(() => chart.setSize({ width: box.clientWidth, height: HEIGHT }));

@@ -15,9 +15,9 @@ const OTHER = "(other)";
 const failed = (figures) => FAILURES.reduce((sum, status) => sum + (figures.ended[status] ?? 0), 0);
 const kindOf = (one) => (one.kind === OTHER ? OTHER : one.kind ? html`<${Named} of="kind" name=${one.kind} pool=${one.pool}/>` : "–");
 
-function Tenants({ group }) {
+function Tenants({ group, filter }) {
   const name = (one) => html`<div key=${one.tenant}>${one.tenant === OTHER ? OTHER
-    : html`<${Link} kind="name" href=${to.tasks({ tenant: one.tenant })}>${one.tenant}<//>`} <span class="dim">${count(Math.max(one.attempts, one.failed))}</span></div>`;
+    : html`<${Link} kind="name" href=${to.history({ ...filter, tenant: one.tenant })}>${one.tenant}<//>`} <span class="dim">${count(Math.max(one.attempts, one.failed))}</span></div>`;
   const rest = group.tenants.slice(TENANTS_NAMED);
   const more = rest.length + group.tenants_omitted;
   const plus = group.tenants.some((one) => one.tenant === OTHER) ? "+" : "";
@@ -25,7 +25,8 @@ function Tenants({ group }) {
     ${more > 0 && html`<details><summary>${count(more)}${plus} more</summary>${rest.map(name)}</details>`}`;
 }
 
-export function ErrorTable({ groups, missing, partial }) {
+// `filter` selects these errors on the History page; a tenant's link narrows it.
+export function ErrorTable({ groups, filter, missing, partial }) {
   return html`<${Table} label="Errors" missing=${missing} rows=${groups} id=${(one) => JSON.stringify([one.pool, one.kind, one.signature])} empty=${partial ? "None are recorded by name." : "No errors in this time."} columns=${[
     ["Error", (one) => html`<span class="name" title=${visible(one.signature)}>${one.signature}</span>
       ${one.example_ids.length > 0 && html`<div class="dim small">Examples: ${one.example_ids.slice(0, 3).map((id) => html`<${Named} of="task" name=${id}/> `)}</div>`}`, "text bare"],
@@ -37,7 +38,7 @@ export function ErrorTable({ groups, missing, partial }) {
     ["Recovered", (one) => count(one.recovered), "number"],
     ["First", (one) => html`<${Time} ns=${one.first_unix_ns}/>`],
     ["Last", (one) => html`<${Time} ns=${one.last_unix_ns} other=${one.first_unix_ns}/>`],
-    ["Tenants", (one) => html`<${Tenants} group=${one}/>`],
+    ["Tenants", (one) => html`<${Tenants} group=${one} filter=${filter}/>`],
   ]}/>`;
 }
 
@@ -80,7 +81,7 @@ export function course(view) {
     at,
     flow: [total("submitted or redriven", (one) => one.submitted + one.redriven), total("ended", (one) => Object.values(one.ended).reduce((a, b) => a + b, 0))],
     failures: [total("failed attempts", (one) => one.failed_attempts), total("failed tasks", failed)],
-    run: byPool((one) => (one?.figures.run.count ? one.figures.run.p95_s : null)).map((one) => ({ ...one, spansGaps: true })),
+    run: byPool((one) => (one?.figures.run.count ? one.figures.run.p95_s : null)),
     ready: byPool((one, isUnknown) => (isUnknown ? null : one?.ready ?? 0)),
   };
 }
@@ -105,7 +106,8 @@ export function Backlogs({ pool }) {
 export function RecentErrors({ pool }) {
   const [view] = usePoll(`/v1/errors${query({ pool, limit: 5 })}`, 15_000);
   if (!view?.groups.length) return null;
+  const filter = { pool, span: 86_400 };
   return html`<section class="card">
-    <div class="head"><h2>Errors of the last 24 hours</h2><${Link} href=${to.history({ pool, span: 86_400 })}>All errors<//></div>
-    <${ErrorTable} groups=${view.groups}/></section>`;
+    <div class="head"><h2>Errors of the last 24 hours</h2><${Link} href=${to.history(filter)}>All errors<//></div>
+    <${ErrorTable} groups=${view.groups} filter=${filter}/></section>`;
 }

@@ -6,7 +6,7 @@ import { Chart, COLORS, colored } from "../charts.js";
 import { ErrorTable, KindFigureTable, course } from "../figures.js";
 import { count, dateOf, forInput, fromInput, isTime, nanos, rate, seconds, typed } from "../format.js";
 import { useLoad, useTitle } from "../hooks.js";
-import { to } from "../links.js";
+import { Link, to } from "../links.js";
 import { Choice, Missing, Time, Trouble } from "../parts.js";
 
 const SPANS = [[3600, "1 hour"], [21_600, "6 hours"], [86_400, "24 hours"], [604_800, "7 days"], [1_209_600, "14 days"]];
@@ -58,9 +58,9 @@ export function History({ who, values }) {
     <${Trouble} error=${errorsTrouble ?? figuresTrouble}/>
     <${Missing} shards=${view?.unavailable_shards}/>
     ${view && html`<p class="dim">From <${Time} ns=${view.since_unix_ns} other=${view.before_unix_ns}/> to <${Time} ns=${view.before_unix_ns} other=${view.since_unix_ns}/>.
-      ${given.tenant && " Only errors are recorded by tenant."}</p>`}
+      ${given.tenant && html` Only errors are recorded by tenant. <${Link} href=${to.tasks({ tenant: given.tenant })}>All tasks of this tenant<//>`}</p>`}
     ${figures && html`<${Course} view=${figures} kind=${given.kind}/>`}
-    ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups} missing=${errors?.unavailable_shards} partial=${errors?.partial}/>
+    ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups} filter=${given} missing=${errors?.unavailable_shards} partial=${errors?.partial}/>
       ${errors?.partial && html`<p class="note warn">Errors may be missing: there were too many to record each tenant and kind. The task list has those that are still failed.</p>`}
       <p class="dim small">${errors?.groups_omitted > 0 && `${count(errors.groups_omitted)} smaller groups are left out. `}
         Failed counts each time that a task ended with the error, also after a redrive. Redriven and Recovered include what has happened since.</p></section>`}
