@@ -86,11 +86,16 @@ export class Dialer {
 
   /**
    * Returns a new channel whose calls carry `token`; nothing is sent before its first call.
+   * `redialAfterMs` replaces the backoff between the connections that gRPC opens by itself.
    *
    * @throws {Error} A certificate file cannot be read.
    */
-  dial(endpoint: Endpoint, token: string | undefined): Channel {
-    const { backoff, keepalive } = this.#settings;
+  dial(endpoint: Endpoint, token: string | undefined, redialAfterMs?: number): Channel {
+    const { keepalive } = this.#settings;
+    const backoff =
+      redialAfterMs === undefined
+        ? this.#settings.backoff
+        : { initialMs: redialAfterMs, maximumMs: redialAfterMs };
     const address = isRefusedAsServerName(endpoint.host) ? endpoint.host : undefined;
     const secrets = endpoint.isEncrypted
       ? this.#credentials(address)

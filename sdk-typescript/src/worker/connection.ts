@@ -28,6 +28,9 @@ import type { Declarations } from "./declarations.js";
 import type { RunningAttempt } from "./running-attempt.js";
 import type { Session } from "./session.js";
 
+// RR-08: outlasts a failing try. gRPC would otherwise open a connection that is closed unused, and so
+// skip every second server of a round-robin balancer: of two, the live one.
+const REDIAL_AFTER_MS = 60_000;
 const JOURNAL_TIMEOUT_MS = 20_000;
 const JOURNAL_PAUSE_MS = 250;
 const OUTPUT_TIMEOUT_MS = 30_000;
@@ -201,7 +204,11 @@ export class WorkerConnection {
   async #attempt(endpoint: Endpoint, maySendToken: boolean): Promise<ReconnectEvent> {
     let channel: Channel;
     try {
-      channel = this.#dialer.dial(endpoint, maySendToken ? this.#token : undefined);
+      channel = this.#dialer.dial(
+        endpoint,
+        maySendToken ? this.#token : undefined,
+        REDIAL_AFTER_MS,
+      );
     } catch (error) {
       const message = `cannot connect to ${endpoint.toString()}: ${(error as Error).message}`;
       this.#outage.unreachable(endpoint.toString(), (error as Error).message);

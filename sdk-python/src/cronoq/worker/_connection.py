@@ -13,7 +13,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from google.protobuf.message import DecodeError
@@ -62,6 +62,10 @@ WORK = Method("Workers", "Work", workers_pb2.ServerMessage)
 END_S = 2.0
 # The heartbeat timer wakes at least this often, to notice a closed event loop; seconds.
 TICK_MAX_S = 1.0
+# If a connection takes this long to fail, gRPC's next one gets `REDIAL_S` to succeed; seconds.
+SLOW_FAILURE_S = 0.05
+REDIAL_S = 1.0
+REDIAL_POLL_S = 0.01
 OUTPUT_TIMEOUT_S = 30.0
 # Pauses between tries to fetch a parent's output, about 20 s together.
 OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
@@ -70,6 +74,13 @@ OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
 def _may_be_too_large(call: Any) -> bool:
     is_exhausted = call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     return is_exhausted and call_error(call).reason in (None, ErrorReason.TOO_LARGE)
+
+
+def _was_sent(call: Any) -> bool:
+    if call.code() is not grpc.StatusCode.UNAVAILABLE:
+        return True
+    error = call_error(call)
+    return error.reason is not None or error.executed is not False
 
 
 def _status_of(call: Any, message: str) -> tuple[grpc.StatusCode, str]:
@@ -219,12 +230,36 @@ class WorkerConnection:
         return Elapsed()
 
     def _attempt(self, endpoint: Endpoint, may_send_token: bool) -> Event:
-        """Opens one stream and follows it to its end."""
+        """Connects, and follows a stream to its end."""
         try:
             channel = self._dialer.dial(endpoint, self._token if may_send_token else None)
         except OSError as error:
             self._reachability.failed(str(endpoint), str(error))
             return Ended("UNAVAILABLE", message=str(error))
+        with closing(channel):
+            began = time.monotonic()
+            event, was_sent = self._exchange(channel, endpoint)
+            is_slow = time.monotonic() - began >= SLOW_FAILURE_S
+            if not was_sent and is_slow and self._await_redial(channel):
+                event, _ = self._exchange(channel, endpoint)
+            return event
+
+    def _await_redial(self, channel: Channel) -> bool:
+        """Whether the connection works that gRPC opens at once after a slow failure.
+
+        Dropping it would skip every second server of a round-robin balancer: of two, the live one.
+        """
+        until = time.monotonic() + REDIAL_S
+        while not self._may_end():
+            if channel.is_connected():
+                return True
+            if time.monotonic() >= until:
+                break
+            time.sleep(REDIAL_POLL_S)
+        return False
+
+    def _exchange(self, channel: Channel, endpoint: Endpoint) -> tuple[Event, bool]:
+        """Runs one stream; returns its end, and whether it had a connection."""
         send_queue: queue.SimpleQueue[workers_pb2.WorkerMessage | None] = queue.SimpleQueue()
         opening = self._session.opening(self._clock())
         self._declarations.fill(opening.register)
@@ -240,13 +275,12 @@ class WorkerConnection:
         silence.daemon = True
         try:
             silence.start()
-            return self._follow(str(endpoint), silence)
+            return self._follow(str(endpoint), silence), _was_sent(self._call)
         finally:
             silence.cancel()
             self._session.broken()
             send_queue.put(None)  # Ends the thread that writes.
             self._call = self._channel = self._send_queue = None
-            channel.close()
 
     def _follow(self, endpoint: str, silence: threading.Timer) -> Event:
         call = self._call

@@ -1,0 +1,51 @@
+"""A worker behind a TCP balancer without health checks (RR-08)."""
+
+import asyncio
+import contextlib
+import itertools
+
+from scripted_server import PATIENCE_S
+from scripted_tasks import QUICK
+
+from cronoq import Worker
+from cronoq.worker import _connection
+
+# How long the balancer tries a server that is down; longer than gRPC's first backoff.
+FAILS_AFTER_S = 0.3
+
+
+async def _copy(reader, writer):
+    with contextlib.closing(writer), contextlib.suppress(OSError):
+        while chunk := await reader.read(65_536):
+            writer.write(chunk)
+
+
+async def test_a_worker_gets_past_a_server_that_is_down(server, monkeypatch):
+    """Every second connection works, so the worker must not waste one after each failure."""
+    monkeypatch.setattr(_connection, "REDIAL_S", PATIENCE_S)
+    turns = itertools.count()
+
+    async def balance(reader, writer):
+        if next(turns) % 2 == 0:
+            asyncio.get_running_loop().call_later(FAILS_AFTER_S, writer.close)
+            with contextlib.suppress(OSError):
+                await writer.wait_closed()
+            return
+        responses, requests = await asyncio.open_connection(server.address, server.port)
+        await asyncio.gather(_copy(reader, requests), _copy(responses, writer))
+
+    async with asyncio.TaskGroup() as connections:
+        balancer = await asyncio.start_server(
+            lambda *ends: connections.create_task(balance(*ends)), "127.0.0.1", 0
+        )
+        port = balancer.sockets[0].getsockname()[1]
+        worker = Worker(endpoint=f"127.0.0.1:{port}", backoff=QUICK, connect_timeout=PATIENCE_S)
+        worker.handler("any")(lambda _: None)
+        async with balancer, worker:
+            stream = await server.stream()
+            await stream.accept()
+            await worker.wait_ready()
+            made = next(turns)
+            ending = connections.create_task(stream.end_of_worker())
+            ending.add_done_callback(lambda _: stream.end())
+    assert made == 2

@@ -1,0 +1,40 @@
+/** Tests a worker behind a TCP balancer without health checks (RR-08). */
+
+import { once } from "node:events";
+import { type AddressInfo, connect, createServer } from "node:net";
+import { pipeline } from "node:stream";
+import { it } from "node:test";
+
+import { Worker } from "../src/index.js";
+import { QUICK, ScriptedServer, soon } from "./scripted-server.js";
+
+// How long the balancer tries a server that is down; longer than gRPC's first backoff.
+const FAILS_AFTER_MS = 100;
+
+it("gets past a server that is down, when every second connection works", async () => {
+  const server = await new ScriptedServer().start();
+  let isDown = false;
+  const balancer = createServer((socket) => {
+    isDown = !isDown;
+    if (isDown) {
+      socket.on("error", () => undefined);
+      setTimeout(() => socket.destroy(), FAILS_AFTER_MS);
+    } else {
+      pipeline(socket, connect(server.port, "127.0.0.1"), socket, () => undefined);
+    }
+  });
+  await once(balancer.listen(0, "127.0.0.1"), "listening");
+  const { port } = balancer.address() as AddressInfo;
+  const worker = new Worker({ endpoint: `127.0.0.1:${port}`, backoff: QUICK });
+  worker.handler("any", () => undefined);
+  worker.start();
+  try {
+    const stream = await server.stream();
+    stream.accept();
+    await soon(worker.waitReady());
+  } finally {
+    server.stop();
+    balancer.close();
+    await worker.stop({ drainTimeoutMs: 0 });
+  }
+});
