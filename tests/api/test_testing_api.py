@@ -13,6 +13,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from cronoq_server import cli
 from cronoq_server._proto import task_pb2, tasks_pb2, testing_pb2, testing_pb2_grpc
+from cronoq_server.api.grpc import clock_service
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import Edge, reason_of, serving
 
@@ -148,4 +149,27 @@ async def test_settling_attempts_counts_those_that_still_run(still: Edge) -> Non
     waiting = settle(testing_pb2.SettleAttemptsRequest(timeout_s=60))
     await worker.complete(1, lease)
     assert (await waiting).running == 0
+    await worker.close()
+
+
+async def test_advance_waits_for_each_attempt_of_a_backlog(
+    still: Edge, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tasks that fall due together and share one slot do not share one pause."""
+    real_s = 0.0
+    monkeypatch.setattr(clock_service, "monotonic", lambda: real_s)
+    worker = await still.worker()
+    once = task_pb2.RetryPolicy(max_attempts=1)
+    task_ids = [await still.submit(delay_s=1, timeout_s=0.01, retry=once) for _ in range(4)]
+
+    advance = clock_of(still).Advance(testing_pb2.AdvanceRequest(seconds=2))
+    for number in range(1, 5):
+        (lease,) = await worker.leases(1)
+        real_s += 0.75 * clock_service.PAUSE_S
+        for _ in range(20):  # round trips in which the clock could move
+            assert await still.status(lease.task_id) == task_pb2.TASK_STATUS_RUNNING
+        await worker.complete(number, lease)
+    await advance
+
+    assert {await still.status(one) for one in task_ids} == {task_pb2.TASK_STATUS_SUCCEEDED}
     await worker.close()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from time import monotonic
 
 import grpc
 
@@ -27,7 +28,7 @@ ROUNDS = 2
 """Engine round trips after which all due work, and its consequences, is done."""
 
 PAUSE_S = 2.0
-"""Real time for which one stop waits for attempts; tests may hold handlers on purpose."""
+"""Real time for which an advance waits for one attempt; tests may hold handlers on purpose."""
 
 PAUSES_S = 20.0
 """Real time for which all stops of one advance wait together."""
@@ -69,16 +70,16 @@ class ClockService:
             text = f"must be above 0 and at most a year ({YEAR // SECOND} s), not {seconds:g}"
             raise validators.invalid("seconds", text)
         async with self._moving:
-            loop, driver = asyncio.get_running_loop(), self._leader()
+            driver = self._leader()
             ignored, left_s = set(driver.leases()), PAUSES_S
 
             async def pause() -> None:
                 nonlocal left_s
-                began = loop.time()
-                running = await _await_attempts(driver, ignored, min(PAUSE_S, left_s))
+                began = monotonic()
+                running = await _await_attempts(driver, ignored, left_s, PAUSE_S)
                 if running is not None:
                     ignored.update(running)
-                    left_s -= loop.time() - began
+                    left_s -= monotonic() - began
 
             await self._clock.advance(round(seconds * SECOND), pause=pause, omits_sweeps=True)
             await self._rest()
@@ -110,14 +111,21 @@ class ClockService:
             await self._leader().inbox.ask(SnapshotQuery)
 
 
-async def _await_attempts(driver: Driver, ignored: set[int], timeout_s: float) -> set[int] | None:
-    """Waits until only ignored leases are held; returns the others, or None if there were none."""
-    loop = asyncio.get_running_loop()
-    until, running = loop.time() + timeout_s, None
+async def _await_attempts(
+    driver: Driver, ignored: set[int], timeout_s: float, each_s: float = math.inf
+) -> set[int] | None:
+    """Waits until only ignored leases are held; returns the others, or None if there were none.
+
+    Gives up after `timeout_s`, or when no attempt has started for `each_s`.
+    """
+    until = end = monotonic() + timeout_s
+    seen, running = set[int](), None
     await settle()
-    while not ignored.issuperset(driver.leases()):
-        if loop.time() >= until:
-            return set(driver.leases()) - ignored
+    while held := set(driver.leases()) - ignored:
+        if not held <= seen:
+            seen, until = held, min(end, monotonic() + each_s)
+        if monotonic() >= until:
+            return held
         running = set[int]()
         await asyncio.sleep(POLL_S)
         await settle()  # an attempt's end may start the next one after a read of the store
