@@ -371,3 +371,28 @@ async def test_a_task_by_kind_gets_the_declared_options(
     assert seen[-1] == (*expected, Priority.HIGH if expected[1] else Priority.NORMAL)
     await run_task(whole, subtasks={spec.kind: part})
     assert seen[-1] == (*expected, Priority.NORMAL)
+
+
+async def test_attempts_show_the_deadline_and_trace_of_their_spec() -> None:
+    """A subtask inherits the trace, and takes its kind's deadline unless it has its own."""
+    own, due, trace = App(), datetime(2020, 7, 31, tzinfo=UTC), {"tracestate": "a=b"}
+    deadlines = []
+
+    @own.task(deadline_in=3600)
+    async def file(task: Attempt) -> None:
+        assert task.trace_context == trace
+        deadlines.append(task.deadline)
+
+    async def prepare(task: Attempt) -> None:
+        assert task.deadline == due
+        await task.subtask("file", name="fixed", deadline_at=due)
+        await task.subtask("file", name="declared")
+
+    began = datetime.now(UTC)
+    spec = TaskSpec(deadline_at=due, trace_context=trace)
+    (await run_task(prepare, spec, subtasks={"file": file})).value()
+
+    fixed, declared = deadlines
+    assert fixed == due
+    assert declared is not None
+    assert declared > began + timedelta(minutes=59)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -52,23 +53,35 @@ def with_kind_defaults(handler: AnyHandler, payload: Any) -> Any:
     if payload.skip_kind_defaults or not is_declared:
         return payload
     declared = handler._spec
+    has_deadline = payload.deadline_in is not None or payload.deadline_at is not None
     return replace(
         payload,
         retry=payload.retry if payload.retry and payload.retry.max_attempts else declared.retry,
         timeout=declared.timeout if payload.timeout is None else payload.timeout,
         tags=payload.tags or declared.tags,
         priority=payload.priority or declared.priority,
+        deadline_in=payload.deadline_in if has_deadline else declared.deadline_in,
     )
 
 
 def _attempt_fields(spec: TaskSpec, codec: Codec) -> dict[str, Any]:
     """The options of a spec that its attempts show, as fields of a lease."""
     shown = TaskSpec(
-        key=spec.key, pool=spec.pool, tags=spec.tags, priority=spec.priority, timeout=spec.timeout
+        key=spec.key,
+        pool=spec.pool,
+        tags=spec.tags,
+        priority=spec.priority,
+        timeout=spec.timeout,
+        deadline_in=spec.deadline_in,
+        deadline_at=spec.deadline_at,
+        trace_context=spec.trace_context,
     )
     message = task_pb2.TaskSpec()
     fill_spec(message, shown, codec)
-    return {field.name: value for field, value in message.ListFields()}
+    fields: dict[str, Any] = {field.name: value for field, value in message.ListFields()}
+    if (left_s := fields.pop("deadline_in_s", None)) is not None:
+        fields["deadline_unix_ns"] = time.time_ns() + round(left_s * 1e9)
+    return fields
 
 
 def prepare(

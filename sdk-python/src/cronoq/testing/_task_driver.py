@@ -316,6 +316,7 @@ class _Driver:
             "task_id": self._script.last_task_id,
             "pool": message.pool or starter.pool,
             "priority": message.priority or starter.priority,
+            "trace_context": message.trace_context or starter.trace_context,
         }
         driver = _Driver(self._script, self._codec, self._execute, self._max_restarts)
         ended = await driver.run(handler, spec, message.retry.max_attempts, fields)
