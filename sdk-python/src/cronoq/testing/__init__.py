@@ -269,7 +269,7 @@ class TestServer:
     async def advance(self, by: Seconds) -> None:
         """Moves its clock forward and returns when all that fell due has been done.
 
-        On the way it waits up to 2 s of real time for each attempt that it starts.
+        On the way it waits up to 2 s of real time for each attempt that it starts, and 20 s in all.
 
         Args:
             by: How far, seconds or a timedelta.
