@@ -173,3 +173,19 @@ async def test_advance_waits_for_each_attempt_of_a_backlog(
 
     assert {await still.status(one) for one in task_ids} == {task_pb2.TASK_STATUS_SUCCEEDED}
     await worker.close()
+
+
+async def test_advance_warns_when_it_stops_waiting_for_attempts(
+    still: Edge, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Only a call that used up its pauses does."""
+    monkeypatch.setattr(clock_service, "PAUSES_S", 1e-6)
+    worker = await still.worker()
+    await still.submit(delay_s=3)
+    counts = []
+    for _ in range(2):
+        await clock_of(still).Advance(testing_pb2.AdvanceRequest(seconds=2))
+        actions = [getattr(record, "action", "") for record in caplog.records]
+        counts.append(actions.count("test_clock_outran"))
+    assert counts == [0, 1]
+    await worker.close()

@@ -8,6 +8,7 @@ started on the way: their leases would otherwise expire before a worker had read
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Callable
 from time import monotonic
@@ -23,6 +24,8 @@ from cronoq_server.api.messages import validators
 from cronoq_server.engine import SECOND, YEAR, SnapshotQuery
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.manual_clock import ManualClock, settle
+
+log = logging.getLogger(__name__)
 
 ROUNDS = 2
 """Engine round trips after which all due work, and its consequences, is done."""
@@ -82,6 +85,13 @@ class ClockService:
                     left_s -= monotonic() - began
 
             await self._clock.advance(round(seconds * SECOND), pause=pause, omits_sweeps=True)
+            if left_s <= 0:
+                log.warning(
+                    "the test clock stopped waiting for attempts after %g s, so handlers may have "
+                    "lost their leases; advance it in several calls",
+                    PAUSES_S,
+                    extra={"action": "test_clock_outran"},
+                )
             await self._rest()
         return task_pb2.Empty()
 
