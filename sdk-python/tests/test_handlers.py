@@ -308,6 +308,13 @@ def test_what_cannot_be_encoded_is_a_payload_error(value: Any, codec: Any) -> No
         codec.encode(value)
 
 
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
+def test_a_strided_view_in_a_value_is_a_payload_error(codec: Any) -> None:
+    """The encoders raise `BufferError` for it."""
+    with pytest.raises(PayloadError, match="cannot encode"):
+        codec.encode([memoryview(b"abcd")[::2]])
+
+
 def test_deep_nesting_is_a_payload_error() -> None:
     """Not the end of the process."""
     with pytest.raises(PayloadError):

@@ -116,7 +116,7 @@ class _ValueCodec:
             while losses:
                 refuse_or_warn(type(value).__name__, losses.pop(), strict=self.strict)
             return payload, self.content_type + self._parameters(value, payload, marks)
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        except (TypeError, ValueError, OverflowError, RecursionError, BufferError) as error:
             raise PayloadError(f"cannot encode {type(value).__name__}: {error}") from error
         finally:
             if marks or losses or WRITTEN.texts:
