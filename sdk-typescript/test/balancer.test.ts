@@ -1,11 +1,16 @@
 /** Tests a worker behind a TCP balancer without health checks (RR-08). */
 
+import assert from "node:assert/strict";
 import { once } from "node:events";
-import { type AddressInfo, connect, createServer } from "node:net";
+import net, { type AddressInfo, connect, createServer } from "node:net";
 import { pipeline } from "node:stream";
 import { it } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
-import { Worker } from "../src/index.js";
+import { GetRequest, TasksService } from "../src/gen/cronoq/v1/tasks.js";
+import { UnavailableError, Worker } from "../src/index.js";
+import { clientSettings } from "../src/options.js";
+import { Dialer } from "../src/transport/channel.js";
 import { QUICK, ScriptedServer, soon } from "./scripted-server.js";
 
 // How long the balancer tries a server that is down; longer than gRPC's first backoff.
@@ -37,4 +42,23 @@ it("gets past a server that is down, when every second connection works", async 
     balancer.close();
     await worker.stop({ drainTimeoutMs: 0 });
   }
+});
+
+/** Nothing would ever close such a connection. */
+it("does not redial for a channel that was closed after a failure", async (test) => {
+  const balancer = createServer((socket) => socket.destroy());
+  await once(balancer.listen(0, "127.0.0.1"), "listening");
+  test.after(() => balancer.close());
+  const { port } = balancer.address() as AddressInfo;
+  const settings = clientSettings({ endpoint: `127.0.0.1:${port}` });
+  const dials = test.mock.method(net, "connect");
+  test.mock.timers.enable({ apis: ["setTimeout"] });
+
+  const channel = new Dialer(settings).dial(settings.endpoint, undefined);
+  await assert.rejects(channel.unary(TasksService.get, GetRequest.create()), UnavailableError);
+  channel.close();
+  await nextTurn();
+  test.mock.timers.tick(settings.backoff.maximumMs);
+  await nextTurn();
+  assert.equal(dials.mock.callCount(), 1);
 });

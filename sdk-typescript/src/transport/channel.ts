@@ -12,12 +12,13 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { checkServerIdentity } from "node:tls";
 
 import {
-  type ChannelCredentials,
+  ChannelCredentials,
   Client,
   type ClientDuplexStream,
   type ClientReadableStream,
   connectivityState,
   credentials,
+  type experimental,
   Metadata,
   status as Code,
   type StatusObject,
@@ -100,7 +101,7 @@ export class Dialer {
     const secrets = endpoint.isEncrypted
       ? this.#credentials(address)
       : credentials.createInsecure();
-    const client = new Client(endpoint.target, secrets, {
+    const client = new Client(endpoint.target, new UntilClosed(secrets), {
       ...(address === undefined ? {} : { "grpc.ssl_target_name_override": NO_SERVER_NAME }),
       "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
       // A proxy would reach its own loopback, not ours.
@@ -135,6 +136,44 @@ export class Dialer {
   certificatesVersion(): string {
     const { ca, cert, key } = this.#settings.tls ?? {};
     return [ca, cert, key].map((path) => (path === undefined ? "" : modifiedAt(path))).join(" ");
+  }
+}
+
+/**
+ * Credentials that refuse to connect once their channel is closed.
+ *
+ * After a failure grpc-js redials even for a closed channel, and never closes that connection.
+ */
+class UntilClosed extends ChannelCredentials {
+  readonly #inner: ChannelCredentials;
+
+  constructor(inner: ChannelCredentials) {
+    super();
+    this.#inner = inner;
+  }
+
+  override _isSecure(): boolean {
+    return this.#inner._isSecure();
+  }
+
+  override _equals(other: ChannelCredentials): boolean {
+    return other === this;
+  }
+
+  override _createSecureConnector(
+    ...given: Parameters<ChannelCredentials["_createSecureConnector"]>
+  ): experimental.SecureConnector {
+    const inner = this.#inner._createSecureConnector(...given);
+    let isClosed = false;
+    // Inherits the rest, including what a later grpc-js may add.
+    return Object.assign(Object.create(inner) as experimental.SecureConnector, {
+      waitForReady: () =>
+        isClosed ? Promise.reject(new Error("the channel is closed")) : inner.waitForReady(),
+      destroy: () => {
+        isClosed = true;
+        inner.destroy();
+      },
+    });
   }
 }
 
