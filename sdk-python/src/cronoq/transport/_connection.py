@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import functools
 import logging
 import os
@@ -41,6 +42,7 @@ else:
     grpc = _grpc
 
 SHARD_ENDPOINT_KEY = "cronoq-shard-endpoint"
+_HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 # A health check's answer as bytes, which saves a dependency.
 _SERVING = b"\x08\x01"
 # Messages a stream may be ahead of its reader; beyond it the server feels the back pressure.
@@ -237,7 +239,7 @@ class Channel:
     def is_sharded(self, timeout: float) -> bool | None:
         """Asks with a health check, which needs no role; None unless a leader answers."""
         try:
-            check: Any = self._channel.unary_unary("/grpc.health.v1.Health/Check")
+            check: Any = self._channel.unary_unary(_HEALTH_CHECK)
             answer, call = check.with_call(b"", timeout=timeout)
         except (grpc.RpcError, ValueError):
             return None
@@ -289,6 +291,16 @@ class Channel:
         if waited >= NO_ANSWER_S:
             self.reachability.failed(self._endpoint, NO_ANSWER)
         asyncio.get_running_loop().call_later(POLL_S, self._poll, call, waited + POLL_S)
+
+    @contextlib.contextmanager
+    def connecting(self, timeout: float) -> Iterator[None]:
+        """Keeps a call waiting: without one, older gRPC reads its sockets only every 5 s."""
+        check: Any = self._channel.unary_unary(_HEALTH_CHECK)
+        call = check.future(b"", timeout=timeout, wait_for_ready=True)
+        try:
+            yield
+        finally:
+            call.cancel()
 
     def is_connected(self) -> bool:
         """Whether gRPC holds a working connection."""

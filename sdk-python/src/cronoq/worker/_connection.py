@@ -250,12 +250,13 @@ class WorkerConnection:
         Dropping it would skip every second server of a round-robin balancer: of two, the live one.
         """
         until = time.monotonic() + REDIAL_S
-        while not self._may_end():
-            if channel.is_connected():
-                return True
-            if time.monotonic() >= until:
-                break
-            time.sleep(REDIAL_POLL_S)
+        with channel.connecting(REDIAL_S):
+            while not self._may_end():
+                if channel.is_connected():
+                    return True
+                if time.monotonic() >= until:
+                    break
+                time.sleep(REDIAL_POLL_S)
         return False
 
     def _exchange(self, channel: Channel, endpoint: Endpoint) -> tuple[Event, bool]:
