@@ -12,7 +12,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { checkServerIdentity } from "node:tls";
 
 import {
-  ChannelCredentials,
+  type ChannelCredentials,
   Client,
   type ClientDuplexStream,
   type ClientReadableStream,
@@ -101,7 +101,7 @@ export class Dialer {
     const secrets = endpoint.isEncrypted
       ? this.#credentials(address)
       : credentials.createInsecure();
-    const client = new Client(endpoint.target, new UntilClosed(secrets), {
+    const client = new Client(endpoint.target, untilClosed(secrets), {
       ...(address === undefined ? {} : { "grpc.ssl_target_name_override": NO_SERVER_NAME }),
       "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
       // A proxy would reach its own loopback, not ours.
@@ -140,32 +140,16 @@ export class Dialer {
 }
 
 /**
- * Credentials that refuse to connect once their channel is closed.
+ * Returns credentials that refuse to connect once their channel is closed.
  *
- * After a failure grpc-js redials even for a closed channel, and never closes that connection.
+ * After a failure grpc-js redials even for a closed channel, and never closes that connection. The hook
+ * is experimental, so all else is inherited: a grpc-js without it still connects.
  */
-class UntilClosed extends ChannelCredentials {
-  readonly #inner: ChannelCredentials;
-
-  constructor(inner: ChannelCredentials) {
-    super();
-    this.#inner = inner;
-  }
-
-  override _isSecure(): boolean {
-    return this.#inner._isSecure();
-  }
-
-  override _equals(other: ChannelCredentials): boolean {
-    return other === this;
-  }
-
-  override _createSecureConnector(
-    ...given: Parameters<ChannelCredentials["_createSecureConnector"]>
-  ): experimental.SecureConnector {
-    const inner = this.#inner._createSecureConnector(...given);
+function untilClosed(secrets: ChannelCredentials): ChannelCredentials {
+  const wrapped = Object.create(secrets) as ChannelCredentials;
+  wrapped._createSecureConnector = (...given) => {
+    const inner = secrets._createSecureConnector(...given);
     let isClosed = false;
-    // Inherits the rest, including what a later grpc-js may add.
     return Object.assign(Object.create(inner) as experimental.SecureConnector, {
       waitForReady: () =>
         isClosed ? Promise.reject(new Error("the channel is closed")) : inner.waitForReady(),
@@ -174,7 +158,8 @@ class UntilClosed extends ChannelCredentials {
         inner.destroy();
       },
     });
-  }
+  };
+  return wrapped;
 }
 
 function modifiedAt(path: string): string {
