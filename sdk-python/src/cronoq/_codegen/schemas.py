@@ -10,11 +10,32 @@ import hashlib
 import json
 import re
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import unquote
 
+from .keywords import (
+    ITEM_KEYWORDS,
+    MAP_KEYWORDS,
+    NULL_DIFFERS,
+    Schema,
+    adds_structure,
+    allows_any_property,
+    can_replace,
+    canonical,
+    dict_of,
+    has_length,
+    has_own_references,
+    is_null_type,
+    list_of,
+    map_values,
+    reference_steps,
+    references_in,
+    text_of,
+    type_keywords,
+    with_own_constraints,
+    without,
+)
 from .model import (
     Definition,
     Enumeration,
@@ -43,25 +64,7 @@ PARTS_MAX = 1000
 _SAFE = 2**53
 _WIDTH = re.compile(r"(u?)int(8|16|32|64|128)")
 _SCALARS = {"null": Scalar.NULL, "boolean": Scalar.BOOLEAN, "number": Scalar.NUMBER}
-_SCALAR_TYPES = ("string", "integer", *_SCALARS)
-_REPEATABLE = {"pattern", "multipleOf"}
-_NULL_DIFFERS = "x-cronoq-null-differs"
-_NOT_THE_TYPE = ("$defs", "definitions", "$schema", "$id", "default", "description", _NULL_DIFFERS)
 _DEFAULT_SHOWN_MAX = 40
-
-# With `properties`, these are all applicators of JSON Schema from draft 7 to 2020-12.
-_IN_PLACE = ("allOf", "anyOf", "oneOf", "not", "if", "then", "else")
-_DEPENDENT = ("dependencies", "dependentRequired", "dependentSchemas")
-_ITEMS = ("prefixItems", "items", "additionalItems", "unevaluatedItems")
-_MAP = ("additionalProperties", "patternProperties")
-_NOT_INSPECTED = (
-    *_ITEMS,
-    *_MAP,
-    *("contains", "propertyNames", "unevaluatedProperties"),
-    *("$ref", "$dynamicRef", "$recursiveRef", "x-cronoq-undescribed"),
-)
-
-Schema = dict[str, Any]
 
 
 def read_kinds(kinds: Iterable[KindSchemas]) -> list[Definition]:
@@ -149,7 +152,7 @@ class _Reader:
             return Unsupported(at.place, "a schema that allows no value")
         if at.depth > DEPTH_MAX:
             return Unsupported(at.place, f"a type with over {DEPTH_MAX} levels")
-        title = at.title or _text(schema, "title")
+        title = at.title or text_of(schema, "title")
         if not title or "$ref" in schema:
             return self._bounded(self._new_type(schema, at), at)
         key = self._fingerprint(title, schema)
@@ -158,33 +161,33 @@ class _Reader:
         return self._shared[key]
 
     def _new_type(self, schema: Schema, at: _At) -> Type:
-        schema = _with_own_constraints(schema)
+        schema = with_own_constraints(schema)
         if schema.get("unevaluatedProperties", False) is not False:
             return Unsupported(at.place, "an object with both named and arbitrary properties")
-        if "$id" in schema and schema is not self._root and _has_own_references(schema):
+        if "$id" in schema and schema is not self._root and has_own_references(schema):
             return Unsupported(at.place, "references relative to an inner '$id'")
         if "allOf" in schema or ("$ref" in schema and "properties" in schema):
             return self._intersection(schema, at)
         if "$ref" in schema:
-            found = self._reference(_text(schema, "$ref"), at)
-            return _checked(found, _without(schema, "$ref"), self._properties(schema), at)
+            found = self._reference(text_of(schema, "$ref"), at)
+            return _checked(found, without(schema, "$ref"), self._properties(schema), at)
         if "const" in schema:
             return self._enumeration([schema["const"]], schema, at)
         if "enum" in schema:
-            return self._enumeration(_list(schema, "enum"), schema, at)
+            return self._enumeration(list_of(schema, "enum"), schema, at)
         keyword = "anyOf" if "anyOf" in schema else "oneOf"
-        if members := _list(schema, keyword):
+        if members := list_of(schema, keyword):
             if "properties" in schema:
                 return Unsupported(at.place, "an object with alternative sets of properties")
-            return _checked(self._union(members, schema, at), _without(schema, keyword), {}, at)
+            return _checked(self._union(members, schema, at), without(schema, keyword), {}, at)
         declared = schema.get("type")
         if isinstance(declared, list):
-            rest = _without(schema, "title", "$id")
+            rest = without(schema, "title", "$id")
             return self._union([{**rest, "type": one} for one in declared], schema, at)
         if declared == "object" or (declared is None and "properties" in schema):
             return self._object(schema, at)
         if declared == "array":
-            return _checked(self._array(schema, at), _without(schema, *_ITEMS), {}, at)
+            return _checked(self._array(schema, at), without(schema, *ITEM_KEYWORDS), {}, at)
         if declared == "string":
             return _string(schema)
         if declared == "integer":
@@ -214,7 +217,7 @@ class _Reader:
         if reference != "#" and not reference.startswith("#/"):
             return None
         found = self._root
-        for step in _steps(reference):
+        for step in reference_steps(reference):
             if isinstance(found, list):
                 found = {str(index): item for index, item in enumerate(found)}
             found = found.get(step) if isinstance(found, dict) else None
@@ -223,8 +226,8 @@ class _Reader:
     def _properties(self, schema: Any) -> Schema:
         """The properties of a schema, or of the one that it refers to."""
         if isinstance(schema, dict) and "$ref" in schema:
-            schema = self._resolve(_text(schema, "$ref"))
-        return _dict(schema, "properties") if isinstance(schema, dict) else {}
+            schema = self._resolve(text_of(schema, "$ref"))
+        return dict_of(schema, "properties") if isinstance(schema, dict) else {}
 
     def _reference(self, reference: str, at: _At) -> Type:
         if reference in self._references:
@@ -232,7 +235,7 @@ class _Reader:
             return known or Unsupported(at.place, "a type that contains itself outside an object")
         if (target := self._resolve(reference)) is None:
             return Unsupported(at.place, f"the reference {reference!r}, which leads nowhere")
-        steps = _steps(reference)
+        steps = reference_steps(reference)
         # zod calls a definition without a name `__schema0`.
         is_named = len(steps) == 2 and steps[0] != "properties" and not steps[1].startswith("__")
         self._references[reference] = None
@@ -242,8 +245,8 @@ class _Reader:
 
     def _fingerprint(self, title: str, schema: Schema) -> str:
         """A text that is equal for schemas with the same name, parts and referenced schemas."""
-        texts = [title, _canonical(schema)]
-        waiting = list(_references_in(_own(schema)))
+        texts = [title, canonical(schema)]
+        waiting = list(references_in(type_keywords(schema)))
         seen = set()
         while waiting:
             if (reference := waiting.pop()) in seen:
@@ -251,7 +254,10 @@ class _Reader:
             seen.add(reference)
             if reference not in self._targets:
                 target = self._resolve(reference)
-                self._targets[reference] = _canonical(target), list(_references_in(_own(target)))
+                self._targets[reference] = (
+                    canonical(target),
+                    list(references_in(type_keywords(target))),
+                )
             text, inner = self._targets[reference]
             texts.append(text)
             waiting += inner
@@ -262,9 +268,9 @@ class _Reader:
     def _naming(self, schema: Schema, at: _At) -> tuple[str, list[str], str]:
         """The fields that every `Named` has."""
         names = [at.hint]
-        if title := at.title or _text(schema, "title"):
+        if title := at.title or text_of(schema, "title"):
             names = [pascal(title), at.hint if at.is_root else self._prefix + pascal(title)]
-        return at.place, names, summary(_text(schema, "description") or at.description)
+        return at.place, names, summary(text_of(schema, "description") or at.description)
 
     def _enumeration(self, values: list[Any], schema: Schema, at: _At) -> Type:
         given = [value for value in values if value is not None]
@@ -285,13 +291,15 @@ class _Reader:
         return Nullable(found) if len(given) < len(values) else found
 
     def _union(self, schemas: list[Any], schema: Schema, at: _At) -> Type:
-        others = [one for one in schemas if not _is_null(one)]
+        others = [one for one in schemas if not is_null_type(one)]
         members: list[Type] = []
         has_null = len(others) < len(schemas)
         by_index = {}
         for index, name in _member_names(others).items():
             if len(others) == 1:
-                inner = at.again(at.title or _text(schema, "title"), _text(schema, "description"))
+                inner = at.again(
+                    at.title or text_of(schema, "title"), text_of(schema, "description")
+                )
             else:
                 inner = at.item("", name)
             by_index[index] = self._type(others[index], inner)
@@ -328,33 +336,33 @@ class _Reader:
 
     def _intersection(self, schema: Schema, at: _At) -> Type:
         """Reads `allOf`, or a reference with further properties, as one object."""
-        members = _list(schema, "allOf")
+        members = list_of(schema, "allOf")
         if len(members) == 1 and not schema.keys() & {"$ref", "properties"}:
             found = self._type(members[0], at.again(at.title))
-            return _checked(found, _without(schema, "allOf"), self._properties(members[0]), at)
+            return _checked(found, without(schema, "allOf"), self._properties(members[0]), at)
         if "$ref" in schema:
             members = [{"$ref": schema["$ref"]}, *members]
         properties: Schema = {}
         required, unread = [], []
-        own = _without(schema, "$ref", "allOf")
+        own = without(schema, "$ref", "allOf")
         for member in (*members, {"type": "object", **own}):
             if isinstance(member, dict) and "$ref" in member and "properties" not in member:
-                unread.append(_without(member, "$ref"))
-                member = self._resolve(_text(member, "$ref"))
+                unread.append(without(member, "$ref"))
+                member = self._resolve(text_of(member, "$ref"))
             if (
                 not isinstance(member, dict)
                 or member.get("type", "object") != "object"
                 or member.keys() & {"$ref", "allOf", "anyOf", "oneOf"}
-                or _map_values(member)
+                or map_values(member)
             ):
                 return Unsupported(at.place, "an intersection of types other than plain objects")
-            for key, one in _dict(member, "properties").items():
-                if key in properties and not _can_replace(one, properties[key]):
+            for key, one in dict_of(member, "properties").items():
+                if key in properties and not can_replace(one, properties[key]):
                     return Unsupported(at.place, f"an intersection with two types for {key!r}")
                 properties[key] = one
-            required += _list(member, "required")
-            unread.append(_without(member, "properties", *_MAP))
-            if _is_open(member):
+            required += list_of(member, "required")
+            unread.append(without(member, "properties", *MAP_KEYWORDS))
+            if allows_any_property(member):
                 own.setdefault("additionalProperties", True)
         if not properties:
             return Unsupported(at.place, "an intersection without named properties")
@@ -362,37 +370,41 @@ class _Reader:
         return self._object(merged, at)
 
     def _object(self, schema: Schema, at: _At) -> Type:
-        values = _map_values(schema)
-        unread = _without(schema, "properties", *_MAP)
-        if len(values) > 1 or (values and (_dict(schema, "properties") or _is_open(schema))):
+        values = map_values(schema)
+        unread = without(schema, "properties", *MAP_KEYWORDS)
+        if len(values) > 1 or (
+            values and (dict_of(schema, "properties") or allows_any_property(schema))
+        ):
             return Unsupported(at.place, "an object with both named and arbitrary properties")
         if values:
             # pydantic gives only the keys' pattern, so no other key is expected unless it is named.
             if "additionalProperties" in schema:
-                unread = _without(unread, "required", "propertyNames")
-            elif not _dict(schema, "propertyNames").keys() & {"enum", "const"}:
-                unread = _without(unread, "propertyNames")
+                unread = without(unread, "required", "propertyNames")
+            elif not dict_of(schema, "propertyNames").keys() & {"enum", "const"}:
+                unread = without(unread, "propertyNames")
             found = MapOf(self._type(values[0], at.item("[]", "Value")))
-            return _checked(found, _without(unread, "minProperties"), {}, at)
+            return _checked(found, without(unread, "minProperties"), {}, at)
         is_closed = schema.get("additionalProperties", "properties" not in schema) is False
-        if not _dict(schema, "properties") and not is_closed:
+        if not dict_of(schema, "properties") and not is_closed:
             return MapOf(Scalar.ANY)
-        record = Record(*self._naming(schema, at), is_open=_is_open(schema))
+        record = Record(*self._naming(schema, at), is_open=allows_any_property(schema))
         self._unread.append((record, schema))
         return (
-            record if record.is_open else _checked(record, unread, _dict(schema, "properties"), at)
+            record
+            if record.is_open
+            else _checked(record, unread, dict_of(schema, "properties"), at)
         )
 
     def _read_fields(self, record: Record, schema: Schema) -> None:
-        required = {key for key in _list(schema, "required") if isinstance(key, str)}
-        properties, fields = _dict(schema, "properties"), {}
+        required = {key for key in list_of(schema, "required") if isinstance(key, str)}
+        properties, fields = dict_of(schema, "properties"), {}
         for key, name in distinct_names(properties, pascal).items():
             one = properties[key]
             notes = one if isinstance(one, dict) else {}
             at = _At(f"{record.place}.{key}", record.names[0] + name)
             # pydantic gives the tags of all of a union's members one title.
             found = self._type({"const": notes["const"]} if "const" in notes else one, at)
-            description = summary(_text(notes, "description"))
+            description = summary(text_of(notes, "description"))
             if "const" in notes and "default" in notes:
                 record.possible_tags[key] = Field(key, found, True, description, False)
             is_required = key in required
@@ -405,8 +417,8 @@ class _Reader:
 
     def _array(self, schema: Schema, at: _At) -> Type:
         items = schema.get("items", True)
-        if fixed := _list(schema, "prefixItems") or _list(schema, "items"):
-            if not _has_length(schema, len(fixed)):
+        if fixed := list_of(schema, "prefixItems") or list_of(schema, "items"):
+            if not has_length(schema, len(fixed)):
                 return Unsupported(at.place, "a tuple of varying length")
             numbered = enumerate(fixed)
             found = [self._type(one, at.item(f"[{n}]", f"Item{n + 1}")) for n, one in numbered]
@@ -428,7 +440,7 @@ def _checked(found: Type, unread: Schema, known: Schema, at: _At) -> Type:
     They only narrow a type without objects and tuples, which therefore stays.
     """
     for keyword in sorted(unread):
-        if _adds_structure({keyword: unread[keyword]}, known) and (
+        if adds_structure({keyword: unread[keyword]}, known) and (
             found is Scalar.ANY or any(map(_limits_parts, reachable(found)))
         ):
             return Unsupported(at.place, f"what {keyword!r} adds to a schema")
@@ -439,73 +451,12 @@ def _limits_parts(of: Type) -> bool:
     return isinstance(of, Record | TupleOf) or (isinstance(of, MapOf) and of.item is not Scalar.ANY)
 
 
-def _adds_structure(start: Schema, properties: Schema) -> bool:
-    """Whether a schema may describe more of a value than these properties do."""
-    waiting: list[tuple[Any, Schema]] = [(start, properties)]
-    while waiting:
-        schema, known = waiting.pop()
-        if not isinstance(schema, dict):
-            continue
-        names = [*_list(schema, "required"), *_dict(schema, "properties")]
-        for keyword in _DEPENDENT:
-            for name, one in _dict(schema, keyword).items():
-                names += [name, *one] if isinstance(one, list) else [name]
-                waiting.append((one, known))
-        constants = [schema.get("const"), *_list(schema, "enum")]
-        if (
-            any(schema.get(keyword, False) is not False for keyword in _NOT_INSPECTED)
-            or any(isinstance(name, str) and name not in known for name in names)
-            or any(isinstance(one, dict | list) for one in constants)
-            or (isinstance(count := schema.get("minProperties"), int) and count > len(known))
-        ):
-            return True
-        for keyword in schema.keys() & _IN_PLACE:
-            waiting += ((one, known) for one in _list(schema, keyword) or [schema[keyword]])
-        waiting += ((one, {}) for one in _dict(schema, "properties").values())
-    return False
-
-
-def _has_length(schema: Schema, length: int) -> bool:
-    """Whether a tuple always has all of its listed items, and no others."""
-    further = "items" if _list(schema, "prefixItems") else "additionalItems"
-    if not schema.keys() & {further, "unevaluatedItems", "maxItems"}:
-        # For a fixed tuple, older zod states no bound, and msgspec's `array_like` only the lower.
-        return bool(schema.get("minItems", length) == length)
-    rest = schema.get(further, schema.get("unevaluatedItems"))
-    return schema.get("minItems") == length and (rest is False or schema.get("maxItems") == length)
-
-
-def _has_own_references(schema: Schema) -> bool:
-    """Whether a schema refers to a root or to definitions, and could mean its own."""
-    return any(one == "#" or schema.keys() & _steps(one)[:1] for one in _references_in(schema))
-
-
-def _with_own_constraints(schema: Schema) -> Schema:
-    """Dissolves an `allOf` that only lists constraints, as zod writes for two patterns."""
-    members = _list(schema, "allOf")
-    if not members or not all(type(one) is dict and one.keys() <= _REPEATABLE for one in members):
-        return schema
-    if schema.get("format") == "date-time":
-        return {"type": "string"}  # The patterns may refuse the text that an instant writes.
-    return {
-        key: value for one in (*members, schema) for key, value in one.items() if key != "allOf"
-    }
-
-
-def _can_replace(schema: Any, other: Any) -> bool:
-    """Whether a schema's type keeps all of a value that also matches another schema."""
-    is_scalar = isinstance(schema, dict) and schema.get("type") in _SCALAR_TYPES
-    if is_scalar and schema["type"] == "number":  # A float would round the other's integers.
-        return isinstance(other, dict) and other.get("type") == "number"
-    return is_scalar or _canonical(schema) == _canonical(other)
-
-
 def _null_differs(of: Type, notes: Schema) -> bool:
     """Whether an optional field's null must be kept: yes, unless the schema says otherwise."""
     if not isinstance(of, Nullable | Unsupported) and of not in (Scalar.ANY, Scalar.NULL):
         return False
     defaults_to_null = "default" in notes and notes["default"] is None
-    return bool(notes.get(_NULL_DIFFERS, not defaults_to_null))
+    return bool(notes.get(NULL_DIFFERS, not defaults_to_null))
 
 
 def _require_tags(records: list[Record]) -> None:
@@ -569,7 +520,7 @@ def _string(schema: Schema) -> Type:
 
 
 def _integer(schema: Schema) -> Type:
-    if width := _WIDTH.fullmatch(_text(schema, "format")):
+    if width := _WIDTH.fullmatch(text_of(schema, "format")):
         return Integer(int(width[2]), is_signed=not width[1], is_safe=int(width[2]) <= 32)
     low = schema.get("minimum", schema.get("exclusiveMinimum"))
     high = schema.get("maximum", schema.get("exclusiveMaximum"))
@@ -580,26 +531,16 @@ def _integer(schema: Schema) -> Type:
     return Integer(is_safe=low > -_SAFE and high < _SAFE)
 
 
-def _is_open(schema: Schema) -> bool:
-    return schema.get("additionalProperties") in (True, {})
-
-
-def _map_values(schema: Schema) -> list[Any]:
-    """The schemas of an object's properties that have no fixed name."""
-    further = _dict(schema, "additionalProperties")
-    return [*_dict(schema, "patternProperties").values(), *([further] if further else [])]
-
-
 def _member_names(schemas: list[Any]) -> dict[int, str]:
     """What a union's members are called after, by index: a tag, the only property, or a number."""
-    members = [_dict(one, "properties") if isinstance(one, dict) else {} for one in schemas]
+    members = [dict_of(one, "properties") if isinstance(one, dict) else {} for one in schemas]
     uses = Counter(text for properties in members for text in _constant_texts(properties))
     texts = []
     for properties in members:
         choices = _constant_texts(properties) or (list(properties) if len(properties) == 1 else [])
         texts.append(min(choices, key=uses.__getitem__, default=""))
     order = sorted(
-        range(len(schemas)), key=lambda n: (texts[n], sorted(members[n]), _canonical(schemas[n]))
+        range(len(schemas)), key=lambda n: (texts[n], sorted(members[n]), canonical(schemas[n]))
     )
     names, scope = distinct_names(filter(None, texts), pascal), Scope()
     return {
@@ -610,55 +551,11 @@ def _member_names(schemas: list[Any]) -> dict[int, str]:
 
 def _constant_texts(properties: Schema) -> list[str]:
     schemas = (properties[key] for key in sorted(properties))
-    return [one["const"] for one in schemas if isinstance(one, dict) and _text(one, "const")]
-
-
-def _is_null(schema: Any) -> bool:
-    return isinstance(schema, dict) and schema.get("type") == "null"
-
-
-def _steps(reference: str) -> list[str]:
-    steps = unquote(reference).split("/")[1:]
-    return [step.replace("~1", "/").replace("~0", "~") for step in steps]
+    return [one["const"] for one in schemas if isinstance(one, dict) and text_of(one, "const")]
 
 
 def _restored(name: str, schema: Any) -> str:
     """A definition's name with the letters of its title that msgspec or pydantic made `_`."""
-    if not isinstance(schema, dict) or (title := _text(schema, "title")).isascii():
+    if not isinstance(schema, dict) or (title := text_of(schema, "title")).isascii():
         return name
     return title.join(name.rsplit(re.sub(r"[^a-zA-Z0-9.-]", "_", title), 1))
-
-
-def _own(schema: Any) -> Any:
-    return _without(schema, *_NOT_THE_TYPE) if isinstance(schema, dict) else schema
-
-
-def _without(schema: Schema, *keywords: str) -> Schema:
-    return {name: value for name, value in schema.items() if name not in keywords}
-
-
-def _canonical(schema: Any) -> str:
-    return hashlib.sha256(json.dumps(_own(schema), sort_keys=True).encode()).hexdigest()
-
-
-def _references_in(value: Any) -> Iterator[str]:
-    waiting = [value]
-    while waiting:
-        if isinstance(current := waiting.pop(), dict):
-            if isinstance(current.get("$ref"), str):
-                yield current["$ref"]
-            waiting += (current[key] for key in sorted(current))
-        elif isinstance(current, list):
-            waiting += current
-
-
-def _text(schema: Schema, keyword: str) -> str:
-    return value if isinstance(value := schema.get(keyword), str) else ""
-
-
-def _list(schema: Schema, keyword: str) -> list[Any]:
-    return value if isinstance(value := schema.get(keyword), list) else []
-
-
-def _dict(schema: Schema, keyword: str) -> Schema:
-    return value if isinstance(value := schema.get(keyword), dict) else {}
