@@ -114,7 +114,8 @@ def prefetched_beyond(state: State, names: Container[str]) -> list[Task]:
 
 def resource_view(state: State, name: str) -> ResourceView:
     """The present figures of a resource or of one of its values."""
-    accounts = state.capacity.resources.all()
+    resources = state.capacity.resources
+    accounts = () if resources.find(name) else resources.all()  # only a sum needs the others
     return _view(state, name, _paused_waiters(state), _repeated_waiters(state, accounts), accounts)
 
 
