@@ -151,6 +151,26 @@ def test_the_estimate_adds_up_what_others_need(mine: int, theirs: int, backlogs:
     assert detail.queue.start_in == pytest.approx(world.mono - began, rel=0.2)
 
 
+def test_a_task_that_nothing_can_run_counts_all_before_it() -> None:
+    """Not only those with exactly its resources."""
+    world = World(resources=(CALLS,))
+    tasks = world.add(*[spec(resources=((f"calls:{value}", 1),)) for value in "ABCA"])
+
+    assert [world.detail(task).queue.ahead for task in tasks] == [0, 1, 2, 3]
+
+
+def test_the_estimate_leaves_out_tasks_that_nothing_can_run() -> None:
+    """They take none of a resource that they share with the task."""
+    world, needs = World(resources=(CALLS,)), (("calls:A", 1),)
+    world.add(*[spec(labels=(("gpu", "yes"),), resources=needs)] * 20)
+    last = world.add(*[spec(resources=needs)] * 5)[-1]
+    session = world.join(slots=8)
+    world.advance(SECOND)
+    world.complete(session)
+
+    assert world.detail(last).queue.start_in == 3 * SECOND
+
+
 def test_the_estimate_grows_while_handlers_hang() -> None:
     """Quick tasks before them do not promise a quick start."""
     world = World()

@@ -43,7 +43,9 @@ def _competes(task: WaitingTask, other: WaitingTask) -> bool:
     if mine is theirs:
         return True
     closed = (account for account, _ in theirs.needs if account.closed)
-    return bool(mine.fits & theirs.fits) and all(_needs(account, task) for account in closed)
+    # While nothing can run the task, as during a pause, its workers are unknown.
+    shares_workers = not mine.fits or bool(mine.fits & theirs.fits)
+    return shares_workers and all(_needs(account, task) for account in closed)
 
 
 def _needs(account: Resource, task: WaitingTask) -> bool:
@@ -108,8 +110,11 @@ def _rivals(state: State, task: Task, own_queue: TaskQueue, account: Resource) -
         amount = _amount(account, other)
         return amount if amount and _competes(task, other) else 0
 
+    def runnable_amount(other: WaitingTask) -> int:
+        return _amount(account, other) if other.demand.fits else 0
+
     classes = state.placement.queues_of(task.spec.pool)
-    turns, total = _sum_before(own_queue, task, partial(_amount, account))
+    turns, total = _sum_before(own_queue, task, runnable_amount)
     rivals = turns
     for priority in range(1, task.priority + 1):
         queues = [queue for queue in classes[priority].task_queues() if queue is not own_queue]
