@@ -129,7 +129,7 @@ async def test_a_schedule_shows_how_its_last_run_ended(visit):
 
 
 async def test_a_full_bar_means_that_nothing_is_left(visit):
-    """For a bucket as for a semaphore."""
+    """For a bucket as for a semaphore, even one that is resized to no permits."""
     bucket = "kind = 'token_bucket'\nrate = 0.0001\nburst = 2"
     sizes = {"a": "permits = 2", "b": "permits = 2", "c": bucket, "d": bucket}
     tab = await visit(
@@ -141,6 +141,12 @@ async def test_a_full_bar_means_that_nothing_is_left(visit):
     bars = tab.page.locator(".meter rect")
     await expect(bars).to_have_count(4)
     assert [await bar.get_attribute("width") for bar in await bars.all()] == ["100", "0"] * 2
+    await tab.page.get_by_role("button", name="Resize b").click()
+    dialog = tab.page.get_by_role("dialog")
+    await dialog.get_by_label("permits").fill("0")
+    await dialog.get_by_role("button", name="Resize").click()
+    await expect(tab.page.get_by_text("0 of 0 permits")).to_be_visible()
+    assert await bars.nth(1).get_attribute("width") == "100"
 
 
 async def test_a_long_search_is_seldom_repeated(visit):

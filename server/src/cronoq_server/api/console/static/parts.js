@@ -72,8 +72,8 @@ export function Act({ label, of, ask, confirm = label, kind = "", path, method =
 }
 
 // How much of a capacity is in use: a full bar always means that nothing is left.
-export function Meter({ value, of, label }) {
-  const share = of > 0 ? Math.min(1, value / of) : 0;
+export function Meter({ value, of, label, fullAtZero = false }) {
+  const share = of > 0 ? Math.min(1, value / of) : Number(fullAtZero);
   return html`<div class=${share === 1 ? "meter full" : "meter"} role="img" aria-label=${label}>
     <svg viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true"><rect width=${share * 100} height="1"/></svg>
   </div>`;
