@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import net, { type AddressInfo, connect, createServer } from "node:net";
+import net, { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { pipeline } from "node:stream";
 import { it } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -62,3 +62,24 @@ it("does not redial for a channel that was closed after a failure", async (test)
   await nextTurn();
   assert.equal(dials.mock.callCount(), 1);
 });
+
+for (const scheme of ["http", "https"]) {
+  /** Each try would leak a socket, and with TLS the process could not exit. */
+  it(`closes an ${scheme} connection whose peer never answers`, async (test) => {
+    const balancer = createServer();
+    await once(balancer.listen(0, "127.0.0.1"), "listening");
+    test.after(() => balancer.close());
+    const { port } = balancer.address() as AddressInfo;
+    const settings = clientSettings({ endpoint: `${scheme}://localhost:${port}` });
+
+    const channel = new Dialer(settings).dial(settings.endpoint, undefined);
+    const call = assert.rejects(channel.unary(TasksService.get, GetRequest.create()), {
+      executed: false,
+    });
+    const [peer] = (await once(balancer, "connection")) as [Socket];
+    test.after(() => peer.destroy());
+    await once(peer, "data");
+    channel.close();
+    await soon(Promise.all([call, once(peer, "close")]));
+  });
+}

@@ -7,7 +7,7 @@
  */
 
 import { readFileSync, statSync } from "node:fs";
-import { isIP } from "node:net";
+import { isIP, type Socket } from "node:net";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { checkServerIdentity } from "node:tls";
 
@@ -101,7 +101,8 @@ export class Dialer {
     const secrets = endpoint.isEncrypted
       ? this.#credentials(address)
       : credentials.createInsecure();
-    const client = new Client(endpoint.target, untilClosed(secrets), {
+    const sockets = new Sockets();
+    const client = new Client(endpoint.target, untilClosed(secrets, sockets), {
       ...(address === undefined ? {} : { "grpc.ssl_target_name_override": NO_SERVER_NAME }),
       "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
       // A proxy would reach its own loopback, not ours.
@@ -119,7 +120,7 @@ export class Dialer {
       "grpc.use_local_subchannel_pool": 1,
       "grpc-node.flow_control_window": FLOW_CONTROL_WINDOW,
     });
-    return new Channel(client, token);
+    return new Channel(client, token, sockets);
   }
 
   #credentials(address: string | undefined): ChannelCredentials {
@@ -139,18 +140,52 @@ export class Dialer {
   }
 }
 
+/** A channel's sockets. grpc-js never closes one whose peer does not answer the handshake. */
+class Sockets {
+  /** Each TCP socket, with the one that carries HTTP/2 once any TLS handshake is over. */
+  readonly #open = new Map<Socket, Socket | undefined>();
+  #isClosed = false;
+
+  async connect(
+    socket: Socket,
+    connector: experimental.SecureConnector,
+  ): ReturnType<experimental.SecureConnector["connect"]> {
+    if (this.#isClosed) {
+      throw new Error("the channel is closed"); // grpc-js destroys the socket.
+    }
+    this.#open.set(socket, undefined);
+    socket.once("close", () => this.#open.delete(socket));
+    const secured = await connector.connect(socket);
+    if (this.#open.has(socket)) {
+      this.#open.set(socket, secured.socket);
+    }
+    return secured;
+  }
+
+  /** Spares the sockets that have had an answer: calls may still be in flight on them. */
+  close(): void {
+    this.#isClosed = true;
+    for (const [socket, secured] of this.#open) {
+      if (secured === undefined || secured.bytesRead === 0) {
+        (secured ?? socket).destroy();
+      }
+    }
+  }
+}
+
 /**
  * Returns credentials that refuse to connect once their channel is closed.
  *
  * After a failure grpc-js redials even for a closed channel, and never closes that connection. The hook
  * is experimental, so all else is inherited: a grpc-js without it still connects.
  */
-function untilClosed(secrets: ChannelCredentials): ChannelCredentials {
+function untilClosed(secrets: ChannelCredentials, sockets: Sockets): ChannelCredentials {
   const wrapped = Object.create(secrets) as ChannelCredentials;
   wrapped._createSecureConnector = (...given) => {
     const inner = secrets._createSecureConnector(...given);
     let isClosed = false;
     return Object.assign(Object.create(inner) as experimental.SecureConnector, {
+      connect: (socket: Socket) => sockets.connect(socket, inner),
       waitForReady: () =>
         isClosed ? Promise.reject(new Error("the channel is closed")) : inner.waitForReady(),
       destroy: () => {
@@ -188,6 +223,7 @@ function readTls(tls: TlsOptions, address: string | undefined): ChannelCredentia
 /** Calls over one connection. */
 export class Channel {
   readonly #client: Client;
+  readonly #sockets: Sockets;
   readonly #token: string | undefined;
   readonly #open = new Set<{ cancel(): void }>();
   #closedBy: CronoqError | undefined;
@@ -199,7 +235,8 @@ export class Channel {
   /** Called when a call fails. */
   onFailure: (error: CronoqError, status: StatusLike) => void = () => undefined;
 
-  constructor(client: Client, token: string | undefined) {
+  constructor(client: Client, token: string | undefined, sockets: Sockets) {
+    this.#sockets = sockets;
     this.#client = client;
     this.#token = token;
   }
@@ -345,6 +382,7 @@ export class Channel {
    */
   close(reason?: CronoqError): void {
     this.#client.close();
+    this.#sockets.close();
     if (reason !== undefined) {
       this.#closedBy = reason;
       for (const call of [...this.#open]) {
