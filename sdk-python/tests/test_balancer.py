@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 
+import grpc
 from scripted_server import PATIENCE_S
 from scripted_tasks import QUICK
 
@@ -49,3 +50,24 @@ async def test_a_worker_gets_past_a_server_that_is_down(server, monkeypatch):
             ending = connections.create_task(stream.end_of_worker())
             ending.add_done_callback(lambda _: stream.end())
     assert made == 2
+
+
+async def test_grpc_redials_late_and_resolves_soon(server, monkeypatch):
+    """Its own redials escape RR-05, and an old address hides a server that has moved."""
+    given = {}
+    make = grpc.insecure_channel
+
+    def record(target, options):
+        given.update(options)
+        return make(target, options)
+
+    monkeypatch.setattr(grpc, "insecure_channel", record)
+    worker = Worker(endpoint=server.endpoint, connect_timeout=PATIENCE_S)
+    worker.handler("any")(lambda _: None)
+    async with asyncio.TaskGroup() as tasks, worker:
+        stream = await server.stream()
+        await stream.accept()
+        await worker.wait_ready()
+        tasks.create_task(stream.end_of_worker()).add_done_callback(lambda _: stream.end())
+    assert given["grpc.initial_reconnect_backoff_ms"] == given["grpc.max_reconnect_backoff_ms"]
+    assert given["grpc.dns_min_time_between_resolutions_ms"] == 1000

@@ -52,6 +52,12 @@ STREAM_BUFFER = 64
 LEAVE_AFTER_S = 0.1
 # How often an open call looks at a connection that is not known to work, seconds.
 POLL_S = 0.25
+# After a failure, a name is resolved again if its addresses are this old, seconds.
+RESOLVE_AFTER_S = 1.0
+# gRPC varies each backoff by up to this fraction, both ways.
+BACKOFF_JITTER = 0.2
+# Time to close a channel before its backoff ends, seconds.
+REDIAL_MARGIN_S = 0.03
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -88,12 +94,21 @@ def _write(message: _Message) -> bytes:
 class Dialer:
     """Makes channels to any endpoint with one set of options."""
 
-    def __init__(self, options: ConnectOptions) -> None:
+    def __init__(self, options: ConnectOptions, *, delays_redial: bool = False) -> None:
         _grpc.load()  # Now, so that the first call does not wait for it.
         self._tls = options.tls
+        self._first_backoff_s = seconds(options.backoff.initial)
+        if delays_redial:
+            # A backoff also extends the try to connect, so with its jitter it must fit the timeout.
+            longest = seconds(options.connect_timeout) / (1 + BACKOFF_JITTER)
+            self._first_backoff_s = max(
+                self._first_backoff_s, min(longest, seconds(options.backoff.maximum))
+            )
         self._channel_options: list[tuple[str, int]] = [
+            # By default, gRPC keeps dialing the old address of a server that moved for 30 s.
+            ("grpc.dns_min_time_between_resolutions_ms", _ms(RESOLVE_AFTER_S)),
             ("grpc.enable_retries", 0),
-            ("grpc.initial_reconnect_backoff_ms", _ms(options.backoff.initial)),
+            ("grpc.initial_reconnect_backoff_ms", _ms(self._first_backoff_s)),
             ("grpc.keepalive_permit_without_calls", 1),
             ("grpc.keepalive_time_ms", _ms(options.keepalive.interval)),
             ("grpc.keepalive_timeout_ms", _ms(options.keepalive.timeout)),
@@ -109,6 +124,10 @@ class Dialer:
             # Each channel has connections of its own: a fresh channel is a fresh connection.
             ("grpc.use_local_subchannel_pool", 1),
         ]
+
+    def may_have_redialed(self, failed_after_s: float) -> bool:
+        """Whether gRPC's first backoff may be over: it runs from the start of the failed try."""
+        return failed_after_s + REDIAL_MARGIN_S >= self._first_backoff_s * (1 - BACKOFF_JITTER)
 
     def dial(self, endpoint: Endpoint, token: str | None) -> Channel:
         """Returns a new channel whose calls carry `token`; nothing is sent before its first call.

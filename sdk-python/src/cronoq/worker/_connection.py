@@ -62,7 +62,7 @@ WORK = Method("Workers", "Work", workers_pb2.ServerMessage)
 END_S = 2.0
 # The heartbeat timer wakes at least this often, to notice a closed event loop; seconds.
 TICK_MAX_S = 1.0
-# If a connection takes this long to fail, gRPC's next one gets `REDIAL_S` to succeed; seconds.
+# If gRPC redials after a failure at least this slow, it gets `REDIAL_S` to succeed; seconds.
 SLOW_FAILURE_S = 0.05
 REDIAL_S = 1.0
 REDIAL_POLL_S = 0.01
@@ -239,7 +239,8 @@ class WorkerConnection:
         with closing(channel):
             began = time.monotonic()
             event, was_sent = self._exchange(channel, endpoint)
-            is_slow = time.monotonic() - began >= SLOW_FAILURE_S
+            elapsed = time.monotonic() - began
+            is_slow = elapsed >= SLOW_FAILURE_S and self._dialer.may_have_redialed(elapsed)
             if not was_sent and is_slow and self._await_redial(channel):
                 event, _ = self._exchange(channel, endpoint)
             return event

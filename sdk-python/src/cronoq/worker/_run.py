@@ -175,7 +175,12 @@ class WorkerRun:
         definitions = self._handlers.definitions if options.declare_kinds else []
         declarations = Declarations(definitions, options.pool)
         self._connection = WorkerConnection(
-            self.session, policy, Dialer(options), options.token, self, declarations
+            self.session,
+            policy,
+            Dialer(options, delays_redial=True),
+            options.token,
+            self,
+            declarations,
         )
         if self._children is None:
             self._connect()
