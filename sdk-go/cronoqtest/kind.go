@@ -4,12 +4,13 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"time"
 
 	"github.com/cronoq/cronoq/sdk-go"
 )
 
 // RunKind is [RunTask] for the handler of a kind, with a payload of its type. The kind's name, pool, tags,
-// priority, timeout and number of attempts apply unless the script sets them.
+// key, priority, deadline, trace, timeout and number of attempts apply unless the script sets them.
 func RunKind[In, Out any](
 	ctx context.Context, kind cronoq.Kind[In, Out], handler func(context.Context, In) (Out, error),
 	payload In, script Script,
@@ -17,6 +18,10 @@ func RunKind[In, Out any](
 	spec, task := kind.Spec(payload), &script.Task
 	task.Kind, task.Pool = cmp.Or(task.Kind, spec.Kind), cmp.Or(task.Pool, spec.Pool)
 	task.Priority, task.Timeout = cmp.Or(task.Priority, spec.Priority), cmp.Or(task.Timeout, spec.Timeout)
+	task.Key, task.Deadline = cmp.Or(task.Key, spec.Key), cmp.Or(task.Deadline, deadlineOf(spec))
+	if task.TraceContext == nil {
+		task.TraceContext = spec.TraceContext
+	}
 	if task.Tags == nil {
 		task.Tags = spec.Tags
 	}
@@ -27,19 +32,28 @@ func RunKind[In, Out any](
 }
 
 // WithSubtask returns a copy of the script in which a handler runs the subtasks of a kind. As on a server,
-// one that is submitted by name or by a generated definition gets the kind's tags, timeout and number of
-// attempts, unless it sets them.
+// one that is submitted by name or by a generated definition gets the kind's tags, deadline, timeout and
+// number of attempts, unless it sets them.
 func WithSubtask[In, Out any](
 	script Script, kind cronoq.Kind[In, Out], handler func(context.Context, In) (Out, error),
 ) Script {
 	subtasks := map[string]any{}
 	maps.Copy(subtasks, script.Subtasks)
 	subtasks[kind.Name()] = handler
-	if spec := kind.Spec(*new(In)); spec.Retry != nil || spec.Timeout != nil || len(spec.Tags) > 0 {
+	spec := kind.Spec(*new(In))
+	if spec.Retry != nil || spec.DeadlineIn != nil || spec.Timeout != nil || len(spec.Tags) > 0 {
 		subtasks[kind.Name()] = declared{handler, spec}
 	}
 	script.Subtasks = subtasks
 	return script
+}
+
+// deadlineOf returns the deadline of a task that is submitted now; zero if it has none.
+func deadlineOf(spec cronoq.TaskSpec) time.Time {
+	if spec.DeadlineIn != nil {
+		return time.Now().Add(*spec.DeadlineIn)
+	}
+	return spec.DeadlineAt
 }
 
 // declared is a handler with the options that its worker would declare.
@@ -51,6 +65,9 @@ type declared struct {
 // fill sets the options that a subtask has left unset.
 func (d declared) fill(script *Script) {
 	script.Task.Timeout = cmp.Or(script.Task.Timeout, d.defaults.Timeout)
+	if d.defaults.DeadlineIn != nil { // An instant is not declared.
+		script.Task.Deadline = cmp.Or(script.Task.Deadline, deadlineOf(d.defaults))
+	}
 	if len(script.Task.Tags) == 0 {
 		script.Task.Tags = d.defaults.Tags
 	}

@@ -54,3 +54,37 @@ func TestWithSubtask_AppliesTheDefaultsOfTheKind(t *testing.T) {
 		}
 	}
 }
+
+// A subtask inherits the trace, but not the key or deadline. The script overrides the kind.
+func TestRunKind_PassesOnKeyDeadlineAndTrace(t *testing.T) {
+	const day = 24 * time.Hour
+	whole := cronoq.NewKind[int, string]("whole", cronoq.TaskOptions{
+		Key: "k", DeadlineIn: new(day), TraceContext: map[string]string{"a": "b"},
+	})
+	part := cronoq.NewKind[int, string]("part", cronoq.TaskOptions{DeadlineIn: new(2 * day)})
+	describe := func(ctx context.Context, _ int) (string, error) {
+		attempt := cronoq.AttemptFrom(ctx)
+		days := int(max(0, time.Until(attempt.Deadline())).Round(day) / day)
+		return fmt.Sprint(attempt.Key(), days, attempt.TraceContext()), nil
+	}
+	at, trace := time.Now().Add(3*day), map[string]string{"c": "d"}
+	for want, given := range map[string]struct {
+		task    cronoq.FakeAttempt
+		subtask cronoq.TaskSpec
+	}{
+		"k1 map[a:b], 2 map[a:b]": {},
+		"k1 map[a:b], 0 map[a:b]": {subtask: cronoq.TaskSpec{SkipKindDefaults: true}},
+		"k1 map[a:b], 3 map[c:d]": {subtask: cronoq.TaskSpec{DeadlineAt: at, TraceContext: trace}},
+		"m3 map[c:d], 2 map[c:d]": {task: cronoq.FakeAttempt{Key: "m", Deadline: at, TraceContext: trace}},
+	} {
+		given.subtask.Kind, given.subtask.Payload = "part", 1
+		run, err := cronoqtest.RunKind(t.Context(), whole, func(ctx context.Context, _ int) (string, error) {
+			outer, _ := describe(ctx, 0)
+			inner, err := cronoq.Subtask[string](ctx, given.subtask).Get()
+			return outer + ", " + inner, err
+		}, 0, cronoqtest.WithSubtask(cronoqtest.Script{Task: given.task}, part, describe))
+		if err != nil || run.Output != want {
+			t.Errorf("got %q, %v; want %q", run.Output, err, want)
+		}
+	}
+}

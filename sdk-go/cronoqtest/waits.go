@@ -213,7 +213,11 @@ func (d *driver) finishSubtask(ctx context.Context, wait plannedWait, entry *pb.
 		TaskID: entry.TaskId, Kind: cmp.Or(spec.Kind, "default"), Pool: cmp.Or(spec.Pool, starter.Pool),
 		Tags: spec.Tags, Codec: starter.Codec,
 		Priority: cmp.Or(options.Priority, starter.Priority), Timeout: options.Timeout,
+		Deadline: deadlineOf(options), TraceContext: starter.TraceContext,
 	}}
+	if len(options.TraceContext) > 0 {
+		script.Task.TraceContext = options.TraceContext
+	}
 	if kind, isDeclared := wait.result.(declared); isDeclared {
 		wait.result = kind.handler
 		if wait.KindDefaults && script.Task.Kind == kind.defaults.Kind {

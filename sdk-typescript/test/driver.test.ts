@@ -9,6 +9,7 @@ import { z } from "zod";
 
 import {
   type Attempt,
+  defineTask,
   Permanent,
   ReceiveTimeoutError,
   Retryable,
@@ -361,4 +362,14 @@ it("fails a step that is scripted with an error of another realm", async () => {
   const handler = (_: unknown, attempt: Attempt) => attempt.step("read", () => 1);
   assert.equal((await runTask(handler, undefined, { steps })).status, "dead_lettered");
   assert.equal((await runHandler(handler, undefined, { steps })).failure, "no such file");
+});
+
+/** A server computes the deadline when it admits the task. */
+it("gives an attempt the deadline of its definition, unless the script has one", async () => {
+  const task = defineTask("due", { deadlineInMs: DAY });
+  const daysLeft = (_: unknown, { deadline }: Attempt) =>
+    deadline && Math.round((deadline.getTime() - Date.now()) / DAY);
+  assert.equal((await runTask(task, daysLeft, undefined)).value(), 1);
+  const deadline = new Date(Date.now() + 2 * DAY);
+  assert.equal((await runTask(task, daysLeft, undefined, { deadline })).value(), 2);
 });

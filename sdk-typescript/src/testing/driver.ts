@@ -140,13 +140,14 @@ export async function runTask(first: unknown, ...rest: unknown[]): Promise<TaskR
     TaskScript?,
   ];
   checkFields(script, SCRIPT, RangeError);
-  const { pool, priority, retry, tags, timeoutMs } = task?.defaults ?? {};
+  const { deadlineInMs, pool, priority, retry, tags, timeoutMs } = task?.defaults ?? {};
   const defaults = {
     kind: task?.kind,
     pool,
     priority,
     tags,
     timeoutMs,
+    deadline: typeof deadlineInMs === "number" ? new Date(Date.now() + deadlineInMs) : undefined,
     maxAttempts: retry?.maxAttempts,
   };
   const driver = new Driver({ ...defaults, ...script }, task?.schemas);
