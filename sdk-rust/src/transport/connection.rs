@@ -9,6 +9,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,12 +17,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Notify;
 use tonic::metadata::{AsciiMetadataValue, KeyAndValueRef, MetadataMap};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
@@ -43,6 +45,8 @@ const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 /// Unread bytes count against this too, and no answer arrives once they fill it. Stays below
 /// HTTP/2's limit of 2^31 - 1.
 const CONNECTION_WINDOW: u32 = 511 * STREAM_WINDOW;
+/// The head start of each address of a name over the next, as RFC 8305 recommends.
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 // --- dialling --------------------------------------------------------------------------------------
 
@@ -146,11 +150,35 @@ fn one_connection(
             if was_used {
                 return Err(Spent.into());
             }
-            let socket = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+            let addresses = lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
+            let socket = connect_any(addresses, TcpStream::connect).await?;
             socket.set_nodelay(true)?;
             Ok(TokioIo::new(FirstByteStream { socket, first_byte: Some(first_byte) }))
         })
     }
+}
+
+/// Overlaps the tries: an address that drops packets would use up the timeout of every dial.
+pub(super) async fn connect_any<S, F: Future<Output = io::Result<S>>>(
+    addresses: impl IntoIterator<Item = SocketAddr>,
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<S> {
+    let mut tries = FuturesUnordered::new();
+    let mut last = Err(io::Error::other("the name has no address"));
+    for address in addresses {
+        tries.push(connect(address));
+        match tokio::time::timeout(NEXT_ADDRESS_AFTER, tries.next()).await {
+            Ok(Some(Ok(socket))) => return Ok(socket),
+            Ok(Some(failed)) => last = failed,
+            Ok(None) | Err(_) => {}
+        }
+    }
+    while last.is_err()
+        && let Some(outcome) = tries.next().await
+    {
+        last = outcome;
+    }
+    last
 }
 
 /// Whether the peer has sent anything.

@@ -154,3 +154,20 @@ async fn late_answers_to_dropped_calls_keep_the_connection() {
         call = begin();
     }
 }
+
+/// A name's first addresses may drop packets or refuse, and the one that works may be slow.
+#[tokio::test(start_paused = true)]
+async fn a_silent_address_does_not_hide_the_next() {
+    let addresses = [1, 2, 3].map(|port| ([127, 0, 0, 1], port).into());
+    let connecting = super::connection::connect_any(addresses, |address| async move {
+        match address.port() {
+            1 => std::future::pending().await,
+            2 => Err(std::io::ErrorKind::ConnectionRefused.into()),
+            port => {
+                tokio::time::advance(std::time::Duration::from_secs(1)).await;
+                Ok(port)
+            }
+        }
+    });
+    assert_eq!(soon(connecting).await.unwrap(), 3);
+}
