@@ -159,15 +159,19 @@ def test_a_task_that_nothing_can_run_counts_all_before_it() -> None:
     assert [world.detail(task).queue.ahead for task in tasks] == [0, 1, 2, 3]
 
 
-def test_the_estimate_leaves_out_tasks_that_nothing_can_run() -> None:
-    """They take none of a resource that they share with the task."""
-    world, needs = World(resources=(CALLS,)), (("calls:A", 1),)
-    world.add(*[spec(labels=(("gpu", "yes"),), resources=needs)] * 20)
-    last = world.add(*[spec(resources=needs)] * 5)[-1]
+@pytest.mark.parametrize("had_worker", [False, True])
+def test_the_estimate_leaves_out_tasks_that_nothing_can_run(had_worker: bool) -> None:
+    """They take no slot, and none of a resource that they share with the task."""
+    world, needs, gpu = World(resources=(CALLS,)), (("calls:A", 1),), (("gpu", "yes"),)
     session = world.join(slots=8)
+    if had_worker:
+        world.lose(world.join(labels=gpu), clean=True)
+    world.add(*[spec(labels=gpu, resources=needs)] * 20)
+    last = world.add(*[spec(resources=needs)] * 5)[-1]
     world.advance(SECOND)
     world.complete(session)
 
+    assert world.detail(last).queue.ahead == 2
     assert world.detail(last).queue.start_in == 3 * SECOND
 
 

@@ -29,7 +29,8 @@ def position(state: State, task: Task, mono: Instant) -> QueuePosition | None:
         return None
     queues = state.placement.queues_of(task.spec.pool)
     own_queue = queues[task.priority].queue_of(task)
-    before, _ = _sum_before(own_queue, task, partial(_competes, task))
+    connected = state.placement.connected_profiles(task.spec.pool)
+    before, _ = _sum_before(own_queue, task, partial(_competes, connected, task))
     # With fair shares, each other tenant gets about one start for each of this tenant's.
     others = queues[task.priority].task_queues()
     ahead = before + sum(min(len(queue), before) for queue in others if queue is not own_queue)
@@ -37,14 +38,15 @@ def position(state: State, task: Task, mono: Instant) -> QueuePosition | None:
     return QueuePosition(mono - task.since, ahead, _start_in(state, task, own_queue, ahead, mono))
 
 
-def _competes(task: WaitingTask, other: WaitingTask) -> bool:
+def _competes(connected: int, task: WaitingTask, other: WaitingTask) -> bool:
     """Whether another task wants the same workers, and is not held by a limit of its own."""
     mine, theirs = task.demand, other.demand
     if mine is theirs:
         return True
     closed = (account for account, _ in theirs.needs if account.closed)
+    fits = mine.fits & connected
     # While nothing can run the task, as during a pause, its workers are unknown.
-    shares_workers = not mine.fits or bool(mine.fits & theirs.fits)
+    shares_workers = not fits or bool(fits & theirs.fits)
     return shares_workers and all(_needs(account, task) for account in closed)
 
 
@@ -105,13 +107,14 @@ def _rivals(state: State, task: Task, own_queue: TaskQueue, account: Resource) -
 
     They are those ahead in the task's queue, as many of each other tenant, and higher classes.
     """
+    connected = state.placement.connected_profiles(task.spec.pool)
 
     def rival_amount(other: WaitingTask) -> int:
         amount = _amount(account, other)
-        return amount if amount and _competes(task, other) else 0
+        return amount if amount and _competes(connected, task, other) else 0
 
     def runnable_amount(other: WaitingTask) -> int:
-        return _amount(account, other) if other.demand.fits else 0
+        return _amount(account, other) if other.demand.fits & connected else 0
 
     classes = state.placement.queues_of(task.spec.pool)
     turns, total = _sum_before(own_queue, task, runnable_amount)

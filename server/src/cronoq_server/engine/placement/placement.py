@@ -372,6 +372,10 @@ class Placement:
         """Returns the queues of a pool by priority, for reading."""
         return self._by_name[pool_name].queues
 
+    def connected_profiles(self, pool_name: str) -> int:
+        """Returns a mask for a demand's `fits`, which keeps the bits of workers that have left."""
+        return self._by_name[pool_name].workers.connected
+
     def sizes(self) -> tuple[int, int, int, int]:
         """Returns the numbers of demands, of their labels, of accounts and of tenants' queues."""
         demands = sum([pool.gates.demand_count for pool in self._pools])
