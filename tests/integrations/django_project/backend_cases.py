@@ -27,6 +27,7 @@ from django.core.management import CommandError, call_command
 from django.db import (
     DataError,
     IntegrityError,
+    InternalError,
     OperationalError,
     connection,
     connections,
@@ -225,6 +226,26 @@ class ThroughOutbox(Case):
                 self.assert_runs(kept)
                 self.assert_runs(later)
                 self.assert_discarded(undone)
+
+    def test_a_task_outlives_a_savepoint_in_which_another_database_commits(self):
+        """That commit writes the task's row, which each rollback undoes."""
+        with transaction.atomic():
+            with transaction.atomic("lite"):
+                result = self.using(tasks.echo).enqueue()
+                savepoint = connection.savepoint()
+            transaction.savepoint_rollback(savepoint)
+            transaction.savepoint_rollback(savepoint)
+        self.assert_runs(result)
+
+    def test_a_task_outlives_a_failed_block_in_which_another_database_commits(self):
+        """That commit cannot write the task's row."""
+        with without_autocommit("lite") as other, transaction.atomic():
+            result = self.using(tasks.echo).enqueue()
+            with self.assertRaises(InternalError), transaction.atomic():
+                with self.assertRaises(DataError), connection.cursor() as cursor:
+                    cursor.execute("SELECT 1 / 0")
+                other.commit()
+        self.assert_runs(result)
 
     def test_a_commit_hook_that_raises_loses_no_task(self):
         """Django skips the hooks after it."""

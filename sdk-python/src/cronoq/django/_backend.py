@@ -178,7 +178,7 @@ class Backend(BaseTaskBackend):
         key = self._write(spec) if is_written else new_key()
         result = results.new_result(task, key, call)
         unsent = [] if is_written else [msgspec.structs.replace(spec, key=key)]
-        proceed = functools.partial(self._proceed, result, unsent)
+        proceed = functools.partial(self._proceed, result, unsent, [])
         if transactions:
             _UNCOMMITTED[key] = Pending(result, transactions, proceed)
         else:
@@ -245,11 +245,16 @@ class Backend(BaseTaskBackend):
         template = msgspec.structs.replace(template, payload=results.CODEC.encode(payload)[0])
         return cron.spec(template, name=schedule_name(self.schedule_prefix + name))
 
-    def _proceed(self, result: Any, unsent: list[TaskSpec], transactions: list[Any]) -> None:
+    def _proceed(
+        self, result: Any, unsent: list[TaskSpec], written: list[TaskSpec], transactions: list[Any]
+    ) -> None:
         """Sends a task once no transaction but the outbox's is left, and signals after the last."""
         if transactions:
+            if written:  # The call is repeated because a rollback has undone the row.
+                unsent.append(written.pop())
             if unsent and self._has_outbox and transactions == [self._connection]:
-                self._write(unsent.pop())
+                self._write(unsent[0])
+                written.append(unsent.pop())
             return
         _UNCOMMITTED.pop(result.id, None)
         # Without autocommit, a row would begin a transaction that nobody commits.

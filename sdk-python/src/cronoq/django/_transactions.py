@@ -23,7 +23,7 @@ _IDLE, _IN_ERROR = 0, 3
 """No transaction and an aborted one, in libpq and so in both versions of psycopg."""
 _MYSQL_DEADLOCK = 1213
 _ORDER = itertools.count(1)
-"""Numbers hooks and savepoints in the order of their creation."""
+"""Numbers hooks, savepoints and calls of `on_commit` in the order in which they occur."""
 
 
 def open_transactions(own: Collection[str]) -> list[Any]:
@@ -53,6 +53,8 @@ def open_transactions(own: Collection[str]) -> list[Any]:
 class Pending:
     """Calls `on_commit` after each commit, with the connections that have yet to commit.
 
+    A call is repeated if one of them rolls back to a savepoint between the enqueue and that call.
+
     Only Django's lists of commit hooks refer to it, so it is gone when all transactions have ended.
 
     Attributes:
@@ -64,6 +66,7 @@ class Pending:
     ) -> None:
         self.result = result
         self._on_commit = on_commit
+        self._last_call = 0
         self._hooks: dict[Any, weakref.ref[_Hook]] = {}
         for connection in transactions:
             hook = _Hook(self, connection)
@@ -77,13 +80,23 @@ class Pending:
 
     def committed(self, connection: Any) -> None:
         """Notes the commit of one transaction."""
-        if self._hooks.pop(connection, None) is not None and not self.is_rolled_back:
+        if self._hooks.pop(connection, None) is not None:
+            self._call()
+
+    def outlived(self, connection: Any, savepoint: int) -> None:
+        """Notes a rollback to a savepoint that is newer than the task."""
+        if connection in self._hooks and savepoint < self._last_call:
+            self._call()
+
+    def _call(self) -> None:
+        if not self.is_rolled_back:
             self._on_commit(list(self._hooks))
+            self._last_call = next(_ORDER)
 
 
 class _Hook:
     def __init__(self, pending: Pending, connection: Any) -> None:
-        self._pending = pending
+        self.pending = pending
         self.number = next(_ORDER)
         self.is_manual = not (connection.in_atomic_block and connection.commit_on_exit)
         self._connection = connection
@@ -91,7 +104,7 @@ class _Hook:
 
     def __call__(self) -> None:
         try:
-            self._pending.committed(self._connection)
+            self.pending.committed(self._connection)
         except (UnavailableError, DeadlineError, ExhaustedError) as error:
             self.has_timed_out = not isinstance(error, ShedNoneError)
             raise
@@ -152,6 +165,9 @@ def _follow_savepoints(connection: Any) -> None:
                 for entry in connection.run_on_commit
                 if not isinstance(entry[1], _Hook) or entry[1].number < numbers.get(sid, 0)
             ]
+            for entry in connection.run_on_commit:
+                if isinstance(entry[1], _Hook):
+                    entry[1].pending.outlived(connection, numbers[sid])
 
     connection.savepoint, connection.savepoint_rollback = savepoint, savepoint_rollback
 
