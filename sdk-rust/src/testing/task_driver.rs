@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -75,7 +75,7 @@ where
 }
 
 /// [`run_task`] for a [`Task`], which supplies the kind, payload, key, tags, priority and attempt
-/// budget. Its pool and timeout apply unless the script has its own.
+/// budget. Its pool, timeout, deadline and trace apply unless the script has its own.
 pub async fn run_task_of<S, E, F, Fut>(
     handler: F,
     task: S,
@@ -87,8 +87,13 @@ where
     F: Fn(Attempt, S::Task) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<<S::Task as Task>::Output, E>> + Send + 'static,
 {
-    let TaskSpec { kind, payload, key, tags, retry, pool, priority, timeout, .. } =
-        task.into().spec;
+    let spec = task.into().spec;
+    let from_now = spec.deadline_in.and_then(|left| SystemTime::now().checked_add(left));
+    script.attempt.deadline = script.attempt.deadline.or(spec.deadline_at).or(from_now);
+    if script.attempt.trace_context.is_empty() {
+        script.attempt.trace_context = spec.trace_context;
+    }
+    let TaskSpec { kind, payload, key, tags, retry, pool, priority, timeout, .. } = spec;
     let timeout = script.attempt.timeout.or(timeout);
     script.attempt = FakeAttempt { payload, kind, key, tags, timeout, ..script.attempt };
     script.priority = priority;

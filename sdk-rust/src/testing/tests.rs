@@ -1,7 +1,7 @@
 //! Tests of the test helpers.
 
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::*;
 use crate::{ErrorKind, Payload, Priority, Task, TaskStatus};
@@ -159,6 +159,34 @@ async fn options_of_a_task_reach_its_attempt() {
     for (fake, wanted) in [(FakeAttempt::default(), "a High Some(1s)"), (own, "b High Some(2s)")] {
         let task = Describe.spec().pool("a").priority(Priority::High).timeout(second);
         let outcome = run_task_of(describe, task, fake.into()).await.unwrap();
+        assert_eq!(outcome.value::<String>().unwrap(), wanted);
+    }
+}
+
+/// A typed task's attempt has its deadline and trace, unless the script has its own.
+#[tokio::test]
+async fn deadline_and_trace_of_a_task_reach_its_attempt() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Due;
+    impl Task for Due {
+        const KIND: &str = "due";
+        type Output = String;
+        fn defaults() -> crate::TaskSpec {
+            let trace_context = [("id".into(), "a".into())].into();
+            crate::TaskSpec { deadline_in: Some(DAY), trace_context, ..crate::TaskSpec::default() }
+        }
+    }
+    let now = SystemTime::now();
+    let describe = move |it: Attempt, _: Due| async move {
+        let days = it.deadline().unwrap_or(now).duration_since(now).unwrap().div_duration_f64(DAY);
+        Ok::<_, HandlerError>(format!("{days:.0} {}", it.trace_context().get("id").unwrap_or(&"")))
+    };
+    let trace_context = [("id".into(), "b".into())].into();
+    let own =
+        FakeAttempt { deadline: Some(now + DAY * 2), trace_context, ..FakeAttempt::default() };
+    for (fake, wanted) in [(FakeAttempt::default(), "1 a"), (own, "2 b")] {
+        let outcome = run_task_of(describe, Due, fake.into()).await.unwrap();
         assert_eq!(outcome.value::<String>().unwrap(), wanted);
     }
 }
