@@ -13,6 +13,7 @@ export CLIPPY_CONF_DIR := justfile_directory() / "sdk-rust"
 
 # Tests spend more time compiling than running what they compile.
 quick_builds := "CARGO_INCREMENTAL=0 GOGC=400 GOFLAGS=\"${GOFLAGS:-} '-gcflags=all=-l -dwarf=false' -ldflags=-s\""
+with_clippy := "RUSTC_WORKSPACE_WRAPPER=" + quote(justfile_directory() / "tools/clippy-wrapper")
 
 [private]
 default:
@@ -78,7 +79,7 @@ layers:
 [no-exit-message]
 test *parts:
     @just setup || [ $# -gt 0 ]  # named parts may not need what is missing
-    @MYPY_CACHE_DIR="$CRONOQ_CACHE/mypy" {{quick_builds}} python -m tools.run_all "$@"
+    @MYPY_CACHE_DIR="$CRONOQ_CACHE/mypy" {{quick_builds}} {{with_clippy}} python -m tools.run_all "$@"
 
 # Run Python tests, all or those under a path
 [no-exit-message]
@@ -111,13 +112,16 @@ sdk-typescript:
     python -m tools.cached sdk-typescript npm run --silent lint
     cd sdk-typescript && npm run --silent build && npm run --silent test
 
-# Check, test and document the Rust SDK
+# Check and test the Rust SDK (clippy compiles it)
 [no-exit-message]
 sdk-rust:
     cd sdk-rust && cargo fmt --check
-    python -m tools.cached sdk-rust cargo clippy --quiet --locked --all-targets --all-features -- -D warnings
-    cd sdk-rust && cargo test --quiet --locked --all-features
-    RUSTDOCFLAGS="-D warnings" python -m tools.cached sdk-rust cargo doc --quiet --locked --no-deps --all-features
+    cd sdk-rust && {{with_clippy}} cargo test --quiet --locked --all-features
+
+# Build the Rust SDK's reference, and check its links
+[no-exit-message]
+sdk-rust-doc:
+    cd sdk-rust && RUSTDOCFLAGS="-D warnings" cargo doc --quiet --locked --no-deps --all-features
 
 # Simulate whole replicas on virtual time (--seeds N, --seed S, --processes P, --mutants)
 [no-exit-message]

@@ -1,6 +1,6 @@
-"""Runs the tests that are too slow for CI: `./justw campaign long`, about ten minutes.
+"""Runs the tests that are too slow for CI: `./justw campaign long`, about 15 minutes.
 
-They are those marked `long`, and all scenarios of the Java example.
+They are those marked `long`, all scenarios of the Java example, and the links of Rust's reference.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from collections.abc import Sequence
 def main(arguments: Sequence[str]) -> int:
     """The arguments go to pytest."""
     commands = (
-        ("pytest", "-q", "-m", "long", *arguments),
-        ("cronoq_conformance", "--quiet", "--lang=java", "--jobs=2"),
+        (sys.executable, "-m", "pytest", "-q", "-m", "long", *arguments),
+        (sys.executable, "-m", "cronoq_conformance", "--quiet", "--lang=java", "--jobs=2"),
+        ("just", "sdk-rust-doc"),
     )
-    codes = [subprocess.call([sys.executable, "-m", *command]) for command in commands]
+    codes = [subprocess.call(command) for command in commands]
     return int(any(codes))

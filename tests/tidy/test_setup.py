@@ -24,25 +24,48 @@ def test_missing_programs_are_installed_by_root_or_listed(user, listed, tmp_path
     assert describe(missing).endswith("zz-a zz-b\n  get c" if user else "with:\n  get c")
 
 
+def make_checkout(root, body):
+    """Writes the justfile, its wrappers and a small crate in the place of the Rust SDK."""
+    crate = root / "sdk-rust"
+    (crate / "src").mkdir(parents=True)
+    (crate / "Cargo.toml").write_text('[package]\nname = "sample"\nedition = "2024"\n')
+    (crate / "src/main.rs").write_text(f"fn main() {{\n    {body}\n}}\n")
+    (root / "tools").mkdir()
+    for file in ("justfile", "tools/rustc-wrapper", "tools/clippy-wrapper"):
+        shutil.copy(ROOT / file, root / file)
+
+
+def just(root, *arguments):
+    """Runs just in a checkout, with a cache that it shares with its siblings."""
+    env = os.environ | {"CRONOQ_CACHE": str(root.parent)}
+    command = [ROOT / ".venv/bin/just", *arguments]
+    return subprocess.run(command, cwd=root, env=env, capture_output=True, text=True)
+
+
+def cargo(root, command):
+    """Runs cargo with the justfile's variables."""
+    return just(root, "--command", "sh", "-c", f"cd sdk-rust && cargo {command}")
+
+
+def test_a_clippy_warning_fails_the_rust_sdk(tmp_path):
+    """Also after a build without clippy, and after another checkout has passed."""
+    clean, warned = tmp_path / "clean", tmp_path / "with a warning"
+    make_checkout(clean, "println!();")
+    make_checkout(warned, 'println!("");')
+    for root in clean, warned:
+        assert cargo(root, "test").returncode == 0
+    assert just(clean, "sdk-rust").returncode == 0
+    failed = just(warned, "sdk-rust")
+    assert failed.returncode != 0
+    assert "clippy::println_empty_string" in failed.stderr
+
+
 def test_checkouts_share_the_cargo_cache_without_mixing_their_crates(tmp_path):
     """Both are older than the first build, so cargo alone would take the second for fresh."""
     for name, body in {"first": "", "second": "let unused = 1;"}.items():
-        crate = tmp_path / name / "sdk-rust"
-        (crate / "src").mkdir(parents=True)
-        (crate / "Cargo.toml").write_text('[package]\nname = "sample"\nedition = "2024"\n')
-        (crate / "src/main.rs").write_text(f'fn main() {{ {body} print!("{name}"); }}')
-        (tmp_path / name / "tools").mkdir()
-        for file in ("justfile", "tools/rustc-wrapper"):
-            shutil.copy(ROOT / file, tmp_path / name / file)
-
-    def cargo(checkout, command):
-        just = [ROOT / ".venv/bin/just", "--command", "sh", "-c", f"cd sdk-rust && cargo {command}"]
-        env = os.environ | {"CRONOQ_CACHE": str(tmp_path)}
-        return subprocess.run(
-            just, cwd=tmp_path / checkout, env=env, capture_output=True, text=True
-        )
+        make_checkout(tmp_path / name, f'{body} print!("{name}");')
 
     for name in ("first", "second", "first"):
-        assert cargo(name, "run").stdout == name
-    assert "unused" not in cargo("first", "clippy").stderr
-    assert "unused" in cargo("second", "clippy").stderr
+        assert cargo(tmp_path / name, "run").stdout == name
+    assert "unused" not in cargo(tmp_path / "first", "clippy").stderr
+    assert "unused" in cargo(tmp_path / "second", "clippy").stderr

@@ -18,6 +18,7 @@ def snapshot(place: Path) -> Path:
     run(*git, "init", "--quiet", cwd=repo)
     run(*git, "add", "--all", "--force", cwd=repo)
     run(*git, "commit", "--quiet", "--message", "Snapshot", cwd=repo)
+    run(*git, "repack", "-adq", "--window=0", cwd=repo)  # or each clone searches for deltas
     return repo
 
 
