@@ -84,6 +84,7 @@ def test_unstable_figures_are_named() -> None:
     assert late.endswith(": recovered after 12.5 s, load average 3.0")
 
 
+@pytest.mark.long
 def test_nothing_is_stuck_after_a_short_run(capsys: pytest.CaptureFixture[str]) -> None:
     """Load, faults and one language's worker for a few seconds: every task comes to its end."""
     arguments = ["--short", "--minutes", "0.2", "--every", "5", "--rate", "20"]

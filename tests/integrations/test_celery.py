@@ -56,7 +56,7 @@ def test_the_example_on_celerys_worker(project):
         run(python, "-m", "pytest", "-x", "--tb=short", **project)
 
 
-@pytest.mark.parametrize("version", ["newest", "oldest"])
+@pytest.mark.parametrize("version", ["newest", pytest.param("oldest", marks=pytest.mark.long)])
 def test_the_example_on_cronoq(version, project):
     """The same tests, and those of what only cronoq does, with each supported end of Celery."""
     python = python_with(version)

@@ -20,6 +20,7 @@ def test_no_invariant_of_journals_is_broken(first):
 
 
 @pytest.mark.parametrize("name", BREAKS)
+@pytest.mark.long
 def test_mutant_breaks_its_invariant(name):
     """Every invariant can fail."""
     mutant, invariant = BREAKS[name]

@@ -21,6 +21,7 @@ def test_no_invariant_of_sequences_is_broken():
 
 
 @pytest.mark.parametrize("name", BREAKS)
+@pytest.mark.long
 def test_mutant_breaks_its_invariant(name):
     """Every invariant can fail, though a mutant may break another one in some seeds."""
     mutant, invariant = BREAKS[name]

@@ -58,6 +58,7 @@ def test_no_invariant_of_trees_is_broken() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in BREAKS if name not in RARE])
+@pytest.mark.long
 def test_mutant_breaks_its_invariant(name: str) -> None:
     """A mutant may break another invariant first in some seeds."""
     mutant, invariant = BREAKS[name]

@@ -222,7 +222,7 @@ class TestGroups:
 class TestGroupsAgainstAModel:
     """Random logs of bulk submissions read the same as from the memory store."""
 
-    @pytest.mark.parametrize("first", [1, (1 << 63) + 77])
+    @pytest.mark.parametrize("first", [pytest.param(1, marks=pytest.mark.long), (1 << 63) + 77])
     async def test_random_groups(self, place, first, monkeypatch):
         """With tiny windows, so that pages cross their edges."""
         for name, size in (("SAMPLE", 9), ("SPEC_WINDOW", 50), ("LOOKED_AT_MAX", 40)):

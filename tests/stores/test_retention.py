@@ -164,7 +164,7 @@ async def test_a_dependency_on_a_key_keeps_only_its_last_task(log):
     assert await log.stored() == {2}
 
 
-@pytest.mark.parametrize("per_hour", [3, 120])
+@pytest.mark.parametrize("per_hour", [3, pytest.param(120, marks=pytest.mark.long)])
 async def test_random_lifetimes_expire_in_time(log, per_hour, monkeypatch):
     """Across takeovers and deletions, every task is stored whole until it expires, then leaves."""
     monkeypatch.setattr(pruning, "MOVED_MAX", 5)
