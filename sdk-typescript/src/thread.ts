@@ -32,7 +32,7 @@ import {
   RUNS_ELSEWHERE,
   type TaskHandler,
 } from "./worker/handlers.js";
-import { RunningAttempt, Stop } from "./worker/running-attempt.js";
+import { RunningAttempt, Stop, StopError } from "./worker/running-attempt.js";
 import {
   type FromThread,
   HostRelay,
@@ -295,6 +295,12 @@ function runIn(
         resolve({ type: "ended", outcome, trace: undefined });
         return;
       }
+      // The task may have ended while the thread was loading. A test expects its handler to run.
+      if (run.isStopped() && !run.isTest) {
+        end();
+        reject(new StopError(run.stopText));
+        return;
+      }
       post({
         type: "run",
         lease: alone(run),
@@ -313,6 +319,11 @@ function runIn(
       postStop();
       if (run.stop === Stop.STOPPED) {
         thread.unref(); // A handler that ignores the stop must not keep the process alive.
+      } else if (terminateAfterMs === undefined && !serving.has(thread)) {
+        // Not ended: a file that loads for longer than the task's timeout serves the retry.
+        host.logger.warn(
+          `task ${run.taskId} was stopped, but keeps its slot while its thread has not called serveThread; terminateAfterMs limits that wait`,
+        );
       }
       if (terminateAfterMs !== undefined) {
         termination = setTimeout(terminate, clamped(terminateAfterMs));

@@ -67,6 +67,12 @@ describe("a thread", () => {
     }
   });
 
+  /** That is how a test checks what its handler does after a stop. */
+  it("runs its handler for a test whose signal is already aborted", async () => {
+    const outcome = await soon(runHandler(post, 1, { signal: AbortSignal.abort() }));
+    assert.deepEqual(outcome.value(), { unit: "m" });
+  });
+
   it("may listen to its port before it serves", async () => {
     const late = threadHandler(file, { workerData: "listen" });
     assert.equal((await soon(runHandler(late, 1))).failure, undefined);

@@ -26,6 +26,7 @@ import {
   type WorkerOptions,
   ZlibTransform,
 } from "../src/index.js";
+import { threadHandler } from "../src/thread.js";
 import {
   Deferred,
   freezeClock,
@@ -569,6 +570,26 @@ describe("aborts", () => {
       assert.equal(first?.report?.$case, "cancelled");
       assert.equal(outputOf(second), '"through"');
     });
+  });
+
+  /** The next attempt is the first that the thread counts. */
+  it("keeps a handler from starting in a thread that was still loading", async () => {
+    const workerData = new Int32Array(new SharedArrayBuffer(4));
+    const onAbort = (): void => {
+      Atomics.store(workerData, 0, 1);
+      Atomics.notify(workerData, 0);
+    };
+    const count = threadHandler(new URL("./loading-thread.js", import.meta.url), { workerData });
+    await running(workerOf({ onAbort }).handler("echo", count), async (stream) => {
+      process.once("worker", () => {
+        stream.abort(1n);
+      });
+      stream.lease(makeLease(1));
+      assert.equal((await stream.reports(1))[0]?.report?.$case, "cancelled");
+      stream.lease(makeLease(2));
+      assert.equal(outputOf((await stream.reports(1))[0]), "1");
+    });
+    assert.ok(logged.some((text) => text.includes("has not called serveThread")));
   });
 
   it("is heard right behind its lease", async () => {
