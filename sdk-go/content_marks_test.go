@@ -219,3 +219,19 @@ func TestStrictTakesAnEmbeddedPointerWholeOrNotAtAll(t *testing.T) {
 		}
 	}
 }
+
+// JavaScript writes a lone surrogate when a string is cut inside an emoji.
+func TestDecode_WarnsOfALoneSurrogate(t *testing.T) {
+	for text, isLone := range map[string]bool{
+		`\ud83d`: true, `\uDE00\uD83D`: true, `\\\ud83d`: true, `\ud83d \ude00`: true, `\ud83d\ude00\ude00`: true,
+		`\ud83d\uDE00`: false, `\\ud83d`: false, `\ud7a3\ufffd\n`: false,
+	} {
+		payload := []byte(`"` + text + `"`)
+		if isDoubted(t, JSONCodec{}, payload, jsonType, new(string)) != isLone {
+			t.Errorf("%s: want a warning: %t", text, isLone)
+		}
+		if err := (JSONCodec{Strict: true}).Decode(payload, jsonType, new(string)); errors.Is(err, ErrPayload) != isLone {
+			t.Errorf("%s: a strict codec gave %v", text, err)
+		}
+	}
+}

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"regexp"
 	"runtime"
 	"sync"
 	"unicode/utf8"
@@ -79,17 +78,12 @@ func encodeDetails(details any) (raw []byte, err error) {
 	if len(raw) > detailsBytesMax {
 		return nil, fmt.Errorf("they have %d bytes, and the limit is %d", len(raw), detailsBytesMax)
 	}
-	for _, escape := range jsonEscape.FindAllSubmatch(raw, -1) {
-		if escape[1] != nil {
-			return nil, errors.New("they cannot be encoded: a string has a lone surrogate")
-		}
+	// Only a json.RawMessage or MarshalJSON can write one, and the server would drop such details.
+	if hasLoneSurrogate(raw) {
+		return nil, errors.New("they cannot be encoded: a string has a lone surrogate")
 	}
 	return raw, nil
 }
-
-// jsonEscape matches each escape in JSON, and captures a surrogate without its partner. Only a
-// json.RawMessage or MarshalJSON can write one, and the server would drop such details.
-var jsonEscape = regexp.MustCompile(`\\u(?i:d[89ab]..\\ud[c-f]..)|(\\u(?i:d[89a-f]))|\\.`)
 
 // FailureOf returns the code and details of the outermost [*TaskFailedError], [*SubtaskFailedError],
 // [*StepFailedError] or error of [WithCode] in an error's chain. A handler that returns such an error

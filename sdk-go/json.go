@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"encoding"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"reflect"
 	"regexp"
 	"strconv"
 	"strings"
+	"unicode/utf16"
 	"unicode/utf8"
 )
 
@@ -98,6 +100,41 @@ func unmarshalJSON(payload []byte, into any) error {
 		return err
 	}
 	return resolveNumbers(reflect.ValueOf(into))
+}
+
+var errLoneSurrogate = errors.New("a string has a lone surrogate, such as half an emoji, which Go reads as U+FFFD")
+
+// hasLoneSurrogate reports whether valid JSON escapes a surrogate without its partner.
+func hasLoneSurrogate(text []byte) bool {
+	const escapeBytes = len(`\u0000`)
+	for {
+		start := bytes.IndexByte(text, '\\')
+		if start < 0 || len(text)-start < escapeBytes {
+			return false
+		}
+		text = text[start:]
+		switch unit := escapedUnit(text); {
+		case !utf16.IsSurrogate(unit):
+			text = text[2:] // The second byte may be a backslash too.
+		case utf16.DecodeRune(unit, escapedUnit(text[escapeBytes:])) == utf8.RuneError:
+			return true
+		default:
+			text = text[2*escapeBytes:]
+		}
+	}
+}
+
+// escapedUnit returns the UTF-16 code unit of the escape that text begins with, or 0.
+func escapedUnit(text []byte) rune {
+	digits, isEscape := bytes.CutPrefix(text, []byte(`\u`))
+	if !isEscape || len(digits) < 4 {
+		return 0
+	}
+	unit, err := strconv.ParseUint(string(digits[:4]), 16, 16)
+	if err != nil {
+		return 0
+	}
+	return rune(unit)
 }
 
 // hasLongInteger may also be true for digits in a string.

@@ -305,6 +305,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		if err == nil {
 			err = restoreNulls(payload, into)
 		}
+		if err == nil && hasLoneSurrogate(payload) {
+			err = refuseOrWarn(errLoneSurrogate, reflect.TypeOf(into).Elem(), isStrict)
+		}
 		if err == nil && isStrict {
 			err = decodeStrictly(payload, into, jsonType)
 		}

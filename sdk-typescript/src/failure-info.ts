@@ -1,7 +1,7 @@
 /** The code and details by which programs tell failures apart. */
 
 import type { FailureInfo as WireFailure } from "./gen/cronoq/v1/task.js";
-import { readJson, writeUnmarkedJson } from "./payloads/values.js";
+import { hasLoneSurrogate, readJson, writeUnmarkedJson } from "./payloads/values.js";
 import { serializable } from "./util/serializable.js";
 import { textOf } from "./util/thrown.js";
 import type { FailureInfo } from "./views.js";
@@ -9,8 +9,6 @@ import type { FailureInfo } from "./views.js";
 export const FAILURE_INFO_SINCE = 8;
 const CODE_MAX = 256;
 const DETAILS_BYTES_MAX = 4096;
-// JSON.stringify escapes no other surrogates, and the server refuses these.
-const LONE_SURROGATE = /(?<!\\)(?:\\\\)*\\ud[89a-f]/;
 // An error's subclass may have a `code` or `failure` of its own.
 const FAILURE = Symbol.for("cronoq.failure");
 // The details as they arrived, so that passing them on changes no digit.
@@ -36,8 +34,8 @@ export function encodeFailure({
   let problem = "";
   try {
     const json = details === undefined ? "" : writeUnmarkedJson(details);
-    if (json.length <= DETAILS_BYTES_MAX && LONE_SURROGATE.test(json)) {
-      throw new RangeError("a string has a lone surrogate");
+    if (json.length <= DETAILS_BYTES_MAX && hasLoneSurrogate(json)) {
+      throw new RangeError("a string has a lone surrogate"); // The server refuses it.
     }
     raw = Buffer.from(json);
   } catch (error) {

@@ -131,3 +131,13 @@ it("warns once of an iterable without properties, which may just be empty", (con
   }
   assert.equal(warn.mock.callCount(), 1);
 });
+
+it("keeps half an emoji in JSON, and warns once that other languages cannot read it", (context) => {
+  const warn = context.mock.method(process, "emitWarning", () => undefined);
+  roundTrip(new JsonCodec(), ["😀", "\\ud83d"]);
+  assert.equal(warn.mock.callCount(), 0);
+  for (const text of ["\\\ud83d", "\ude00"]) {
+    assert.deepEqual(roundTrip(new JsonCodec(), { text }), { text });
+    assert.equal(warn.mock.callCount(), 1);
+  }
+});

@@ -29,13 +29,28 @@ const { isRawJSON } = JSON as { isRawJSON?: (value: unknown) => value is { rawJS
 let hasWarnedOfIterable = false;
 let hasWarnedOfInstance = false;
 let hasWarnedOfStream = false;
+let hasWarnedOfSurrogate = false;
 const statelessPrototypes = new WeakSet<object>();
 
 type Fields = Record<string, unknown>;
 
 /** Returns a value as JSON text; throws if data would be lost. */
 export function writeJson(value: unknown): string {
-  return stringify(value, jsonReplacer);
+  const text = stringify(value, jsonReplacer);
+  // Not refused, since a TypeScript reader gets the same string back.
+  if (!hasWarnedOfSurrogate && hasLoneSurrogate(text)) {
+    hasWarnedOfSurrogate = true;
+    process.emitWarning(
+      "cronoq: a string has a lone surrogate, such as half an emoji, which other languages cannot read; " +
+        "cut text between code points, as Array.from(text) does",
+    );
+  }
+  return text;
+}
+
+/** Checks the output of JSON.stringify, which escapes no other surrogates. */
+export function hasLoneSurrogate(json: string): boolean {
+  return json.includes("\\ud") && /\\ud[89a-f]/.test(json.replaceAll("\\\\", ""));
 }
 
 /**
