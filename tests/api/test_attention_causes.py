@@ -18,7 +18,7 @@ from tests.sharding.conftest import POOLS, sharded
         ("kind = 'token_bucket'\nrate = 1\nburst = 9", {"burst": 3}),
     ],
 )
-async def test_a_resource_with_too_little_left_is_used_up(size, smaller):
+async def test_a_resource_that_cannot_fit_a_task_is_too_small(size, smaller):
     """It is also listed for the pool whose tasks lack it, and for no other."""
     pools = "[[pools]]\nname = 'large'\n[[pools]]\nname = 'small'\n"
     config = f"{pools}[[resources]]\nname = 'quota'\n{size}\n"
@@ -34,6 +34,23 @@ async def test_a_resource_with_too_little_left_is_used_up(size, smaller):
         await client.set_resource("quota", **smaller)
         assert await used_up() == [2]
         assert (await used_up(pool="large"), await used_up(pool="small")) == ([1], [])
+        (item,) = (one for one in (await client.attention()).items if one.name == "quota")
+        assert item.title == "Resource quota is too small"
+        assert "at most 3 " in item.detail
+
+
+@pytest.mark.parametrize(
+    "figures",
+    [
+        {"kind": "semaphore", "permits": 3, "held": 1},
+        {"kind": "token_bucket", "rate": 1, "burst": 3, "tokens": 2.5},
+    ],
+)
+def test_a_resource_in_use_is_not_called_too_small(figures):
+    """Its tasks may fit once the rest has come back."""
+    resource = admin_pb2.Resource(name="quota", waiting=1, lacking={"default": 1}, **figures)
+    (item,) = conditions.of_resources([resource])
+    assert item.title == "Resource quota is used up"
 
 
 def test_a_schedule_that_waits_for_memory_did_not_run():

@@ -191,7 +191,7 @@ def _alert_of(item: Item, resources: Mapping[str, str]) -> OpenAlert:
             return _with_id(condition, severity, title, name=name)
         case Condition.RESOURCE_USED_UP:
             name = resources.get(item.name, item.name)
-            return _with_id(condition, severity, f"Resource {name} is used up", name=name)
+            return _with_id(condition, severity, f"Tasks wait for resource {name}", name=name)
         case Condition.STORE_LOSS:
             # A loss is listed for a day, and its alert must not hide the next one.
             alert = _with_id(condition, severity, item.title, name=item.name)

@@ -304,12 +304,18 @@ def of_resources(
             continue
         if one.kind == "semaphore":
             is_used_up = one.held >= one.permits
+            is_unused, size = not one.held, counted(one.permits, "permit")
             detail = f"{one.held} of {one.permits} permits are held."
             if one.held and not with_hung.isdisjoint(one.lacking):
                 detail += " Hung handlers may hold them."
         else:
             is_used_up, detail = one.tokens < 1, f"It allows {one.rate:g} tokens a second."
-        if is_used_up or one.lacking:  # an older shard does not report the latter
+            is_unused, size = one.tokens >= one.burst, counted(one.burst, "token")
+        if is_unused and one.lacking:  # waiting cannot help these tasks
+            title = f"Resource {one.name} is too small"
+            detail = f"It holds at most {size}. Resize it, or cancel the tasks that need more."
+            yield _warning(Condition.RESOURCE_USED_UP, title, detail, count=waiting, name=one.name)
+        elif is_used_up or one.lacking:  # an older shard does not report the latter
             if not is_used_up:
                 detail += " Tasks need more than is left."
             title = f"Resource {one.name} is used up"
