@@ -311,6 +311,24 @@ async def test_a_server_that_accepts_and_stays_silent_times_out(server: Scripted
         await _accept_and_end(server, _worker(server.endpoint, connect_timeout=0.1))
 
 
+async def test_a_client_leaves_a_channel_that_does_not_recover(server, monkeypatch):
+    """The first two stand for channels whose resolver backs off."""
+    _play_get(server)
+    monkeypatch.setattr("cronoq.transport._connection.RESOLVE_AFTER_S", 0.01)
+    make, targets = grpc.insecure_channel, []
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        nowhere = f"127.0.0.1:{refusing.getsockname()[1]}"
+
+        def dial(_name, options):
+            targets.append(nowhere if len(targets) < 2 else f"127.0.0.1:{server.port}")
+            return make(targets[-1], options)
+
+        monkeypatch.setattr(grpc, "insecure_channel", dial)
+        async with Client(f"localhost:{server.port}", backoff=QUICK) as client:
+            assert (await client.get(1)).id == 1
+
+
 class Tunnel:
     """Carries bytes to a server until it is told to lose them, without closing anything."""
 

@@ -185,6 +185,7 @@ class Channel:
         self._endpoint = endpoint
         self.made_at = time.monotonic()
         self.on_not_leader: Callable[[Channel], None] = lambda _: None
+        self.on_unreachable: Callable[[Channel], None] = lambda _: None
         self._channel = channel
         self._lock = threading.Lock()
         self._open_calls = 0
@@ -321,6 +322,11 @@ class Channel:
         finally:
             call.cancel()
 
+    def try_connect(self, timeout: float) -> None:
+        """Starts one try to connect; the channel is idle again when it has ended."""
+        check: Any = self._channel.unary_unary(_HEALTH_CHECK)
+        self._count(check.future(b"", timeout=timeout))
+
     def is_connected(self) -> bool:
         """Whether gRPC holds a working connection."""
         # The public way, subscribe(), starts a thread that raises when the channel is closed.
@@ -360,6 +366,8 @@ class Channel:
         is_standby = isinstance(error, NotLeaderError | StoppingError)
         if is_standby:
             self.on_not_leader(self)
+        elif error.reason is None and call.code() is grpc.StatusCode.UNAVAILABLE:
+            self.on_unreachable(self)
         if error.reason is not None and not is_standby:
             self._reached()
         elif self.reachability and call.code() is grpc.StatusCode.UNAVAILABLE:
@@ -402,6 +410,9 @@ class Connection:
         self._pid = 0
         self._certificates: tuple[int, ...] = ()
         self._retired: list[Channel] = []
+        self._probe: Channel | None = None  # Also among the retired.
+        self._probe_every_s = max(seconds(options.backoff.maximum), RESOLVE_AFTER_S)
+        self._connect_timeout_s = seconds(options.connect_timeout)
         self._is_closed = False
 
     def channel(self) -> Channel:
@@ -427,7 +438,7 @@ class Connection:
             _inherited.append(self._channel)
         _inherited.extend(self._retired)
         self._lock = threading.Lock()
-        self._channel = None
+        self._channel = self._probe = None
         self._retired = []
         self._pid = os.getpid()
 
@@ -451,8 +462,42 @@ class Connection:
         fresh.observer = self.observer
         self._channel = fresh
         self._channel.on_not_leader = self._leave
+        if self.endpoint.is_name:
+            fresh.on_unreachable = self._probe_name
         self._certificates = version
         return self._channel
+
+    def _probe_name(self, channel: Channel) -> None:
+        """Leaves a failing channel once a new one has connected.
+
+        While a name does not resolve, as with a stopped container, gRPC backs off for up to two
+        minutes, and no option limits that. Calls stay on the old channel meanwhile: there they
+        fail as not executed, whereas a deadline on a connecting one has an unknown outcome.
+        """
+        with self._lock:
+            if channel is not self._channel or channel.is_connected():
+                return
+            probe = self._probe
+            if probe is None or not probe.is_connected():
+                is_due = time.monotonic() - (probe or channel).made_at >= self._probe_every_s
+                if is_due and (probe is None or probe.is_idle):
+                    self._start_probe()
+                return
+        self._leave(channel)
+
+    def _start_probe(self) -> None:
+        self._close_idle()
+        try:
+            self._probe = self._dialer.dial(self.endpoint, None)
+        except OSError:
+            return  # Certificate files are being replaced; the next failure tries again.
+        self._retired.append(self._probe)
+        self._probe.try_connect(self._connect_timeout_s)
+
+    def _close_idle(self) -> None:
+        for retired in [other for other in self._retired if other.is_idle]:
+            self._retired.remove(retired)
+            retired.close()
 
     def _leave(self, channel: Channel) -> None:
         """Has the next call dial anew: behind the same address somebody else may lead."""
@@ -460,9 +505,7 @@ class Connection:
             is_young = time.monotonic() - channel.made_at < LEAVE_AFTER_S
             if channel is not self._channel or is_young:
                 return
-            for retired in [other for other in self._retired if other.is_idle]:
-                self._retired.remove(retired)
-                retired.close()
+            self._close_idle()
             self._retired.append(channel)
             self._channel = None
 

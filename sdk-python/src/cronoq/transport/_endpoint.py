@@ -46,6 +46,15 @@ class Endpoint:
         return int(address) == 1 if address.version == 6 else address.is_loopback
 
     @property
+    def is_name(self) -> bool:
+        """Whether the host needs resolving."""
+        try:
+            ipaddress.ip_address(self.host)
+        except ValueError:
+            return True
+        return False
+
+    @property
     def target(self) -> str:
         """The form that a dialer takes: `host:port`, IPv6 in brackets."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
