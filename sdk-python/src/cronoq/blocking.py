@@ -725,6 +725,7 @@ class Client:
     ) -> Backfill:
         """Creates the missing occurrences of a past range.
 
+        A call stops at the server's `backfill_max`; continue from the result's `next_at`.
         Not retried if its outcome is unknown.
         """
         return self._thread.run(

@@ -294,6 +294,7 @@ class Operations:
     ) -> Backfill:
         """Creates the missing occurrences of a past range.
 
+        A call stops at the server's `backfill_max`; continue from the result's `next_at`.
         Not retried if its outcome is unknown.
         """
         request = admin_pb2.BackfillRecurringRequest(
