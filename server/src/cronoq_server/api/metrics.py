@@ -248,7 +248,10 @@ class Metrics:
         Returns:
             The content type and the body.
         """
-        encode, content_type = choose_encoder(accept)
+        try:
+            encode, content_type = choose_encoder(accept.replace('"', ""))
+        except TypeError:  # the library cannot compare a version that is not a number
+            encode, content_type = choose_encoder("")
         self._collector.reading = msgspec.structs.replace(await self._read(pools), pools=pools)
         return content_type, encode(self._registry)
 

@@ -140,7 +140,8 @@ class _File:
             (b"referrer-policy", b"no-referrer"),
             (b"vary", b"accept-encoding"),
         ]
-        if headers.get("if-none-match") == self.tag:
+        cached = headers.get("if-none-match", "")
+        if cached == "*" or self.tag in cached:  # a list, whose tags a proxy may have made weak
             return answers.Reply(b"", 304, common)
         body = self.plain
         if answers.allows_gzip(headers):

@@ -6,6 +6,7 @@ Refusals get their status code from the table in `api.errors`.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import zlib
 from collections.abc import Mapping
@@ -90,7 +91,7 @@ def refusal(refused: Refusal, *, code: int | None = None, submitting: bool = Fal
 def _retry_after(refused: Refusal, default: bytes) -> bytes:
     given = dict(refused.details).get("retry_after_s", "")
     try:
-        return str(max(1, round(float(given)))).encode()
+        return str(max(1, math.ceil(float(given)))).encode()
     except ValueError:
         return default
 

@@ -38,6 +38,9 @@ END_ID: Final = "end"
 """The id of the last event. A browser that reconnects with it is told to stop."""
 
 _POSITION: Final = re.compile(r"([0-9]{1,9})-([0-9]{1,19})")
+_WEIGHT: Final = re.compile(r";\s*q=([01]?\.[0-9]+|[01])")
+_FORMAT_NAMES: Final = {EVENTS: "sse", "application/json": "json", "text/plain": "text"}
+"""By media type; of equal weights, the first wins."""
 
 
 class _Cursor:
@@ -210,9 +213,14 @@ async def _before_last(cursor: _Cursor, count: int) -> str:
 
 
 def _accepted(accept: str) -> str:
-    if EVENTS in accept:
-        return "sse"
-    return "text" if "text/plain" in accept and "application/json" not in accept else "json"
+    """The named format with the highest weight above 0, or else JSON."""
+    best, best_weight = "json", 0.0
+    for media, name in _FORMAT_NAMES.items():
+        for offer in accept.split(","):
+            weight = float(found[1]) if (found := _WEIGHT.search(offer)) else 1.0
+            if media in offer and weight > best_weight:
+                best, best_weight = name, weight
+    return best
 
 
 async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:

@@ -37,7 +37,10 @@ def is_json(content_type: str) -> bool:
 def is_text(content_type: str) -> bool:
     """Whether a media type is text that can be assumed to be UTF-8."""
     media, _, rest = content_type.lower().partition(";")
-    charset = rest.partition("charset=")[2].strip(" \"'")
+    charset, _, later = rest.partition("charset=")[2].partition(";")
+    if "transform=" in later:  # the charset is that of the bytes before the transform
+        return False
+    charset = charset.strip(" \"'")
     return media.strip().startswith("text/") and charset in ("", "utf-8", "utf8", "us-ascii")
 
 

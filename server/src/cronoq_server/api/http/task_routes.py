@@ -48,7 +48,10 @@ INLINE: Final = frozenset(
 )
 """Media types that a browser may show as they are; others are for saving."""
 
-_MEDIA: Final = re.compile(r"[\w.+-]+/[\w.+-]+(?:\s*;\s*[\w-]+=[\w.+*\"-]+)*", re.ASCII)
+_PARAMETER: Final = r"""[\w.*-]+=(?:[\w!#$%&'*+./:=^`|~-]+|"(?:[ !#-\[\]-~]|\\[ -~])*")"""
+_MEDIA: Final = re.compile(rf"[\w.+-]+/[\w.+-]+(?:[ \t]*;(?:[ \t]*{_PARAMETER})?)*", re.ASCII)
+"""One media type. A comma must be quoted, or a browser would take what follows it as the type."""
+
 _TRACE_PARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 """A structured-field string, the standard form of `Idempotency-Key`."""
