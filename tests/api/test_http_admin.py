@@ -163,6 +163,15 @@ async def test_schedule_has_an_interval_bounds_and_warnings(web: httpx.AsyncClie
     assert (shown["both_days"], len(shown["schedule"]["warnings"])) == (True, 1)
 
 
+async def test_schedule_shows_a_bound_at_the_epoch(web: httpx.AsyncClient) -> None:
+    """Instant 0 anchors or ends a schedule like any other, so it differs from an absent bound."""
+    for given, absent in ("start_unix_ns", "end_unix_ns"), ("end_unix_ns", "start_unix_ns"):
+        await web.put("/v1/schedules/s", json={"every_s": 5400, given: "0", "template": {}})
+        shown = (await web.get("/v1/schedules/s")).json()
+        assert shown[given] == "0"
+        assert absent not in shown
+
+
 async def test_schedule_must_say_when_and_what(web: httpx.AsyncClient) -> None:
     """Expression and template have no defaults; an empty template is one."""
     for missing in ("cron", "template"):

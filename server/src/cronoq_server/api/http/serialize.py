@@ -268,6 +268,11 @@ occurrences: Final = converter(
 )
 
 
+def _bound(message: Message, field: str) -> str | None:
+    # Not `digits`: 0 is the epoch here, a usual anchor for an interval.
+    return str(getattr(message, field)) if message.HasField(field) else None
+
+
 def schedule_detail(message: admin_pb2.RecurringDetail) -> responses.ScheduleDetail:
     """A schedule in full."""
     return responses.ScheduleDetail(
@@ -275,8 +280,8 @@ def schedule_detail(message: admin_pb2.RecurringDetail) -> responses.ScheduleDet
         template=spec(message.spec.template),
         skipped=message.skipped,
         chain_broken=message.chain_broken,
-        start_unix_ns=digits(message.spec.start_unix_ns),
-        end_unix_ns=digits(message.spec.end_unix_ns),
+        start_unix_ns=_bound(message.spec, "start_unix_ns"),
+        end_unix_ns=_bound(message.spec, "end_unix_ns"),
         jitter_s=message.spec.jitter_s,
         both_days=message.spec.both_days,
         kind_defaults=message.spec.kind_defaults,
