@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import shutil
 import socket
@@ -311,22 +312,42 @@ async def test_a_server_that_accepts_and_stays_silent_times_out(server: Scripted
         await _accept_and_end(server, _worker(server.endpoint, connect_timeout=0.1))
 
 
-async def test_a_client_leaves_a_channel_that_does_not_recover(server, monkeypatch):
-    """The first two stand for channels whose resolver backs off."""
-    _play_get(server)
+def _is_open(channel: grpc.Channel) -> bool:
+    try:
+        channel._channel.check_connectivity_state(False)
+    except ValueError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("connect_timeout", [5, math.inf])
+async def test_a_client_leaves_a_channel_that_does_not_recover(
+    server, monkeypatch, connect_timeout
+):
+    """The first two stand for channels whose resolver backs off. Only one stays open."""
+
+    async def get(_request):
+        # gRPC's threads may report the end of the failed calls late.
+        while not all(one.is_idle for one in client._caller.connection._retired):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        return task_pb2.TaskInfo(id=1, status=task_pb2.TASK_STATUS_READY)
+
+    server.on("Get", get)
     monkeypatch.setattr("cronoq.transport._connection.RESOLVE_AFTER_S", 0.01)
-    make, targets = grpc.insecure_channel, []
+    make, made = grpc.insecure_channel, []
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
-        nowhere = f"127.0.0.1:{refusing.getsockname()[1]}"
 
         def dial(_name, options):
-            targets.append(nowhere if len(targets) < 2 else f"127.0.0.1:{server.port}")
-            return make(targets[-1], options)
+            port = refusing.getsockname()[1] if len(made) < 2 else server.port
+            made.append(make(f"127.0.0.1:{port}", options))
+            return made[-1]
 
         monkeypatch.setattr(grpc, "insecure_channel", dial)
-        async with Client(f"localhost:{server.port}", backoff=QUICK) as client:
+        endpoint = f"localhost:{server.port}"
+        async with Client(endpoint, backoff=QUICK, connect_timeout=connect_timeout) as client:
             assert (await client.get(1)).id == 1
+            assert sum(map(_is_open, made)) == 1
 
 
 class Tunnel:

@@ -24,6 +24,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
+from cronoq._durations import FOREVER_S
 from cronoq._proto import needs
 from cronoq.errors import ClosedError, CronoqError, NotLeaderError, StoppingError, UnavailableError
 from cronoq.options import ConnectOptions, TlsOptions, seconds
@@ -186,6 +187,7 @@ class Channel:
         self.made_at = time.monotonic()
         self.on_not_leader: Callable[[Channel], None] = lambda _: None
         self.on_unreachable: Callable[[Channel], None] = lambda _: None
+        self.on_reached: Callable[[Channel], None] = lambda _: None
         self._channel = channel
         self._lock = threading.Lock()
         self._open_calls = 0
@@ -339,6 +341,7 @@ class Channel:
         return bool(state == grpc.ChannelConnectivity.READY.value[0])
 
     def _reached(self) -> None:
+        self.on_reached(self)
         if self.reachability:
             self.reachability.reached(self._endpoint)
 
@@ -410,9 +413,9 @@ class Connection:
         self._pid = 0
         self._certificates: tuple[int, ...] = ()
         self._retired: list[Channel] = []
-        self._probe: Channel | None = None  # Also among the retired.
+        self._probe: Channel | None = None  # Among the retired while it is open.
         self._probe_every_s = max(seconds(options.backoff.maximum), RESOLVE_AFTER_S)
-        self._connect_timeout_s = seconds(options.connect_timeout)
+        self._connect_timeout_s = min(seconds(options.connect_timeout), FOREVER_S)
         self._is_closed = False
 
     def channel(self) -> Channel:
@@ -464,6 +467,7 @@ class Connection:
         self._channel.on_not_leader = self._leave
         if self.endpoint.is_name:
             fresh.on_unreachable = self._probe_name
+            fresh.on_reached = self._end_probe
         self._certificates = version
         return self._channel
 
@@ -493,6 +497,20 @@ class Connection:
             return  # Certificate files are being replaced; the next failure tries again.
         self._retired.append(self._probe)
         self._probe.try_connect(self._connect_timeout_s)
+
+    def _end_probe(self, channel: Channel) -> None:
+        """Closes the channels that an outage has left: each would connect, and stay connected."""
+        if self._probe is None or self._pid != os.getpid():
+            return
+        with self._lock:
+            # A stream may still hand out messages from before the outage.
+            if channel is not self._channel or not channel.is_connected():
+                return
+            probe, self._probe = self._probe, None
+            if probe in self._retired:
+                self._retired.remove(probe)
+                probe.close()
+            self._close_idle()
 
     def _close_idle(self) -> None:
         for retired in [other for other in self._retired if other.is_idle]:
