@@ -107,6 +107,10 @@ var errLoneSurrogate = errors.New("a string has a lone surrogate, such as half a
 // hasLoneSurrogate reports whether valid JSON escapes a surrogate without its partner.
 func hasLoneSurrogate(text []byte) bool {
 	const escapeBytes = len(`\u0000`)
+	// Visiting every escape can take longer than decoding.
+	if !bytes.Contains(text, []byte(`\ud`)) && !bytes.Contains(text, []byte(`\uD`)) {
+		return false
+	}
 	for {
 		start := bytes.IndexByte(text, '\\')
 		if start < 0 || len(text)-start < escapeBytes {

@@ -50,7 +50,19 @@ export function writeJson(value: unknown): string {
 
 /** Checks the output of JSON.stringify, which escapes no other surrogates. */
 export function hasLoneSurrogate(json: string): boolean {
-  return json.includes("\\ud") && /\\ud[89a-f]/.test(json.replaceAll("\\\\", ""));
+  const escape = /\\ud[89a-f]/g;
+  while (escape.test(json)) {
+    const letter = escape.lastIndex - "ud8".length;
+    let backslashes = 1;
+    while (json[letter - backslashes - 1] === "\\") {
+      backslashes += 1;
+    }
+    // An even number escape each other, as in a string that holds JSON.
+    if (backslashes % 2 === 1) {
+      return true;
+    }
+  }
+  return false;
 }
 
 /**
