@@ -97,6 +97,13 @@ async def shop_of(edge: Edge) -> AsyncIterator[Shop]:
         await task.step("note", shop.effect, "note")
         raise Permanent("the audit failed")
 
+    @worker.handler("contract")
+    async def contract(signers: list[str], task: Attempt) -> list[str]:
+        if not signers:
+            await task.restart([await task.receive("signed", str, name="buyer")])
+        waits = [task.receive("signed", str, name=name) for name in ("buyer", "witness")]
+        return [*signers, *await task.all(*waits)]
+
     @worker.handler("effect")
     async def run(name: str) -> dict[str, str]:
         return await shop.effect(name)

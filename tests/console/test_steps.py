@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from playwright.async_api import expect
 
@@ -49,6 +51,39 @@ async def test_a_task_is_redriven_from_an_entry_after_a_preview(visit, axe, devi
         await expect(page.locator("td[data-label=Task] b")).to_have_text(["effect", "effect"])
         await expect(page.get_by_role("button", name="Delete all")).to_be_disabled()
     assert not tab.complaints
+
+
+async def test_each_signal_reaches_the_wait_whose_form_sent_it(visit):
+    """A wait's name returns after a restart, and two waits are open for the same signal."""
+    tab = await visit()
+    page = tab.page
+    async with shop_of(tab.edge) as shop:
+        contract = await shop.client.submit("contract", [])
+        await tab.open_task(contract.id)
+        payload = page.get_by_label("Payload (JSON")
+        send = page.get_by_role("button", name="Send signal")
+        witness = page.locator(".journal li").filter(has_text="receive witness")
+
+        async def hide_the_restart(route):
+            response = await route.fetch()
+            text = await response.text()
+            await (route.fulfill(response=response) if "witness" in text else route.abort())
+
+        await payload.fill('"Ann"')
+        details = re.compile(f"/v1/tasks/{contract.id}/detail")
+        await page.route(details, hide_the_restart)
+        await send.click()
+        await expect(witness).to_be_visible()
+        await page.unroute_all(behavior="wait")
+        await expect(payload.first).to_have_value("")
+        await expect(witness).to_contain_text("goes to buyer")
+        await send.dispatch_event("click", {"detail": 2})
+        await payload.fill('"Bob"')
+        await send.click()
+        await witness.get_by_label("Payload (JSON").fill('"Cem"')
+        await send.click()
+        await expect(page.locator("h1 .badge")).to_have_text("succeeded")
+        assert await contract.result() == ["Ann", "Bob", "Cem"]
 
 
 async def test_compensations_are_repaired_or_skipped(visit, axe):

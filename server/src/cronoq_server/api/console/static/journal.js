@@ -45,6 +45,8 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
   const axis = timeline(rows);
   const mark = (share) => html`<span>+${seconds((axis.at(share) - start) / 1000)}</span>`;
   const canRedrive = mayChange(useWho()) && isRedrivable(task);
+  // A signal cannot name its wait: the earliest open one takes it.
+  const receivers = Map.groupBy(entries.filter((one) => one.kind === "receive" && one.state === "open"), (one) => one.signal);
   return html`<section class="card"><div class="head"><h2>Journal</h2>
       ${entries.some((one) => one.task_id) && html`<${Link} href=${to.tasks({ starter: task.id })}>All its subtasks<//>`}
       ${canRedrive && html`<button onClick=${() => redrive({ from_start: true })}>Redrive from the start</button>`}</div>
@@ -54,6 +56,7 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
     <div class="axis" aria-hidden="true"><${Time} ns=${String(BigInt(start) * 1_000_000n)}/>${mark(0.5)}${mark(1)}</div>
     <ol class="journal">${rows.map(({ entry, number, ...span }) => html`
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} span=${span} axis=${axis}
+        receiver=${receivers.get(entry.signal)?.[0]}
         redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} changed=${changed}/>`)}</ol>
   </section>`;
 }
@@ -67,7 +70,7 @@ function Bar({ span, axis }) {
     <line class="span" x1=${place(span.from)} x2=${place(span.to)} y1="50%" y2="50%"/></svg>`;
 }
 
-function Entry({ task, entry, span, axis, redrive, changed }) {
+function Entry({ task, entry, span, axis, receiver, redrive, changed }) {
   const who = useWho();
   const state = stateOf(entry, task);
   const level = ["registered", "not needed", "skipped", "abandoned", "cancelled"].includes(state) ? "quiet" : LEVELS[entry.state];
@@ -77,6 +80,8 @@ function Entry({ task, entry, span, axis, redrive, changed }) {
     entry.error_type,
     entry.content_omitted && (who.hide_contents ? "content hidden" : "content too large to show"),
   ].filter(Boolean);
+  // A name returns after a restart, and the former wait's signal id would count as a duplicate.
+  const waitKey = `${entry.attempt}/${entry.at_unix_ns}`;
   const lengthMs = span.to - span.from;
   return html`<li class=${level}>
     <div class="what">${entry.kind} <b>${entryName(entry)}</b> <span class=${`badge ${level}`}>${state}</span>
@@ -92,7 +97,9 @@ function Entry({ task, entry, span, axis, redrive, changed }) {
     </div>
     ${entry.message && html`<${Traceback} text=${entry.message}/>`}
     <${FailureInfo} failure=${entry.failure}/>
-    ${state === "waiting" && entry.kind === "receive" && mayChange(who) && html`<${SignalForm} id=${task.id} name=${entry.signal} sent=${changed}/>`}
+    ${state === "waiting" && entry.kind === "receive" && mayChange(who) && (receiver === entry
+      ? html`<${SignalForm} key=${waitKey} id=${task.id} name=${entry.signal} sent=${changed}/>`
+      : html`<div class="more dim">The next signal ${entry.signal} goes to ${entryName(receiver)}, an earlier entry.</div>`)}
   </li>`;
 }
 
@@ -114,8 +121,10 @@ function SignalForm({ id, name, sent }) {
       setError(problem instanceof SyntaxError ? new Error(`The payload is not JSON: ${problem.message}`) : problem);
     }
   }
+  // The next wait's form can appear under the pointer between the halves of a double click.
+  const ignoreRepeat = (event) => event.detail > 1 && event.preventDefault();
   return html`<form class="row" onSubmit=${send}>
     <label class="grow">Payload (JSON, optional)<textarea name="payload" rows="1" class="mono" autocapitalize="off"></textarea></label>
-    <button class="main">Send signal ${name}</button>
+    <button class="main" onClick=${ignoreRepeat}>Send signal ${name}</button>
   </form><${Trouble} error=${error}/>`;
 }
