@@ -340,6 +340,20 @@ def test_a_lease_can_end_while_there_is_no_stream(peer: Peer) -> None:
     assert [run] == peer.session.tick(TTL)
 
 
+@pytest.mark.parametrize(("at_opening", "at_answer"), [(3, 5), (0, 8), (8, 3)])
+def test_a_new_stream_offers_only_the_present_slots(
+    peer: Peer, at_opening: int, at_answer: int
+) -> None:
+    """A lease for a child that still starts could time out before its handler is called."""
+    peer.session.broken()
+    peer.session.set_slots(at_opening)
+    assert peer.session.opening(1.0).register.slots == at_opening
+    peer.session.set_slots(at_answer)
+    peer.session.registered(workers_pb2.Registered(protocol_version=4), peer.written.append, 1.0)
+    assert peer.kinds() == ["set_slots"]
+    assert peer.written[0].set_slots.slots == at_answer
+
+
 def test_a_draining_session_gives_late_leases_back(peer: Peer) -> None:
     """SetSlots(0), then Nack for what was on its way; again after a resume (WP-40, WP-41)."""
     peer.session.drain()

@@ -506,6 +506,16 @@ def test_a_lease_that_started_just_before_a_drain_still_times_out():
     assert world.ledger.changes[waiting].history[0].outcome == Outcome.TIMED_OUT
 
 
+def test_a_lease_that_started_before_a_resume_with_fewer_slots_still_times_out():
+    """EN-407: the slot went while the worker was disconnected."""
+    world, _, waiting = with_one_waiting(timeout=SECOND)
+    world.lose(world.worker)
+    world.come_back(dict(world.out[world.worker]), slots=0)
+    world.finish()
+    world.advance(prefetch.WAIT_MAX + SECOND)
+    assert world.ledger.changes[waiting].history[0].outcome == Outcome.TIMED_OUT
+
+
 def test_more_slots_start_waiting_leases():
     """EN-407."""
     world, _, _ = with_one_waiting()

@@ -126,7 +126,7 @@ class WorkerSession:
         self._confirmed_at = 0.0
         self._opened_at = 0.0
         self._is_draining = False
-        self._slots = register.slots
+        self._slots = self._opening_slots = register.slots
         self.granted = 0
         self.journal_limits = JournalLimits()
         self.is_registered = False
@@ -165,6 +165,8 @@ class WorkerSession:
         """Returns the first message of a new stream (WP-01, WP-30)."""
         with self._lock:
             message = workers_pb2.WorkerMessage(register=self._register)
+            # The server fills these at once, before a SetSlots could correct them.
+            message.register.slots = self._opening_slots = self._slots
             if self._token:
                 resume = message.register.resume
                 resume.session_token = self._token
@@ -212,7 +214,7 @@ class WorkerSession:
             self._send_again(answer.reports_seen)
             if self._is_draining:
                 self._put_slots(0)
-            elif self._slots != self._register.slots:
+            elif self._slots != self._opening_slots:
                 self._put_slots(self._slots)
             if not self._waiting.is_enabled:
                 self._give_back("the server does not prefetch")

@@ -157,6 +157,8 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
         adopted.append(lease)
     adopted += _resume_aborted(unit, old, session, named)
     session.waiting = old.waiting
+    if event.slots < old.asked:
+        prefetch.slots_lowered(unit, session)
     session.last_lease = max(adopted, default=0)
     unit.touched.pop(old.number, None)
     state.workers.remove(old)
