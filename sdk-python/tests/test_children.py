@@ -459,6 +459,37 @@ def test_time_limits_and_the_hook_after_a_kill(site):
     assert [line.text for line in site.client.logs(task, follow=True)] == ["time_limit True true"]
 
 
+FRAIL_WORKER = """
+import os, pathlib
+from cronoq import Worker
+
+worker = Worker()
+worker.on_child_death(lambda attempt, death: pathlib.Path("noted").touch())
+
+@worker.on_child_start
+def start():
+    for path in pathlib.Path().glob("fail-*"):
+        path.unlink()
+        os._exit(1)
+
+@worker.handler("die")
+def die(failed_starts: int):
+    for number in range(failed_starts):
+        pathlib.Path(f"fail-{number}").touch()
+    os._exit(7)
+"""
+
+
+@pytest.mark.parametrize(("failed_starts", "is_called"), [(1, True), (9, False)])
+def test_a_death_hook_outlasts_a_few_failed_starts(site, failed_starts, is_called):
+    """Celery stores a task's failure there, but a broken worker must still let the task go."""
+    (site.folder / "frail.py").write_text(FRAIL_WORKER)
+    site.worker("--processes 1 --start-method fork", "frail:worker")
+    assert site.submit("die", failed_starts).wait(timeout=PATIENCE_S).message.endswith("code 7")
+    assert site.has("noted") is is_called
+    assert ("on_child_death is not called" in site.output) is not is_called
+
+
 def test_an_import_error_in_the_first_children_ends_the_command(site):
     (site.folder / "break-import").touch()
     assert site.worker("--processes 1").wait(PATIENCE_S) == 1

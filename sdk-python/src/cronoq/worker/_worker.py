@@ -215,7 +215,8 @@ class Worker:
         """Registers a function of an `Attempt` and a `ChildDeath`.
 
         If a child dies or is killed during an attempt, another child calls it before the attempt's
-        end is reported.
+        end is reported. If children keep failing to start, or a drain ends first, the worker logs
+        an error instead.
         """
         self._child_hooks.on_death.append(hook)
         return hook

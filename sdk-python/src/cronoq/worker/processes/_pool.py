@@ -38,6 +38,8 @@ EXIT_S = 10.0
 DEATH_HOOKS_S = 30.0
 SIGNAL_REPEAT_S = 0.05
 RESTART_BACKOFF = Backoff(initial=0.25, maximum=10.0)
+# Death hooks wait for a child until the backoff reaches this, at the third failed start.
+DEATH_HOOKS_BACKOFF_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,11 +177,14 @@ class ChildPool:
             if self._is_draining:
                 child.process.send(messages.Draining())
         if self._queue and self.is_failing and not self.usable:
-            self._return_queued("no child process can start", with_hooks=True)
+            is_lasting = self._delay >= DEATH_HOOKS_BACKOFF_S
+            self._return_queued("no child process can start", with_hooks=is_lasting)
 
     def _return_queued(self, reason: str, *, with_hooks: bool) -> None:
         for relay in [one for one in self._queue if with_hooks or one.death is None]:
             self._queue.remove(relay)
+            if relay.death is not None:
+                logger.error("task %d: on_child_death is not called: %s", relay.run.task_id, reason)
             relay.outcome = relay.outcome or Nacked(reason)
             relay.finish()
 
