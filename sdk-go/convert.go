@@ -101,11 +101,21 @@ func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 	if err != nil {
 		return payloadError(err)
 	}
+	if !isBytes && areOtherFormats(plain, contentType) {
+		plain = "" // It is the type of a payload that this value has replaced.
+	}
 	message.Payload, message.ContentType = payload, or(plain, contentType)
 	if at := strings.Index(contentType, transformMark); at >= 0 && plain != "" {
 		message.ContentType += contentType[at:]
 	}
 	return nil
+}
+
+// areOtherFormats reports whether one content type is JSON and the other MessagePack.
+func areOtherFormats(one, other string) bool {
+	one, _, _ = strings.Cut(one, ";")
+	other, _, _ = strings.Cut(other, ";")
+	return (one == jsonType && other == msgpackType) || (one == msgpackType && other == jsonType)
 }
 
 // writeSpec validates a spec and copies it into a message. The message shares no memory with the spec,

@@ -49,3 +49,12 @@ func TestWriteSpec_SendsTheNewPayloadOfACopiedTask(t *testing.T) {
 		}
 	}
 }
+
+// A spec that was written with another codec is read, and gets a new value.
+func TestWriteSpec_LabelsANewValueWithItsOwnFormat(t *testing.T) {
+	spec := readTemplate(&pb.TaskSpec{Payload: []byte{1}, ContentType: "application/msgpack;form=plain"})
+	spec.Payload = 7
+	if sent, err := writeSpec(&spec, JSONCodec{}); err != nil || sent.ContentType != jsonType {
+		t.Error(sent, err)
+	}
+}

@@ -72,3 +72,12 @@ async def test_a_read_spec_has_no_payload_under_test_or_after_a_restart() -> Non
 
     await run_task(handler, spec)
     assert seen == [None, None]
+
+
+def test_a_new_value_is_not_labelled_with_the_format_of_the_old_one() -> None:
+    """The schedule was written with another codec. Its bytes keep their type."""
+    stored = task_pb2.TaskSpec(payload=b"\x01", content_type="application/msgpack;form=plain")
+    for payload, wanted in ((7, "application/json"), (b"\x07", stored.content_type)):
+        sent = task_pb2.TaskSpec()
+        fill_spec(sent, replace(read_template(stored), payload=payload), JsonCodec())
+        assert sent.content_type == wanted

@@ -31,3 +31,11 @@ it("a copied task tells no payload from empty bytes", () => {
     assert.equal(writeSpec(readSpec(stored), codec).contentType, stored.contentType);
   }
 });
+
+it("a new value is not labelled with the format of the old one", () => {
+  const codec = new JsonCodec();
+  const contentType = "application/msgpack;form=plain";
+  const read = readSpec(writeSpec({ payload: Buffer.of(1), contentType }, codec));
+  assert.equal(writeSpec(read, codec).contentType, contentType);
+  assert.equal(writeSpec({ ...read, payload: 7 }, codec).contentType, "application/json");
+});

@@ -48,8 +48,8 @@ use crate::payload::reader::PAYLOAD_NAME;
 use crate::payload::reading::{Reading, Syntax};
 
 const BYTES_TYPE: &str = "application/octet-stream";
-const JSON_TYPE: &str = "application/json";
-const MSGPACK_TYPE: &str = "application/msgpack";
+pub(crate) const JSON_TYPE: &str = "application/json";
+pub(crate) const MSGPACK_TYPE: &str = "application/msgpack";
 /// Tells a Go reader that this is not what its own SDK stored up to 0.5.1; see docs/payloads.md.
 const MSGPACK_WRITTEN: &str = "application/msgpack;form=plain";
 pub(crate) const TRANSFORM_MARK: &str = ";transform=";

@@ -7,7 +7,7 @@ use crate::enums::{
     CatchUp, EdgeCond, Fold, Gap, MissPolicy, Numbered, Overlap, Priority, Supersede, TaskStatus,
 };
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
-use crate::payload::{Codec, Encoded, Payload, TRANSFORM_MARK};
+use crate::payload::{Codec, Encoded, JSON_TYPE, MSGPACK_TYPE, Payload, TRANSFORM_MARK};
 use crate::proto;
 use crate::schedule::NewSchedule;
 use crate::sequence::SequenceOptions;
@@ -102,6 +102,14 @@ fn read_ref(target: Option<proto::TaskRef>) -> TaskRef {
     }
 }
 
+/// Whether a value has replaced a payload of the other format, whose content type the spec kept.
+fn has_stale_type(spec: &TaskSpec, encoded: &Encoded) -> bool {
+    let formats = [&spec.content_type, &encoded.content_type].map(|name| name.split(';').next());
+    spec.payload.as_bytes().is_none()
+        && formats.contains(&Some(JSON_TYPE))
+        && formats.contains(&Some(MSGPACK_TYPE))
+}
+
 /// The spec's content type replaces the codec's, but not the transforms that the codec applied.
 fn write_payload(spec: &TaskSpec, codec: &dyn Codec) -> Result<(Vec<u8>, String)> {
     let given = &spec.content_type;
@@ -111,7 +119,9 @@ fn write_payload(spec: &TaskSpec, codec: &dyn Codec) -> Result<(Vec<u8>, String)
     }
     Ok(match spec.payload.encode(codec)? {
         None => (Vec::new(), given.clone()),
-        Some(encoded) if given.is_empty() => (encoded.payload, encoded.content_type),
+        Some(encoded) if given.is_empty() || has_stale_type(spec, &encoded) => {
+            (encoded.payload, encoded.content_type)
+        }
         Some(Encoded { payload, content_type }) => {
             let transforms = content_type.find(TRANSFORM_MARK).map_or("", |at| &content_type[at..]);
             let plain = given.split(TRANSFORM_MARK).next().unwrap_or_default();

@@ -5,7 +5,16 @@ import { isDeepStrictEqual, types } from "node:util";
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
 import type { TaskSpec } from "../spec.js";
-import { BYTES, type Codec, decodeWith, type Encoded, encodeWith, JsonCodec } from "./codecs.js";
+import {
+  BYTES,
+  type Codec,
+  decodeWith,
+  type Encoded,
+  encodeWith,
+  JSON_TYPE,
+  JsonCodec,
+  MSGPACK_TYPE,
+} from "./codecs.js";
 import { copyForValidator } from "./copies.js";
 import { declaredBy } from "./declared.js";
 import { type Filled, leftToDefaults, looksLikeTime, withDefaults } from "./defaults.js";
@@ -183,6 +192,14 @@ export async function resultWithDefaults(
 /** The payload of a spec that was read without one, which differs from empty bytes. */
 export const NO_STORED_PAYLOAD = Buffer.alloc(0);
 
+/** The type to send for a value that the codec has `written`, if its spec has `given` one too. */
+export function typeOfValue(given: string, written: string): string {
+  const formats = [given, written].map((name) => name.split(";")[0]);
+  // The other format is that of a payload which this value has replaced.
+  const isStale = formats.includes(JSON_TYPE) && formats.includes(MSGPACK_TYPE);
+  return isStale ? written : withFloatsOf(given, written);
+}
+
 function encodedOf(value: unknown, codec: Codec): Encoded | undefined {
   return value === undefined || value === NO_STORED_PAYLOAD ? undefined : encodeWith(codec, value);
 }
@@ -197,7 +214,7 @@ function* checked(
   let arrived = payload;
   const given =
     contentType && encoded && !types.isUint8Array(payload)
-      ? withFloatsOf(contentType, encoded.contentType)
+      ? typeOfValue(contentType, encoded.contentType)
       : contentType;
   try {
     arrived =

@@ -17,8 +17,7 @@ import type {
   TaskFilter as WireFilter,
 } from "../gen/cronoq/v1/tasks.js";
 import { type Codec, type Encoded, TRANSFORM_MARK } from "../payloads/codecs.js";
-import { withFloatsOf } from "../payloads/float-runs.js";
-import { encodePayload, NO_STORED_PAYLOAD } from "../payloads/outgoing.js";
+import { encodePayload, NO_STORED_PAYLOAD, typeOfValue } from "../payloads/outgoing.js";
 import {
   type Dep,
   EdgeCond,
@@ -278,8 +277,8 @@ function writePayload(spec: TaskSpec, codec: Codec, isTemplate: boolean): Encode
   if (given === "") {
     return encoded;
   }
-  const [plain = ""] = given.split(TRANSFORM_MARK);
-  const own = types.isUint8Array(spec.payload) ? plain : withFloatsOf(plain, encoded.contentType);
+  const named = types.isUint8Array(spec.payload) ? given : typeOfValue(given, encoded.contentType);
+  const [own = ""] = named.split(TRANSFORM_MARK);
   const transforms = encoded.contentType.split(TRANSFORM_MARK).slice(1);
   return { payload: encoded.payload, contentType: [own, ...transforms].join(TRANSFORM_MARK) };
 }

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from cronoq._codec.payload import TRANSFORM_MARK, Codec
+from cronoq._codec.payload import JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, Codec
 from cronoq._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq.errors import CronoqError, InvalidFieldError, PayloadError
 from cronoq.failures import FailureInfo
@@ -182,6 +182,10 @@ def encode_typed_payload(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
     if is_transformed and isinstance(spec.payload, bytes):
         return spec.payload, given  # Read from the server, with its transforms applied.
     payload, media = encode_payload(spec.payload, codec)
+    formats = {name.partition(";")[0] for name in (given, media)}
+    is_bytes = isinstance(spec.payload, bytes | bytearray | memoryview)
+    if formats == {JSON_TYPE, MSGPACK_TYPE} and not is_bytes:
+        return payload, media  # The given type is that of a payload which this value has replaced.
     return payload, "".join((plain, *media.partition(TRANSFORM_MARK)[1:]))
 
 
