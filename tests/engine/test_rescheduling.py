@@ -320,3 +320,16 @@ def test_the_queue_position_counts_tasks_with_a_new_priority():
     for task in tasks[1::2]:
         move(world, task, URGENT)
     assert [world.detail(task).queue.ahead for task in tasks] == [0, 1, 2, 3, 4, 5]
+
+
+def test_a_start_that_the_task_has_already_is_no_change():
+    """Whether its submit or a reschedule has set it. A fixed start still loses its booking."""
+    world = World(PoolSettings("default", max=2))
+    retrying, _ = in_backoff(world)
+    start = world.now.wall + 2 * HOUR
+    change = Rescheduling(not_before=start)
+    assert move(world, world.add(spec(not_before=start)), change) == Done(False)
+    for task in (retrying, world.add(spec(delay=HOUR)), world.add(spec(start_in=2 * HOUR))):
+        assert move(world, task, change) == Done(True)
+        assert move(world, task, change, dry_run=True) == move(world, task, change) == Done(False)
+        assert move(world, task, LATER) == move(world, task, change) == Done(True)

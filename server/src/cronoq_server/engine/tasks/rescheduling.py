@@ -164,6 +164,8 @@ def _apply(unit: UnitOfWork, task: Task, change: Rescheduling, *, dry_run: bool)
     if unit.state.workers.shown_status(task) == Status.READY and start == unit.now.wall:
         # It keeps its place, and only a fixed start has anything to lose.
         start = None if task.attempt or task.miss_at is None else min(start, task.due_at or start)
+    elif start is not None and start > unit.now.wall and _has_start(unit.state, task, start):
+        start = None
     is_other_class = change.priority not in (0, task.priority)
     if dry_run or (start is None and not is_other_class):
         return start is not None or is_other_class
@@ -175,6 +177,16 @@ def _apply(unit: UnitOfWork, task: Task, change: Rescheduling, *, dry_run: bool)
         _move_first_attempt(unit, task, start)
     unit.changed[task.id] = task
     return True
+
+
+def _has_start(state: State, task: Task, start: Instant) -> bool:
+    """Whether the task already waits for this instant, and not as a fixed start."""
+    journal = state.steps.journals.get(task.id)
+    moved_to = None if journal is None else journal.not_before
+    if task.attempt:
+        return task.status == Status.RETRYING and moved_to == start
+    is_waiting = task.status in (Status.SCHEDULED, Status.BLOCKED)
+    return is_waiting and task.due_at == start and start in (moved_to, task.spec.not_before)
 
 
 def _set_priority(unit: UnitOfWork, task: Task, priority: int) -> None:
