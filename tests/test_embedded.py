@@ -159,6 +159,16 @@ async def test_whatever_a_function_does_its_attempt_ends(
             await scheduler.result(await scheduler.submit())
 
 
+async def test_a_stray_cancellation_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """A `CancelledError` that no stop caused is a failure, which only its traceback explains."""
+    pool = Pool("default", awaits_what_was_cancelled, options=QUICK)
+    async with Scheduler(pools=[pool]) as scheduler:
+        await scheduler.wait(await scheduler.submit())
+    levels = [each.levelname for each in caplog.records if each.name == "cronoq.worker"]
+    assert levels == ["WARNING", "WARNING", "ERROR"]
+    assert "in awaits_what_was_cancelled" in caplog.text
+
+
 async def test_refusals_have_their_reasons() -> None:
     """What callers say is checked as on a server, and errors carry the same reasons."""
     async with Scheduler(pools=[Pool("default")]) as scheduler:

@@ -29,8 +29,8 @@ def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt
         )
         if not (is_explained or run.journal.yields_to(error)):
             error = verdict
-    if isinstance(error, asyncio.CancelledError):
-        return _stopped(run)
+    if isinstance(error, asyncio.CancelledError) and run.stop is not None:
+        return Cancelled() if run.stop is Stop.ABORTED else run.stop.failure
     try:
         outcome = _outcome(error, attempt, run)
     # Formatting an exception runs its own code, which may raise.
@@ -53,7 +53,8 @@ def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt
 
 
 def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:
-    meaning = meaning_of(error)
+    # A cancellation is retried whatever exception it interrupted.
+    meaning = error if isinstance(error, asyncio.CancelledError) else meaning_of(error)
     if run.stop is Stop.EXPIRED:
         # WP-24: the task may be another worker's by now; only success counts.
         return run.stop.failure
@@ -84,15 +85,6 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
             retry_after_s=None if after is None else float(after),
             failure_info=failure_of(meaning),
         ).delayed(longest_delay_s(error))
+    if isinstance(error, asyncio.CancelledError):
+        return Failed("CancelledError")
     return Failed(describe(error)).delayed(longest_delay_s(error))
-
-
-def _stopped(run: RunningAttempt) -> Outcome:
-    """The outcome of a cancelled handler."""
-    match run.stop:
-        case None:
-            return Failed("CancelledError")
-        case Stop.ABORTED:
-            return Cancelled()
-        case _:
-            return run.stop.failure
