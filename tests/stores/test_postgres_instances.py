@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Awaitable, Callable
 
 import msgspec
 import pytest
 
 from cronoq_server.config import rules
+from cronoq_server.stores.forks import Fork
 from cronoq_server.stores.postgres import forks, hosts
 from cronoq_server.stores.postgres.arrival import Arrival
 from cronoq_server.stores.postgres.forks import Origin
@@ -116,3 +119,24 @@ def test_an_at_sign_in_the_query_ends_no_user(host: str) -> None:
     """What follows it is not checked as a host."""
     url = f"postgres://{host}?user=a@b&password=c[d"
     assert "user=a%40b" in parse_url(rules.database(url)).dsns[0]
+
+
+@pytest.mark.parametrize(
+    ("change", "actions"),
+    [
+        ({"is_doubtful": False}, ["store_verified"]),
+        ({"is_doubtful": False, "lost_commits": 2}, ["store_lost_commits"]),
+        ({"is_dismissed": True}, []),
+    ],
+)
+def test_the_log_says_once_how_a_doubt_was_settled(
+    change: dict[str, int], actions: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """The former leader answers after a standby has warned. A dismissal proves nothing."""
+    caplog.set_level(logging.WARNING, forks.log.name)
+    doubted = Fork(900, time.time_ns(), "a promotion", 1, 5, 7, 800, is_doubtful=True)
+    settled, witness = msgspec.structs.replace(doubted, **change), forks.Witness()
+    for fork in (doubted, doubted, settled, settled):
+        witness.learn((fork,))
+    logged = [vars(one)["action"] for one in caplog.records if one.name == forks.log.name]
+    assert logged == ["store_unverified", *actions]

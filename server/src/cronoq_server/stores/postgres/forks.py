@@ -109,7 +109,7 @@ class Witness:
         self._recorded: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)  # lost terms
         self._settled: set[int] = set()  # positions of the forks that it has nothing to add to
         self._highest = Marks(0, 0, 0)
-        self._logged: dict[int, str] = {}
+        self._logged: dict[int, Fork] = {}
         self._watched: Instance | None = None
 
     async def begin_term(
@@ -256,11 +256,21 @@ class Witness:
         return Marks(*map(max, zip(*map(msgspec.structs.astuple, seen), strict=True)))
 
     def learn(self, known: tuple[Fork, ...]) -> None:
-        """Takes the forks as they were just read, and logs each recent loss that is news."""
+        """Takes the forks as they were just read, and logs what is news about their losses."""
         self.forks = known
+        for fork in known:
+            logged = self._logged.get(fork.position)
+            if logged is not None and not logged.lost_commits and not fork.loss:
+                del self._logged[fork.position]
+                log.warning(  # the level of the line that it withdraws
+                    "%s, and the former leader confirms that it has all commits",
+                    fork.cause,
+                    extra={"action": "store_verified"},
+                )
         for fork in forks.recent_losses(known):
-            if self._logged.get(fork.position) != fork.loss:
-                self._logged[fork.position] = fork.loss
+            logged = self._logged.get(fork.position)
+            if logged is None or logged.loss != fork.loss:
+                self._logged[fork.position] = fork
                 is_certain = fork.lost_commits > 0
                 action = "store_lost_commits" if is_certain else "store_unverified"
                 level = logging.ERROR if is_certain else logging.WARNING
