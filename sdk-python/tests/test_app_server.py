@@ -333,6 +333,16 @@ async def test_intervals_bounds_and_both_days_are_saved_once(cronoq_server: Test
     assert (monthly.schedule.next_at.weekday(), monthly.schedule.next_at.day <= 7) == (6, True)
 
 
+async def test_schedule_follows_each_edit_of_its_retry_jitter(cronoq_server: TestServer) -> None:
+    """Leaving it to the pool differs from both True and False."""
+    for jitter in (True, None, False, None):
+        app, retry = App(cronoq_server.endpoint), RetryPolicy(jitter=jitter)
+        app.task(kind="sweep", schedule="@yearly", retry=retry)(lambda: None)
+        async with app:
+            assert (await app.put_schedules(), await app.put_schedules()) == (1, 0)
+            assert (await app.client.schedule("sweep")).spec.template.retry == retry
+
+
 async def test_an_app_declares_its_capacity_and_functions_for_other_programs(cronoq_server):
     """A caller that knows only the types gets the function's options; a schedule is saved once."""
     capacity = [PoolSpec("shop", max_pending=10), ResourceSpec("carrier", permits=1)]

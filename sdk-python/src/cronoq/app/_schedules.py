@@ -211,6 +211,10 @@ async def put_if_new(client: Client, spec: ScheduleSpec, *, pool: str | None = N
         # A restart alone reorders a set and encrypts anew, which must not resume a stopped chain.
         # The payload is still saved, since a list's order or the key may really have changed.
         await client._refresh_schedule(spec)
+    elif _unsets_jitter(spec.template, there.template) and await _has_kinds(client, there.template):
+        # An upgrade can look like this edit, so a stopped chain stays stopped. Older servers may
+        # store True again, and would resume it at every start.
+        await client._refresh_schedule(spec)
     else:
         return False
     return True
@@ -232,11 +236,20 @@ async def _gets_same_defaults(client: Client, wanted: TaskSpec, there: TaskSpec)
         wanted.skip_kind_defaults or wanted.priority == there.priority
     ):
         return True
+    return not await _has_kinds(client, there)
+
+
+async def _has_kinds(client: Client, there: TaskSpec) -> bool:
     try:
         await client.kind(there.kind, pool=there.pool)
     except UnsupportedError:
-        return True
-    return False
+        return False
+    return True
+
+
+def _unsets_jitter(wanted: TaskSpec, there: TaskSpec) -> bool:
+    """Whether a retry jitter that is stored as True is to be left to the pool."""
+    return bool(wanted.retry and wanted.retry.jitter is None and there.retry and there.retry.jitter)
 
 
 def says_the_same(
@@ -276,7 +289,7 @@ def says_the_same(
     if {template.priority, there.template.priority} == {None, Priority.NORMAL}:
         template = msgspec.structs.replace(template, priority=there.template.priority)
     retry = template.retry
-    if retry and retry.jitter is None and there.template.retry and there.template.retry.jitter:
+    if retry and _unsets_jitter(template, there.template):
         # That is how older servers and SDKs store a jitter that was left to the pool.
         retry = msgspec.structs.replace(retry, jitter=True)
         template = msgspec.structs.replace(template, retry=retry)
