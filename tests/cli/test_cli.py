@@ -283,6 +283,9 @@ async def test_schedule_is_shown_with_its_template(terminal: Terminal) -> None:
     assert shown.endswith('sequence books hold on failure yes payload {"cents": 5}')
     await terminal.type("schedules", "put", "bare", "@daily", "bill")
     assert "payload" not in await terminal.type("schedules", "show", "bare")
+    await terminal.type("schedules", "put", "inherits", "@daily", "bill", "--attempts", "0")
+    shown = await terminal.type("schedules", "show", "inherits")
+    assert (terminal.code, "attempts" in shown) == (0, False)
 
 
 async def test_schedule_with_an_interval_or_a_warning(terminal: Terminal) -> None:

@@ -97,7 +97,7 @@ def show_schedule(context: typer.Context, name: Name, pool: InPool = None) -> No
             ("sequence", template.sequence), ("supersede", template.supersede),
             ("hold on failure", template.hold_on_failure or None),
             ("tenant", template.tenant), ("timeout, s", template.timeout),
-            ("attempts", template.retry and template.retry.max_attempts),
+            ("attempts", template.retry and (template.retry.max_attempts or None)),
             ("priority", template.priority), ("tags", template.tags), ("labels", template.labels),
             ("resources", template.resources), ("payload", payload),
         )
