@@ -235,3 +235,38 @@ func TestDecode_WarnsOfALoneSurrogate(t *testing.T) {
 		}
 	}
 }
+
+// A json.RawMessage keeps the escape, so only a surrogate outside one is lost.
+func TestDecode_AcceptsALoneSurrogateInARawMessage(t *testing.T) {
+	type report struct {
+		Title string                        `json:"title"`
+		Parts map[string][]*json.RawMessage `json:"parts"`
+	}
+	for _, each := range []struct {
+		payload string
+		into    any
+		isLost  bool
+	}{
+		{`["\ud83d","\ude00"]`, new(json.RawMessage), false},
+		{`{"title":"","parts":{"a":["\ud83d",null,"\ud83d"]}}`, new(report), false},
+		{`{"title":"\ud83d","parts":{"a":["\ud83d"]}}`, new(report), true},
+		{`{"\ud83d":"\ud83d"}`, new(map[string]json.RawMessage), true},
+	} {
+		payload := []byte(each.payload)
+		if isDoubted(t, JSONCodec{Strict: !each.isLost}, payload, jsonType, each.into) != each.isLost {
+			t.Errorf("%s: want a warning: %t", payload, each.isLost)
+		}
+	}
+}
+
+// MessagePack has only UTF-8, so raw JSON with other text changes on the way.
+func TestMsgpack_ReportsReplacedTextOfARawMessage(t *testing.T) {
+	for text, isLost := range map[string]bool{`"\ud83d"`: true, "\"\xb0C\"": true, `"\ud83d\ude00\ufffd"`: false} {
+		for _, isStrict := range []bool{false, true} {
+			_, _, err := MsgpackCodec{Strict: isStrict}.Encode([]json.RawMessage{[]byte(text)})
+			if errors.Is(err, ErrPayload) != (isLost && isStrict) {
+				t.Errorf("%q, strict %t: got %v", text, isStrict, err)
+			}
+		}
+	}
+}

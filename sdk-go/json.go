@@ -104,24 +104,52 @@ func unmarshalJSON(payload []byte, into any) error {
 
 var errLoneSurrogate = errors.New("a string has a lone surrogate, such as half an emoji, which Go reads as U+FFFD")
 
-// hasLoneSurrogate reports whether valid JSON escapes a surrogate without its partner.
-func hasLoneSurrogate(text []byte) bool {
+// losesSurrogate reports whether a payload has a lone surrogate that its decoded value has not kept.
+func losesSurrogate(payload []byte, into any) bool {
+	lost := countLoneSurrogates(payload)
+	var visit func(reflect.Value) error
+	visit = func(value reflect.Value) error {
+		switch {
+		case lost <= 0 || !value.IsValid():
+		case value.Type() == reflect.TypeFor[json.RawMessage]():
+			lost -= countLoneSurrogates(value.Bytes())
+		case value.Kind() != reflect.Pointer && implements[json.Unmarshaler](value.Type()):
+			// It may hold the raw text beside a string that it has read from it.
+		case value.Kind() == reflect.Map:
+			for _, item := range value.Seq2() {
+				_ = visit(item)
+			}
+		default:
+			return eachPart(value, visit)
+		}
+		return nil
+	}
+	_ = visit(reflect.ValueOf(into))
+	return lost > 0
+}
+
+func hasLoneSurrogate(text []byte) bool { return countLoneSurrogates(text) > 0 }
+
+// countLoneSurrogates counts the surrogates that valid JSON escapes without their partners.
+func countLoneSurrogates(text []byte) int {
 	const escapeBytes = len(`\u0000`)
 	// Visiting every escape can take longer than decoding.
 	if !bytes.Contains(text, []byte(`\ud`)) && !bytes.Contains(text, []byte(`\uD`)) {
-		return false
+		return 0
 	}
+	count := 0
 	for {
 		start := bytes.IndexByte(text, '\\')
 		if start < 0 || len(text)-start < escapeBytes {
-			return false
+			return count
 		}
 		text = text[start:]
 		switch unit := escapedUnit(text); {
 		case !utf16.IsSurrogate(unit):
 			text = text[2:] // The second byte may be a backslash too.
 		case utf16.DecodeRune(unit, escapedUnit(text[escapeBytes:])) == utf8.RuneError:
-			return true
+			count++
+			text = text[escapeBytes:]
 		default:
 			text = text[2*escapeBytes:]
 		}

@@ -15,6 +15,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+	"unicode/utf8"
 
 	"github.com/vmihailenco/msgpack/v5"
 )
@@ -33,7 +34,7 @@ type msgpackWriter struct {
 	*msgpack.Encoder
 	// usedJSON is set when a value's MarshalJSON was called and a reader may need to know; see jsonFormType.
 	usedJSON bool
-	// loss describes the first struct that was written without its data.
+	// loss describes the first value that was written without all of its data.
 	loss error
 }
 
@@ -271,6 +272,9 @@ func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
 	}
 	if !json.Valid(text) {
 		return fmt.Errorf("MarshalJSON of %s returned invalid JSON", value.Type())
+	}
+	if w.loss == nil && (!utf8.Valid(text) || hasLoneSurrogate(text)) {
+		w.loss = fmt.Errorf("a %s has invalid UTF-8 or a lone surrogate, which is written as U+FFFD", value.Type())
 	}
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()

@@ -24,7 +24,7 @@ func checkOmitted(payload []byte, contentType string, into any, media string) er
 		for name := range strings.SplitSeq(names, "+") {
 			search := omittedSearch{isMsgpack: media == msgpackType}
 			search.name, search.isNested = strings.CutPrefix(name, ".")
-			if name == "*" && decode(payload, media, &search.given, media, false) != nil {
+			if name == "*" && decodeUntyped(payload, media, &search.given) != nil {
 				continue // It has no fields.
 			}
 			if field := search.in(reflect.ValueOf(into)); field != "" {

@@ -305,7 +305,7 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		if err == nil {
 			err = restoreNulls(payload, into)
 		}
-		if err == nil && hasLoneSurrogate(payload) {
+		if err == nil && losesSurrogate(payload, into) {
 			err = refuseOrWarn(errLoneSurrogate, reflect.TypeOf(into).Elem(), isStrict)
 		}
 		if err == nil && isStrict {
@@ -358,10 +358,18 @@ func decodeText(payload []byte, contentType string, into any) error {
 // decodeStrictly reads a payload once more, untyped, to see what the first reading passed over.
 func decodeStrictly(payload []byte, into any, media string) error {
 	var plain any
-	if err := decode(payload, media, &plain, media, false); err != nil {
+	if err := decodeUntyped(payload, media, &plain); err != nil {
 		return err
 	}
 	return checkStrictly(plain, reflect.TypeOf(into).Elem(), media == msgpackType, "$")
+}
+
+// decodeUntyped reads a payload for a check. It warns of no lone surrogate, which the real target may keep.
+func decodeUntyped(payload []byte, media string, plain any) error {
+	if media == jsonType {
+		return unmarshalJSON(payload, plain)
+	}
+	return decode(payload, media, plain, media, false)
 }
 
 // lowerASCII folds ASCII alone, as all SDKs do: to others a Kelvin sign is a k.
