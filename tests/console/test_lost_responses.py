@@ -1,6 +1,11 @@
-"""Dialogs that change many tasks, when a change is made and its response is lost."""
+"""Forms and dialogs, when a change is made and its response is lost or late."""
+
+import asyncio
+import re
 
 from playwright.async_api import Route, expect
+
+from tests.api.orders import shop_of
 
 
 async def test_a_count_is_only_a_lower_bound(visit):
@@ -57,3 +62,58 @@ async def test_a_count_is_exact_if_the_next_page_was_not_executed(visit):
         "The server is stopping. The other tasks were not cancelled."
     )
     await expect(dialog.get_by_role("status")).to_have_text("1 of 2 tasks cancelled.")
+
+
+async def test_a_stopped_action_stays_stopped_when_another_dialog_opens(visit):
+    """The response for its first task arrives only then."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    held: asyncio.Queue[Route] = asyncio.Queue()
+    await page.route("**/v1/tasks/*/cancel", held.put, times=1)
+    for _ in range(2):
+        await tab.edge.submit()
+    await tab.go("tasks", "Tasks")
+    await page.get_by_label("Select all").check()
+    opener = page.get_by_role("button", name="Cancel 2", exact=True)
+    await opener.click()
+    await dialog.get_by_role("button", name="Cancel 2 tasks").click()
+    first = await held.get()
+    await dialog.get_by_role("button", name="Stop").click()
+    await expect(page.locator("#selection-title")).to_have_count(0)
+    await opener.click()
+    await expect(dialog).to_be_visible()
+    await first.continue_()
+    await expect(page.locator(".selection")).to_have_count(0)
+    await expect(page.locator("tbody .status")).to_have_text(["cancelled", "ready"])
+
+
+async def test_a_payload_that_is_edited_after_a_lost_response_is_reported_as_ignored(visit):
+    """A proxy's timeout hides that the first signal arrived. The note outlasts the form."""
+    tab = await visit()
+    page = tab.page
+    alerts = page.get_by_role("alert")
+
+    async def time_out(route: Route) -> None:
+        await route.fetch()
+        await route.fulfill(status=504, body="timeout")
+
+    async with shop_of(tab.edge) as shop:
+        contract = await shop.client.submit("contract", ["Ann"])
+        await tab.open_task(contract.id)
+        payload = page.get_by_label("Payload (JSON")
+        send = page.get_by_role("button", name="Send signal")
+        await payload.fill('"Bob"')
+        await page.route(re.compile("/detail"), lambda route: route.abort())
+        await expect(alerts.filter(has_text="out of date").first).to_be_visible()
+        await page.route("**/signals", time_out, times=1)
+        await send.click()
+        await expect(alerts.filter(has_text="504")).to_contain_text("may have been made")
+        await payload.fill('"Ben"')
+        await send.click()
+        await page.unroute_all(behavior="wait")
+        await expect(payload).to_have_value("")
+        await expect(alerts.filter(has_text="ignored")).to_contain_text('"Ben"')
+        await payload.fill('"Cem"')
+        await send.click()
+        await expect(alerts).to_have_count(0)
+        assert await contract.result() == ["Ann", "Bob", "Cem"]

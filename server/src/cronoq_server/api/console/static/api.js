@@ -116,14 +116,17 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
   // `fetch` would throw the same error as for a server that is down.
   if (/[\u0100-\uffff]/.test(token)) throw new Refused(401, "unauthenticated", "The token contains a character that is not allowed, perhaps an invisible one.");
   const headers = {};
+  const isChange = method !== "GET" && !body?.dry_run;
   // A browser silently repeats even a POST if a reused connection breaks. The server refuses the copy.
-  if (method !== "GET" && !body?.dry_run) headers["cronoq-change-id"] = randomId();
+  if (isChange) headers["cronoq-change-id"] = randomId();
   if (token) headers.authorization = `Bearer ${token}`;
   if (json !== undefined) headers["content-type"] = "application/json";
   const answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json });
   if (!answer.ok) {
     const payload = await answer.json().catch(() => null);
-    const why = payload?.error ?? { reason: "unknown", message: `The server answered ${answer.status}.` };
+    // A proxy may give up after it has passed the request on.
+    const doubt = isChange && answer.status >= 500 ? " The change may have been made." : "";
+    const why = payload?.error ?? { reason: "unknown", message: `The server answered ${answer.status}.${doubt}` };
     if (why.details?.cause === "repeated_change") throw new Refused(0, "unreachable", "The server's response was lost. The change may have been made.");
     if (answer.status === 401 && token === session.token) window.dispatchEvent(new Event("cronoq-login"));
     throw new Refused(answer.status, why.reason, why.message, why.details);

@@ -1,5 +1,5 @@
 // A task's journal on a time axis, with a form for each signal that it waits for.
-import { useState } from "./lib/preact.js";
+import { useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
 import { Content, FailureInfo, Traceback, textOf } from "./content.js";
@@ -37,6 +37,9 @@ function stateOf(entry, task) {
 // `redrive(from)` opens the preview of a redrive.
 export function Journal({ task, entries, omitted = 0, changed, redrive }) {
   const [most, setMost] = useState(PAGE);
+  // Kept here, since a form is gone once its wait has ended.
+  const [signalError, setSignalError] = useState(null);
+  const sent = (error) => { setSignalError(error); changed(); };
   const first = Math.max(0, entries.length - most);
   const endMs = task.finished_unix_ns ? millis(task.finished_unix_ns) : Date.now();
   const rows = entries.slice(first).map((entry, index) => ({ entry, number: first + index, ...spanOf(entry, endMs) }))
@@ -57,7 +60,8 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
     <ol class="journal">${rows.map(({ entry, number, ...span }) => html`
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} span=${span} axis=${axis}
         receiver=${receivers.get(entry.signal)?.[0]}
-        redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} changed=${changed}/>`)}</ol>
+        redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
+    <${Trouble} error=${signalError}/>
   </section>`;
 }
 
@@ -70,7 +74,7 @@ function Bar({ span, axis }) {
     <line class="span" x1=${place(span.from)} x2=${place(span.to)} y1="50%" y2="50%"/></svg>`;
 }
 
-function Entry({ task, entry, span, axis, receiver, redrive, changed }) {
+function Entry({ task, entry, span, axis, receiver, redrive, sent }) {
   const who = useWho();
   const state = stateOf(entry, task);
   const level = ["registered", "not needed", "skipped", "abandoned", "cancelled"].includes(state) ? "quiet" : LEVELS[entry.state];
@@ -98,7 +102,7 @@ function Entry({ task, entry, span, axis, receiver, redrive, changed }) {
     ${entry.message && html`<${Traceback} text=${entry.message}/>`}
     <${FailureInfo} failure=${entry.failure}/>
     ${state === "waiting" && entry.kind === "receive" && mayChange(who) && (receiver === entry
-      ? html`<${SignalForm} key=${waitKey} id=${task.id} name=${entry.signal} sent=${changed}/>`
+      ? html`<${SignalForm} key=${waitKey} id=${task.id} name=${entry.signal} sent=${sent}/>`
       : html`<div class="more dim">The next signal ${entry.signal} goes to ${entryName(receiver)}, an earlier entry.</div>`)}
   </li>`;
 }
@@ -106,6 +110,7 @@ function Entry({ task, entry, span, axis, receiver, redrive, changed }) {
 function SignalForm({ id, name, sent }) {
   // One id per wait: a second click, or a retry after a lost answer, sends no second signal.
   const [signalId] = useState(() => `console-${crypto.getRandomValues(new Uint32Array(3)).join("-")}`);
+  const tried = useRef(new Set()).current;
   const [error, setError] = useState(null);
   async function send(event) {
     event.preventDefault();
@@ -114,9 +119,10 @@ function SignalForm({ id, name, sent }) {
       if (text) JSON.parse(text);
       // The payload goes as typed, so that large numbers keep their digits.
       const json = `{"name":${JSON.stringify(name)},"id":"${signalId}"${text && `,"payload":${text}`}}`;
-      await call(`/v1/tasks/${id}/signals`, { method: "POST", json });
+      tried.add(text);
+      const { duplicate } = await call(`/v1/tasks/${id}/signals`, { method: "POST", json });
       setError(null);
-      sent();
+      sent(duplicate && tried.size > 1 && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try had arrived. The journal shows which.`));
     } catch (problem) {
       setError(problem instanceof SyntaxError ? new Error(`The payload is not JSON: ${problem.message}`) : problem);
     }

@@ -46,19 +46,20 @@ export function selectColumn({ page, tasks, set }) {
 export function SelectionActions({ selection, done }) {
   const [job, setJob] = useState(null);
   const box = useRef(null);
-  const isOpen = useRef(false);
-  useEffect(() => () => { isOpen.current = false; }, []);
+  // Identifies the open dialog, so that a later one does not resume a stopped action.
+  const openTasks = useRef(null);
+  useEffect(() => () => { openTasks.current = null; }, []);
   useEffect(() => {
-    isOpen.current = Boolean(job);
+    openTasks.current = job?.tasks;
     box.current?.showModal();
-  }, [Boolean(job)]);
+  }, [job?.tasks]);
 
   async function run() {
     const { action, tasks } = job;
     const result = { changed: 0, problems: [], isBusy: true };
     const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
     for (const task of action.isOldestFirst ? tasks.toReversed() : tasks) {
-      if (!isOpen.current) break;
+      if (openTasks.current !== tasks) break;
       show();
       try {
         const response = await call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method });
