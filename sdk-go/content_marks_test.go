@@ -270,3 +270,18 @@ func TestMsgpack_ReportsReplacedTextOfARawMessage(t *testing.T) {
 		}
 	}
 }
+
+// A target may be linked to its owner before it is filled.
+func TestDecode_WarnsOfALoneSurrogateInATargetWithACycle(t *testing.T) {
+	type node struct {
+		Title  string
+		Parent *node
+		Index  map[string]any
+		Peers  []any
+	}
+	into := &node{Index: map[string]any{}, Peers: []any{nil}}
+	into.Parent, into.Index["all"], into.Peers[0] = into, into.Index, into.Peers
+	if !isDoubted(t, JSONCodec{}, []byte(`{"Title":"\ud83d"}`), jsonType, into) {
+		t.Error("no warning")
+	}
+}

@@ -107,10 +107,14 @@ var errLoneSurrogate = errors.New("a string has a lone surrogate, such as half a
 // losesSurrogate reports whether a payload has a lone surrogate that its decoded value has not kept.
 func losesSurrogate(payload []byte, into any) bool {
 	lost := countLoneSurrogates(payload)
+	if lost == 0 {
+		return false
+	}
+	seen := references{}
 	var visit func(reflect.Value) error
 	visit = func(value reflect.Value) error {
 		switch {
-		case lost <= 0 || !value.IsValid():
+		case lost <= 0 || !value.IsValid() || seen.repeats(value):
 		case value.Type() == reflect.TypeFor[json.RawMessage]():
 			lost -= countLoneSurrogates(value.Bytes())
 		case value.Kind() != reflect.Pointer && implements[json.Unmarshaler](value.Type()):
@@ -126,6 +130,25 @@ func losesSurrogate(payload []byte, into any) bool {
 	}
 	_ = visit(reflect.ValueOf(into))
 	return lost > 0
+}
+
+// references holds what a walk has visited, since the caller's target may have cycles.
+type references map[reference]bool
+
+type reference struct {
+	of      reflect.Type
+	address uintptr
+}
+
+// repeats records a pointer, map or slice, and reports whether it was known.
+func (seen references) repeats(value reflect.Value) bool {
+	if kind := value.Kind(); kind != reflect.Pointer && kind != reflect.Map && kind != reflect.Slice {
+		return false
+	}
+	key := reference{value.Type(), value.Pointer()}
+	isKnown := seen[key]
+	seen[key] = true
+	return isKnown
 }
 
 func hasLoneSurrogate(text []byte) bool { return countLoneSurrogates(text) > 0 }
