@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec import Raw
 from msgspec.structs import replace
 
-from cronoq import Attempt, JsonCodec, TaskSpec, TransformingCodec
+from cronoq import Attempt, JsonCodec, MsgpackCodec, TaskSpec, TransformingCodec
 from cronoq._proto import task_pb2
 from cronoq.client._columns import EncodedTask, SpecEncoder
 from cronoq.testing import run_task
@@ -81,3 +82,23 @@ def test_a_new_value_is_not_labelled_with_the_format_of_the_old_one() -> None:
         sent = task_pb2.TaskSpec()
         fill_spec(sent, replace(read_template(stored), payload=payload), JsonCodec())
         assert sent.content_type == wanted
+
+
+def test_raw_bytes_of_the_other_format_keep_their_type() -> None:
+    """A codec passes them on unread, so only the caller knows their format."""
+    sent = task_pb2.TaskSpec()
+    fill_spec(sent, TaskSpec("job", Raw(b"7"), content_type="application/json"), MsgpackCodec())
+    assert (sent.payload, sent.content_type) == (b"7", "application/json")
+
+
+async def test_a_restart_labels_a_new_value_with_its_own_format() -> None:
+    """As MessagePack, the JSON 7 would read as 55."""
+    spec, seen = TaskSpec("job", b"\x01", content_type="application/msgpack"), []
+
+    async def handler(payload: int, attempt: Attempt) -> None:
+        seen.append(payload)
+        if len(seen) == 1:
+            await attempt.restart(replace(spec, payload=7))
+
+    await run_task(handler, spec)
+    assert seen == [1, 7]

@@ -20,7 +20,7 @@ from cronoq.errors import CronoqError
 from cronoq.options import Seconds, seconds
 from cronoq.outcomes import Suspended
 from cronoq.spec import NO_PAYLOAD, TaskCall, TaskOptions, TaskSpec
-from cronoq.transport._convert import fill_spec, given_payload, make_spec, unix_ns
+from cronoq.transport._convert import fill_spec, given_payload, make_spec, type_to_send, unix_ns
 from cronoq.transport._reported import Restarted
 
 from ._execution import CALL_ERRORS, ChangedExecution, CompensationExecution, StepExecution
@@ -317,7 +317,10 @@ class JournalCalls:
                 encoded = (spec.payload, "") if is_encoded else None
                 content, media = encoded or journal.encode("restart: payload", spec.payload)
                 journal.require_size("restart: payload", len(content))
-            journal.ending = Restarted(content, spec.content_type or media)
+            given = spec.content_type
+            if given and media and not isinstance(spec.payload, bytes | bytearray | memoryview):
+                given = type_to_send(spec.payload, given, media)
+            journal.ending = Restarted(content, given or media)
             return journal.decide(Suspended())
 
     @property

@@ -178,15 +178,20 @@ def encode_typed_payload(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
     given: object = spec.content_type
     if spec.payload is NO_PAYLOAD or not isinstance(given, str):  # Filling the message refuses it.
         return b"", spec.content_type
-    plain, is_transformed, _ = given.partition(TRANSFORM_MARK)
-    if is_transformed and isinstance(spec.payload, bytes):
+    if TRANSFORM_MARK in given and isinstance(spec.payload, bytes):
         return spec.payload, given  # Read from the server, with its transforms applied.
     payload, media = encode_payload(spec.payload, codec)
-    formats = {name.partition(";")[0] for name in (given, media)}
-    is_bytes = isinstance(spec.payload, bytes | bytearray | memoryview)
-    if formats == {JSON_TYPE, MSGPACK_TYPE} and not is_bytes:
-        return payload, media  # The given type is that of a payload which this value has replaced.
-    return payload, "".join((plain, *media.partition(TRANSFORM_MARK)[1:]))
+    return payload, type_to_send(spec.payload, given, media)
+
+
+def type_to_send(value: object, given: str, written: str) -> str:
+    """Combines the content type that a value was given with the one that its codec has written."""
+    if not isinstance(value, (bytes, bytearray, memoryview, msgspec.Raw)):
+        formats = {given.partition(";")[0], written.partition(";")[0]}
+        if formats == {JSON_TYPE, MSGPACK_TYPE}:
+            return written  # The given type is that of a payload which this value has replaced.
+    _, mark, transforms = written.partition(TRANSFORM_MARK)
+    return given.partition(TRANSFORM_MARK)[0] + mark + transforms
 
 
 def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:
