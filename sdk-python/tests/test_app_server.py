@@ -9,6 +9,7 @@ import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import fastapi
 import httpx
@@ -31,6 +32,7 @@ from cronoq import (
     TaskStatus,
     ZlibTransform,
 )
+from cronoq.errors import PermissionDeniedError
 from cronoq.testing import TestServer, start_test_server
 
 pytest_plugins = ["pytest_cronoq"]
@@ -341,6 +343,21 @@ async def test_schedule_follows_each_edit_of_its_retry_jitter(cronoq_server: Tes
         async with app:
             assert (await app.put_schedules(), await app.put_schedules()) == (1, 0)
             assert (await app.client.schedule("sweep")).spec.template.retry == retry
+
+
+async def test_an_unset_retry_jitter_needs_no_right_to_put(
+    cronoq_server: TestServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    """An older version may have stored it as True, so the program may be unchanged."""
+    deploy, reader = App(cronoq_server.endpoint), App(cronoq_server.endpoint)
+    for app, jitter in ((deploy, True), (reader, None)):
+        app.task(kind="sweep", schedule="@yearly", retry=RetryPolicy(jitter=jitter))(lambda: None)
+    async with deploy, reader:
+        await deploy.put_schedules()
+        refusal = PermissionDeniedError("only an admin may")
+        with patch.object(type(reader.client), "_save_schedule", side_effect=refusal):
+            assert await reader.put_schedules() == 0
+    assert "only an admin may" in caplog.text
 
 
 async def test_an_app_declares_its_capacity_and_functions_for_other_programs(cronoq_server):

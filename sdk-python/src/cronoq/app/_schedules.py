@@ -21,7 +21,7 @@ import msgspec
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2
 from cronoq.client import Client
-from cronoq.errors import ScheduleUnknownError, UnsupportedError
+from cronoq.errors import PermissionDeniedError, ScheduleUnknownError, UnsupportedError
 from cronoq.operations import ScheduleInfo
 from cronoq.options import Seconds, seconds
 from cronoq.spec import CatchUp, Fold, Gap, MissPolicy, Overlap, Priority, ScheduleSpec, TaskSpec
@@ -214,7 +214,11 @@ async def put_if_new(client: Client, spec: ScheduleSpec, *, pool: str | None = N
     elif _unsets_jitter(spec.template, there.template) and await _has_kinds(client, there.template):
         # An upgrade can look like this edit, so a stopped chain stays stopped. Older servers may
         # store True again, and would resume it at every start.
-        await client._refresh_schedule(spec)
+        try:
+            await client._refresh_schedule(spec)
+        except PermissionDeniedError as error:  # An unchanged program needs no right to put it.
+            logger.warning("schedule %r keeps its stored retry jitter: %s", spec.name, error)
+            return False
     else:
         return False
     return True
