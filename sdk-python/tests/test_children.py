@@ -480,10 +480,12 @@ def die(failed_starts: int):
 """
 
 
-@pytest.mark.parametrize(("failed_starts", "is_called"), [(1, True), (9, False)])
-def test_a_death_hook_outlasts_a_few_failed_starts(site, failed_starts, is_called):
+@pytest.mark.parametrize(("earlier", "failed_starts", "is_called"), [(2, 1, True), (0, 9, False)])
+def test_a_death_hook_outlasts_a_few_failed_starts(site, earlier, failed_starts, is_called):
     """Celery stores a task's failure there, but a broken worker must still let the task go."""
     (site.folder / "frail.py").write_text(FRAIL_WORKER)
+    for number in range(earlier):  # Failures before the last good start do not count.
+        (site.folder / f"fail-{number}").touch()
     site.worker("--processes 1 --start-method fork", "frail:worker")
     assert site.submit("die", failed_starts).wait(timeout=PATIENCE_S).message.endswith("code 7")
     assert site.has("noted") is is_called

@@ -38,8 +38,8 @@ EXIT_S = 10.0
 DEATH_HOOKS_S = 30.0
 SIGNAL_REPEAT_S = 0.05
 RESTART_BACKOFF = Backoff(initial=0.25, maximum=10.0)
-# Death hooks wait for a child until the backoff reaches this, at the third failed start.
-DEATH_HOOKS_BACKOFF_S = 1.0
+# Death hooks wait for a child until this many tries in a row have failed to start one.
+DEATH_HOOKS_TRIES = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +140,7 @@ class ChildPool:
         self._queue: collections.deque[Relay] = collections.deque()
         self._jobs = itertools.count(1)
         self._delay = 0.0
+        self._failed_tries = 0
         self._retry: asyncio.TimerHandle | None = None
         self._has_imported = self._has_warned = False
         self._is_draining = self._is_closing = False
@@ -177,7 +178,7 @@ class ChildPool:
             if self._is_draining:
                 child.process.send(messages.Draining())
         if self._queue and self.is_failing and not self.usable:
-            is_lasting = self._delay >= DEATH_HOOKS_BACKOFF_S
+            is_lasting = self._failed_tries >= DEATH_HOOKS_TRIES
             self._return_queued("no child process can start", with_hooks=is_lasting)
 
     def _return_queued(self, reason: str, *, with_hooks: bool) -> None:
@@ -317,6 +318,7 @@ class ChildPool:
         child.state = _State.USABLE
         child.cancel_timer("start")
         self._has_imported, self.is_failing = True, False
+        self._failed_tries = 0
         self._idle.append(child)
         self._host.children_changed()
         self._dispatch()
@@ -368,6 +370,8 @@ class ChildPool:
 
     def _start_failed(self, cause: str, *, is_import: bool = False) -> None:
         self.is_failing = True
+        if self._retry is None:  # Children that fail together are one try.
+            self._failed_tries += 1
         if is_import and not self._has_imported:
             self.failure = ChildStartError(f"a child process cannot load the worker: {cause}")
         else:
