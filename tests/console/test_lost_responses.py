@@ -117,3 +117,21 @@ async def test_a_payload_that_is_edited_after_a_lost_response_is_reported_as_ign
         await send.click()
         await expect(alerts).to_have_count(0)
         assert await contract.result() == ["Ann", "Bob", "Cem"]
+
+
+async def test_a_dialog_stays_open_until_its_change_is_answered(visit):
+    """Its failure would otherwise look like its success."""
+    tab = await visit("[[resources]]\nname = 'api'\npermits = 2\n")
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    held: asyncio.Queue[Route] = asyncio.Queue()
+    await page.route("**/v1/resources/api", held.put)
+    await tab.go("resources", "Resources")
+    await page.get_by_role("button", name="Resize api").click()
+    await dialog.get_by_label("permits").fill("5")
+    await dialog.get_by_role("button", name="Resize").click()
+    request = await held.get()
+    await page.keyboard.press("Escape")
+    assert await dialog.is_visible()
+    await request.abort()
+    await expect(dialog.get_by_role("alert")).to_contain_text("may have been made")
+    await dialog.get_by_role("button", name="Close").click()

@@ -63,7 +63,7 @@ export function RedriveDialog({ id, from, done, closed }) {
     }
   }
   const title = isPlain ? "Redrive" : `Redrive from ${from.from_entry ?? "the start"}`;
-  return html`<dialog ref=${box} aria-labelledby="redrive-title" onClose=${closed}>
+  return html`<dialog ref=${box} aria-labelledby="redrive-title" onCancel=${(event) => state.busy && event.preventDefault()} onClose=${closed}>
     <h2 id="redrive-title">${title}</h2>
     ${!isPlain && html`<p>This undoes nothing: what forgotten steps did stays done.</p>`}
     <div role="status">${plan ? html`<${Preview} plan=${plan}/>` : !error && html`<p class="dim">Checking…</p>`}</div>
@@ -73,7 +73,7 @@ export function RedriveDialog({ id, from, done, closed }) {
     <${Trouble} error=${state.problem}/>
     <div class="row">
       <button class=${plan?.repeated_steps.length ? "danger" : "main"} disabled=${state.busy || !(plan?.redriven || isOlderShard)} onClick=${redrive}>Redrive now</button>
-      <button autofocus onClick=${() => box.current.close()}>Close</button>
+      <button autofocus disabled=${state.busy} onClick=${() => box.current.close()}>Close</button>
     </div>
   </dialog>`;
 }

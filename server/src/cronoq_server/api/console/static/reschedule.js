@@ -73,14 +73,14 @@ function RescheduleDialog({ path, done, closed }) {
       setState({ problem });
     }
   }
-  return html`<dialog ref=${box} aria-labelledby="reschedule-title" onClose=${closed}>
+  return html`<dialog ref=${box} aria-labelledby="reschedule-title" onCancel=${(event) => state.busy && event.preventDefault()} onClose=${closed}>
     <h2 id="reschedule-title">Reschedule</h2>
     <p>${SKIPS_NOTHING}</p>
     <${RescheduleFields} how=${how} changed=${setHow}/>
     <${Trouble} error=${state.problem}/>
     <div class="row">
       <button class="main" disabled=${state.busy || !isChange(how)} onClick=${apply}>Apply</button>
-      <button autofocus onClick=${() => box.current.close()}>Close</button>
+      <button autofocus disabled=${state.busy} onClick=${() => box.current.close()}>Close</button>
     </div>
   </dialog>`;
 }

@@ -47,6 +47,8 @@ export function Resources({ who, values }) {
 function Resize({ of, done }) {
   const box = useRef(null);
   const [error, setError] = useState(null);
+  // A closed dialog could not show that the change has failed.
+  const [busy, setBusy] = useState(false);
   const fields = of.kind === "semaphore" ? ["permits"] : ["rate", "burst"];
   // Only these are sent, since someone else may have just changed the others.
   const edited = useRef(new Set()).current;
@@ -63,6 +65,7 @@ function Resize({ of, done }) {
     // Naming a value without an edit gives it the size that is shown.
     const sent = edited.size || name === of.name ? [...edited] : fields;
     const body = event.submitter?.name === "restore" ? { restore: true } : Object.fromEntries(sent.map((field) => [field, Number(form.get(field))]));
+    setBusy(true);
     try {
       if (Object.keys(body).length) await call(`/v1/resources/${encodeURIComponent(name)}`, { method: "PUT", body });
       box.current.close();
@@ -70,15 +73,16 @@ function Resize({ of, done }) {
     } catch (problem) {
       setError(problem);
     }
+    setBusy(false);
   }
   return html`<button aria-label=${`Resize ${of.name}`} onClick=${open}>Resize</button>
-    <dialog ref=${box} aria-label=${`Resize ${of.name}`}><form onSubmit=${resize}>
+    <dialog ref=${box} aria-label=${`Resize ${of.name}`} onCancel=${(event) => busy && event.preventDefault()}><form onSubmit=${resize}>
       <h2>${of.name}</h2>
       <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
         ${of.isSum && html`<label>Only for this value (optional)<input name="value"/></label>`}</div>
       <p class="dim">Fields that you do not edit stay as they are. The new size survives restarts.</p>
       <${Trouble} error=${error}/>
       <div class="row"><button class="main">Resize</button>${of.overridden && html`<button name="restore" formnovalidate>${of.per_value && !of.isSum ? "Use the resource's size" : "Restore the default"}</button>`}
-        <button type="button" onClick=${() => box.current.close()}>Close</button></div>
+        <button type="button" disabled=${busy} onClick=${() => box.current.close()}>Close</button></div>
     </form></dialog>`;
 }
