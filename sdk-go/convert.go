@@ -111,6 +111,15 @@ func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 	return nil
 }
 
+// signalType lets a given content type replace the codec's, whose transforms stay unless it names its own.
+func signalType(given, written string) string {
+	named := or(given, written)
+	if at := strings.Index(written, transformMark); at >= 0 && !strings.Contains(named, transformMark) {
+		return named + written[at:]
+	}
+	return named
+}
+
 // areOtherFormats reports whether one content type is JSON and the other MessagePack.
 func areOtherFormats(one, other string) bool {
 	one, _, _ = strings.Cut(one, ";")

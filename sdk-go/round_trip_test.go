@@ -58,3 +58,12 @@ func TestWriteSpec_LabelsANewValueWithItsOwnFormat(t *testing.T) {
 		t.Error(sent, err)
 	}
 }
+
+// The receiver undoes only the transforms that are named.
+func TestSignalType_NamesTheTransformsOnce(t *testing.T) {
+	for _, given := range []string{"text/csv", "text/csv;transform=mark"} {
+		if sent := signalType(given, bytesType+";transform=mark"); sent != "text/csv;transform=mark" {
+			t.Error(given, sent)
+		}
+	}
+}

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cronoq import Attempt, JsonCodec, MsgpackCodec, TaskSpec, TransformingCodec
+from cronoq import Attempt, Client, JsonCodec, MsgpackCodec, TaskSpec, TransformingCodec
 from cronoq._proto import task_pb2
 from cronoq.client._columns import EncodedTask, SpecEncoder
 from cronoq.testing import run_task
@@ -102,3 +104,13 @@ async def test_a_restart_labels_a_new_value_with_its_own_format() -> None:
 
     await run_task(handler, spec)
     assert seen == [1, 7]
+
+
+async def test_a_signal_with_its_own_type_names_its_transforms() -> None:
+    """Otherwise the receiver would not undo them. The caller may have named them already."""
+    async with Client(codec=TransformingCodec(JsonCodec(), [Marking()])) as client:
+        for given in ("text/csv", "text/csv;transform=mark"):
+            with patch.object(type(client._caller), "call") as call:
+                await client.signal(1, "rows", b"7", content_type=given)
+            sent = call.call_args.args[1]
+            assert (sent.payload, sent.content_type) == (b"!7", "text/csv;transform=mark")

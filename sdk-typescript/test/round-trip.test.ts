@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { it } from "node:test";
 
 import { JsonCodec, type Transform, TransformingCodec } from "../src/index.js";
+import { signalType } from "../src/payloads/codecs.js";
 import { readSpec, writeSpec } from "../src/transport/convert.js";
 
 /** Changes every payload, as encryption does. */
@@ -38,4 +39,10 @@ it("a new value is not labelled with the format of the old one", () => {
   const read = readSpec(writeSpec({ payload: Buffer.of(1), contentType }, codec));
   assert.equal(writeSpec(read, codec).contentType, contentType);
   assert.equal(writeSpec({ ...read, payload: 7 }, codec).contentType, "application/json");
+});
+
+it("a signal with its own type names its transforms once", () => {
+  for (const given of ["text/csv", "text/csv;transform=mark"]) {
+    assert.equal(signalType(given, "application/json;transform=mark"), "text/csv;transform=mark");
+  }
 });

@@ -29,7 +29,13 @@ import {
 } from "../feeds/reader.js";
 import { BulkAction as WireAction, SubmitMode, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, type Submission } from "../options.js";
-import { decodeOutput, type Encoded, encodeWith, type Parser } from "../payloads/codecs.js";
+import {
+  decodeOutput,
+  type Encoded,
+  encodeWith,
+  type Parser,
+  signalType,
+} from "../payloads/codecs.js";
 import { validated } from "../payloads/outgoing.js";
 import { decodeValidated } from "../payloads/schema.js";
 import {
@@ -677,7 +683,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       task: writeRef(target),
       name,
       payload: encoded?.payload ?? NOTHING,
-      contentType: options.contentType ?? encoded?.contentType ?? "",
+      contentType: signalType(options.contentType, encoded?.contentType ?? ""),
       id: id === "" ? newKey() : id, // With an id the call is safe to retry.
     };
     const response = await this.call(TasksService.signal, request, options, {

@@ -423,3 +423,12 @@ function parseText(payload: Uint8Array): string {
   }
   return Buffer.from(payload.buffer, payload.byteOffset, payload.byteLength).toString("utf8");
 }
+
+/** A given content type replaces the codec's, whose transforms stay unless it names its own. */
+export function signalType(given: string | undefined, written: string): string {
+  const named = given ?? written;
+  const at = written.indexOf(TRANSFORM_MARK);
+  // The call refuses an option that is no string.
+  const lacksThem = at >= 0 && typeof named === "string" && !named.includes(TRANSFORM_MARK);
+  return lacksThem ? named + written.slice(at) : named;
+}

@@ -17,7 +17,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 import msgspec
 
-from cronoq._codec.payload import Codec
+from cronoq._codec.payload import TRANSFORM_MARK, Codec
 from cronoq._proto import tasks_pb2
 from cronoq.errors import (
     ClosedError,
@@ -638,6 +638,8 @@ class Client(FigureCalls, KindCalls):
         if payload is not NO_PAYLOAD:
             request.payload, encoded_as = self._caller.options.codec.encode(payload)
             request.content_type = content_type or encoded_as
+            if TRANSFORM_MARK not in request.content_type:  # The receiver must undo the codec's.
+                request.content_type += "".join(encoded_as.partition(TRANSFORM_MARK)[1:])
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(_calls.SIGNAL, request, idempotent=True, ends_at=ends_at)
         return not (id and answer.duplicate)
