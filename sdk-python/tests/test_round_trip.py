@@ -7,7 +7,15 @@ from unittest.mock import patch
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cronoq import Attempt, Client, JsonCodec, MsgpackCodec, TaskSpec, TransformingCodec
+from cronoq import (
+    Attempt,
+    Client,
+    JsonCodec,
+    MsgpackCodec,
+    TaskSpec,
+    TransformingCodec,
+    ZlibTransform,
+)
 from cronoq._proto import task_pb2
 from cronoq.client._columns import EncodedTask, SpecEncoder
 from cronoq.testing import run_task
@@ -114,3 +122,17 @@ async def test_a_signal_with_its_own_type_names_its_transforms() -> None:
                 await client.signal(1, "rows", b"7", content_type=given)
             sent = call.call_args.args[1]
             assert (sent.payload, sent.content_type) == (b"!7", "text/csv;transform=mark")
+
+
+async def test_a_restart_names_the_transforms_of_a_buffer() -> None:
+    """Its own content type does not hide them from the next attempt."""
+    codec, seen = TransformingCodec(JsonCodec(), [ZlibTransform()]), []
+    padded = bytearray(b"7".ljust(10_000))
+
+    async def handler(payload: int, attempt: Attempt) -> None:
+        seen.append(payload)
+        if len(seen) == 1:
+            await attempt.restart(TaskSpec(payload=padded, content_type="application/json"))
+
+    await run_task(handler, 1, codec=codec)
+    assert seen == [1, 7]

@@ -318,7 +318,7 @@ class JournalCalls:
                 content, media = encoded or journal.encode("restart: payload", spec.payload)
                 journal.require_size("restart: payload", len(content))
             given = spec.content_type
-            if given and media and not isinstance(spec.payload, bytes | bytearray | memoryview):
+            if given and media:
                 given = type_to_send(spec.payload, given, media)
             journal.ending = Restarted(content, given or media)
             return journal.decide(Suspended())
