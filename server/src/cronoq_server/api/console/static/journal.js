@@ -49,7 +49,7 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
   const mark = (share) => html`<span>+${seconds((axis.at(share) - start) / 1000)}</span>`;
   const canRedrive = mayChange(useWho()) && isRedrivable(task);
   // A signal cannot name its wait: the earliest open one takes it.
-  const receivers = Map.groupBy(entries.filter((one) => one.kind === "receive" && one.state === "open"), (one) => one.signal);
+  const receivers = new Map(entries.filter((one) => one.kind === "receive" && one.state === "open").reverse().map((one) => [one.signal, one]));
   return html`<section class="card"><div class="head"><h2>Journal</h2>
       ${entries.some((one) => one.task_id) && html`<${Link} href=${to.tasks({ starter: task.id })}>All its subtasks<//>`}
       ${canRedrive && html`<button onClick=${() => redrive({ from_start: true })}>Redrive from the start</button>`}</div>
@@ -59,7 +59,7 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
     <div class="axis" aria-hidden="true"><${Time} ns=${String(BigInt(start) * 1_000_000n)}/>${mark(0.5)}${mark(1)}</div>
     <ol class="journal">${rows.map(({ entry, number, ...span }) => html`
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} span=${span} axis=${axis}
-        receiver=${receivers.get(entry.signal)?.[0]}
+        receiver=${receivers.get(entry.signal)}
         redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
     <${Trouble} error=${signalError}/>
   </section>`;
