@@ -21,7 +21,8 @@ from cronoq import Backoff, Client, ClientOptions, Keepalive, TlsOptions, Worker
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import NotLeaderError, StoppingError, UnavailableError
 from cronoq.transport._calls import GET
-from cronoq.transport._connection import STREAM_BUFFER, Connection, ServerStream
+from cronoq.transport._client_connection import Connection
+from cronoq.transport._connection import STREAM_BUFFER, ServerStream
 from cronoq.transport._endpoint import parse_configured
 
 CERTS = Path(__file__).parent / "certs"
@@ -333,7 +334,7 @@ async def test_a_client_leaves_a_channel_that_does_not_recover(
         return task_pb2.TaskInfo(id=1, status=task_pb2.TASK_STATUS_READY)
 
     server.on("Get", get)
-    monkeypatch.setattr("cronoq.transport._connection.RESOLVE_AFTER_S", 0.01)
+    monkeypatch.setattr("cronoq.transport._client_connection.RESOLVE_AFTER_S", 0.01)
     make, made = grpc.insecure_channel, []
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))

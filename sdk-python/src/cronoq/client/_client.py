@@ -54,7 +54,7 @@ from cronoq.spec import (
 )
 from cronoq.transport import _calls
 from cronoq.transport._calls import Caller
-from cronoq.transport._connection import Connection
+from cronoq.transport._client_connection import Connection
 from cronoq.transport._convert import (
     enum_values,
     fill_filter,

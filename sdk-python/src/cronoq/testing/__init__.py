@@ -29,7 +29,8 @@ from cronoq.options import ClientOptions, Seconds, or_environment, seconds
 from cronoq.spec import NO_PAYLOAD, TaskSpec
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._calls import Caller, Response
-from cronoq.transport._connection import Connection, Method
+from cronoq.transport._client_connection import Connection
+from cronoq.transport._connection import Method
 from cronoq.transport._convert import instant_of, read_spec
 from cronoq.transport._endpoint import parse_configured
 from cronoq.transport._reported import (

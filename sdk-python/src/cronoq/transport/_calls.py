@@ -21,7 +21,8 @@ from cronoq.errors import (
 )
 from cronoq.options import ClientOptions, seconds
 
-from ._connection import Connection, Method
+from ._client_connection import Connection
+from ._connection import Method
 
 Response = TypeVar("Response")
 

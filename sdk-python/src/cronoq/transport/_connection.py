@@ -16,7 +16,6 @@ import asyncio
 import collections
 import contextlib
 import functools
-import logging
 import os
 import threading
 import time
@@ -24,7 +23,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
-from cronoq._durations import FOREVER_S
 from cronoq._proto import needs
 from cronoq.errors import ClosedError, CronoqError, NotLeaderError, StoppingError, UnavailableError
 from cronoq.options import ConnectOptions, TlsOptions, seconds
@@ -48,9 +46,6 @@ _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 _SERVING = b"\x08\x01"
 # Messages a stream may be ahead of its reader; beyond it the server feels the back pressure.
 STREAM_BUFFER = 64
-# A connection is this old, in seconds, before a client leaves it because nobody leads there: so it
-# makes at most ten in a second while nobody leads anywhere.
-LEAVE_AFTER_S = 0.1
 # How often an open call looks at a connection that is not known to work, seconds.
 POLL_S = 0.25
 # After a failure, a name is resolved again if its addresses are this old, seconds.
@@ -392,153 +387,6 @@ class Channel:
 def client_closed() -> ClosedError:
     """What every call of a closed client fails with."""
     return ClosedError("the client is closed")
-
-
-# Channels that were open when this process was forked off. They belong to the parent; destroying
-# them here would reach into its connections, so they are kept for good.
-_inherited: list[Channel] = []
-
-
-class Connection:
-    """A client's way to one server: the channel of this process, made anew when it must be."""
-
-    def __init__(self, options: ConnectOptions, endpoint: Endpoint) -> None:
-        self._dialer = Dialer(options)
-        self.endpoint = endpoint
-        self.reachability = Reachability(logging.getLogger("cronoq.client"))
-        self.observer: CallObserver | None = None
-        self._token = options.token
-        self._lock = threading.Lock()
-        self._channel: Channel | None = None
-        self._pid = 0
-        self._certificates: tuple[int, ...] = ()
-        self._retired: list[Channel] = []
-        self._probe: Channel | None = None  # Among the retired while it is open.
-        self._probe_every_s = max(seconds(options.backoff.maximum), RESOLVE_AFTER_S)
-        self._connect_timeout_s = min(seconds(options.connect_timeout), FOREVER_S)
-        self._is_closed = False
-
-    def channel(self) -> Channel:
-        """Returns the channel to use for a call that begins now.
-
-        It is another one after a call whose answer was that the server does not lead.
-
-        Raises:
-            ClosedError: The connection was closed; a call that waited to be made again ends so.
-            OSError: A certificate file cannot be read.
-        """
-        if self._pid != os.getpid():
-            self._adopt_process()
-        channel = self._channel
-        if channel is not None and not self.endpoint.is_encrypted:
-            return channel
-        with self._lock:
-            return self._renewed()
-
-    def _adopt_process(self) -> None:
-        """The first call in a process: what a parent made, its lock included, is not ours."""
-        if self._channel is not None:
-            _inherited.append(self._channel)
-        _inherited.extend(self._retired)
-        self._lock = threading.Lock()
-        self._channel = self._probe = None
-        self._retired = []
-        self._pid = os.getpid()
-
-    def _renewed(self) -> Channel:
-        if self._is_closed:
-            raise client_closed()
-        version = self._dialer.certificates_version()
-        if self._channel is not None and version == self._certificates:
-            return self._channel
-        try:
-            fresh = self._dialer.dial(self.endpoint, self._token)
-        except OSError:
-            if self._channel is None:
-                raise
-            # The files are being replaced just now; the next call looks again.
-            return self._channel
-        if self._channel is not None:
-            # Calls under way go on there; it is closed with the connection.
-            self._retired.append(self._channel)
-        fresh.reachability = self.reachability
-        fresh.observer = self.observer
-        self._channel = fresh
-        self._channel.on_not_leader = self._leave
-        if self.endpoint.is_name:
-            fresh.on_unreachable = self._probe_name
-            fresh.on_reached = self._end_probe
-        self._certificates = version
-        return self._channel
-
-    def _probe_name(self, channel: Channel) -> None:
-        """Leaves a failing channel once a new one has connected.
-
-        While a name does not resolve, as with a stopped container, gRPC backs off for up to two
-        minutes, and no option limits that. Calls stay on the old channel meanwhile: there they
-        fail as not executed, whereas a deadline on a connecting one has an unknown outcome.
-        """
-        with self._lock:
-            if channel is not self._channel or channel.is_connected():
-                return
-            probe = self._probe
-            if probe is None or not probe.is_connected():
-                is_due = time.monotonic() - (probe or channel).made_at >= self._probe_every_s
-                if is_due and (probe is None or probe.is_idle):
-                    self._start_probe()
-                return
-        self._leave(channel)
-
-    def _start_probe(self) -> None:
-        self._close_idle()
-        try:
-            self._probe = self._dialer.dial(self.endpoint, None)
-        except OSError:
-            return  # Certificate files are being replaced; the next failure tries again.
-        self._retired.append(self._probe)
-        self._probe.try_connect(self._connect_timeout_s)
-
-    def _end_probe(self, channel: Channel) -> None:
-        """Closes the channels that an outage has left: each would connect, and stay connected."""
-        if self._probe is None or self._pid != os.getpid():
-            return
-        with self._lock:
-            # A stream may still hand out messages from before the outage.
-            if channel is not self._channel or not channel.is_connected():
-                return
-            probe, self._probe = self._probe, None
-            if probe in self._retired:
-                self._retired.remove(probe)
-                probe.close()
-            self._close_idle()
-
-    def _close_idle(self) -> None:
-        for retired in [other for other in self._retired if other.is_idle]:
-            self._retired.remove(retired)
-            retired.close()
-
-    def _leave(self, channel: Channel) -> None:
-        """Has the next call dial anew: behind the same address somebody else may lead."""
-        with self._lock:
-            is_young = time.monotonic() - channel.made_at < LEAVE_AFTER_S
-            if channel is not self._channel or is_young:
-                return
-            self._close_idle()
-            self._retired.append(channel)
-            self._channel = None
-
-    def close(self) -> None:
-        """Ends all calls and connections of this process."""
-        if self._pid != os.getpid():
-            return
-        with self._lock:
-            self._is_closed = True
-            channels = [*self._retired]
-            if self._channel is not None:
-                channels.append(self._channel)
-            self._retired, self._channel = [], None
-        for channel in channels:
-            channel.close(for_good=True)
 
 
 def _wake(loop: asyncio.AbstractEventLoop, done: asyncio.Future[None], _call: object) -> None:
