@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
@@ -124,15 +125,19 @@ async def test_a_signal_with_its_own_type_names_its_transforms() -> None:
             assert (sent.payload, sent.content_type) == (b"!7", "text/csv;transform=mark")
 
 
-async def test_a_restart_names_the_transforms_of_a_buffer() -> None:
-    """Its own content type does not hide them from the next attempt."""
+@pytest.mark.parametrize("buffer", [bytes, bytearray])
+async def test_a_restart_transforms_bytes_with_a_content_type_once(buffer) -> None:
+    """Otherwise they would be stored unencrypted, or be unreadable."""
     codec, seen = TransformingCodec(JsonCodec(), [ZlibTransform()]), []
-    padded = bytearray(b"7".ljust(10_000))
+    padded = buffer(b"7".ljust(10_000))
 
     async def handler(payload: int, attempt: Attempt) -> None:
-        seen.append(payload)
+        seen.append((payload, attempt.content_type))
         if len(seen) == 1:
             await attempt.restart(TaskSpec(payload=padded, content_type="application/json"))
+        if len(seen) == 2:
+            same = TaskSpec(payload=attempt.payload, content_type=attempt.content_type)
+            await attempt.restart(same)
 
     await run_task(handler, 1, codec=codec)
-    assert seen == [1, 7]
+    assert seen[1:] == [(7, "application/json;transform=zlib")] * 2

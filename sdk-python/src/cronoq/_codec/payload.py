@@ -168,7 +168,9 @@ class TransformingCodec:
 
     def encode(self, value: Any) -> tuple[bytes, str]:
         """Encodes with the inner codec, then wraps."""
-        payload, content_type = self._inner.encode(value)
+        return self._wrap(*self._inner.encode(value))
+
+    def _wrap(self, payload: bytes, content_type: str) -> tuple[bytes, str]:
         for transform in self._transforms:
             wrapped = transform.wrap(payload)
             if wrapped is not None:
@@ -223,6 +225,13 @@ class ZlibTransform:
         if not unpacker.eof:
             raise PayloadError("payload is truncated: its zlib stream is incomplete")
         return plain
+
+
+def transformed(payload: bytes, content_type: str, codec: Codec) -> tuple[bytes, str]:
+    """Applies a codec's transforms to encoded bytes, unless their content type names some."""
+    if TRANSFORM_MARK in content_type or not isinstance(codec, TransformingCodec):
+        return payload, content_type
+    return codec._wrap(*transformed(payload, content_type, codec._inner))
 
 
 def is_strict(codec: Codec) -> bool:

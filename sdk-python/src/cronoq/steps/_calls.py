@@ -310,14 +310,9 @@ class JournalCalls:
             spec = payload if isinstance(payload, TaskSpec) else TaskSpec(payload=payload)
             if spec.kind not in ("", self._run.kind):
                 return journal.fail(f"restart: a {self._run.kind!r} cannot become a {spec.kind!r}")
-            content, media = b"", ""
+            content, media, given = b"", "", spec.content_type
             if given_payload(spec) is not NO_PAYLOAD:
-                # The arguments of a task function are encoded already.
-                is_encoded = spec.content_type and type(spec.payload) is bytes
-                encoded = (spec.payload, "") if is_encoded else None
-                content, media = encoded or journal.encode("restart: payload", spec.payload)
-                journal.require_size("restart: payload", len(content))
-            given = spec.content_type
+                content, media = journal.encode("restart: payload", spec.payload, given)
             if given and media:
                 given = type_to_send(spec.payload, given, media)
             journal.ending = Restarted(content, given or media)

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from cronoq._codec.payload import Codec
+from cronoq._codec.payload import Codec, transformed
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.errors import UnsupportedError
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended
@@ -236,10 +236,16 @@ class Journal:
                 what, self._undecodable_signal = f"the signal for '{entry.name}'", key[1]
             raise self.fail(f"{what} is not decodable: {error}") from error
 
-    def encode(self, what: str, value: Any) -> tuple[bytes, str]:
-        """Encodes a value for a report, or fails the task."""
+    def encode(self, what: str, value: Any, content_type: str = "") -> tuple[bytes, str]:
+        """Encodes a value for a report, or fails the task.
+
+        Bytes with a content type, such as a task function's arguments, are encoded already.
+        """
         try:
-            content, media = self.codec.encode(value)
+            if content_type and type(value) is bytes:
+                content, media = transformed(value, content_type, self.codec)
+            else:
+                content, media = self.codec.encode(value)
         except Exception as error:
             raise self.fail(f"{what} not encodable: {error}") from error
         if type(content) is not bytes or type(media) is not str or not media.isascii():
@@ -407,6 +413,8 @@ class Journal:
 
     def fill(self, message: workers_pb2.Lease) -> float:
         """The used fraction of the nearer limit (WP-87)."""
+        if self.is_replaying:
+            return 0.0  # A restart here would drop the outcomes that are yet to be replayed.
         limits = self.host.journal_limits
         rows = (message.journal + self._sent) / limits.rows
         return min(1.0, max(rows, (message.journal_bytes + self._sent_bytes) / limits.size))
