@@ -492,6 +492,25 @@ def test_a_death_hook_outlasts_a_few_failed_starts(site, earlier, failed_starts,
     assert ("on_child_death is not called" in site.output) is not is_called
 
 
+@BOTH_METHODS
+def test_a_task_that_a_dying_child_has_not_received_keeps_its_attempt(site, cronoq_server, method):
+    """A stopped child stands in for one whose death the parent has not seen yet."""
+    site.worker(f"--processes 2 --start-method {method}")
+    busy = site.submit("wait_for_file", {"name": "go"})
+    site.pids_of(busy)
+    child = psutil.Process(site.call("pid"))
+    child.suspend()
+    until(lambda: child.status() == psutil.STATUS_STOPPED)
+    task = site.submit("pid")
+    until(lambda: site.client.get(task).status is TaskStatus.RUNNING)
+    (site.folder / "go").touch()
+    site.call("pid")  # The parent hands tasks over in order.
+    child.kill()
+    until(lambda: site.client.get(task).status is not TaskStatus.RUNNING)
+    cronoq_server.advance_blocking(2)  # A worker does not get a task that it has just returned.
+    assert task.result(timeout=PATIENCE_S) != child.pid
+
+
 def test_an_import_error_in_the_first_children_ends_the_command(site):
     (site.folder / "break-import").touch()
     assert site.worker("--processes 1").wait(PATIENCE_S) == 1

@@ -75,6 +75,8 @@ class _Child:
     process: ChildProcess = field(init=False)
     state: _State = _State.STARTING
     relay: Relay | None = None
+    # Where the relay's job begins in the bytes sent to the process.
+    job_offset: int = 0
     jobs: int = 0
     memory_limit: int = 0
     is_interrupted: bool = False
@@ -171,7 +173,7 @@ class ChildPool:
     def _dispatch(self) -> None:
         while self._queue and self._idle:
             child, relay = self._idle.pop(), self._queue.popleft()
-            child.relay = relay
+            child.relay, child.job_offset = relay, child.process.sent_bytes
             child.process.send(relay.begin(next(self._jobs)))
             if relay.death is not None:
                 child.set_timer("kill", DEATH_HOOKS_S, child.kill)
@@ -186,7 +188,7 @@ class ChildPool:
             self._queue.remove(relay)
             if relay.death is not None:
                 logger.error("task %d: on_child_death is not called: %s", relay.run.task_id, reason)
-            relay.outcome = relay.outcome or Nacked(reason)
+            relay.outcome = relay.outcome or Nacked(reason, unstarted=True)
             relay.finish()
 
     def stop_run(self, run: RunningAttempt) -> None:
@@ -336,6 +338,7 @@ class ChildPool:
         if child in self._idle:
             self._idle.remove(child)
         self._host.children_changed()
+        self._take_back_unread_job(child)
         if child.relay is not None:
             self._end_attempt(child.relay, child.death, code)
         elif child.state is _State.STARTING:
@@ -348,6 +351,17 @@ class ChildPool:
                 self._back_off()
         self.fill()
         self._dispatch()
+
+    def _take_back_unread_job(self, child: _Child) -> None:
+        """A child that has read no byte of its job died idle, which is not the task's fault."""
+        relay = child.relay
+        if relay is None or child.is_interrupted or child.process.read_bytes > child.job_offset:
+            return
+        child.relay = None
+        if relay.death is None:
+            self._host.report(relay.run, Nacked("its process died before it began", unstarted=True))
+        else:
+            self._queue.appendleft(relay)
 
     def _end_attempt(self, relay: Relay, death: ChildDeath | None, code: int) -> None:
         """Ends the attempt of a child that has exited."""

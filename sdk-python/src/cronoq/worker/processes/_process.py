@@ -89,7 +89,12 @@ class Reaper:
 
 
 class ChildProcess:
-    """A child and its socket. `on_exit` gets the return code, after the last message."""
+    """A child and its socket. `on_exit` gets the return code, after the last message.
+
+    Attributes:
+        sent_bytes: The size of all messages to it.
+        read_bytes: How much of that it has read; known once it has exited.
+    """
 
     def __init__(
         self,
@@ -106,25 +111,28 @@ class ChildProcess:
         self._decoder = Decoder()
         self._unsent = bytearray()
         self._has_exited = False
-        self._socket, theirs = socket.socketpair()
+        self.sent_bytes = self.read_bytes = 0
+        # The child's end stays open here too, to show what a dead child has left unread.
+        self._socket, self._theirs = socket.socketpair()
         try:
-            with theirs:
-                self._process = start(theirs)
+            self._process = start(self._theirs)
         except OSError:
             self._socket.close()
+            self._theirs.close()
             raise
         self.pid = self._process.pid
         reaper.write(self.pid)
         self._socket.setblocking(False)
         self._loop.add_reader(self._socket, self._read)
-        # The end of the socket proves nothing: a subprocess may have inherited it.
         threading.Thread(target=self._wait, name="cronoq-child", daemon=True).start()
 
     def send(self, message: ToChild) -> None:
         """Sends a message without blocking; does nothing once the child is gone."""
         if not self._has_exited:
             is_waiting = bool(self._unsent)
-            self._unsent += encode(message)
+            data = encode(message)
+            self._unsent += data
+            self.sent_bytes += len(data)
             if not is_waiting and not self._write():
                 self._loop.add_writer(self._socket, self._write_rest)
 
@@ -184,8 +192,16 @@ class ChildProcess:
             pass
         self._loop.remove_reader(self._socket)
         self._loop.remove_writer(self._socket)
+        self._count_read_bytes()
         self._socket.close()
         self._on_exit(code)
+
+    def _count_read_bytes(self) -> None:
+        self.read_bytes = self.sent_bytes - len(self._unsent)
+        with self._theirs, contextlib.suppress(OSError):
+            self._theirs.setblocking(False)
+            while unread := self._theirs.recv(READ_BYTES):
+                self.read_bytes -= len(unread)
 
 
 def describe_exit(code: int) -> str:
