@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -128,3 +130,15 @@ async def test_a_damaged_key_hides_only_its_own_task(place: SqlitePlace, damage:
     wanted = [*keys.values(), "absent", "k\N{REPLACEMENT CHARACTER}"]
     del keys[3]
     await assert_found(await place.open(), keys, wanted)
+
+
+@pytest.mark.parametrize("encoding", ["UTF-16le", "UTF-16be"])
+async def test_keys_are_found_in_a_utf16_file(place: SqlitePlace, encoding: str) -> None:
+    """Such a file was created by another program."""
+    with closing(sqlite3.connect(place.settings.path)) as db:
+        db.executescript(f"PRAGMA encoding = '{encoding}'; CREATE TABLE theirs (x)")
+    store = await place.open()
+    keys = {number: f"clé-{number}" for number in range(1, BATCH + 1)}
+    await store.commit(await lead(store), batch(1, *ended(keys)))
+
+    await assert_found(store, keys, [*keys.values(), "absent"])

@@ -171,6 +171,7 @@ class NewKeys:
     def __init__(self) -> None:
         self._parts: list[_Part] = []
         self._last_id = 0
+        self._encoding = ""
 
     def __len__(self) -> int:
         """The rows that it holds."""
@@ -188,10 +189,13 @@ class NewKeys:
         )
 
     def _catch_up(self, db: sqlite3.Connection) -> None:
+        # A cast to BLOB yields the file's encoding, which its creator chose.
+        self._encoding = self._encoding or db.execute("PRAGMA encoding").fetchone()[0]
         while True:
             lowest, id_text, key_bytes = db.execute(_AFTER, (self._last_id, _READ_KEYS)).fetchone()
             # A damaged key must not hide the others. By rule 3, its stand-in matches nothing.
-            ids, keys = map(msgspec.json.decode, (id_text, key_bytes.decode(errors="replace")))
+            key_text = key_bytes.decode(self._encoding, errors="replace")
+            ids, keys = map(msgspec.json.decode, (id_text, key_text))
             self._parts = [part for part in self._parts if lowest and part.last_id >= lowest]
             if ids:
                 if not self._parts or self._parts[-1].rows >= _PART_KEYS:
