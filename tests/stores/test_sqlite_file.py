@@ -419,3 +419,24 @@ async def test_recovery_reads_what_lives_and_not_what_ended(tmp_path: Path) -> N
             assert ids(reads.live(db, [1, 9000])[0]) == [1, 9000]
         instructions.append(len(steps))
     assert instructions[1] < 2 * instructions[0]
+
+
+@pytest.mark.parametrize(("mounted", "count"), [("", 0), ("other.db", 0), ("my\\040q.db", 1)])
+def test_a_file_mounted_without_its_directory_is_warned_of(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, mounted: str, count: int
+) -> None:
+    """Its write-ahead log would vanish with the container."""
+    path, mounts = tmp_path / "my q.db", tmp_path / "mountinfo"
+    path.touch()
+    mounts.write_text(f"40 22 0:35 /host {tmp_path / mounted} rw - ext4 /dev/vdb rw\n")
+    sqlite_file.warn_of_aliases(path, mounts)
+    assert [vars(record)["action"] for record in caplog.records] == ["store_aliased"] * count
+
+
+async def test_a_hard_link_is_warned_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Each name would have a write-ahead log and a leader of its own."""
+    (tmp_path / "one.db").touch()
+    (tmp_path / "two.db").hardlink_to(tmp_path / "one.db")
+    async with store_at(tmp_path / "two.db") as store:
+        await lead(store)
+    assert [vars(record)["action"] for record in caplog.records] == ["store_aliased"]

@@ -11,6 +11,7 @@ import os
 import sqlite3
 import stat
 import time
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -35,6 +36,7 @@ NETWORK_FILE_SYSTEMS = frozenset(
 VERSION_MIN = (3, 35)
 """The first SQLite with RETURNING."""
 
+_MOUNTS = Path("/proc/self/mountinfo")
 _PERMANENT_OS_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
 _PERMANENT_ERRORS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_READONLY)
 _CHECKPOINT_PAGES = 1000
@@ -236,22 +238,47 @@ def _refuse_network(path: Path) -> None:
         )
 
 
-def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
+def warn_of_aliases(path: Path, mounts: Path = _MOUNTS) -> None:
+    """Warns if the file has another name, under which SQLite would not find its journal."""
+    real, extra = Path(os.path.realpath(path)), {"action": "store_aliased"}
+    if real in dict(_mount_points(mounts)):
+        log.warning(
+            "%s is mounted without its directory, which holds the write-ahead log, so a crash or a "
+            "second server can lose acknowledged tasks: stop gracefully, and mount the directory",
+            real,
+            extra=extra,
+        )
+    with suppress(OSError):
+        if real.stat().st_nlink > 1:
+            log.warning(
+                "%s has another hard link, and opening it by that name can lose acknowledged "
+                "tasks: remove that link, or make it a symbolic one",
+                real,
+                extra=extra,
+            )
+
+
+def file_system_of(directory: Path, mounts: Path = _MOUNTS) -> str:
     """Returns the type of a directory's file system, or an empty string if unknown."""
+    resolved = directory.resolve()
+    found, depth = "", -1
+    for point, kind in _mount_points(mounts):
+        # Of two mounts on one point the later one hides the other.
+        if len(point.parts) >= depth and resolved.is_relative_to(point):
+            found, depth = kind, len(point.parts)
+    return found
+
+
+def _mount_points(mounts: Path) -> Iterator[tuple[Path, str]]:
+    """Each mount point with its file system's type; none if the system does not list them."""
     try:
         # A mount point may hold other line breaks and spaces, which the kernel does not escape.
         lines = os.fsdecode(mounts.read_bytes()).split("\n")
     except OSError:
-        return ""
-    resolved = directory.resolve()
-    found, depth = "", -1
+        return
     for line in filter(None, lines):
         left, _, right = line.partition(" - ")
-        point = Path(left.split(" ")[4].replace("\\040", " "))
-        # Of two mounts on one point the later one hides the other.
-        if len(point.parts) >= depth and resolved.is_relative_to(point):
-            found, depth = right.split()[0], len(point.parts)
-    return found
+        yield Path(left.split(" ")[4].replace("\\040", " ")), right.partition(" ")[0]
 
 
 def _migrate(db: sqlite3.Connection) -> None:

@@ -11,7 +11,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cronoq_server.stores.base import Unavailable, Unusable
-from cronoq_server.stores.sqlite.file import SqliteSettings, connect, connect_reader, journal_paths
+from cronoq_server.stores.sqlite.file import (
+    SqliteSettings,
+    connect,
+    connect_reader,
+    journal_paths,
+    warn_of_aliases,
+)
 
 
 class FileMoved(Unavailable):
@@ -40,7 +46,9 @@ class FileGuard:
             if self._database is None:
                 raise
             raise Unavailable(str(error)) from error
-        self._database = self._database or inode_of(self.path)
+        if self._database is None:
+            warn_of_aliases(self.path)
+            self._database = inode_of(self.path)
         # SQLite removes the journals with the last connection, so these may be new ones.
         self._journals = {path: inode_of(path) for path in journal_paths(self.path)}
         return db
