@@ -78,7 +78,7 @@ async def test_a_stopped_action_stays_stopped_when_another_dialog_opens(visit):
     await opener.click()
     await dialog.get_by_role("button", name="Cancel 2 tasks").click()
     first = await held.get()
-    await dialog.get_by_role("button", name="Stop").click()
+    await page.keyboard.press("Escape")
     await expect(page.locator("#selection-title")).to_have_count(0)
     await opener.click()
     await expect(dialog).to_be_visible()
@@ -130,8 +130,49 @@ async def test_a_dialog_stays_open_until_its_change_is_answered(visit):
     await dialog.get_by_label("permits").fill("5")
     await dialog.get_by_role("button", name="Resize").click()
     request = await held.get()
-    await page.keyboard.press("Escape")
-    assert await dialog.is_visible()
+    assert await dialog.get_by_role("button", name="Resize").is_disabled()
+    await page.evaluate("document.activeElement.blur()")
+    for key in ("g", "t", "Escape", "Escape", "Escape"):
+        await page.keyboard.press(key)
+    await expect(dialog).to_be_visible()
     await request.abort()
     await expect(dialog.get_by_role("alert")).to_contain_text("may have been made")
     await dialog.get_by_role("button", name="Close").click()
+
+
+async def test_stopping_an_action_on_selected_tasks_shows_its_outcome(visit):
+    """That includes the failure of the call that was in flight."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    held: asyncio.Queue[Route] = asyncio.Queue()
+    await page.route("**/v1/tasks/*/cancel", held.put)
+    for _ in range(2):
+        await tab.edge.submit()
+    await tab.go("tasks", "Tasks")
+    await page.get_by_label("Select all").check()
+    await page.get_by_role("button", name="Cancel 2", exact=True).click()
+    await dialog.get_by_role("button", name="Cancel 2 tasks").click()
+    request = await held.get()
+    await dialog.get_by_role("button", name="Stop").click()
+    await request.abort()
+    await expect(dialog).to_contain_text("may have been made")
+    await dialog.get_by_role("button", name="Close").click()
+    assert held.empty()
+
+
+async def test_the_refusal_of_a_signal_outlasts_its_form(visit):
+    """Someone else ends the task first, so the form goes as it would after a success."""
+    tab = await visit()
+    page = tab.page
+    held: asyncio.Queue[Route] = asyncio.Queue()
+    await page.route("**/signals", held.put)
+    async with shop_of(tab.edge) as shop:
+        contract = await shop.client.submit("contract", ["Ann"])
+        await tab.open_task(contract.id)
+        send = page.get_by_role("button", name="Send signal")
+        await send.click()
+        request = await held.get()
+        await shop.client.cancel(contract.id)
+        await request.continue_()
+        await expect(send).to_have_count(0)
+        await expect(page.get_by_role("alert").filter(has_text="signed")).to_be_in_viewport()

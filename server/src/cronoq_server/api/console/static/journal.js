@@ -1,11 +1,11 @@
 // A task's journal on a time axis, with a form for each signal that it waits for.
-import { useRef, useState } from "./lib/preact.js";
+import { useEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
 import { Content, FailureInfo, Traceback, textOf } from "./content.js";
 import { count, entryName, entryState, millis, seconds } from "./format.js";
 import { ENDED, Link, Named, isRedrivable, to } from "./links.js";
-import { Status, Time, Trouble } from "./parts.js";
+import { Status, Time, Trouble, isRepeatedClick } from "./parts.js";
 import { mayChange, useWho } from "./roles.js";
 import { timeline } from "./timeline.js";
 
@@ -40,6 +40,8 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
   // Kept here, since a form is gone once its wait has ended.
   const [signalError, setSignalError] = useState(null);
   const sent = (error) => { setSignalError(error); changed(); };
+  const errorBox = useRef(null);
+  useEffect(() => { errorBox.current?.scrollIntoView({ block: "nearest" }); }, [signalError]);
   const first = Math.max(0, entries.length - most);
   const endMs = task.finished_unix_ns ? millis(task.finished_unix_ns) : Date.now();
   const rows = entries.slice(first).map((entry, index) => ({ entry, number: first + index, ...spanOf(entry, endMs) }))
@@ -61,7 +63,7 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} span=${span} axis=${axis}
         receiver=${receivers.get(entry.signal)}
         redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
-    <${Trouble} error=${signalError}/>
+    ${signalError && html`<div ref=${errorBox}><${Trouble} error=${signalError}/></div>`}
   </section>`;
 }
 
@@ -115,20 +117,21 @@ function SignalForm({ id, name, sent }) {
   async function send(event) {
     event.preventDefault();
     const text = new FormData(event.target).get("payload").trim();
+    setError(null);
     try {
       if (text) JSON.parse(text);
       // The payload goes as typed, so that large numbers keep their digits.
       const json = `{"name":${JSON.stringify(name)},"id":"${signalId}"${text && `,"payload":${text}`}}`;
       tried.add(text);
       const { duplicate } = await call(`/v1/tasks/${id}/signals`, { method: "POST", json });
-      setError(null);
       sent(duplicate && tried.size > 1 && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try had arrived. The journal shows which.`));
     } catch (problem) {
-      setError(problem instanceof SyntaxError ? new Error(`The payload is not JSON: ${problem.message}`) : problem);
+      if (problem instanceof SyntaxError) setError(new Error(`The payload is not JSON: ${problem.message}`));
+      else sent(new Error(`Sending signal ${name} failed: ${problem.message}`));
     }
   }
   // The next wait's form can appear under the pointer between the halves of a double click.
-  const ignoreRepeat = (event) => event.detail > 1 && event.preventDefault();
+  const ignoreRepeat = (event) => isRepeatedClick(event) && event.preventDefault();
   return html`<form class="row" onSubmit=${send}>
     <label class="grow">Payload (JSON, optional)<textarea name="payload" rows="1" class="mono" autocapitalize="off"></textarea></label>
     <button class="main" onClick=${ignoreRepeat}>Send signal ${name}</button>

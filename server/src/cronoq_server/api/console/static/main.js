@@ -136,7 +136,9 @@ function useKeys(pages) {
   useLayoutEffect(() => {
     let waiting = false;
     function pressed(event) {
-      if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, select, textarea, dialog")) return;
+      if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, select, textarea")) return;
+      // The focus leaves a dialog when its button is disabled or removed.
+      if (document.querySelector("dialog[open]")) return;
       if (waiting) {
         waiting = false;
         const page = pages.find((one) => one.letter === event.key);

@@ -40,6 +40,15 @@ export function Pager({ path, filter, next }) {
 // A near server answers between the clicks of a double click, so disabling a busy button is not enough.
 export const isRepeatedClick = (event) => event.detail > 1;
 
+// Properties for a dialog that stays open while it is busy, so that it can show a failure.
+// A page cannot prevent a second Escape from closing it, so it opens again.
+export function openWhile(isBusy, closed) {
+  return {
+    onCancel: (event) => { if (isBusy) event.preventDefault(); },
+    onClose: ({ target }) => (isBusy ? target.showModal() : closed?.()),
+  };
+}
+
 // A button that does something once, says what came of it, and asks first if that is wise.
 // `confirm` labels the dialog's button.
 export function Act({ label, of, ask, confirm = label, kind = "", path, method = "POST", body, done, disabled }) {

@@ -5,7 +5,7 @@ import { call } from "./api.js";
 import { count, entryName, entryState } from "./format.js";
 import { useLoad } from "./hooks.js";
 import { Named } from "./links.js";
-import { Trouble } from "./parts.js";
+import { Trouble, openWhile } from "./parts.js";
 
 const LISTED = 20;
 const CHECKED = 100;
@@ -56,6 +56,7 @@ export function RedriveDialog({ id, from, done, closed }) {
     setState({ busy: true });
     try {
       await (isOlderShard ? post("retry") : post("redrive", order));
+      setState({});
       done();
       box.current.close();
     } catch (problem) {
@@ -63,7 +64,7 @@ export function RedriveDialog({ id, from, done, closed }) {
     }
   }
   const title = isPlain ? "Redrive" : `Redrive from ${from.from_entry ?? "the start"}`;
-  return html`<dialog ref=${box} aria-labelledby="redrive-title" onCancel=${(event) => state.busy && event.preventDefault()} onClose=${closed}>
+  return html`<dialog ref=${box} aria-labelledby="redrive-title" ...${openWhile(state.busy, closed)}>
     <h2 id="redrive-title">${title}</h2>
     ${!isPlain && html`<p>This undoes nothing: what forgotten steps did stays done.</p>`}
     <div role="status">${plan ? html`<${Preview} plan=${plan}/>` : !error && html`<p class="dim">Checking…</p>`}</div>

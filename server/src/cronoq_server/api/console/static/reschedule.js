@@ -4,7 +4,7 @@ import { html } from "./markup.js";
 import { call } from "./api.js";
 import { count } from "./format.js";
 import { useListing } from "./hooks.js";
-import { Act, Trouble } from "./parts.js";
+import { Act, Trouble, openWhile } from "./parts.js";
 
 const WAITING = ["blocked", "scheduled", "ready", "retrying"];
 const PRIORITIES = ["critical", "high", "normal", "low"];
@@ -67,13 +67,14 @@ function RescheduleDialog({ path, done, closed }) {
     setState({ busy: true });
     try {
       await call(path, { method: "POST", body: how });
+      setState({});
       done();
       box.current.close();
     } catch (problem) {
       setState({ problem });
     }
   }
-  return html`<dialog ref=${box} aria-labelledby="reschedule-title" onCancel=${(event) => state.busy && event.preventDefault()} onClose=${closed}>
+  return html`<dialog ref=${box} aria-labelledby="reschedule-title" ...${openWhile(state.busy, closed)}>
     <h2 id="reschedule-title">Reschedule</h2>
     <p>${SKIPS_NOTHING}</p>
     <${RescheduleFields} how=${how} changed=${setHow}/>

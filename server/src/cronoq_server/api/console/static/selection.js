@@ -48,7 +48,8 @@ export function SelectionActions({ selection, done }) {
   const box = useRef(null);
   // Identifies the open dialog, so that a later one does not resume a stopped action.
   const openTasks = useRef(null);
-  useEffect(() => () => { openTasks.current = null; }, []);
+  const stop = () => { openTasks.current = null; };
+  useEffect(() => stop, []);
   useEffect(() => {
     openTasks.current = job?.tasks;
     box.current?.showModal();
@@ -94,7 +95,7 @@ export function SelectionActions({ selection, done }) {
       ${job.problems?.map(([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`)}
       <div class="row">
         ${!hasBegun && html`<button key="go" class=${job.action.kind || "main"} onClick=${run}>${job.action.verb} ${counted(job.tasks.length, "task")}${job.action.when}</button>`}
-        <button key="close" autofocus onClick=${() => box.current.close()}>${job.isBusy ? "Stop" : "Close"}</button>
+        <button key="close" autofocus onClick=${job.isBusy ? stop : () => box.current.close()}>${job.isBusy ? "Stop" : "Close"}</button>
       </div>
     </dialog>`}`;
 }

@@ -5,7 +5,7 @@ import { call, query } from "../api.js";
 import { count } from "../format.js";
 import { usePoll, useTitle } from "../hooks.js";
 import { to } from "../links.js";
-import { Find, Meter, Missing, Trouble } from "../parts.js";
+import { Find, Meter, Missing, Trouble, openWhile } from "../parts.js";
 import { Counted, Table } from "../tables.js";
 
 // A resource with a counter per value shows their sums and is no limit itself.
@@ -47,7 +47,6 @@ export function Resources({ who, values }) {
 function Resize({ of, done }) {
   const box = useRef(null);
   const [error, setError] = useState(null);
-  // A closed dialog could not show that the change has failed.
   const [busy, setBusy] = useState(false);
   const fields = of.kind === "semaphore" ? ["permits"] : ["rate", "burst"];
   // Only these are sent, since someone else may have just changed the others.
@@ -76,13 +75,13 @@ function Resize({ of, done }) {
     setBusy(false);
   }
   return html`<button aria-label=${`Resize ${of.name}`} onClick=${open}>Resize</button>
-    <dialog ref=${box} aria-label=${`Resize ${of.name}`} onCancel=${(event) => busy && event.preventDefault()}><form onSubmit=${resize}>
+    <dialog ref=${box} aria-label=${`Resize ${of.name}`} ...${openWhile(busy)}><form onSubmit=${resize}>
       <h2>${of.name}</h2>
       <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
         ${of.isSum && html`<label>Only for this value (optional)<input name="value"/></label>`}</div>
       <p class="dim">Fields that you do not edit stay as they are. The new size survives restarts.</p>
       <${Trouble} error=${error}/>
-      <div class="row"><button class="main">Resize</button>${of.overridden && html`<button name="restore" formnovalidate>${of.per_value && !of.isSum ? "Use the resource's size" : "Restore the default"}</button>`}
+      <div class="row"><button class="main" disabled=${busy}>Resize</button>${of.overridden && html`<button name="restore" formnovalidate disabled=${busy}>${of.per_value && !of.isSum ? "Use the resource's size" : "Restore the default"}</button>`}
         <button type="button" disabled=${busy} onClick=${() => box.current.close()}>Close</button></div>
     </form></dialog>`;
 }
