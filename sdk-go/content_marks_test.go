@@ -6,6 +6,7 @@ import (
 	stdlog "log"
 	"log/slog"
 	"net"
+	"reflect"
 	"strings"
 	"testing"
 )
@@ -259,8 +260,21 @@ func TestDecode_AcceptsALoneSurrogateInARawMessage(t *testing.T) {
 	}
 }
 
-// MessagePack has only UTF-8, so raw JSON with other text changes on the way.
-func TestMsgpack_ReportsReplacedTextOfARawMessage(t *testing.T) {
+// The bytes survive alone, and beside a valid message, which changes the content type.
+func TestMsgpack_KeepsInvalidTextOfARawMessage(t *testing.T) {
+	for _, text := range []string{`{"a": "\ud83d"}`, "\"\xb0C\""} {
+		raw := json.RawMessage(text)
+		for _, sent := range []any{raw, struct{ Raw *json.RawMessage }{&raw}, []json.RawMessage{raw, []byte("1")}} {
+			got := reflect.New(reflect.TypeOf(sent))
+			if err := recode(MsgpackCodec{}, sent, got.Interface()); err != nil || !reflect.DeepEqual(got.Elem().Interface(), sent) {
+				t.Errorf("%q in a %T: got %q, %v", text, sent, got.Elem(), err)
+			}
+		}
+	}
+}
+
+// MessagePack has only UTF-8, so raw JSON with other text cannot travel as its value.
+func TestMsgpack_ReportsInvalidTextOfARawMessage(t *testing.T) {
 	for text, isLost := range map[string]bool{`"\ud83d"`: true, "\"\xb0C\"": true, `"\ud83d\ude00\ufffd"`: false} {
 		for _, isStrict := range []bool{false, true} {
 			_, _, err := MsgpackCodec{Strict: isStrict}.Encode([]json.RawMessage{[]byte(text)})

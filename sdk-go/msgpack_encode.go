@@ -273,8 +273,13 @@ func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
 	if !json.Valid(text) {
 		return fmt.Errorf("MarshalJSON of %s returned invalid JSON", value.Type())
 	}
-	if w.loss == nil && (!utf8.Valid(text) || hasLoneSurrogate(text)) {
-		w.loss = fmt.Errorf("a %s has invalid UTF-8 or a lone surrogate, which is written as U+FFFD", value.Type())
+	if hasInvalidText(text) {
+		const reason = "a %s has invalid UTF-8 or a lone surrogate, %s"
+		if mayBeRawJSON(value.Type()) && bytes.Equal(text, value.Bytes()) {
+			w.loss = or(w.loss, fmt.Errorf(reason, value.Type(), "so its JSON is written as binary"))
+			return w.EncodeBytes(text)
+		}
+		w.loss = or(w.loss, fmt.Errorf(reason, value.Type(), "which is written as U+FFFD"))
 	}
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()
@@ -287,6 +292,16 @@ func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
 		return w.writeText(value) // Such as a big.Int beyond 64 bits.
 	}
 	return err
+}
+
+// hasInvalidText reports whether valid JSON has a string that MessagePack cannot hold.
+func hasInvalidText(text []byte) bool { return !utf8.Valid(text) || hasLoneSurrogate(text) }
+
+// mayBeRawJSON reports whether a type is bytes that are read only through UnmarshalJSON, as json.RawMessage is.
+func mayBeRawJSON(of reflect.Type) bool {
+	info := infoOf(of)
+	return of.Kind() == reflect.Slice && of.Elem().Kind() == reflect.Uint8 &&
+		info.readsJSON && !info.readsText && !info.readsBinary
 }
 
 var errInexact = errors.New("has more digits than MessagePack's numbers; write it as a string")

@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"reflect"
 	"strings"
@@ -54,6 +55,13 @@ func formsOf(contentType string, isStrict bool) msgpackForms {
 
 // readEitherForm reads one value of a type whose two forms may differ.
 func (r msgpackReader) readEitherForm(raw []byte, into reflect.Value) error {
+	if msgpcode.IsBin(raw[0]) && mayBeRawJSON(into.Type()) {
+		// Raw JSON with invalid text is binary in both forms.
+		if text, err := newMsgpackReader(raw, r.forms).DecodeBytes(); err == nil && json.Valid(text) && hasInvalidText(text) {
+			into.SetBytes(text)
+			return nil
+		}
+	}
 	jsonErr := r.readJSONForm(raw, into)
 	err := preferLibraryForm(raw, into, r.forms, jsonErr)
 	if jsonErr != nil && err != nil && infoOf(into.Type()).readsJSON && readWholeFloats(raw, into) {
