@@ -33,6 +33,17 @@ it("a copied task tells no payload from empty bytes", () => {
   }
 });
 
+/** A clone, as `postMessage` makes too, keeps neither identity nor symbols. */
+it("a cloned spec tells no payload from empty bytes", () => {
+  const codec = new JsonCodec();
+  const clone = structuredClone(readSpec(writeSpec({}, codec)));
+  assert.deepEqual(clone.payload, new Uint8Array());
+  assert.equal(writeSpec(clone, codec, true).contentType, "");
+  for (const payload of [Buffer.alloc(0), new Uint8Array(), Buffer.from("a").subarray(1)]) {
+    assert.equal(writeSpec({ ...clone, payload }, codec).contentType, "application/octet-stream");
+  }
+});
+
 it("a new value is not labelled with the format of the old one", () => {
   const codec = new JsonCodec();
   const contentType = "application/msgpack;form=plain";

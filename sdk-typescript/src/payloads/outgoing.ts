@@ -189,8 +189,23 @@ export async function resultWithDefaults(
   }
 }
 
-/** The payload of a spec that was read without one, which differs from empty bytes. */
-export const NO_STORED_PAYLOAD = Buffer.alloc(0);
+const NO_PAYLOAD_MARK = Buffer.from("cronoq: no payload");
+
+/**
+ * The payload of a spec that was read without one, which differs from empty bytes. It is an empty
+ * view of a marked buffer, since `structuredClone` copies a view's whole buffer.
+ */
+export const NO_STORED_PAYLOAD = Buffer.from(Uint8Array.from(NO_PAYLOAD_MARK).buffer, 0, 0);
+
+function isNoStoredPayload(value: unknown): boolean {
+  return (
+    value === NO_STORED_PAYLOAD ||
+    (types.isUint8Array(value) &&
+      value.length === 0 &&
+      value.buffer.byteLength === NO_PAYLOAD_MARK.length &&
+      NO_PAYLOAD_MARK.equals(new Uint8Array(value.buffer)))
+  );
+}
 
 /** The type to send for a value that the codec has `written`, if its spec has `given` one too. */
 export function typeOfValue(given: string, written: string): string {
@@ -201,7 +216,7 @@ export function typeOfValue(given: string, written: string): string {
 }
 
 function encodedOf(value: unknown, codec: Codec): Encoded | undefined {
-  return value === undefined || value === NO_STORED_PAYLOAD ? undefined : encodeWith(codec, value);
+  return value === undefined || isNoStoredPayload(value) ? undefined : encodeWith(codec, value);
 }
 
 function* checked(
