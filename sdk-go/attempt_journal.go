@@ -58,8 +58,12 @@ func (a *Attempt) isLastAt(insideStep string) bool {
 }
 
 // JournalFill is how full the task's journal is, from 0 to 1, by rows or by bytes. A full journal fails
-// the task, so an endless one calls [Restart] before that.
+// the task, so an endless one calls [Restart] before that. It is 0 while [Attempt.IsReplaying], since a
+// restart there would drop the outcomes that are yet to be replayed.
 func (a *Attempt) JournalFill() float64 {
+	if a.IsReplaying() {
+		return 0
+	}
 	limits, j := a.host.journalLimits(), a.journal()
 	j.mu.Lock()
 	defer j.mu.Unlock()

@@ -234,12 +234,12 @@
     - reports: s
       expect: [{record: {name: slow}}, {restart: {payload: "9"}}]
     - for_each:
-        - {n: 8, lease: {journal: 25}, output: "[0.25]"}
-        - {n: 9, lease: {journal: 25, journal_bytes: 5000}, output: "[0.5]"}
+        - {n: 8, lease: {journal: 25}, output: "[1,0.25]"}
+        - {n: 9, lease: {journal: 25, journal_bytes: 5000}, output: "[1,0.5]"}
       steps:
         - script: "{n}"
           lease: "{lease}"
-          calls: [{op: journal_fill}]
+          calls: [{op: step, name: a}, {op: journal_fill}]
           journal: [{name: a, content: "1"}]
           reports: [{complete: {output: "{output}"}}]
 

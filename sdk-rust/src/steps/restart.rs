@@ -34,10 +34,14 @@ impl Attempt {
 
     /// How full the journal is, from 0 to 1, by rows or by bytes; 0 on servers before 0.4.
     ///
-    /// The value grows from attempt to attempt, so a decision that depends on it belongs in a step.
+    /// It is 0 during a replay, since a restart there would drop the outcomes that are yet to be
+    /// replayed. Any other decision that depends on it belongs in a step.
     #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "a fraction need not be exact")]
     pub fn journal_fill(&self) -> f64 {
+        if self.run.is_replaying() {
+            return 0.0;
+        }
         let (limits, lease) = (self.host.limits(), &self.run.message);
         let share =
             |used: u64, limit: u64| if limit == 0 { 0.0 } else { used as f64 / limit as f64 };

@@ -103,6 +103,9 @@ export class Journal implements DeliveryListener {
 
   /** See `Attempt.journalFill`. */
   get fill(): number {
+    if (this.run.isReplaying) {
+      return 0; // A restart here would drop the outcomes that are yet to be replayed.
+    }
     const { journal, journalBytes } = this.run.message;
     const { maxJournalBytes, maxJournalRows } = this.host.limits;
     const bytes = Number(journalBytes) + this.#recordedBytes;
