@@ -14,6 +14,9 @@ const (
 	defaultJournalBytes = 16 << 20
 )
 
+// nearlyFull is the last chance for a handler that checks its journal's fill only at its top.
+const nearlyFull = 0.98
+
 // IdempotencyKey returns a key of at most 48 ASCII characters for the step of a name, to give to outside
 // systems. It is the same in every try and after a plain redrive. Only [Restart] and a redrive from an
 // entry or from the start change it, for steps that then have no record.
@@ -59,17 +62,19 @@ func (a *Attempt) isLastAt(insideStep string) bool {
 
 // JournalFill is how full the task's journal is, from 0 to 1, by rows or by bytes. A full journal fails
 // the task, so an endless one calls [Restart] before that. It is 0 while [Attempt.IsReplaying], since a
-// restart there would drop the outcomes that are yet to be replayed.
+// restart there would drop the outcomes that are yet to be replayed. Only a fill of 0.98 or more shows
+// before the handler's first step or wait.
 func (a *Attempt) JournalFill() float64 {
-	if a.IsReplaying() {
-		return 0
-	}
 	limits, j := a.host.journalLimits(), a.journal()
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	rows := float64(a.run.message.GetJournal()+j.records.sent) / float64(or(limits.rows, defaultJournalRows))
 	size := float64(a.run.message.GetJournalBytes()+j.records.bytes) / float64(or(limits.totalBytes, defaultJournalBytes))
-	return min(max(rows, size), 1)
+	fill := min(max(rows, size), 1)
+	if a.IsReplaying() && (j.calls > 0 || fill < nearlyFull) {
+		return 0
+	}
+	return fill
 }
 
 // IsReplaying is true while the handler repeats code that an earlier attempt has passed. The attempt's

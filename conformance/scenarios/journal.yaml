@@ -242,6 +242,11 @@
           calls: [{op: step, name: a}, {op: journal_fill}]
           journal: [{name: a, content: "1"}]
           reports: [{complete: {output: "{output}"}}]
+    - script: 10
+      lease: {journal: 99}
+      calls: [{op: journal_fill}]
+      journal: [{name: a, content: "1"}]
+      reports: [{complete: {output: "[0.99]"}}]
 
 - name: idempotency-key
   title: A step's key has the task id, the generation of its entry or of the lease, and its name's hash

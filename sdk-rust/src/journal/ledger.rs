@@ -15,7 +15,7 @@ const SIBLING_BYTES_MAX: usize = 8 * 1024;
 #[derive(Default)]
 pub(crate) struct Ledger {
     /// Steps, compensations and waits that have begun.
-    calls: u32,
+    pub(crate) calls: u32,
     pub(crate) records: u32,
     pub(crate) record_bytes: u64,
     receipts: u32,

@@ -8,6 +8,9 @@ use crate::journal::error::JournalError;
 use crate::payload::{self, Encoded};
 use crate::steps::delivery::Held;
 
+/// The last chance for a handler that checks its journal's fill only at its top.
+const NEARLY_FULL: f64 = 0.98;
+
 impl Attempt {
     /// Ends the attempt and continues the task with this payload, an empty journal and a fresh
     /// budget: `return attempt.restart(next).await`. The task keeps its id, key and unread signals;
@@ -35,20 +38,20 @@ impl Attempt {
     /// How full the journal is, from 0 to 1, by rows or by bytes; 0 on servers before 0.4.
     ///
     /// It is 0 during a replay, since a restart there would drop the outcomes that are yet to be
-    /// replayed. Any other decision that depends on it belongs in a step.
+    /// replayed; only a fill of 0.98 or more shows before the first step or wait. Any other decision
+    /// that depends on it belongs in a step.
     #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "a fraction need not be exact")]
     pub fn journal_fill(&self) -> f64 {
-        if self.run.is_replaying() {
-            return 0.0;
-        }
+        let is_replaying = self.run.is_replaying();
         let (limits, lease) = (self.host.limits(), &self.run.message);
         let share =
             |used: u64, limit: u64| if limit == 0 { 0.0 } else { used as f64 / limit as f64 };
         let ledger = self.run.journal().ledger();
         let rows =
             share(u64::from(lease.journal) + u64::from(ledger.records), limits.journal_rows.into());
-        rows.max(share(lease.journal_bytes + ledger.record_bytes, limits.journal_bytes)).min(1.0)
+        let fill = rows.max(share(lease.journal_bytes + ledger.record_bytes, limits.journal_bytes));
+        if is_replaying && (ledger.calls > 0 || fill < NEARLY_FULL) { 0.0 } else { fill.min(1.0) }
     }
 
     fn begin_restart(&self, payload: crate::errors::Result<Encoded>) -> JournalError {

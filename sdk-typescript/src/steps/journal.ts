@@ -43,6 +43,7 @@ interface OpenedWait {
 }
 
 const NAME = /^[^\p{Cc}\p{Cs}]{1,256}$/u;
+const NEARLY_FULL = 0.98; // The last chance for a handler that checks its fill only at its top.
 const NO_WAITS: Suspension = { type: "suspended", waits: [], first: "", size: 0 };
 const SIBLING_BYTES_MAX = 8 * 1024; // A server keeps no more.
 const WITHHELD_WARNING_MS = 30_000;
@@ -103,16 +104,14 @@ export class Journal implements DeliveryListener {
 
   /** See `Attempt.journalFill`. */
   get fill(): number {
-    if (this.run.isReplaying) {
-      return 0; // A restart here would drop the outcomes that are yet to be replayed.
-    }
     const { journal, journalBytes } = this.run.message;
     const { maxJournalBytes, maxJournalRows } = this.host.limits;
     const bytes = Number(journalBytes) + this.#recordedBytes;
-    return Math.min(
-      1,
-      Math.max((journal + this.#records) / maxJournalRows, bytes / maxJournalBytes),
-    );
+    const fill = Math.max((journal + this.#records) / maxJournalRows, bytes / maxJournalBytes);
+    if (this.run.isReplaying && (this.#used.size > 0 || fill < NEARLY_FULL)) {
+      return 0; // A restart here would drop the outcomes that are yet to be replayed.
+    }
+    return Math.min(1, fill);
   }
 
   onValue(position: number): void {

@@ -37,6 +37,7 @@ from ._siblings import Siblings
 
 JOURNALS_SINCE = 5
 WORKFLOWS_SINCE = 6  # Step retries, `first`, compensation and restarts.
+_NEARLY_FULL = 0.98  # The last chance for a handler that checks its fill only at its top.
 NAME_MAX = 256
 NAME_RULE = f"a name has 1 to {NAME_MAX} characters and no control characters"
 _NAME = re.compile(rf"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{{1,{NAME_MAX}}}")
@@ -413,11 +414,12 @@ class Journal:
 
     def fill(self, message: workers_pb2.Lease) -> float:
         """The used fraction of the nearer limit (WP-87)."""
-        if self.is_replaying:
-            return 0.0  # A restart here would drop the outcomes that are yet to be replayed.
         limits = self.host.journal_limits
         rows = (message.journal + self._sent) / limits.rows
-        return min(1.0, max(rows, (message.journal_bytes + self._sent_bytes) / limits.size))
+        fill = min(1.0, max(rows, (message.journal_bytes + self._sent_bytes) / limits.size))
+        if self.is_replaying and (self.calls or fill < _NEARLY_FULL):
+            return 0.0  # A restart here would drop the outcomes that are yet to be replayed.
+        return fill
 
     # --- the attempt's end ----------------------------------------------------------------------
 
