@@ -656,3 +656,16 @@ def test_a_value_of_a_declared_resource_selects_no_longer_one(offline: Offline) 
     asyncio.run(save())
     printed = offline.run("cancel", "--resource", "host:a")
     assert ("wanted" in printed, "longer" in printed) == (True, False)
+
+
+def test_a_cancelled_task_keeps_its_children(offline: Offline) -> None:
+    """By id or by key, and whether or not they are cancelled with it."""
+    world = World(checks=False)
+    world.jump_wall(time.time_ns() - world.wall)
+    parent = world.add(spec("bad", key="k"))
+    by_key = world.add(spec("bad", dependencies=after("k")))
+    by_id = world.add(spec("good", dependencies=after(parent)))
+    offline.save(world)
+    offline.run("cancel", "--kind", "bad")
+    offline.reopen(world)
+    assert world.ledger.changes[parent].children == (by_key, by_id)

@@ -51,6 +51,7 @@ from cronoq_server.engine.steps.compensation import end_message
 from cronoq_server.engine.steps.journal import kind_of, size_of
 from cronoq_server.engine.trees.branches import is_by_owner
 from cronoq_server.rescue.backlog import Backlog
+from cronoq_server.rescue.children import LiveChildren
 from cronoq_server.rescue.trees import UnquietTrees, stored_position
 from cronoq_server.stores.base import ChangeStore, FinishedQuery
 
@@ -88,6 +89,7 @@ class Cancelling:
         self._schedules: dict[str, StoredSchedule] = {}
         self._holds: dict[int, int] = {}  # positions, by task
         self._trees = UnquietTrees()
+        self._children = LiveChildren()
         self._awaited: set[TaskRef] = set()
         self._ended_starters: set[int] = set()
         self._revived: set[int] = set()  # live, though their branches record an end
@@ -114,6 +116,7 @@ class Cancelling:
             self._schedules |= {each.spec.name: each for each in chunk.schedules}
             self._holds |= {hold.task_id: hold.position for hold in chunk.holds}
             self._trees.note(chunk)
+            self._children.note(chunk.live)
             for row in chunk.declarations:
                 if isinstance(row, DeclaredPool):
                     self._retries.setdefault(row.settings.name, row.settings.retry)
@@ -202,7 +205,12 @@ class Cancelling:
             journal = replace(journal, ending=None, restarting=False, awaited=(), lingering=False)
             change = replace(change, journal=replace(journal, dormant=False, position=None))
         end = replace(
-            change, status=Status.CANCELLED, at=self._now, retry_at=None, message=CANCELLED
+            change,
+            status=Status.CANCELLED,
+            at=self._now,
+            retry_at=None,
+            message=CANCELLED,
+            children=self._children.of(task),
         )
         if ending is not None:
             message = end_message(ending, SKIPPED)
