@@ -237,3 +237,25 @@ async def test_redrive_says_that_it_has_not_checked_all_that_it_leaves(monkeypat
 
         assert ["to check them all" in each for each in single.warnings] == [True] * is_cut
         assert ["skipped compensations" in each for each in bulk.warnings] == [True] * is_cut
+
+
+@pytest.mark.parametrize("rewind", [None, Rewind("")])
+async def test_going_back_names_a_failed_compensation_below_a_success(rewind):
+    """The subtask in between has handled the failure, and its own registration is not owed."""
+    world = Trees()
+    world.task = world.add(spec())
+    leg = world.starts(world.task)
+    world.registers(leg)
+    undoer = world.starts(leg)
+    world.registers(undoer)
+    world.end(undoer, failure="full")
+    undo = world.compensation()
+    world.end(undo, failure="down")
+    world.end(leg)
+    world.cancel(world.task)
+    event = world.redrive_event(rewind, dry_run=True)
+    loader = HistoryLoader(LedgerReader(world.ledger), 2**20)
+    await loader.add(event.found[world.task], rewind)
+    answer = world.ask(replace(event, histories=loader.histories))
+
+    assert [f"undo (task {undo})" in each for each in answer.warnings] == [True] * bool(rewind)

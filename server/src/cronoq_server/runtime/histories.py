@@ -12,7 +12,7 @@ from cronoq_server.engine.mutations import JournalEntry, StoredTask
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.journal import size_of
 from cronoq_server.engine.steps.repair import failed_compensations, plan_repair
-from cronoq_server.engine.steps.skipped import rows_to_check, unsuccessful
+from cronoq_server.engine.steps.skipped import rows_to_check, subtasks_of, unsuccessful
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.named import first_outputs
 from cronoq_server.stores.base import JournalStore, Store, Unreadable
@@ -47,6 +47,7 @@ class HistoryLoader:
         self._store = store
         self._rows = self._bytes = 0
         self._unsuccessful: list[int] = []
+        self._abandoned: set[int] = set()
 
     @property
     def is_full(self) -> bool:
@@ -60,6 +61,7 @@ class HistoryLoader:
     async def add(self, task: StoredTask, rewind: Rewind | None) -> None:
         """Loads a task's journal, and the subtasks that its redrive reopens, starters first."""
         self._unsuccessful.clear()
+        self._abandoned.clear()
         await self._add_starters(task)
         wanted = await self._add_journal(task, rewind)
         most = self._bytes + self._tree_bytes_max
@@ -84,23 +86,31 @@ class HistoryLoader:
         await self._add_left_behind(task.task_id)
 
     async def _add_left_behind(self, root: int) -> None:
-        """Loads the unsuccessful subtasks that are not reopened, for a warning, while they fit."""
+        """Loads the subtasks that are forgotten or stay failed, for a warning, while they fit."""
         histories = self.histories
         rows_max, bytes_max = self._rows + ROWS_AT_ONCE, self._bytes + BYTES_AT_ONCE
         wanted = [each for each in self._unsuccessful if each not in histories.subtasks]
-        while wanted:
+        succeeded = sorted(self._abandoned.difference(self._unsuccessful))
+        while wanted or succeeded:
+            if not wanted:  # these come last, since few of them hide a failure
+                wanted, succeeded = succeeded[:SUBTASKS_AT_ONCE], succeeded[SUBTASKS_AT_ONCE:]
             some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
             for task in await self._store.load_tasks(some):
                 if self._rows >= rows_max or self._bytes >= bytes_max:
                     histories.unchecked.add(root)
                     return
-                count = rows_to_check(task)
+                is_abandoned = task.task_id in self._abandoned
+                count = rows_to_check(task, any_end=is_abandoned)
                 self._rows += 1 + count
                 if count and (rows := await load_rows(self._store, task.task_id, count)):
                     histories.subtasks[task.task_id], histories.journals[task.task_id] = task, rows
                     self._bytes += task_bytes(task) + sum(map(size_of, rows))
                     entries = fold(rows)
                     wanted += unsuccessful(entries)
+                    if is_abandoned:
+                        below = set(subtasks_of(entries))
+                        self._abandoned |= below
+                        succeeded += sorted(below.difference(unsuccessful(entries)))
                     await self._add_repaired(failed_compensations(entries))
 
     async def _add_starters(self, task: StoredTask) -> None:
@@ -129,6 +139,7 @@ class HistoryLoader:
         if isinstance(repair, Refusal):
             return []
         self._unsuccessful += unsuccessful((*repair.kept, *repair.forgotten))
+        self._abandoned |= set(subtasks_of(repair.forgotten)).intersection(repair.abandoned)
         await self._add_repaired(failed_compensations(repair.forgotten))
         return [wait.subtask for wait in repair.reopened if wait.subtask]
 

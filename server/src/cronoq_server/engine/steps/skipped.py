@@ -15,31 +15,37 @@ from cronoq_server.engine.steps.registrations import listed
 from cronoq_server.engine.steps.repair import failed_compensations
 
 
+def subtasks_of(entries: Iterable[JournalEntry]) -> list[int]:
+    """The subtasks of these entries, however they ended."""
+    return [entry.subtask for entry in entries if entry.kind == EntryKind.SUBTASK and entry.subtask]
+
+
 def unsuccessful(entries: Iterable[JournalEntry]) -> list[int]:
     """The subtasks of these entries that had not succeeded when their waits ended."""
-    waits = (entry for entry in entries if entry.kind == EntryKind.SUBTASK)
-    return [wait.subtask for wait in waits if wait.subtask and wait.state != EntryState.DONE]
+    return subtasks_of(entry for entry in entries if entry.state != EntryState.DONE)
 
 
-def rows_to_check(task: StoredTask) -> int:
-    """How many journal rows a task has, if it has ended without success."""
+def rows_to_check(task: StoredTask, *, any_end: bool) -> int:
+    """How many journal rows a task has, if it has ended: without success, unless `any_end`."""
     end = task.change
-    if end is None or end.status < FIRST_TERMINAL or end.status == Status.SUCCEEDED:
+    if end is None or end.status < FIRST_TERMINAL:
+        return 0
+    if end.status == Status.SUCCEEDED and not any_end:
         return 0
     return end.journal.rows if end.journal else 0
 
 
 def _walk(
-    subtasks: Iterable[int], histories: Histories
+    subtasks: Iterable[int], histories: Histories, *, any_end: bool = False
 ) -> Iterator[tuple[int, Sequence[JournalEntry]]]:
-    """These subtasks and their unsuccessful ones, each with its entries."""
+    """These subtasks and their unsuccessful ones, or all with `any_end`, each with its entries."""
     queue = list(subtasks)
     for task_id in queue:
         stored = histories.subtasks.get(task_id)
-        rows = histories.journals.get(task_id, ()) if stored and rows_to_check(stored) else ()
-        entries = fold(rows)
+        count = rows_to_check(stored, any_end=any_end) if stored else 0
+        entries = fold(histories.journals.get(task_id, ()) if count else ())
         yield task_id, entries
-        queue += unsuccessful(entries)
+        queue += subtasks_of(entries) if any_end else unsuccessful(entries)
 
 
 def hold_warning(subtasks: Iterable[int], histories: Histories, holds: Container[int]) -> str:
@@ -52,7 +58,8 @@ def hold_warning(subtasks: Iterable[int], histories: Histories, holds: Container
 
 def unrepaired_warning(forgotten: Iterable[int], histories: Histories) -> str:
     """Names the compensations of these subtasks, and of theirs, that are still failed."""
-    entries = [e for _, own in _walk(forgotten, histories) for e in own if not _is_skipped(e)]
+    tree = _walk(forgotten, histories, any_end=True)
+    entries = [e for _, own in tree for e in own if not _is_skipped(e)]
     failed = set(failed_compensations(entries)) - histories.repaired
     owed = [f"{e.name} (task {e.subtask})" for e in entries if e.subtask in failed]
     if not owed:
