@@ -396,3 +396,17 @@ async def test_attempts_show_the_deadline_and_trace_of_their_spec() -> None:
     assert fixed == due
     assert declared is not None
     assert declared > began + timedelta(minutes=59)
+
+
+async def test_a_failure_message_is_cleaned_and_cut_as_by_a_worker():
+    """Also that of a subtask, whose journal entry cannot hold a lone surrogate."""
+
+    async def fail(_: Attempt) -> None:
+        raise Permanent("\0\ud83d" + "x" * 40_000)
+
+    async def start(task: Attempt) -> None:
+        await task.subtask(TaskSpec("part"))
+
+    for run in await run_task(fail), await run_task(start, subtasks={"part": fail}):
+        assert "\ufffd\ufffdx" in run.message
+        assert len(run.message.encode()) <= 32 * 1024

@@ -34,6 +34,7 @@ from cronoq.transport._reported import (
     Outcome,
     Restarted,
     Suspension,
+    clean_message,
 )
 from cronoq.worker._handlers import AnyHandler, Handler
 
@@ -191,6 +192,7 @@ class _Driver:
     def _end(
         self, status: TaskStatus, message: str = "", failure: FailureInfo | None = None
     ) -> None:
+        message = clean_message(message)
         self._result.status, self._result.message, self._result.failure = status, message, failure
 
     async def _follow(self, outcome: Outcome) -> None:
