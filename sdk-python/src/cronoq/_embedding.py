@@ -4,6 +4,7 @@ Another package imports these names: keep them working.
 """
 
 from ._proto import task_pb2, workers_pb2
+from ._zones import zone_name
 from .options import check_prefetch, seconds
 from .steps._journal import Journal, JournalLimits
 from .steps._lease import Stop
@@ -56,4 +57,5 @@ __all__ = [
     "unix_ns",
     "workers_pb2",
     "write_change",
+    "zone_name",
 ]

@@ -346,7 +346,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
         name: Unique within a shard.
         cron: Five fields, or six with leading seconds, or an alias such as `@hourly`.
         template: The task of each occurrence; without dependencies and fixed times.
-        tz: IANA time zone.
+        tz: IANA time zone; a `ZoneInfo` works too.
         overlap: What happens if the previous occurrence has not ended; None is `SKIP`.
         gap: Local times that do not exist; None is `RUN_AFTER`.
         fold: Local times that come twice; None is `FIRST`.

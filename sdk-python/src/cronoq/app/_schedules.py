@@ -20,6 +20,7 @@ import msgspec
 
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2
+from cronoq._zones import zone_name
 from cronoq.client import Client
 from cronoq.errors import PermissionDeniedError, ScheduleUnknownError, UnsupportedError
 from cronoq.operations import ScheduleInfo
@@ -50,7 +51,7 @@ class Cron(DeclaredArguments):
 
     Attributes:
         cron: Five fields, or six with leading seconds, or an alias such as `@hourly`.
-        tz: IANA time zone of `cron`, or of an interval of whole days.
+        tz: IANA time zone of `cron`, or of an interval of whole days; a `ZoneInfo` works too.
         args: Positional arguments of each call.
         kwargs: Keyword arguments of each call.
         name: Unique within a shard; the task function's kind when empty.
@@ -85,6 +86,7 @@ class Cron(DeclaredArguments):
             raise ValueError("schedule: give either a cron expression or `every`")
         if self.every is not None and not seconds(self.every) >= 1:
             raise ValueError(f"schedule: the interval must be at least a second, got {self.every}")
+        object.__setattr__(self, "tz", zone_name(self.tz))
         self._note_arguments(self.args, self.kwargs)
 
     def spec(self, template: TaskSpec, *, name: str = "") -> ScheduleSpec:

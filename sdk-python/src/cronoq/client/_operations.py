@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from cronoq._proto import admin_pb2, attention_pb2, needs, task_pb2, tasks_pb2
+from cronoq._zones import zone_name
 from cronoq.errors import (
     ClosedError,
     InvalidFieldError,
@@ -196,7 +197,7 @@ class Operations:
 
     def _schedule_request(self, spec: ScheduleSpec) -> admin_pb2.RecurringRequest:
         request = admin_pb2.RecurringRequest(
-            name=spec.name, cron=spec.cron, tz=spec.tz, paused=spec.paused
+            name=spec.name, cron=spec.cron, tz=zone_name(spec.tz), paused=spec.paused
         )
         fill_spec(request.template, spec.template, self._caller.options.codec)
         _admin.fill_timing(request, spec)
