@@ -9,6 +9,7 @@ from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -421,3 +422,24 @@ def test_settings_that_need_a_server_are_refused(table: str) -> None:
     """They would have no effect."""
     with pytest.raises(ConfigError, match=f"{table}: .* only by cronoq-server"):
         Scheduler(pools=[Pool("default")], settings={table: {}})
+
+
+async def test_a_schedule_takes_a_zone_object() -> None:
+    """Full hours in India are half hours in UTC."""
+    clock, minutes = ManualClock(), list[int]()
+
+    async def note() -> None:
+        minutes.append(clock.now().wall // (60 * 10**9) % 60)
+
+    async with Scheduler(pools=[Pool("default", note)], clock=clock) as scheduler:
+        await scheduler.put_schedule("s", "@hourly", zone=ZoneInfo("Asia/Kolkata"))
+        await clock.advance(hours=1)
+    assert minutes == [30]
+
+
+async def test_watch_refuses_the_filter_of_a_listing() -> None:
+    """The error names the type to use."""
+    wanted: Any = TaskFilter()
+    async with Scheduler(pools=[Pool("default", str.upper)]) as scheduler:
+        with pytest.raises(SchedulerError, match="WatchFilter"):
+            await anext(scheduler.watch(wanted))

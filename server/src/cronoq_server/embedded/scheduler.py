@@ -14,7 +14,7 @@ import os
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, Unpack, cast
@@ -63,6 +63,7 @@ from cronoq_server.embedded.values import (
     overlap_of,
     reference_of,
     with_status,
+    zone_of,
 )
 from cronoq_server.engine import (
     SECOND,
@@ -626,6 +627,11 @@ class Scheduler:
             SchedulerError: A named task is unknown, the reader was too slow, or leadership was
                 lost.
         """
+        given: object = wanted
+        if isinstance(given, TaskFilter | cronoq.TaskFilter):
+            raise InvalidArgument(
+                "filter: watch takes a cronoq_server.runtime.WatchFilter, not a TaskFilter"
+            )
         with refusals():
             async with contextlib.aclosing(self._calls.watch(wanted)) as events:
                 async for event in events:
@@ -640,7 +646,7 @@ class Scheduler:
         cron: str,
         payload: object = None,
         *,
-        zone: str = "UTC",
+        zone: str | tzinfo = "UTC",
         overlap: str | cronoq.Overlap = "skip",
         **options: Unpack[TaskOptions],
     ) -> None:
@@ -650,14 +656,14 @@ class Scheduler:
             name: Its name.
             cron: When it is due.
             payload: What the function gets at each occurrence.
-            zone: The IANA zone in which `cron` is read.
+            zone: The IANA zone in which `cron` is read, as a name or a `ZoneInfo`.
             overlap: `skip`, `allow`, `queue` or `queue_on_success`.
             options: Options for its tasks.
 
         Raises:
             SchedulerError: The expression or something else was refused.
         """
-        request = admin_pb2.RecurringRequest(name=name, cron=cron, tz=zone)
+        request = admin_pb2.RecurringRequest(name=name, cron=cron, tz=zone_of(zone))
         request.overlap = overlap_of(overlap)  # type: ignore[assignment]
         request.template.CopyFrom(message_of(payload, options, self._codec))
         put = needing(self._calls, "put_schedule", needs.of_recurring_request(request))

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 import cronoq
-from cronoq._embedding import as_dict, fill_spec, one_or_many, unix_ns
+from cronoq._embedding import as_dict, fill_spec, one_or_many, unix_ns, zone_name
 from cronoq.operations import HeldSequence
 from cronoq.spec import _SharedOptions
 from cronoq_server._proto import task_pb2
@@ -137,6 +137,14 @@ def overlap_of(overlap: str | cronoq.Overlap) -> int:
     except (KeyError, ValueError):
         known = ", ".join(member.name.lower() for member in cronoq.Overlap)
         raise InvalidArgument(f"overlap: must be one of {known}, not {overlap!r}") from None
+
+
+def zone_of(zone: str | tzinfo) -> str:
+    """The IANA name of a schedule's zone."""
+    try:
+        return zone_name(zone, "zone")
+    except cronoq.CronoqError as error:
+        raise InvalidArgument(str(error)) from None
 
 
 def held_sequence_of(view: HoldView) -> HeldSequence:
