@@ -220,3 +220,10 @@ def test_frozen_worker_gets_nothing_until_it_speaks():
     assert world.status(task) == Status.READY
     world.beat(session, world.lease(session).lease)
     assert world.lease_of(task).attempt == 2
+
+
+def test_a_recovered_attempt_keeps_a_duration_hint_of_zero():
+    """It decides the task's urgency and cost if the attempt is given back."""
+    world, _, lease, _ = contended(duration_hint=0)
+    world.crash()
+    assert world.engine._state.tasks.live[lease.task_id].expected == 0

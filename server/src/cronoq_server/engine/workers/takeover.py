@@ -59,7 +59,8 @@ def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged)
     task.lease = attempt.lease
     task.session = session.number
     task.since = now.mono - max(0, now.wall - task.created_at)
-    task.expected = spec.duration_hint or pool.settings.default_duration
+    hint = spec.duration_hint
+    task.expected = pool.settings.default_duration if hint is None else hint
     state.placement.restore_running(task)
     pool.leases.renew(attempt, unit.lease_now)
 
