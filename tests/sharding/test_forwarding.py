@@ -149,6 +149,7 @@ async def test_a_key_in_two_shards_is_refused(cluster: Cluster) -> None:
         ):
             code, reason, _ = await refused(call)
             assert (code, reason) == (grpc.StatusCode.FAILED_PRECONDITION, "KEY_AMBIGUOUS")
+            assert "pool" not in await call.details()
 
 
 async def test_cancelling_by_key_finds_the_task_in_any_shard(cluster: Cluster) -> None:

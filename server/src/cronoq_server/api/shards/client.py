@@ -185,7 +185,8 @@ class ShardClient:
         found, missing = await self.gather(self.fan_out(OnName(changes)), method, request)
         if len(found) > 1:
             names = ", ".join(shard.name for shard, _ in found)
-            text = f"{what} names something in several shards ({names}): give the id or the pool"
+            remedy = "the task's id" if method is self._get_task else "the pool"
+            text = f"{what} names something in several shards ({names}): give {remedy}"
             raise Refused(Refusal(ErrorReason.KEY_AMBIGUOUS, text, (("shards", names),)))
         if missing and (changes or not found):
             raise Refused(_unavailable(missing))
