@@ -558,3 +558,12 @@ async def test_local_time_follows_the_packaged_zone_data(terminal: Terminal, tmp
     finally:
         zoneinfo.reset_tzpath()
         zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])
+
+
+async def test_next_occurrences_warn_of_a_pause(terminal: Terminal) -> None:
+    """The times are still printed."""
+    await terminal.type("schedules", "put", "s", "@daily", "report")
+    for verb in ("pause", "resume"):
+        await terminal.type("schedules", verb, "s")
+        assert len((await terminal.type("schedules", "next", "s")).split()) == 10
+        assert (terminal.code, "paused" in terminal.errors) == (0, verb == "pause")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -240,7 +240,15 @@ def next_occurrences(
 ) -> None:
     """Show when a schedule is due next."""
     here = session(context)
-    found = here.run(lambda client: client.preview_schedule(name, pool=pool, count=count))
+
+    async def work(client: Client) -> Sequence[datetime]:
+        times = await client.preview_schedule(name, pool=pool, count=count)
+        with suppress(CronoqError):  # The times are the answer.
+            if (await client.schedule(name, pool=pool)).schedule.paused:
+                here.output.warn("the schedule is paused; these times apply once it is resumed")
+        return times
+
+    found = here.run(work)
     if here.output.as_json:
         here.output.value(list(found))
     else:
