@@ -299,3 +299,18 @@ func TestDecode_WarnsOfALoneSurrogateInATargetWithACycle(t *testing.T) {
 		t.Error("no warning")
 	}
 }
+
+// The walk ends at a cycle, but not at a longer slice of an array that it has seen.
+func TestDecode_KeepsALongIntegerInATargetWithACycle(t *testing.T) {
+	type node struct {
+		Parent    *node
+		Index     map[string]any
+		Head, IDs []any
+	}
+	into := &node{Index: map[string]any{}, IDs: make([]any, 2)}
+	into.Parent, into.Index["all"], into.Head = into, into.Index, into.IDs[:1]
+	err := JSONCodec{}.Decode([]byte(`{"IDs":[1,9007199254740993]}`), jsonType, into)
+	if err != nil || into.IDs[1] != int64(9007199254740993) {
+		t.Error(into.IDs, err)
+	}
+}

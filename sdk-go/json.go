@@ -99,7 +99,7 @@ func unmarshalJSON(payload []byte, into any) error {
 	if err := decoder.Decode(into); err != nil {
 		return err
 	}
-	return resolveNumbers(reflect.ValueOf(into))
+	return references{}.resolveNumbers(reflect.ValueOf(into))
 }
 
 var errLoneSurrogate = errors.New("a string has a lone surrogate, such as half an emoji, which Go reads as U+FFFD")
@@ -138,6 +138,7 @@ type references map[reference]bool
 type reference struct {
 	of      reflect.Type
 	address uintptr
+	length  int // Of a slice.
 }
 
 // repeats records a pointer, map or slice, and reports whether it was known.
@@ -145,7 +146,10 @@ func (seen references) repeats(value reflect.Value) bool {
 	if kind := value.Kind(); kind != reflect.Pointer && kind != reflect.Map && kind != reflect.Slice {
 		return false
 	}
-	key := reference{value.Type(), value.Pointer()}
+	key := reference{of: value.Type(), address: value.Pointer()}
+	if value.Kind() == reflect.Slice {
+		key.length = value.Len()
+	}
 	isKnown := seen[key]
 	seen[key] = true
 	return isKnown
@@ -206,9 +210,9 @@ func hasLongInteger(payload []byte) bool {
 }
 
 // resolveNumbers replaces each json.Number that the decoder has put into an interface.
-func resolveNumbers(value reflect.Value) error {
+func (seen references) resolveNumbers(value reflect.Value) error {
 	switch {
-	case !value.IsValid() || implements[json.Unmarshaler](value.Type()):
+	case !value.IsValid() || implements[json.Unmarshaler](value.Type()) || seen.repeats(value):
 		return nil
 	case value.Kind() == reflect.Interface && value.CanSet():
 		if text, isNumber := value.Interface().(json.Number); isNumber {
@@ -220,13 +224,13 @@ func resolveNumbers(value reflect.Value) error {
 		settable := reflect.New(value.Type().Elem()).Elem()
 		for key, item := range value.Seq2() {
 			settable.Set(item)
-			if err := resolveNumbers(settable); err != nil {
+			if err := seen.resolveNumbers(settable); err != nil {
 				return err
 			}
 			value.SetMapIndex(key, settable)
 		}
 	}
-	return eachPart(value, resolveNumbers)
+	return eachPart(value, seen.resolveNumbers)
 }
 
 // exactNumber returns a float64, as encoding/json does, except for integers beyond 2^53.
