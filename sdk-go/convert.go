@@ -122,8 +122,7 @@ func signalType(given, written string) string {
 
 // areOtherFormats reports whether one content type is JSON and the other MessagePack.
 func areOtherFormats(one, other string) bool {
-	one, _, _ = strings.Cut(one, ";")
-	other, _, _ = strings.Cut(other, ";")
+	one, other = mediaOf(one), mediaOf(other)
 	return (one == jsonType && other == msgpackType) || (one == msgpackType && other == jsonType)
 }
 

@@ -278,8 +278,7 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 	if len(payload) == 0 && contentType == "" {
 		return decodeNothing(into)
 	}
-	media, _, _ := strings.Cut(or(contentType, ownType), ";")
-	media = strings.Map(lowerASCII, strings.Trim(media, " \t"))
+	media := mediaOf(or(contentType, ownType))
 	if strings.HasPrefix(media, "text/") {
 		return decodeText(payload, contentType, into)
 	}
@@ -370,6 +369,12 @@ func decodeUntyped(payload []byte, media string, plain any) error {
 		return unmarshalJSON(payload, plain)
 	}
 	return decode(payload, media, plain, media, false)
+}
+
+// mediaOf returns a content type without its parameters, in lower case.
+func mediaOf(contentType string) string {
+	media, _, _ := strings.Cut(contentType, ";")
+	return strings.Map(lowerASCII, strings.Trim(media, " \t"))
 }
 
 // lowerASCII folds ASCII alone, as all SDKs do: to others a Kelvin sign is a k.

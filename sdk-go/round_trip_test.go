@@ -67,3 +67,11 @@ func TestSignalType_NamesTheTransformsOnce(t *testing.T) {
 		}
 	}
 }
+
+// Readers ignore a content type's case and the spaces around it.
+func TestWriteSpec_RecognizesTheOldFormatInAnySpelling(t *testing.T) {
+	spec := TaskSpec{Payload: 7, ContentType: "Application/MsgPack ;a=b"}
+	if sent, err := writeSpec(&spec, JSONCodec{}); err != nil || sent.ContentType != jsonType {
+		t.Error(sent, err)
+	}
+}

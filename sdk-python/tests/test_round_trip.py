@@ -141,3 +141,10 @@ async def test_a_restart_transforms_bytes_with_a_content_type_once(buffer) -> No
 
     await run_task(handler, 1, codec=codec)
     assert seen[1:] == [(7, "application/json;transform=zlib")] * 2
+
+
+def test_the_old_format_is_recognized_in_any_spelling() -> None:
+    """Readers ignore its case and the spaces around it."""
+    sent = task_pb2.TaskSpec()
+    fill_spec(sent, TaskSpec("job", 7, content_type="Application/MsgPack ;a=b"), JsonCodec())
+    assert sent.content_type == "application/json"

@@ -57,3 +57,8 @@ it("a signal with its own type names its transforms once", () => {
     assert.equal(signalType(given, "application/json;transform=mark"), "text/csv;transform=mark");
   }
 });
+
+it("the old format is recognized in any spelling", () => {
+  const spec = { payload: 7, contentType: "Application/MsgPack ;a=b" };
+  assert.equal(writeSpec(spec, new JsonCodec()).contentType, "application/json");
+});

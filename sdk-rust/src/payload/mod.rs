@@ -415,7 +415,7 @@ fn read_json(
     }
 }
 
-fn media_of(content_type: &str) -> String {
+pub(crate) fn media_of(content_type: &str) -> String {
     let media = content_type.split(';').next().unwrap_or_default();
     media.trim_matches([' ', '\t']).to_ascii_lowercase()
 }

@@ -7,7 +7,7 @@ use crate::enums::{
     CatchUp, EdgeCond, Fold, Gap, MissPolicy, Numbered, Overlap, Priority, Supersede, TaskStatus,
 };
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
-use crate::payload::{Codec, Encoded, JSON_TYPE, MSGPACK_TYPE, Payload, TRANSFORM_MARK};
+use crate::payload::{Codec, Encoded, JSON_TYPE, MSGPACK_TYPE, Payload, TRANSFORM_MARK, media_of};
 use crate::proto;
 use crate::schedule::NewSchedule;
 use crate::sequence::SequenceOptions;
@@ -104,10 +104,10 @@ fn read_ref(target: Option<proto::TaskRef>) -> TaskRef {
 
 /// Whether a value has replaced a payload of the other format, whose content type the spec kept.
 fn has_stale_type(spec: &TaskSpec, encoded: &Encoded) -> bool {
-    let formats = [&spec.content_type, &encoded.content_type].map(|name| name.split(';').next());
+    let formats = [media_of(&spec.content_type), media_of(&encoded.content_type)];
     spec.payload.as_bytes().is_none()
-        && formats.contains(&Some(JSON_TYPE))
-        && formats.contains(&Some(MSGPACK_TYPE))
+        && formats.iter().any(|name| name == JSON_TYPE)
+        && formats.iter().any(|name| name == MSGPACK_TYPE)
 }
 
 /// The spec's content type replaces the codec's, but not the transforms that the codec applied.

@@ -131,7 +131,7 @@ fn a_read_spec_keeps_its_jitter() {
 /// As when a spec that was written with another codec is read, and gets a new value.
 #[test]
 fn a_new_value_is_labelled_with_its_own_format() {
-    let content_type = "application/msgpack;form=plain".to_owned();
+    let content_type = "Application/MsgPack ;form=plain".to_owned();
     let spec = TaskSpec { content_type, ..TaskSpec::new("job", 7) };
     assert_eq!(write_spec(&spec, &JsonCodec).unwrap().content_type, "application/json");
 }

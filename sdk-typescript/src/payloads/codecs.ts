@@ -386,7 +386,7 @@ function valueOf(payload: Uint8Array, contentType: string, ownType: string): unk
 }
 
 /** Cuts off spaces and tabs and folds ASCII alone, as all SDKs do: a Kelvin sign is no k. */
-function plainMedia(media: string): string {
+export function plainMedia(media: string): string {
   return media
     .replace(/^[ \t]+|[ \t]+$/g, "")
     .replace(/[A-Z]+/g, (letters) => letters.toLowerCase());

@@ -14,6 +14,7 @@ import {
   JSON_TYPE,
   JsonCodec,
   MSGPACK_TYPE,
+  plainMedia,
 } from "./codecs.js";
 import { copyForValidator } from "./copies.js";
 import { declaredBy } from "./declared.js";
@@ -209,7 +210,7 @@ function isNoStoredPayload(value: unknown): boolean {
 
 /** The type to send for a value that the codec has `written`, if its spec has `given` one too. */
 export function typeOfValue(given: string, written: string): string {
-  const formats = [given, written].map((name) => name.split(";")[0]);
+  const formats = [given, written].map((name) => plainMedia(name.split(";")[0] ?? ""));
   // The other format is that of a payload which this value has replaced.
   const isStale = formats.includes(JSON_TYPE) && formats.includes(MSGPACK_TYPE);
   return isStale ? written : withFloatsOf(given, written);

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from cronoq._codec.payload import JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, Codec
+from cronoq._codec.payload import JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, Codec, plain_type
 from cronoq._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq.errors import CronoqError, InvalidFieldError, PayloadError
 from cronoq.failures import FailureInfo
@@ -187,7 +187,7 @@ def encode_typed_payload(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
 def type_to_send(value: object, given: str, written: str) -> str:
     """Combines the content type that a value was given with the one that its codec has written."""
     if not isinstance(value, (bytes, bytearray, memoryview, msgspec.Raw)):
-        formats = {given.partition(";")[0], written.partition(";")[0]}
+        formats = {plain_type(given), plain_type(written)}
         if formats == {JSON_TYPE, MSGPACK_TYPE}:
             return written  # The given type is that of a payload which this value has replaced.
     _, mark, transforms = written.partition(TRANSFORM_MARK)
