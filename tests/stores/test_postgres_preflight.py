@@ -8,11 +8,13 @@ from contextlib import suppress
 
 import pytest
 
+from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.blocks import BLOCK
 from cronoq_server.stores.postgres import preflight, reads
 from cronoq_server.stores.postgres import session as pg_session
 from cronoq_server.stores.postgres.session import quoted
+from cronoq_server.stores.raise_epoch import raise_store
 from cronoq_server.testing.builders import batch, changed, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered, written
 from tests.stores.pg_place import PostgresPlace
@@ -163,3 +165,24 @@ async def test_every_table_that_a_leader_needs_is_checked(postgres: PostgresPlac
         postgres.settings.schema,
     )
     assert {name for (name,) in tables} == {*preflight._PRIVILEGES, "cronoq_servers"}
+
+
+@pytest.mark.parametrize("table", ["cronoq_trees", "cronoq_tasks_1"])
+async def test_an_unfinished_restore_is_refused(postgres: PostgresPlace, table: str) -> None:
+    """A restore adds primary keys after the rows. Tables of an application need none."""
+    await written(postgres, inserted(1))
+    await postgres.close()
+    await postgres.execute("CREATE TABLE cronoq_tasks_20260301 (id bigint)")
+    leader, standby = (postgres.open_with(lock_poll=0) for _ in range(2))
+    term = await lead_soon(leader)
+    assert await acquire(standby) is None
+    await postgres.execute(f"ALTER TABLE {table} DROP CONSTRAINT {table}_pkey")
+    await postgres.lapse(leader, term)
+    with pytest.raises(Unusable, match=table):
+        await raise_store(StoreSettings("postgres", postgres=postgres.settings))
+    with pytest.raises(Unusable, match=table):
+        await acquire(postgres.open_with())
+    with pytest.raises(Unavailable, match=table):
+        await acquire(standby)
+    await postgres.execute(f"ALTER TABLE {table} ADD PRIMARY KEY (id)")
+    await lead_soon(standby)

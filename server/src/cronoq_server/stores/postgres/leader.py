@@ -16,14 +16,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import cache
 from typing import TypeVar
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Instant
 from cronoq_server.stores import leader_row
-from cronoq_server.stores.base import Fenced, StoreError
+from cronoq_server.stores.base import Fenced, Misconfigured, StoreError
 from cronoq_server.stores.migrations import INDEXES, MIGRATING, pending
 from cronoq_server.stores.postgres import proxies
 from cronoq_server.stores.postgres.forks import note_migration
@@ -47,6 +49,15 @@ T = TypeVar("T")
 
 _ENDING_TIMEOUT_MS = 2000
 """How long each session of an older epoch is given to end."""
+
+# A partition counts by its parent's name.
+_WITHOUT_PRIMARY_KEY = """
+SELECT min(c.relname::text) FROM pg_class c
+LEFT JOIN pg_inherits h ON h.inhrelid = c.oid
+JOIN pg_class parent ON parent.oid = coalesce(h.inhparent, c.oid)
+WHERE c.relnamespace = to_regnamespace($1) AND c.relkind = 'r' AND parent.relname = ANY($2)
+    AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisunique)
+"""
 
 
 class LockSession:
@@ -199,10 +210,11 @@ async def migrate(connection: Connection, schema: str, instance: Instance) -> No
     """Migrates the tables to the current schema version, one process at a time.
 
     Raises:
-        Unusable: They are newer than this build.
+        Unusable: They are newer than this build, or partly restored.
     """
     async with transaction(connection):
         await connection.execute("SELECT pg_advisory_xact_lock($1)", lock_key(schema, "migrations"))
+        await _check_restored(connection, schema)
         await _make_schema(connection, schema)
         version = await _version(connection)
         steps = pending("postgres", version)
@@ -223,6 +235,22 @@ async def migrate(connection: Connection, schema: str, instance: Instance) -> No
             await note_migration(connection, instance)
     if version and steps:
         log.info("the store has format %d", steps[-1].version, extra=MIGRATING)
+
+
+async def _check_restored(connection: Connection, schema: str) -> None:
+    """Raises `Misconfigured` if rows may be missing: a restore adds primary keys after them."""
+    if table := await connection.fetchval(_WITHOUT_PRIMARY_KEY, quoted(schema), _keyed_tables()):
+        raise Misconfigured(
+            f"{schema}.{table} has no primary key, so a restore is running or has failed: "
+            "let it finish, or restore again into an empty database"
+        )
+
+
+@cache
+def _keyed_tables() -> list[str]:
+    """The tables that have a primary key, or whose partitions do."""
+    scripts = "".join(step.statements for step in pending("postgres", 0))
+    return [name for name in re.findall(r"CREATE TABLE (\w+)", scripts) if name != "cronoq_keys"]
 
 
 async def is_outdated(connection: Connection) -> bool:
@@ -257,8 +285,9 @@ async def beginning_term(connection: Connection, settings: PostgresSettings) -> 
     The lock is held.
 
     Raises:
-        Unusable: The tables are newer than this build, or another shard's.
+        Unusable: The tables are newer than this build, partly restored, or another shard's.
     """
+    await _check_restored(connection, settings.schema)
     await check_compatible(connection, settings.shard)
     await _end_sessions(connection, settings.schema, await read_epoch(connection))
     # Once this commit is replicated, so is everything that the new leader recovers.
