@@ -440,3 +440,17 @@ async def test_a_hard_link_is_warned_of(tmp_path: Path, caplog: pytest.LogCaptur
     async with store_at(tmp_path / "two.db") as store:
         await lead(store)
     assert [vars(record)["action"] for record in caplog.records] == ["store_aliased"]
+
+
+def test_a_file_that_ends_within_a_page_is_refused(tmp_path: Path) -> None:
+    """Unless it has a log, from which SQLite completes a checkpoint that filled the disk."""
+    path = tmp_path / "queue.db"
+    settings = SqliteSettings(str(path))
+    with closing(connect(settings)):
+        os.truncate(path, path.stat().st_size + 1024)
+        connect(settings).close()
+    size = path.stat().st_size - 1024
+    os.truncate(path, size)
+    with pytest.raises(Unusable, match="truncated"):
+        connect(settings)
+    assert path.stat().st_size == size

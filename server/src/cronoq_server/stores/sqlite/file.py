@@ -101,6 +101,7 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
     path = settings.path
     db = _open(settings, "")
     try:
+        _check_length(db, Path(path))
         if _switch_to_wal(db, settings) != "wal":
             raise Unusable(f"{path}: this file system does not support SQLite's WAL journal")
         db.execute(f"PRAGMA synchronous = {'FULL' if settings.full_sync else 'NORMAL'}")
@@ -113,6 +114,18 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
         db.close()
         raise
     return db
+
+
+def _check_length(db: sqlite3.Connection, path: Path) -> None:
+    """SQLite notices missing pages, but fills up a partial last one with zeros."""
+    (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
+    wal, _ = journal_paths(path)
+    with suppress(OSError):
+        size = path.stat().st_size
+        # A checkpoint may be extending the file, or have failed to: then the log has that page.
+        has_log = wal.exists() and wal.stat().st_size > 0
+        if size > page_bytes and size % page_bytes and not has_log and path.stat().st_size == size:
+            raise Unusable(f"{path} is truncated: copy it again, or restore a backup")
 
 
 def _switch_to_wal(db: sqlite3.Connection, settings: SqliteSettings) -> str:
