@@ -17,8 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from cronoq_server.backup import back_up
 from cronoq_server.engine.model import MILLISECOND, SECOND
 from cronoq_server.engine.mutations import TasksPruned
+from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.sqlite import SqliteStore, reads
 from cronoq_server.stores.sqlite import file as sqlite_file
@@ -454,3 +456,5 @@ def test_a_file_that_ends_within_a_page_is_refused(tmp_path: Path) -> None:
     with pytest.raises(Unusable, match="truncated"):
         connect(settings)
     assert path.stat().st_size == size
+    with pytest.raises(Unusable, match="truncated"):
+        back_up(StoreSettings("sqlite", sqlite=settings), tmp_path / "backup.db")

@@ -17,7 +17,7 @@ from cronoq_server.feeds.sqlite import directory_of, volume_files
 from cronoq_server.figures.sqlite import file_of
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Unavailable, Unusable
-from cronoq_server.stores.sqlite.file import journal_paths, schema_version
+from cronoq_server.stores.sqlite.file import check_length, journal_paths, schema_version
 from cronoq_server.stores.sqlite.forks import mark_as_backup
 from cronoq_server.stores.sqlite.offline import open_existing
 
@@ -76,6 +76,8 @@ def _publish(staged: Path, target: Path) -> None:
 
 
 def _copy_store(source: Path, target: Path) -> None:
+    with closing(open_existing(source)) as db:
+        check_length(db, source)
     _copy_file(source, target)
     with closing(open_existing(target)) as db:
         schema_version(db)

@@ -101,7 +101,7 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
     path = settings.path
     db = _open(settings, "")
     try:
-        _check_length(db, Path(path))
+        check_length(db, Path(path))
         if _switch_to_wal(db, settings) != "wal":
             raise Unusable(f"{path}: this file system does not support SQLite's WAL journal")
         db.execute(f"PRAGMA synchronous = {'FULL' if settings.full_sync else 'NORMAL'}")
@@ -116,8 +116,8 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
     return db
 
 
-def _check_length(db: sqlite3.Connection, path: Path) -> None:
-    """SQLite notices missing pages, but fills up a partial last one with zeros."""
+def check_length(db: sqlite3.Connection, path: Path) -> None:
+    """Raises `Unusable` if the last page is partial: SQLite would fill it up with zeros."""
     (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
     wal, _ = journal_paths(path)
     with suppress(OSError):
