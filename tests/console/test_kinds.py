@@ -152,3 +152,19 @@ async def test_a_long_integer_of_an_enum_keeps_its_digits(visit, has_raw_json):
         task = await page.get_by_role("status").get_by_role("link").inner_text()
         assert json.loads((await client.detail(int(task))).spec.payload) == {"shard": odd}
     assert not tab.complaints
+
+
+async def test_a_tenant_is_not_told_that_no_task_is_ready(visit):
+    """The server withholds that count from it, and sends zero."""
+    token = "t" * 16
+    tab = await visit(f"[[auth.tokens]]\ntoken = '{token}'\nrole = 'client'\ntenant = 'acme'\n")
+    page = tab.page
+    await tab.go("kind?pool=default&name=label", "cronoq")
+    await page.get_by_label("Token").fill(token)
+    await page.get_by_role("button", name="Log in").click()
+    await page.get_by_role("button", name="Submit").click()
+    await page.get_by_text("Submitted task").wait_for()
+    ready = page.locator("dt:text-is('Ready') + dd")
+    assert await ready.inner_text() == "Show"
+    await ready.get_by_role("link").click()
+    await expect(page.locator("td[data-label=Task] b")).to_have_text(["label"])

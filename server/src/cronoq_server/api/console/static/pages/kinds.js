@@ -15,7 +15,12 @@ const pathOf = ({ pool, name }) => `/v1/kinds/${encodeURIComponent(pool)}/${enco
 
 const Badges = ({ kind }) => html`${kind.paused && html` <span class="badge warn">paused</span>`}${!kind.declared && html` <span class="badge">not declared</span>`}`;
 
-const Ready = ({ kind }) => html`<${Counted} value=${kind.waiting} what=${`ready of ${kind.name}`} filter=${{ pool: kind.pool, kind: kind.name, status: "ready" }}/>`;
+function Ready({ kind }) {
+  const filter = { pool: kind.pool, kind: kind.name, status: "ready" };
+  // A tenant always gets zero, since the count would include other tenants' tasks.
+  if (useWho().tenant) return html`<${Link} href=${to.tasks(filter)} label=${`Show ready tasks of ${kind.name}`}>Show<//>`;
+  return html`<${Counted} value=${kind.waiting} what=${`ready of ${kind.name}`} filter=${filter}/>`;
+}
 
 function Pause({ kind, changed }) {
   if (useWho().role !== "admin") return null;
