@@ -5,6 +5,7 @@ import re
 
 from playwright.async_api import Route, expect
 
+from cronoq import Attempt, Client, ScheduleSpec, TaskSpec, Worker
 from tests.api.orders import shop_of
 
 
@@ -176,3 +177,47 @@ async def test_the_refusal_of_a_signal_outlasts_its_form(visit):
         await request.continue_()
         await expect(send).to_have_count(0)
         await expect(page.get_by_role("alert").filter(has_text="signed")).to_be_in_viewport()
+
+
+async def test_the_failure_of_a_signal_outlasts_the_success_of_another(visit):
+    """Only a signal of the same name clears it."""
+    tab = await visit()
+    page, address = tab.page, str(tab.edge.server.address)
+    worker = Worker(endpoint=address)
+
+    @worker.handler("menu")
+    async def menu(_: None, task: Attempt) -> None:
+        await task.all(task.receive("diet"), task.receive("price"))
+
+    async with worker, Client(address) as client:
+        await tab.open_task((await client.submit("menu")).id)
+        diet, price = (page.get_by_role("button", name=name) for name in ("diet", "price"))
+        failure = page.get_by_role("alert").filter(has_text="diet")
+        await page.route("**/signals", lambda route: route.abort(), times=1)
+        await diet.click()
+        await expect(failure).to_be_visible()
+        await price.click()
+        await expect(price).to_have_count(0)
+        assert await failure.is_visible()
+        await diet.click()
+        await expect(failure).to_have_count(0)
+
+
+async def test_an_interrupted_backfill_says_what_it_created(visit):
+    """The refusal of its second call says that nothing was executed."""
+    tab = await visit("[limits]\nbackfill_max = 2\n")
+    page = tab.page
+    held: asyncio.Queue[Route] = asyncio.Queue()
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.put_schedule(ScheduleSpec(name="sync", cron="@daily", template=TaskSpec("a")))
+    await tab.go("schedules?open=sync", "Schedule sync")
+    await page.get_by_label("Backfill from").fill("2023-04-01T00:00")
+    await page.get_by_label("to (in UTC)").fill("2023-04-04T00:00")
+    await page.get_by_role("button", name="Count…").click()
+    await page.get_by_text("3 would be created").wait_for()
+    await page.route("**/backfill", held.put)
+    await page.get_by_role("button", name="Create them").click()
+    await (await held.get()).continue_()
+    error = {"reason": "stopping", "message": "nothing was executed"}
+    await (await held.get()).fulfill(status=503, json={"error": error})
+    assert "2 created" in await page.locator("form .note.bad").inner_text()

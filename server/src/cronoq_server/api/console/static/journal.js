@@ -37,11 +37,9 @@ function stateOf(entry, task) {
 // `redrive(from)` opens the preview of a redrive.
 export function Journal({ task, entries, omitted = 0, changed, redrive }) {
   const [most, setMost] = useState(PAGE);
-  // Kept here, since a form is gone once its wait has ended.
-  const [signalError, setSignalError] = useState(null);
-  const sent = (error) => { setSignalError(error); changed(); };
-  const errorBox = useRef(null);
-  useEffect(() => { errorBox.current?.scrollIntoView({ block: "nearest" }); }, [signalError]);
+  // By signal name. Kept here, since a form is gone once its wait has ended.
+  const [signalErrors, setSignalErrors] = useState(new Map());
+  const sent = (name, error) => { setSignalErrors((old) => new Map(old).set(name, error)); changed(); };
   const first = Math.max(0, entries.length - most);
   const endMs = task.finished_unix_ns ? millis(task.finished_unix_ns) : Date.now();
   const rows = entries.slice(first).map((entry, index) => ({ entry, number: first + index, ...spanOf(entry, endMs) }))
@@ -63,8 +61,14 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} span=${span} axis=${axis}
         receiver=${receivers.get(entry.signal)}
         redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
-    ${signalError && html`<div ref=${errorBox}><${Trouble} error=${signalError}/></div>`}
+    ${[...signalErrors].map(([name, error]) => error && html`<${SignalError} key=${name} error=${error}/>`)}
   </section>`;
+}
+
+function SignalError({ error }) {
+  const box = useRef(null);
+  useEffect(() => { box.current?.scrollIntoView({ block: "nearest" }); }, [error]);
+  return html`<div ref=${box}><${Trouble} error=${error}/></div>`;
 }
 
 // The round ends keep an entry without a length visible.
@@ -124,10 +128,10 @@ function SignalForm({ id, name, sent }) {
       const json = `{"name":${JSON.stringify(name)},"id":"${signalId}"${text && `,"payload":${text}`}}`;
       tried.add(text);
       const { duplicate } = await call(`/v1/tasks/${id}/signals`, { method: "POST", json });
-      sent(duplicate && tried.size > 1 && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try had arrived. The journal shows which.`));
+      sent(name, duplicate && tried.size > 1 && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try had arrived. The journal shows which.`));
     } catch (problem) {
       if (problem instanceof SyntaxError) setError(new Error(`The payload is not JSON: ${problem.message}`));
-      else sent(new Error(`Sending signal ${name} failed: ${problem.message}`));
+      else sent(name, new Error(`Sending signal ${name} failed: ${problem.message}`));
     }
   }
   // The next wait's form can appear under the pointer between the halves of a double click.

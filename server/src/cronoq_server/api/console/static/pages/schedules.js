@@ -172,7 +172,10 @@ function Backfill({ path, named, zone }) {
     let created = 0;
     let from = body.from_unix_ns;
     do {
-      const step = await call(`${path}/backfill${named}`, { method: "POST", body: { ...body, from_unix_ns: from, dry_run: dry } });
+      const step = await call(`${path}/backfill${named}`, { method: "POST", body: { ...body, from_unix_ns: from, dry_run: dry } }).catch((error) => {
+        if (dry || !created) throw error;
+        throw new Error(`${count(created)} created; count again for the rest. The next call failed: ${error.message}`);
+      });
       created += step.created;
       step.warnings?.forEach((text) => warnings.add(text));
       from = step.next_unix_ns;
