@@ -212,3 +212,20 @@ async def test_lost_workers_name_a_leader_that_records_none(
     monkeypatch.setattr(Client, "servers", mixed)
     assert await terminal.ask("workers", "--lost") == []
     assert "too old to list lost workers: port-1\n" in terminal.errors
+
+
+async def test_an_interrupted_backfill_says_what_it_created(serve, capsys, monkeypatch) -> None:
+    """Its schedule is removed between two calls."""
+    backfill = Client.backfill_schedule
+
+    async def then_remove(client, name, *args, **options):
+        done = await backfill(client, name, *args, **options)
+        await client.remove_schedule(name)
+        return done
+
+    monkeypatch.setattr(Client, "backfill_schedule", then_remove)
+    terminal = Terminal(await serve("[limits]\nbackfill_max = 2"), capsys)
+    await terminal.type("schedules", "put", "s", "0 0 29 2 *", "pay", "--overlap", "allow")
+    await terminal.type("schedules", "backfill", "s", "2010-01-01", "2021-01-01")
+    assert terminal.code
+    assert "2 created" in terminal.errors

@@ -277,7 +277,14 @@ def backfill(
         last = instant(end, "end", zone, here.output.warn)
         created = 0
         while True:
-            done = await client.backfill_schedule(name, at, last, pool=pool, dry_run=dry_run)
+            try:
+                done = await client.backfill_schedule(name, at, last, pool=pool, dry_run=dry_run)
+            except BaseException:
+                if created and not dry_run:
+                    here.output.warn(
+                        f"{created} created by earlier calls; continue from {at.isoformat()}"
+                    )
+                raise
             created += done.created
             if done.next_at is None:
                 return created
