@@ -214,6 +214,34 @@ def test_full_mailbox_refuses_all_but_the_awaited_signal():
     assert world.status(world.task) == Status.RUNNING
 
 
+def test_unread_signals_take_no_room_from_the_handler():
+    """EN-168: a backlog must neither fail its task, nor look like something a restart frees."""
+    world = Journals(max_journal_bytes=10).start(protocol=6)
+    assert [world.signal(payload) for payload in (b"12", b"12345678")] == [Done(True)] * 2
+    assert world.signal(b"1").reason == ErrorReason.MAILBOX_FULL
+
+    def fill():
+        lease = world.lease_of(world.task)
+        return lease.journal_rows, lease.journal_bytes
+
+    world.record("a", b"123")
+    world.suspend(receive())
+    assert fill() == (4, 5)
+
+    world.give_up()
+    world.fail_over()
+    world.redrive()
+    assert fill() == (5, 5)
+
+    world.suspend(events.WaitSpec("second", "other"))
+    assert world.signal(b"1234", name="other") == Done(True)
+    assert fill() == (8, 9)
+
+    world.report(world.worker, events.Restarted(world.held, b"1", ""))
+    world.read_journals()
+    assert fill() == (1, 1)
+
+
 def test_one_slot_and_a_full_pool_serve_a_starter_and_ten_subtasks():
     """EN-166."""
     world = Journals(PoolSettings("default", max_pending=1)).start(priority=2, tenant="acme")

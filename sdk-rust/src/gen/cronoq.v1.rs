@@ -4537,13 +4537,14 @@ pub struct Lease {
     /// their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
     #[prost(uint64, repeated, tag="16")]
     pub parents: ::prost::alloc::vec::Vec<u64>,
-    /// Rows in the task's journal (version 5). Above 0: fetch it before the handler starts.
+    /// Rows in the task's journal, without unread signals (version 5). Above 0: fetch it before the handler
+    /// starts.
     #[prost(uint32, tag="17")]
     pub journal: u32,
     /// The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal.
     #[prost(message, repeated, tag="18")]
     pub entries: ::prost::alloc::vec::Vec<JournalEntry>,
-    /// Bytes in the task's journal, as counted against max_journal_bytes (version 6).
+    /// Bytes in those rows, as counted against max_journal_bytes (version 6).
     #[prost(uint64, tag="19")]
     pub journal_bytes: u64,
     /// How often the task was restarted or redriven from an entry (version 6). It is part of the

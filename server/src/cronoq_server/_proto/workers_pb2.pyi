@@ -1013,9 +1013,11 @@ class Lease(_message.Message):
     says.
     """
     journal: _builtins.int
-    """Rows in the task's journal (version 5). Above 0: fetch it before the handler starts."""
+    """Rows in the task's journal, without unread signals (version 5). Above 0: fetch it before the handler
+    starts.
+    """
     journal_bytes: _builtins.int
-    """Bytes in the task's journal, as counted against max_journal_bytes (version 6)."""
+    """Bytes in those rows, as counted against max_journal_bytes (version 6)."""
     generation: _builtins.int
     """How often the task was restarted or redriven from an entry (version 6). It is part of the
     idempotency key of each step without an entry.

@@ -215,6 +215,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
         has_id_keys: Whether the keys of its steps have its id in spite of a `step_key_prefix`.
         earlier_end: How it ended before its last redrive, if it had live children then.
         joined: The position at which a reopened subtask joined its sequence; it orders equal ones.
+        unread_sizes: The bytes of each of `unread`; empty if 0.5 wrote it.
     """
 
     rows: int
@@ -248,6 +249,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
     has_id_keys: bool = False
     earlier_end: Ending | None = None
     joined: int = 0
+    unread_sizes: tuple[int, ...] = ()
 
 
 class StatusChanged(msgspec.Struct, frozen=True, gc=False):

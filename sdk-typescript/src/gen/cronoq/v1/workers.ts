@@ -504,11 +504,14 @@ export interface Lease {
    * their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
    */
   parents: bigint[];
-  /** Rows in the task's journal (version 5). Above 0: fetch it before the handler starts. */
+  /**
+   * Rows in the task's journal, without unread signals (version 5). Above 0: fetch it before the handler
+   * starts.
+   */
   journal: number;
   /** The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal. */
   entries: JournalEntry[];
-  /** Bytes in the task's journal, as counted against max_journal_bytes (version 6). */
+  /** Bytes in those rows, as counted against max_journal_bytes (version 6). */
   journalBytes: bigint;
   /**
    * How often the task was restarted or redriven from an entry (version 6). It is part of the

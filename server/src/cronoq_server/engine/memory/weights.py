@@ -31,7 +31,7 @@ _MEMBER: Final = 300
 _DEADLINE: Final = 280
 _KEY_PREFIX: Final = 70
 _BYTES: Final = 40
-_SIGNAL: Final = 170
+_SIGNAL: Final = 190
 _SIGNAL_ID: Final = 50
 _ROW: Final = 700
 

@@ -84,6 +84,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     not_before: int | None = None
     earlier_end: Ending | None = None
     joined: int = 0
+    unread_sizes: tuple[int, ...] = ()
 
     @classmethod
     def restored(cls, stored: JournalState) -> Journal:
@@ -113,6 +114,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
             not_before=stored.not_before,
             earlier_end=stored.earlier_end,
             joined=stored.joined,
+            unread_sizes=stored.unread_sizes or (0,) * len(stored.unread),
         )
 
     def stored(self, started: bool, deferred: bool = False) -> JournalState:
@@ -146,17 +148,40 @@ class Journal(msgspec.Struct, gc=False, eq=False):
             not_before=self.not_before,
             earlier_end=self.earlier_end,
             joined=self.joined,
+            unread_sizes=self.unread_sizes,
         )
+
+    @property
+    def handler_rows(self) -> int:
+        """Its rows without unread signals, which a handler neither loads nor frees by a restart."""
+        return self.rows - len(self.unread)
+
+    @property
+    def handler_size(self) -> int:
+        """The bytes of those rows."""
+        return self.size - sum(self.unread_sizes)
+
+    def add_unread(self, name: str, digest: bytes, size: int) -> None:
+        """Notes that its last row is a signal which no receive has taken."""
+        self.unread += ((self.rows, name, digest),)
+        self.unread_sizes += (size,)
+
+    def remove_unread(self, row: int) -> None:
+        """Notes that a receive has taken the signal in this row."""
+        index = next(index for index, each in enumerate(self.unread) if each[0] == row)
+        self.unread = self.unread[:index] + self.unread[index + 1 :]
+        self.unread_sizes = self.unread_sizes[:index] + self.unread_sizes[index + 1 :]
 
     def limit_passed(self, settings: EngineSettings, rows: int, size: int) -> str:
         """Which limit so many more rows and bytes would pass; empty if none.
 
-        The rows that open waits and registered compensations will write count already.
+        The rows that open waits and registered compensations will write count already. Unread
+        signals do not, or their senders could fail the task.
         """
         reserved = len(self.waits) + 2 * self.compensations
-        if self.rows + reserved + rows > settings.max_journal_rows:
+        if self.handler_rows + reserved + rows > settings.max_journal_rows:
             return f"the journal would pass max_journal_rows ({settings.max_journal_rows})"
-        if self.size + size > settings.max_journal_bytes:
+        if self.handler_size + size > settings.max_journal_bytes:
             return f"the journal would pass max_journal_bytes ({settings.max_journal_bytes})"
         return ""
 

@@ -51,6 +51,7 @@ def reopen_journal(
         stored.size,
         stored.used,
         unread=stored.unread,
+        unread_sizes=stored.unread_sizes,
         signal_ids=tuple(each for each in stored.signal_ids if each not in repair.resendable),
         generation=generation,
         extended=extended,

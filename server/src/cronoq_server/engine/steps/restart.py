@@ -14,7 +14,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.events import Restarted
 from cronoq_server.engine.model import EntryKind, EntryState
 from cronoq_server.engine.mutations import JournalEntry
-from cronoq_server.engine.steps.journal import UNREADABLE, Journal
+from cronoq_server.engine.steps.journal import UNREADABLE, Journal, size_of
 from cronoq_server.engine.tasks.ending import finish
 
 
@@ -62,10 +62,10 @@ def rewrite(
     unit: UnitOfWork, task: Task, journal: Journal, head: JournalEntry, rows: Sequence[JournalEntry]
 ) -> None:
     """Replaces the rows of a journal with `head` and its unread signals."""
-    unread, journal.unread = journal.unread, ()
+    unread, journal.unread, journal.unread_sizes = journal.unread, (), ()
     journal.rows = journal.size = 0
     journal.warned = journal.overfull = False
     unit.append(task, journal, head)
     for row, name, digest in unread:
         unit.append(task, journal, rows[row - 1])
-        journal.unread += ((journal.rows, name, digest),)
+        journal.add_unread(name, digest, size_of(rows[row - 1]))

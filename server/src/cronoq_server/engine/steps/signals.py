@@ -65,7 +65,10 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
         event.content_type,
         digest=digest,
     )
-    full = journal.limit_passed(settings, 1, size_of(entry))
+    rows, size = 1, size_of(entry)
+    if wait is None:
+        rows, size = rows + len(journal.unread), size + sum(journal.unread_sizes)
+    full = journal.limit_passed(settings, rows, size)
     if wait is None and len(journal.unread) >= settings.max_unread_signals:
         full = f"it would pass max_unread_signals ({settings.max_unread_signals})"
     if full:
@@ -78,7 +81,7 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
     if digest:
         journal.signal_ids = (*journal.signal_ids, digest)[-SIGNAL_IDS_MAX:]
     if wait is None:
-        journal.unread += ((journal.rows, event.name, digest),)
+        journal.add_unread(event.name, digest, size_of(entry))
     else:
         take_signal(unit, task, wait, journal.rows)
     return Done(True)

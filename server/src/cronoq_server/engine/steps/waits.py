@@ -53,7 +53,7 @@ def open_wait(
     if wait.subtask:
         unit.state.steps.link(task, wait)
     elif wait.signal and (signal_row := _oldest_unread(journal, wait.signal)):
-        journal.unread = tuple(each for each in journal.unread if each[0] != signal_row)
+        journal.remove_unread(signal_row)
         take_signal(unit, task, wait, signal_row)
 
 
@@ -140,7 +140,7 @@ def subtask_ended(
     elif output is not None:
         row = replace(row, content=output.output, content_type=output.content_type)
     _close(unit, starter, row)
-    journal.overfull = journal.size > unit.state.settings.max_journal_bytes
+    journal.overfull = journal.handler_size > unit.state.settings.max_journal_bytes
 
 
 FAILURES_NAMED_MAX = 20

@@ -157,8 +157,9 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
         if key_prefix and is_first:
             choose_keys(state, task, session)
         if journals and (journal := journals.get(task.id)):
-            journal_rows = journal.rows if journal.has_handler_rows else 0
-            journal_bytes, generation, tried = journal.size, journal.generation, journal.tried
+            journal_rows = journal.handler_rows if journal.has_handler_rows else 0
+            journal_bytes = journal.handler_size
+            generation, tried = journal.generation, journal.tried
             if journal.has_id_keys:
                 key_prefix = ""
             if journal.woke:
