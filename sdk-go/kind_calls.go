@@ -37,6 +37,8 @@ type KindInfo struct {
 	Workers uint64
 	// Waiting counts its tasks that are ready and have not started.
 	Waiting uint64
+	// WaitingHidden reports that Waiting is 0 only because the credential is bound to a tenant.
+	WaitingHidden bool
 	// Paused is true while its tasks do not start.
 	Paused bool
 	// Warning is set if it is neither declared nor served. It names a similar kind, or another pool.
@@ -205,6 +207,7 @@ func readKind(kind *pb.KindInfo) KindInfo {
 		Declared: record != nil, Description: record.GetDescription(),
 		DeclaredBy: kind.GetDeclaredBy(), SDK: kind.GetSdk(), DeclaredAt: instantPtr(kind.DeclaredUnixNs),
 		Workers: kind.GetWorkers(), Waiting: kind.GetWaiting(), Paused: kind.GetPaused(), Warning: kind.GetWarning(),
+		WaitingHidden: kind.GetWaitingHidden(),
 	}
 	if options := record.GetOptions(); options != nil {
 		info.Options = declarableOptions(readSpec(options))

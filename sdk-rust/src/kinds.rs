@@ -105,6 +105,8 @@ pub struct KindInfo {
     pub workers: u64,
     /// Its tasks that are ready and have not started.
     pub waiting: u64,
+    /// Whether that is 0 only because the credential is bound to a tenant.
+    pub waiting_hidden: bool,
     /// Whether it is paused.
     pub paused: bool,
     /// Set if it is neither declared nor served; names a similar kind, or another pool.
@@ -129,6 +131,7 @@ pub(crate) fn read_kind(message: proto::KindInfo) -> KindInfo {
         declared_at: maybe_instant(message.declared_unix_ns),
         workers: message.workers,
         waiting: message.waiting,
+        waiting_hidden: message.waiting_hidden,
         paused: message.paused,
         warning: message.warning,
     }

@@ -27,6 +27,8 @@ export interface KindInfo {
   readonly workers: number;
   /** Its tasks that are ready and have not started. */
   readonly waiting: number;
+  /** Whether that is 0 only because the credential is bound to a tenant. */
+  readonly waitingHidden: boolean;
   readonly paused: boolean;
   /**
    * Set if it is neither declared nor served; names a similar kind, or another pool. Also set if it

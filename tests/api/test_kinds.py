@@ -253,10 +253,12 @@ async def test_limited_credentials_learn_nothing_of_other_pools_or_tenants():
         await web.post("/v1/tasks", json={"kind": "greet"})
         assert len((await web.get("/v1/kinds")).json()["kinds"]) == 2
         assert (await web.get(KIND)).json()["warning"].endswith("pool mail has it")
+        assert not (await web.get(KIND)).json()["waiting_hidden"]
         web.headers["authorization"] = f"Bearer {limited}"
         assert (await web.get("/v1/kinds")).json()["kinds"] == []
         kind = (await web.get(KIND)).json()
         assert (kind["waiting"], "mail" in kind["warning"]) == (0, False)
+        assert kind["waiting_hidden"]
 
 
 @pytest.mark.parametrize(

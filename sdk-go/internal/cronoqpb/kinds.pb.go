@@ -324,7 +324,9 @@ type KindInfo struct {
 	// Set if nobody has declared it and no connected worker takes it. Human-readable; names the nearest
 	// spelling, or the pools that have the kind. Also set if it has options, but its connected workers
 	// declare it without any. Empty: neither is so.
-	Warning       string `protobuf:"bytes,10,opt,name=warning,proto3" json:"warning,omitempty"`
+	Warning string `protobuf:"bytes,10,opt,name=warning,proto3" json:"warning,omitempty"`
+	// Whether `waiting` is 0 only because the caller is bound to a tenant, and must not count others' tasks.
+	WaitingHidden bool `protobuf:"varint,11,opt,name=waiting_hidden,json=waitingHidden,proto3" json:"waiting_hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -427,6 +429,13 @@ func (x *KindInfo) GetWarning() string {
 		return x.Warning
 	}
 	return ""
+}
+
+func (x *KindInfo) GetWaitingHidden() bool {
+	if x != nil {
+		return x.WaitingHidden
+	}
+	return false
 }
 
 // Requests one page of the kinds that are declared, paused, named by a connected worker, or have
@@ -1125,7 +1134,7 @@ const file_cronoq_v1_kinds_proto_rawDesc = "" +
 	"declaredBy\x12\x10\n" +
 	"\x03sdk\x18\x04 \x01(\tR\x03sdk\"0\n" +
 	"\x14DeclareKindsResponse\x12\x18\n" +
-	"\achanged\x18\x01 \x03(\tR\achanged\"\xcd\x02\n" +
+	"\achanged\x18\x01 \x03(\tR\achanged\"\xf4\x02\n" +
 	"\bKindInfo\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12<\n" +
@@ -1138,7 +1147,8 @@ const file_cronoq_v1_kinds_proto_rawDesc = "" +
 	"\awaiting\x18\b \x01(\x04R\awaiting\x12\x16\n" +
 	"\x06paused\x18\t \x01(\bR\x06paused\x12\x18\n" +
 	"\awarning\x18\n" +
-	" \x01(\tR\awarningB\x13\n" +
+	" \x01(\tR\awarning\x12%\n" +
+	"\x0ewaiting_hidden\x18\v \x01(\bR\rwaitingHiddenB\x13\n" +
 	"\x11_declared_unix_ns\"\x80\x01\n" +
 	"\x10ListKindsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\tR\x05after\x12\x14\n" +

@@ -76,6 +76,7 @@ class KindInfo(msgspec.Struct, frozen=True, kw_only=True):
         declared_at: When the declaration last changed.
         workers: Connected workers that take it.
         waiting: Its tasks that are ready and have not started.
+        waiting_hidden: Whether that is 0 only because the credential is bound to a tenant.
         paused: Whether it is paused.
         warning: Set if it is neither declared nor served; names a similar kind, or another pool.
             Also set if it has options, but its workers declare it without any.
@@ -93,6 +94,7 @@ class KindInfo(msgspec.Struct, frozen=True, kw_only=True):
     declared_at: datetime | None
     workers: int
     waiting: int
+    waiting_hidden: bool
     paused: bool
     warning: str
 

@@ -1450,6 +1450,9 @@ pub struct KindInfo {
     /// declare it without any. Empty: neither is so.
     #[prost(string, tag="10")]
     pub warning: ::prost::alloc::string::String,
+    /// Whether `waiting` is 0 only because the caller is bound to a tenant, and must not count others' tasks.
+    #[prost(bool, tag="11")]
+    pub waiting_hidden: bool,
 }
 /// Requests one page of the kinds that are declared, paused, named by a connected worker, or have
 /// ready tasks.

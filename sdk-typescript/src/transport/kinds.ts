@@ -62,6 +62,7 @@ export function readKind({ declaration, ...kind }: wire.KindInfo): KindInfo {
     declaredAt: maybeInstant(kind.declaredUnixNs),
     workers: Number(kind.workers),
     waiting: Number(kind.waiting),
+    waitingHidden: kind.waitingHidden,
     paused: kind.paused,
     warning: kind.warning,
   });

@@ -61,7 +61,7 @@ def list_kinds(context: typer.Context, pool: OnlyPool = "", text: Text = "") -> 
     if here.output.as_json:
         here.output.value([_for_programs(one, "payload_schema", "result_schema") for one in found])
     elif found:
-        rows = [(k.pool, k.name, k.workers, k.waiting, k.paused, k.declared) for k in found]
+        rows = [(k.pool, k.name, k.workers, _waiting(k), k.paused, k.declared) for k in found]
         here.output.table(("pool", "name", "workers", "waiting", "paused", "declared"), rows)
     elif not found.unavailable_shards:
         here.output.say("no kinds")
@@ -84,7 +84,7 @@ def show(context: typer.Context, name: Name, pool: ItsPool = "") -> None:
     here.output.fields(
         [
             ("pool", found.pool), ("name", found.name), ("workers", found.workers),
-            ("waiting", found.waiting), ("paused", found.paused),
+            ("waiting", _waiting(found)), ("paused", found.paused),
             ("declared", found.declared_at or False), ("by", found.declared_by),
             ("sdk", found.sdk), ("options", dumped(options) if options else ""),
         ]
@@ -331,6 +331,10 @@ def _options(kind: KindInfo) -> dict[str, Any]:
         if value not in (None, "", {}) and value is not False:
             options[name] = dict(sorted(value.items())) if isinstance(value, Mapping) else value
     return options
+
+
+def _waiting(kind: KindInfo) -> int | str:
+    return "hidden" if kind.waiting_hidden else kind.waiting
 
 
 def _for_programs(kind: KindInfo, *without: str) -> dict[str, Any]:

@@ -68,6 +68,7 @@ def read_kind(message: kinds_pb2.KindInfo) -> KindInfo:
         declared_at=instant_of(message.declared_unix_ns) if is_dated else None,
         workers=message.workers,
         waiting=message.waiting,
+        waiting_hidden=message.waiting_hidden,
         paused=message.paused,
         warning=message.warning,
     )

@@ -191,6 +191,7 @@ class KindInfo(_message.Message):
     WAITING_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    WAITING_HIDDEN_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Its pool."""
     name: _builtins.str
@@ -212,6 +213,8 @@ class KindInfo(_message.Message):
     spelling, or the pools that have the kind. Also set if it has options, but its connected workers
     declare it without any. Empty: neither is so.
     """
+    waiting_hidden: _builtins.bool
+    """Whether `waiting` is 0 only because the caller is bound to a tenant, and must not count others' tasks."""
     @_builtins.property
     def declaration(self) -> Global___KindDeclaration:
         """Its record; a part that it lacks is absent. Absent: nobody has declared it."""
@@ -229,10 +232,11 @@ class KindInfo(_message.Message):
         waiting: _builtins.int = ...,
         paused: _builtins.bool = ...,
         warning: _builtins.str = ...,
+        waiting_hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_declared_unix_ns", b"_declared_unix_ns", "declaration", b"declaration", "declared_unix_ns", b"declared_unix_ns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared_unix_ns", b"_declared_unix_ns", "declaration", b"declaration", "declared_by", b"declared_by", "declared_unix_ns", b"declared_unix_ns", "name", b"name", "paused", b"paused", "pool", b"pool", "sdk", b"sdk", "waiting", b"waiting", "warning", b"warning", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared_unix_ns", b"_declared_unix_ns", "declaration", b"declaration", "declared_by", b"declared_by", "declared_unix_ns", b"declared_unix_ns", "name", b"name", "paused", b"paused", "pool", b"pool", "sdk", b"sdk", "waiting", b"waiting", "waiting_hidden", b"waiting_hidden", "warning", b"warning", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__declared_unix_ns: _TypeAlias = _typing.Literal["declared_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__declared_unix_ns: _TypeAlias = _typing.Literal["_declared_unix_ns", b"_declared_unix_ns"]  # noqa: Y015

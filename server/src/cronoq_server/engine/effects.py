@@ -516,7 +516,7 @@ class KindView(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         record: None if nobody has declared it.
         workers: Connected workers that take it.
-        waiting: Its ready tasks.
+        waiting: Its ready tasks; None if the caller may not count them.
         nearest: If it has neither a record nor workers, a similar name that has.
         has_leftover_options: It has options, but its connected workers declare it without any.
     """
@@ -525,7 +525,7 @@ class KindView(msgspec.Struct, frozen=True, gc=False):
     name: str
     record: StoredKind | None
     workers: int
-    waiting: int
+    waiting: int | None
     paused: bool
     nearest: str | None = None
     has_leftover_options: bool = False

@@ -110,6 +110,8 @@ export interface KindInfo {
    * declare it without any. Empty: neither is so.
    */
   warning: string;
+  /** Whether `waiting` is 0 only because the caller is bound to a tenant, and must not count others' tasks. */
+  waitingHidden: boolean;
 }
 
 /**
@@ -604,6 +606,7 @@ function createBaseKindInfo(): KindInfo {
     waiting: 0n,
     paused: false,
     warning: "",
+    waitingHidden: false,
   };
 }
 
@@ -647,6 +650,9 @@ export const KindInfo: MessageFns<KindInfo> = {
     }
     if (message.warning !== "") {
       writer.uint32(82).string(message.warning);
+    }
+    if (message.waitingHidden !== false) {
+      writer.uint32(88).bool(message.waitingHidden);
     }
     return writer;
   },
@@ -744,6 +750,14 @@ export const KindInfo: MessageFns<KindInfo> = {
             message.warning = reader.string();
             continue;
           }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.waitingHidden = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -775,6 +789,7 @@ export const KindInfo: MessageFns<KindInfo> = {
     message.waiting = (object.waiting !== undefined && object.waiting !== null) ? BigInt(object.waiting) : 0n;
     message.paused = object.paused ?? false;
     message.warning = object.warning ?? "";
+    message.waitingHidden = object.waitingHidden ?? false;
     return message;
   },
 };

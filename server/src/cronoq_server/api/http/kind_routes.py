@@ -73,6 +73,7 @@ class Kind(Answer, kw_only=True):
     declared: Annotated[bool, Meta(description="Whether it has a record.")]
     workers: Annotated[Counted, Meta(description="Connected workers that take it.")]
     waiting: Annotated[Counted, Meta(description="Its ready tasks.")]
+    waiting_hidden: Annotated[bool, Meta(description="Whether `waiting` is withheld, and so 0.")]
     paused: bool
     description: str | None = None
     options: KindOptions | None = None
@@ -175,6 +176,7 @@ _KIND: Final = {
     "declared": True,
     "workers": 2,
     "waiting": 0,
+    "waiting_hidden": False,
     "paused": False,
     **_DECLARATION,
     "declared_unix_ns": NOW,
@@ -207,6 +209,7 @@ def _kind(info: kinds_pb2.KindInfo) -> Kind:
         declared=is_declared,
         workers=info.workers,
         waiting=info.waiting,
+        waiting_hidden=info.waiting_hidden,
         paused=info.paused,
         description=record.description or None,
         options=_options(record.options) if record.HasField("options") else None,

@@ -159,7 +159,8 @@ def kind_info(view: KindView, *, schemas: bool) -> kinds_pb2.KindInfo:
         pool=view.pool,
         name=view.name,
         workers=view.workers,
-        waiting=view.waiting,
+        waiting=view.waiting or 0,
+        waiting_hidden=view.waiting is None,
         paused=view.paused,
     )
     if (record := view.record) is None:

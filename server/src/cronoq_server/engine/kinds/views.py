@@ -31,6 +31,7 @@ class _Usage:
             self.workers.update(dict.fromkeys(kinds, count) or dict.fromkeys(known, 0))
             self.workers_for_any += 0 if kinds else count
         self.waiting: Counter[str] = Counter()
+        self.with_tasks = with_tasks
         if with_tasks and pool in state.capacity.pools:
             for demand in state.placement.demands(pool):
                 if demand.waiting:
@@ -76,7 +77,7 @@ def _view(state: State, pool: str, name: str, usage: _Usage) -> KindView:
         name=name,
         record=record,
         workers=workers,
-        waiting=usage.waiting[name],
+        waiting=usage.waiting[name] if usage.with_tasks else None,
         paused=(pool, name) in state.capacity.paused_kinds,
         nearest=_spellings(state, pool).nearest(name) if is_unknown else None,
         has_leftover_options=_has_leftover_options(state, pool, name),

@@ -17,8 +17,7 @@ const Badges = ({ kind }) => html`${kind.paused && html` <span class="badge warn
 
 function Ready({ kind }) {
   const filter = { pool: kind.pool, kind: kind.name, status: "ready" };
-  // A tenant always gets zero, since the count would include other tenants' tasks.
-  if (useWho().tenant) return html`<${Link} href=${to.tasks(filter)} label=${`Show ready tasks of ${kind.name}`}>Show<//>`;
+  if (kind.waiting_hidden) return html`<${Link} href=${to.tasks(filter)} label=${`Show ready tasks of ${kind.name}`}>Show<//>`;
   return html`<${Counted} value=${kind.waiting} what=${`ready of ${kind.name}`} filter=${filter}/>`;
 }
 
