@@ -313,6 +313,17 @@ def test_step_past_a_limit_is_aborted_before_its_receipt(limit):
     assert len(world.entries()) == 5
 
 
+@pytest.mark.parametrize("limit", ["max_journal_rows", "max_journal_bytes"])
+def test_unread_signals_do_not_use_up_the_warning_of_a_full_journal(limit):
+    """EN-168: it is logged only once, so it has to come when the task is about to fail."""
+    world = Journals(**{limit: 5}).start()
+    assert [world.signal(payload) for payload in (b"1234", b"", b"", b"")] == [Done(True)] * 4
+    reported = [world.record(name, b"x").effects for name in "abcd"]
+
+    warning = effects.JournalNearlyFull(world.task, 4, 4)
+    assert [warning in each for each in reported] == [0, 0, 0, 1]
+
+
 def test_result_past_the_limit_fails_the_starter_and_cancels_the_other_subtasks():
     """EN-168."""
     world = Journals(max_journal_bytes=2).start()

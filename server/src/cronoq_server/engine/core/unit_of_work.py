@@ -35,6 +35,7 @@ from cronoq_server.engine.model import (
     FIRST_TERMINAL,
     PENDING,
     Duration,
+    EntryKind,
     ErrorReason,
     FailureInfo,
     Now,
@@ -300,9 +301,13 @@ class UnitOfWork:
         self.others.append(JournalAppended(task.id, journal.rows, entry))
         self.state.steps.cache.append(task.id, journal.rows, entry)
         self.changed[task.id] = task
+        if entry.kind == EntryKind.SIGNAL:
+            return  # it counts once a receive has taken it, which writes another row
         if not journal.warned and journal.is_nearly_full(self.state.settings):
             journal.warned = True
-            self.effects.append(JournalNearlyFull(task.id, journal.rows, journal.size))
+            self.effects.append(
+                JournalNearlyFull(task.id, journal.handler_rows, journal.handler_size)
+            )
 
     def read_journal(self, task: Task, journal: Journal) -> None:
         """Asks for a journal's rows, which come back once this step is durable."""

@@ -188,8 +188,8 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     def is_nearly_full(self, settings: EngineSettings) -> bool:
         """Whether rows or bytes have reached `WARN_PERCENT` of their limit."""
         return (
-            100 * self.rows >= WARN_PERCENT * settings.max_journal_rows
-            or 100 * self.size >= WARN_PERCENT * settings.max_journal_bytes
+            100 * self.handler_rows >= WARN_PERCENT * settings.max_journal_rows
+            or 100 * self.handler_size >= WARN_PERCENT * settings.max_journal_bytes
         )
 
 
