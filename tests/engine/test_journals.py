@@ -324,6 +324,25 @@ def test_unread_signals_do_not_use_up_the_warning_of_a_full_journal(limit):
     assert [warning in each for each in reported] == [0, 0, 0, 1]
 
 
+@pytest.mark.parametrize("settings", [{"max_journal_rows": 5}, {"max_journal_bytes": 5}])
+@pytest.mark.parametrize(
+    ("other", "status"),
+    [
+        (events.WaitSpec("second", "go"), Status.FAILED),
+        (events.WaitSpec("second", "go", limit_in=DAY), Status.BLOCKED),
+        (sleep(), Status.SCHEDULED),
+    ],
+)
+def test_a_receive_that_no_signal_could_end_fails_the_task(settings, other, status):
+    """EN-168: an unread signal may take a journal past its limit only if the task still wakes."""
+    world = Journals(**settings).start()
+    world.signal(b"123")
+    world.record("a", b"123")
+    world.suspend(receive(), other)
+
+    assert world.status(world.task) == status
+
+
 def test_result_past_the_limit_fails_the_starter_and_cancels_the_other_subtasks():
     """EN-168."""
     world = Journals(max_journal_bytes=2).start()

@@ -10,6 +10,8 @@ Rules a change must keep:
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
+
 from msgspec.structs import replace
 
 from cronoq_server.engine.core.lifecycle import Cause
@@ -129,7 +131,28 @@ def _waits_problem(state: State, task: Task, report: Suspended) -> str:
             why := subtask_problem(state, task, wait.subtask, len(waits))
         ):
             return f"subtask {wait.name!r}: {why}"
-    return no_room(state.settings, state.steps.journals.get(task.id), 2 * len(waits), 0)
+    journal = state.steps.journals.get(task.id)
+    taken = _signals_to_fit(journal, waits) if journal and not report.first else []
+    return no_room(state.settings, journal, 2 * len(waits) + len(taken), sum(taken))
+
+
+def _signals_to_fit(journal: Journal, waits: tuple[WaitSpec, ...]) -> list[int]:
+    """The sizes of the unread signals that an `all` takes, if it cannot end without a further one.
+
+    A journal past its limit would refuse that one for ever. Other tasks wake, and can restart.
+    """
+    if not journal.unread:
+        return []
+    unread: defaultdict[str, deque[int]] = defaultdict(deque)
+    for (_, name, _), size in zip(journal.unread, journal.unread_sizes, strict=False):
+        unread[name].append(size)
+    taken, needs_signal = [], False
+    for wait in waits:
+        if sizes := unread.get(wait.signal):
+            taken.append(sizes.popleft())
+        elif wait.signal and wait.limit_in is None and wait.limit_at is None:
+            needs_signal = True
+    return taken if needs_signal else []
 
 
 def suspend(unit: UnitOfWork, task: Task, journal: Journal) -> None:
