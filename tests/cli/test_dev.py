@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import py_compile
 import signal
 import socket
 import subprocess
@@ -70,13 +71,18 @@ def test_server_and_worker_end_with_the_command(tmp_path: Path, number: int, twi
     assert not accepts(port)
 
 
-def test_a_dead_worker_is_reported_once_and_returns_with_a_change(tmp_path: Path) -> None:
-    """Otherwise tasks would wait, and nothing would say why."""
+@pytest.mark.parametrize("arguments", ["dev --no-server", "worker --reload"])
+def test_a_dead_worker_is_reported_once_and_returns_with_a_change(
+    tmp_path: Path, arguments: str
+) -> None:
+    """Even with a change of the same size in the same second, which Python's cache misses."""
     module = tmp_path / "hello.py"
     module.write_text("import os\nos.kill(os.getpid(), 9)\n")
+    os.utime(module, (1000.25, 1000.25))
+    py_compile.compile(str(module))
     command = [sys.executable, "-m", "cronoq.cli", "--endpoint", f"127.0.0.1:{free_port()}"]
     with subprocess.Popen(
-        [*command, "dev", "hello:app", "--no-server"],
+        [*command, *arguments.split(), "hello:app"],
         cwd=tmp_path,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -86,7 +92,8 @@ def test_a_dead_worker_is_reported_once_and_returns_with_a_change(tmp_path: Path
         try:
             assert "killed by signal 9" in running.stdout.readline()
             changed = tmp_path / "hello.new"
-            changed.write_text("raise SystemExit(3)\n")
+            changed.write_text("raise SystemExit(3)".ljust(module.stat().st_size))
+            os.utime(changed, (1000.75, 1000.75))
             changed.replace(module)
             assert "code has changed" in running.stdout.readline()
             assert "exited with code 3" in running.stdout.readline()
@@ -100,6 +107,25 @@ def test_virtual_environments_are_not_watched(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
     assert set(stamps(tmp_path)) == {tmp_path / "shop.py", tmp_path / "lib/mail.py"}
+
+
+def test_linked_and_generated_packages_are_watched(tmp_path: Path) -> None:
+    """Python imports them like any other; cycles and links to data are not followed."""
+    for name in ("app/shop.py", "app/__generated__/api.py", "lib/mail.py", "data/a/b.py"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    for link in ("app/lib", "app/data", "lib/app"):
+        (tmp_path / link).symlink_to(tmp_path / Path(link).name)
+    watched = ("shop.py", "__generated__/api.py", "lib/mail.py")
+    assert set(stamps(tmp_path / "app")) == {tmp_path / "app" / name for name in watched}
+
+
+def test_the_worker_imports_after_chdir_and_its_signal_is_passed_on(tmp_path: Path) -> None:
+    """Both as with `cronoq worker` in a shell."""
+    (tmp_path / "hello.py").write_text("import os\nos.chdir('..')\nimport late")
+    (tmp_path / "late.py").write_text("import os\nos.kill(os.getpid(), 9)")
+    arguments = ["dev", "hello:app", "--no-server", "--no-reload"]
+    assert subprocess.call([sys.executable, "-m", "cronoq.cli", *arguments], cwd=tmp_path) == 137
 
 
 def test_the_worker_gets_the_credentials_of_the_command(tmp_path: Path) -> None:

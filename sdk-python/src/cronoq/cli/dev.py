@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.util
 import json
 import os
 import shutil
@@ -32,7 +33,7 @@ _FLAGS = {
 RUN = """
 import importlib, json, logging, os, sys
 target, flags = json.loads(os.environ.pop("CRONOQ_DEV_ACCESS"))
-sys.path.insert(0, "")
+sys.path.insert(0, os.getcwd())
 logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
 name, _, attribute = sys.argv[1].partition(":")
 found = getattr(importlib.import_module(name), attribute or "worker")
@@ -51,11 +52,13 @@ def connection_flags(context: typer.Context) -> dict[str, str]:
 def stamps(folder: Path) -> dict[Path, int]:
     """When each Python file below a folder was written last, except in virtual environments."""
     found: dict[Path, int] = {}
-    for root, folders, files in os.walk(folder):
-        if "pyvenv.cfg" in files and Path(root) != folder:
+    for root, folders, files in os.walk(folder, followlinks=True):
+        if Path(root) != folder and not _is_watched(Path(root), files):
             folders.clear()
             continue
-        folders[:] = [name for name in folders if not name.startswith((".", "__"))]
+        folders[:] = [
+            name for name in folders if not name.startswith((".", "__pycache__", "__pypackages__"))
+        ]
         for name in files:
             if name.endswith(".py"):
                 path = Path(root, name)
@@ -64,6 +67,40 @@ def stamps(folder: Path) -> dict[Path, int]:
                 except OSError:  # it is being replaced
                     continue
     return found
+
+
+def _is_watched(folder: Path, files: list[str]) -> bool:
+    """A link is followed only to code, since data may be vast, and never in a cycle."""
+    if "pyvenv.cfg" in files:
+        return False
+    if not os.path.islink(folder):
+        return True
+    return any(name.endswith(".py") for name in files) and not any(
+        os.path.realpath(parent) == os.path.realpath(folder) for parent in folder.parents
+    )
+
+
+def drop_stale_bytecode(seen: dict[Path, int]) -> dict[Path, int]:
+    """Deletes the bytecode of files changed since `seen`, and returns the new stamps.
+
+    Python compares only sizes and whole seconds, so it can miss the second of two quick saves.
+    """
+    now = stamps(Path.cwd())
+    for path, _ in now.items() - seen.items():
+        with contextlib.suppress(OSError):
+            os.unlink(importlib.util.cache_from_source(str(path)))
+    return now
+
+
+def describe_end(code: int) -> str:
+    """The warning about a worker that has ended by itself."""
+    end = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    return f"the worker {end}; save a file to start it again"
+
+
+def _exit_code(code: int) -> int:
+    """A child's return code as a shell reports it."""
+    return 128 - code if code < 0 else code
 
 
 class Children:
@@ -143,18 +180,16 @@ def dev(
                 working = children.start_worker([sys.executable, "-c", RUN, worker], env)
             time.sleep(LOOK_EVERY_S)
             if serving is not None and serving.poll() is not None:
-                raise typer.Exit(serving.returncode or 1)
-            now = stamps(Path.cwd()) if reload else seen
-            if now != seen:
-                seen = now
+                raise typer.Exit(_exit_code(serving.returncode) or 1)
+            if reload and stamps(Path.cwd()) != seen:
                 here.output.say("code has changed: starting the worker again")
                 children.stop(working)
+                seen = drop_stale_bytecode(seen)
                 working = None
             elif working.returncode is None and (code := working.poll()) is not None:
                 if not reload:
-                    raise typer.Exit(code)
-                end = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
-                here.output.warn(f"the worker {end}; save a file to start it again")
+                    raise typer.Exit(_exit_code(code))
+                here.output.warn(describe_end(code))
         here.output.warn("stopping; press Ctrl-C again to kill the worker and the server")
     finally:
         children.stop(working)

@@ -17,7 +17,7 @@ from cronoq.errors import ChildStartError, CronoqError
 from cronoq.worker import RunOptions, StartMethod, WorkerGroup, parse_pools
 
 from .connection import Misconfigured
-from .dev import LOOK_EVERY_S, Children, connection_flags, stamps
+from .dev import LOOK_EVERY_S, Children, connection_flags, describe_end, drop_stale_bytecode, stamps
 from .durations import duration_option
 from .root import FAILED, app, session
 from .sources import load_source
@@ -141,14 +141,17 @@ def _restart_on_changes(context: typer.Context, drain_s: float) -> None:
     """Runs this command in a subprocess, and again after each change of code."""
     children = Children()
     command = [sys.executable, "-m", "cronoq.cli", *sys.argv[1:]]
+    seen = stamps(Path.cwd())
     while True:
-        seen = stamps(Path.cwd())
         process = children.start_worker(command, {_RELOADED: "1"})
         try:
             while stamps(Path.cwd()) == seen:
-                if children.signals or process.poll() == 0:
+                if process.returncode is None and (code := process.poll()):
+                    session(context).output.warn(describe_end(code))
+                if children.signals or process.returncode == 0:
                     return
                 time.sleep(LOOK_EVERY_S)
         finally:
             children.stop(process, drain_s)
+        seen = drop_stale_bytecode(seen)
         session(context).output.say("code has changed: restarting the worker")
