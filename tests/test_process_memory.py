@@ -38,6 +38,29 @@ def test_the_tightest_cgroup_counts(tmp_path: Path, cgroup: str, files: dict[str
     assert available_bytes(tmp_path) == 64 * MIB
 
 
+@pytest.mark.parametrize(
+    ("cgroup", "filesystem", "file"),
+    [
+        ("0::/a", "cgroup2 none rw", "memory.max"),
+        ("4:cpu,memory:/a", "cgroup none rw,cpu,memory", "memory.limit_in_bytes"),
+    ],
+)
+def test_a_cgroup_counts_wherever_it_is_mounted(
+    tmp_path: Path, cgroup: str, filesystem: str, file: str
+) -> None:
+    """Mounts of other groups and of other controllers are passed over."""
+    mounts = [
+        rf"30 20 0:26 / /my\040groups rw shared:4 - {filesystem}",
+        f"31 20 0:26 /b /other rw - {filesystem}",
+        "32 20 0:27 / /pids rw - cgroup none rw,pids",
+    ]
+    contents = {"proc/self/cgroup": cgroup, "proc/self/mountinfo": "\n".join(mounts)}
+    for name, text in (contents | {f"my groups/a/{file}": str(64 * MIB)}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert available_bytes(tmp_path) == 64 * MIB
+
+
 def test_a_resource_limit_counts() -> None:
     """As `ulimit -d` sets it, less what the stacks of threads take of it."""
     program = (

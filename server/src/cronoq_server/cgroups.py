@@ -9,6 +9,7 @@ the limit. Version 1 counts those apart, and does not say which kernel memory is
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
@@ -68,11 +69,12 @@ def limiting(root: Path) -> Iterator[Cgroup]:
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if not controllers:
-            mount, files = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
+            files = ["memory.max", "memory.high"]
         elif "memory" in controllers.split(","):
-            mount, files = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
+            files = ["memory.limit_in_bytes"]
         else:
             continue
+        mount = _mount_point(root, name, is_unified=not controllers)
         group = _below(mount, PurePosixPath(name.lstrip("/")))
         chain = tuple(mount / folder for folder in (group, *group.parents))
         for folder in chain:
@@ -81,6 +83,25 @@ def limiting(root: Path) -> Iterator[Cgroup]:
                 found.append(_table(folder / "memory.stat").get("hierarchical_memory_limit"))
             if limits := [limit for limit in found if limit is not None]:
                 yield Cgroup(folder, min(limits), not controllers, chain)
+
+
+def _mount_point(root: Path, group: str, *, is_unified: bool) -> Path:
+    """The usual place, unless `mountinfo` shows the group's hierarchy only elsewhere."""
+    usual = found = root / ("sys/fs/cgroup" if is_unified else "sys/fs/cgroup/memory")
+    separator = " - cgroup2 " if is_unified else " - cgroup "
+    for line in _read(root / "proc/self/mountinfo").split("\n"):
+        head, _, tail = line.partition(separator)
+        if tail and (is_unified or "memory" in tail.rpartition(" ")[2].split(",")):
+            top, point = (_unescaped(field) for field in head.split(" ")[3:5])
+            if (folder := root / point.lstrip("/")) == usual:
+                return usual
+            if PurePosixPath(group).is_relative_to(top):
+                found = folder
+    return found
+
+
+def _unescaped(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field)
 
 
 def _below(mount: Path, group: PurePosixPath) -> PurePosixPath:
