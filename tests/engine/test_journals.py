@@ -324,7 +324,19 @@ def test_unread_signals_do_not_use_up_the_warning_of_a_full_journal(limit):
     assert [warning in each for each in reported] == [0, 0, 0, 1]
 
 
-@pytest.mark.parametrize("settings", [{"max_journal_rows": 5}, {"max_journal_bytes": 5}])
+@pytest.mark.parametrize("early", [0, 1, 2])
+def test_receives_that_take_the_last_rows_get_their_signals(early):
+    """EN-168: nothing else could wake the task."""
+    world = Journals(max_journal_rows=4).start()
+    answers = [world.signal() for _ in range(early)]
+    world.suspend(receive("a"), receive("b"))
+    answers += [world.signal() for _ in range(2 - early)]
+
+    assert answers == [Done(True)] * 2
+    assert world.lease(world.worker).task_id == world.task
+    assert world.signal().reason == ErrorReason.MAILBOX_FULL
+
+
 @pytest.mark.parametrize(
     ("other", "status"),
     [
@@ -333,9 +345,9 @@ def test_unread_signals_do_not_use_up_the_warning_of_a_full_journal(limit):
         (sleep(), Status.SCHEDULED),
     ],
 )
-def test_a_receive_that_no_signal_could_end_fails_the_task(settings, other, status):
+def test_a_receive_that_no_signal_could_end_fails_the_task(other, status):
     """EN-168: an unread signal may take a journal past its limit only if the task still wakes."""
-    world = Journals(**settings).start()
+    world = Journals(max_journal_bytes=5).start()
     world.signal(b"123")
     world.record("a", b"123")
     world.suspend(receive(), other)

@@ -181,6 +181,10 @@ class Journal(msgspec.Struct, gc=False, eq=False):
         reserved = len(self.waits) + 2 * self.compensations
         if self.handler_rows + reserved + rows > settings.max_journal_rows:
             return f"the journal would pass max_journal_rows ({settings.max_journal_rows})"
+        return self.size_passed(settings, size)
+
+    def size_passed(self, settings: EngineSettings, size: int) -> str:
+        """As `limit_passed`, for bytes alone."""
         if self.handler_size + size > settings.max_journal_bytes:
             return f"the journal would pass max_journal_bytes ({settings.max_journal_bytes})"
         return ""

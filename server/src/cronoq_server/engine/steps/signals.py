@@ -65,12 +65,14 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
         event.content_type,
         digest=digest,
     )
-    rows, size = 1, size_of(entry)
-    if wait is None:
-        rows, size = rows + len(journal.unread), size + sum(journal.unread_sizes)
-    full = journal.limit_passed(settings, rows, size)
-    if wait is None and len(journal.unread) >= settings.max_unread_signals:
+    if wait is not None:
+        # Its row always fits, or no signal could end the receive.
+        full = journal.size_passed(settings, size_of(entry))
+    elif len(journal.unread) >= settings.max_unread_signals:
         full = f"it would pass max_unread_signals ({settings.max_unread_signals})"
+    else:
+        size = size_of(entry) + sum(journal.unread_sizes)
+        full = journal.limit_passed(settings, 1 + len(journal.unread), size)
     if full:
         return Refusal(ErrorReason.MAILBOX_FULL, f"task {task.id} can't take this signal: {full}")
     journal = state.steps.journal(task)

@@ -133,13 +133,13 @@ def _waits_problem(state: State, task: Task, report: Suspended) -> str:
             return f"subtask {wait.name!r}: {why}"
     journal = state.steps.journals.get(task.id)
     taken = _signals_to_fit(journal, waits) if journal and not report.first else []
-    return no_room(state.settings, journal, 2 * len(waits) + len(taken), sum(taken))
+    return no_room(state.settings, journal, 2 * len(waits), sum(taken))
 
 
 def _signals_to_fit(journal: Journal, waits: tuple[WaitSpec, ...]) -> list[int]:
     """The sizes of the unread signals that an `all` takes, if it cannot end without a further one.
 
-    A journal past its limit would refuse that one for ever. Other tasks wake, and can restart.
+    A journal past its size would refuse that one for ever. Other tasks wake, and can restart.
     """
     if not journal.unread:
         return []
