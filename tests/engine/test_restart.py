@@ -54,6 +54,27 @@ def test_unread_signals_and_those_that_arrive_meanwhile_are_kept(interruption):
     assert list(world.entries().values()) == [(DONE, content) for content in contents]
 
 
+@pytest.mark.parametrize("has_late_signal", [False, True])
+def test_redrive_completes_a_restart_that_a_cancel_interrupted(has_late_signal):
+    """EN-182: the old rows would take the room of the new journal."""
+    world = Journals(max_journal_rows=8).start(protocol=6)
+    for name in "abcde":
+        world.record(name)
+    world.signal(b"1")
+    restart(world, b"next")
+    if has_late_signal:
+        assert world.signal(b"2") == Done(True)
+    world.cancel(world.task)
+    world.redrive()
+    world.read_journals()
+    world.record("a", b"new")
+    world.suspend(receive())
+
+    assert list(world.entries().values())[:1] == [(DONE, b"next")]
+    assert (DONE, b"1") in world.entries().values()
+    assert world.lease(world.worker).generation == 1
+
+
 def test_rewind_to_the_start_returns_to_the_last_restart():
     """EN-182."""
     world = Journals().start(protocol=6)

@@ -20,7 +20,7 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.engine.steps.fold import keeps_older_key, marker
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.steps.repair import Repair
-from cronoq_server.engine.steps.restart import rewrite
+from cronoq_server.engine.steps.restart import is_unfinished, rewrite
 from cronoq_server.engine.steps.waits import expire_waits, mark_lost, open_wait, subtask_ended
 from cronoq_server.engine.trees.branches import abandon
 from cronoq_server.engine.trees.table import Role
@@ -61,7 +61,7 @@ def reopen_journal(
         has_change=stored.has_change and not from_start,
     )
     journal = unit.state.restore_journal(task, kept)
-    if from_start:
+    if from_start or is_unfinished(rows):
         head = repair.restart or marker(unit.now.wall, task.attempt, generation)
         rewrite(unit, task, journal, replace(head, generation=generation), rows)
     else:

@@ -58,6 +58,12 @@ def rows_read(
     unit.waits_changed[task.id] = task
 
 
+def is_unfinished(rows: Sequence[JournalEntry]) -> bool:
+    """Whether the handler's last row is a restart that has not replaced the rows before it."""
+    kinds = (row.kind for row in reversed(rows[1:]) if row.kind != EntryKind.SIGNAL)
+    return next(kinds, None) == EntryKind.RESTART
+
+
 def rewrite(
     unit: UnitOfWork, task: Task, journal: Journal, head: JournalEntry, rows: Sequence[JournalEntry]
 ) -> None:
