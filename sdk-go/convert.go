@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"maps"
 	"math"
+	"slices"
 	"strings"
 	"time"
 
@@ -103,6 +104,8 @@ func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 	}
 	if !isBytes && areOtherFormats(plain, contentType) {
 		plain = "" // It is the type of a payload that this value has replaced.
+	} else if !isBytes {
+		plain = withParametersOf(plain, contentType)
 	}
 	message.Payload, message.ContentType = payload, or(plain, contentType)
 	if at := strings.Index(contentType, transformMark); at >= 0 && plain != "" {
@@ -113,11 +116,42 @@ func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 
 // signalType lets a given content type replace the codec's, whose transforms stay unless it names its own.
 func signalType(given, written string) string {
-	named := or(given, written)
+	named := or(withParametersOf(given, written), written)
 	if at := strings.Index(written, transformMark); at >= 0 && !strings.Contains(named, transformMark) {
 		return named + written[at:]
 	}
 	return named
+}
+
+// withParametersOf updates a given content type with the parameters that the codec wrote for a value.
+func withParametersOf(given, written string) string {
+	if given == "" {
+		return given
+	}
+	media := mediaOf(written)
+	if (media != jsonType && media != msgpackType) || mediaOf(given) != media {
+		return given
+	}
+	nameOf := func(parameter string) string {
+		name, _, _ := strings.Cut(parameter, "=")
+		return strings.ToLower(strings.TrimSpace(name))
+	}
+	plain, _, _ := strings.Cut(given, transformMark)
+	written, _, _ = strings.Cut(written, transformMark)
+	parts := strings.Split(plain, ";")
+	hasForm := slices.ContainsFunc(parts, func(part string) bool { return nameOf(part) == "form" })
+	fresh := slices.DeleteFunc(strings.Split(written, ";")[1:], func(part string) bool {
+		return hasForm && part == plainFormParameter
+	})
+	stale := map[string]bool{"strings": true, "floats": true} // These count the values of one payload.
+	for _, part := range fresh {
+		stale[nameOf(part)] = true
+	}
+	if stale["bytes"] {
+		stale["text"] = true
+	}
+	parts = slices.DeleteFunc(parts, func(part string) bool { return stale[nameOf(part)] })
+	return strings.Join(append(parts, fresh...), ";") + given[len(plain):]
 }
 
 // areOtherFormats reports whether one content type is JSON and the other MessagePack.

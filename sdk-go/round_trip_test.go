@@ -75,3 +75,19 @@ func TestWriteSpec_RecognizesTheOldFormatInAnySpelling(t *testing.T) {
 		t.Error(sent, err)
 	}
 }
+
+// Without them, readers take base64 for the bytes themselves, or dollars for cents.
+func TestWriteSpec_SendsTheParametersOfANewValue(t *testing.T) {
+	for _, given := range []string{";v=2", ";bytes=base64url;strings=1;text=*;v=2"} {
+		spec := TaskSpec{Payload: [][]byte{{255}}, ContentType: jsonType + given}
+		if sent, err := writeSpec(&spec, JSONCodec{}); err != nil || sent.ContentType != jsonType+";v=2;bytes=base64" {
+			t.Error(given, sent, err)
+		}
+	}
+	const plain = msgpackType + ";form=plain"
+	for given, written := range map[string]string{plain: jsonFormType, jsonFormType: plain} {
+		if sent := signalType(given, written); sent != jsonFormType {
+			t.Error(given, sent)
+		}
+	}
+}

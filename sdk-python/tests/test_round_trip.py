@@ -148,3 +148,15 @@ def test_the_old_format_is_recognized_in_any_spelling() -> None:
     sent = task_pb2.TaskSpec()
     fill_spec(sent, TaskSpec("job", 7, content_type="Application/MsgPack ;a=b"), JsonCodec())
     assert sent.content_type == "application/json"
+
+
+def test_a_new_value_is_sent_with_its_own_parameters() -> None:
+    """Without them, readers take base64 for the bytes themselves."""
+    for codec, given, wanted in (
+        (JsonCodec(), "json", "json;bytes=base64"),
+        (JsonCodec(), "json;bytes=base64url;strings=1;text=*;v=2", "json;v=2;bytes=base64"),
+        (MsgpackCodec(), "msgpack;form=json", "msgpack;form=json"),
+    ):
+        sent = task_pb2.TaskSpec()
+        fill_spec(sent, TaskSpec("job", [b"\xff"], content_type=f"application/{given}"), codec)
+        assert sent.content_type == f"application/{wanted}"

@@ -62,3 +62,9 @@ it("the old format is recognized in any spelling", () => {
   const spec = { payload: 7, contentType: "Application/MsgPack ;a=b" };
   assert.equal(writeSpec(spec, new JsonCodec()).contentType, "application/json");
 });
+
+it("a new value is not sent with the counts of the old one", () => {
+  const contentType = "application/json;bytes=base64;strings=1+1";
+  const sent = writeSpec({ payload: ["abcd", 1e18], contentType }, new JsonCodec());
+  assert.equal(sent.contentType, "application/json;bytes=base64;floats=1");
+});

@@ -110,6 +110,23 @@ fn has_stale_type(spec: &TaskSpec, encoded: &Encoded) -> bool {
         && formats.iter().any(|name| name == MSGPACK_TYPE)
 }
 
+/// Updates a content type without transforms with the parameters that the codec wrote for a value.
+fn with_parameters_of(given: &str, written: &str) -> String {
+    let media = media_of(written);
+    if (media != JSON_TYPE && media != MSGPACK_TYPE) || media_of(given) != media {
+        return given.to_owned();
+    }
+    let name_of = |part: &str| part.split('=').next().unwrap_or_default().trim().to_lowercase();
+    let has_form = given.split(';').any(|part| name_of(part) == "form");
+    let written = written.split(TRANSFORM_MARK).next().unwrap_or_default();
+    let fresh = written.split(';').skip(1).filter(|part| !has_form || *part != "form=plain");
+    // The first two count the values of one payload.
+    let stale: Vec<_> =
+        ["strings", "floats"].into_iter().chain(fresh.clone()).map(name_of).collect();
+    let kept = given.split(';').filter(|part| !stale.contains(&name_of(part)));
+    kept.chain(fresh).collect::<Vec<_>>().join(";")
+}
+
 /// The spec's content type replaces the codec's, but not the transforms that the codec applied.
 fn write_payload(spec: &TaskSpec, codec: &dyn Codec) -> Result<(Vec<u8>, String)> {
     let given = &spec.content_type;
@@ -125,7 +142,11 @@ fn write_payload(spec: &TaskSpec, codec: &dyn Codec) -> Result<(Vec<u8>, String)
         Some(Encoded { payload, content_type }) => {
             let transforms = content_type.find(TRANSFORM_MARK).map_or("", |at| &content_type[at..]);
             let plain = given.split(TRANSFORM_MARK).next().unwrap_or_default();
-            (payload, format!("{plain}{transforms}"))
+            let plain = match spec.payload.as_bytes() {
+                Some(_) => plain.to_owned(),
+                None => with_parameters_of(plain, &content_type),
+            };
+            (payload, plain + transforms)
         }
     })
 }

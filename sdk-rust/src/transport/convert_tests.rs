@@ -135,3 +135,11 @@ fn a_new_value_is_labelled_with_its_own_format() {
     let spec = TaskSpec { content_type, ..TaskSpec::new("job", 7) };
     assert_eq!(write_spec(&spec, &JsonCodec).unwrap().content_type, "application/json");
 }
+
+/// They would mark other strings and numbers in the new value.
+#[test]
+fn a_new_value_is_not_sent_with_the_counts_of_the_old_one() {
+    let content_type = "application/json;floats=1;strings=1+1;v=2".to_owned();
+    let spec = TaskSpec { content_type, ..TaskSpec::new("job", u64::MAX) };
+    assert_eq!(write_spec(&spec, &JsonCodec).unwrap().content_type, "application/json;v=2");
+}

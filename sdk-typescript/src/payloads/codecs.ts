@@ -424,9 +424,26 @@ function parseText(payload: Uint8Array): string {
   return Buffer.from(payload.buffer, payload.byteOffset, payload.byteLength).toString("utf8");
 }
 
+/** Updates a given content type with the parameters that the codec wrote for a value. */
+export function withParametersOf(given: string, written: string): string {
+  const [plain = "", ...transforms] = given.split(TRANSFORM_MARK);
+  const [own = "", ...parts] = plain.split(";");
+  const [media = "", ...parameters] = (written.split(TRANSFORM_MARK)[0] ?? "").split(";");
+  if ((media !== JSON_TYPE && media !== MSGPACK_TYPE) || plainMedia(own) !== media) {
+    return given;
+  }
+  const nameOf = (part: string): string => (part.split("=")[0] ?? "").trim().toLowerCase();
+  const hasForm = parts.some((part) => nameOf(part) === "form");
+  const fresh = parameters.filter((part) => !hasForm || part !== "form=plain");
+  // The first two count the values of one payload.
+  const stale = new Set(["strings", "floats", ...fresh.map(nameOf)]);
+  const kept = parts.filter((part) => !stale.has(nameOf(part)));
+  return [[own, ...kept, ...fresh].join(";"), ...transforms].join(TRANSFORM_MARK);
+}
+
 /** A given content type replaces the codec's, whose transforms stay unless it names its own. */
 export function signalType(given: string | undefined, written: string): string {
-  const named = given ?? written;
+  const named = (typeof given === "string" ? withParametersOf(given, written) : given) ?? written;
   const at = written.indexOf(TRANSFORM_MARK);
   // The call refuses an option that is no string.
   const lacksThem = at >= 0 && typeof named === "string" && !named.includes(TRANSFORM_MARK);

@@ -56,13 +56,6 @@ function parameterOf(integers: ReadonlyMap<number, boolean>): string {
   return runs[0] === 0 && runs.length === 2 ? "" : `;floats=${runs.join("+")}`;
 }
 
-/** Returns a spec's own content type with the parameter that the codec wrote, in place of an older one. */
-export function withFloatsOf(given: string, contentType: string): string {
-  const floats = RUNS.exec(contentType)?.[0] ?? "";
-  // Before the other parameters, since transforms must come last.
-  return given.replace(RUNS, "").replace(/^[^;]+/, (media) => media + floats);
-}
-
 /** Turns the marked bigints back into numbers, in place; none for the counts of another payload. */
 export function restoreFloats(value: unknown, contentType: string): unknown {
   const runs = RUNS.exec(contentType)?.[1]?.split("+").map(Number);

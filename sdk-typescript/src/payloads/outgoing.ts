@@ -15,11 +15,11 @@ import {
   JsonCodec,
   MSGPACK_TYPE,
   plainMedia,
+  withParametersOf,
 } from "./codecs.js";
 import { copyForValidator } from "./copies.js";
 import { declaredBy } from "./declared.js";
 import { type Filled, leftToDefaults, looksLikeTime, withDefaults } from "./defaults.js";
-import { withFloatsOf } from "./float-runs.js";
 import {
   givenBy,
   MSGPACK,
@@ -213,7 +213,7 @@ export function typeOfValue(given: string, written: string): string {
   const formats = [given, written].map((name) => plainMedia(name.split(";")[0] ?? ""));
   // The other format is that of a payload which this value has replaced.
   const isStale = formats.includes(JSON_TYPE) && formats.includes(MSGPACK_TYPE);
-  return isStale ? written : withFloatsOf(given, written);
+  return isStale ? written : withParametersOf(given, written);
 }
 
 function encodedOf(value: unknown, codec: Codec): Encoded | undefined {

@@ -65,6 +65,7 @@ from cronoq.transport._convert import (
     read_info,
     read_redrive,
     task_id_of,
+    with_parameters_of,
 )
 from cronoq.transport._endpoint import parse_configured
 from cronoq.transport._rescheduling import read_reschedule, write_change
@@ -637,7 +638,7 @@ class Client(FigureCalls, KindCalls):
         fill_ref(request.task, target)
         if payload is not NO_PAYLOAD:
             request.payload, encoded_as = self._caller.options.codec.encode(payload)
-            request.content_type = content_type or encoded_as
+            request.content_type = with_parameters_of(content_type or "", encoded_as) or encoded_as
             if TRANSFORM_MARK not in request.content_type:  # The receiver must undo the codec's.
                 request.content_type += "".join(encoded_as.partition(TRANSFORM_MARK)[1:])
         ends_at = self._ends_at(call_deadline)
