@@ -216,7 +216,7 @@ def test_full_mailbox_refuses_all_but_the_awaited_signal():
 
 def test_unread_signals_take_no_room_from_the_handler():
     """EN-168: a backlog must neither fail its task, nor look like something a restart frees."""
-    world = Journals(max_journal_bytes=10).start(protocol=6)
+    world = Journals(max_journal_bytes=10).start(protocol=8)
     assert [world.signal(payload) for payload in (b"12", b"12345678")] == [Done(True)] * 2
     assert world.signal(b"1").reason == ErrorReason.MAILBOX_FULL
 
@@ -240,6 +240,15 @@ def test_unread_signals_take_no_room_from_the_handler():
     world.report(world.worker, events.Restarted(world.held, b"1", ""))
     world.read_journals()
     assert fill() == (1, 1)
+
+
+def test_older_workers_count_unread_signals_in_their_fill():
+    """They show the fill during a replay, so a rise at a receive would drop received signals."""
+    world = Journals().start(protocol=7)
+    assert [world.signal(payload) for payload in (b"12", b"12345678")] == [Done(True)] * 2
+    world.suspend(receive())
+    lease = world.lease_of(world.task)
+    assert (lease.journal_rows, lease.journal_bytes) == (4, 10)
 
 
 def test_one_slot_and_a_full_pool_serve_a_starter_and_ten_subtasks():

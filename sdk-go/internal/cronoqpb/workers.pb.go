@@ -1880,8 +1880,8 @@ type Lease struct {
 	// Ids of the tasks it depends on, each once, in the order of its dependencies; GetOutput yields
 	// their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
 	Parents []uint64 `protobuf:"varint,16,rep,packed,name=parents,proto3" json:"parents,omitempty"`
-	// Rows in the task's journal, without unread signals (version 5). Above 0: fetch it before the handler
-	// starts.
+	// Rows in the task's journal (version 5), from version 8 on without unread signals. Above 0: fetch
+	// it before the handler starts.
 	Journal uint32 `protobuf:"varint,17,opt,name=journal,proto3" json:"journal,omitempty"`
 	// The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal.
 	Entries []*JournalEntry `protobuf:"bytes,18,rep,name=entries,proto3" json:"entries,omitempty"`

@@ -4540,8 +4540,8 @@ pub struct Lease {
     /// their outputs. 0 stands for one that was named by key and is not stored. Empty: none.
     #[prost(uint64, repeated, tag="16")]
     pub parents: ::prost::alloc::vec::Vec<u64>,
-    /// Rows in the task's journal, without unread signals (version 5). Above 0: fetch it before the handler
-    /// starts.
+    /// Rows in the task's journal (version 5), from version 8 on without unread signals. Above 0: fetch
+    /// it before the handler starts.
     #[prost(uint32, tag="17")]
     pub journal: u32,
     /// The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal.

@@ -1013,8 +1013,8 @@ class Lease(_message.Message):
     says.
     """
     journal: _builtins.int
-    """Rows in the task's journal, without unread signals (version 5). Above 0: fetch it before the handler
-    starts.
+    """Rows in the task's journal (version 5), from version 8 on without unread signals. Above 0: fetch
+    it before the handler starts.
     """
     journal_bytes: _builtins.int
     """Bytes in those rows, as counted against max_journal_bytes (version 6)."""

@@ -505,8 +505,8 @@ export interface Lease {
    */
   parents: bigint[];
   /**
-   * Rows in the task's journal, without unread signals (version 5). Above 0: fetch it before the handler
-   * starts.
+   * Rows in the task's journal (version 5), from version 8 on without unread signals. Above 0: fetch
+   * it before the handler starts.
    */
   journal: number;
   /** The whole journal, if it is small. Empty although `journal` is above 0: call GetJournal. */

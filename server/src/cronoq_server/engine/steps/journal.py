@@ -19,6 +19,9 @@ JOURNAL_PROTOCOL = 5
 EXTENDED_PROTOCOL = 6
 """First protocol version with step retries, `first`, compensation and restarts."""
 
+REPLAY_FILL_PROTOCOL = 8
+"""First protocol version whose workers hide the journal's fill during a replay."""
+
 CHANGES_PROTOCOL = 8
 """First protocol version whose workers give back a task with a change that their code lacks."""
 
@@ -160,6 +163,18 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     def handler_size(self) -> int:
         """The bytes of those rows."""
         return self.size - sum(self.unread_sizes)
+
+    def fill_for(self, protocol: int) -> tuple[int, int]:
+        """The rows and bytes that a lease states.
+
+        An older worker restarts in mid-replay if a wait takes the fill past its handler's
+        threshold. Unread signals count for it, so that receiving a backlog adds no bytes.
+        """
+        if protocol < REPLAY_FILL_PROTOCOL:
+            rows, size = self.rows, self.size
+        else:
+            rows, size = self.handler_rows, self.handler_size
+        return (rows if self.has_handler_rows else 0), size
 
     def add_unread(self, name: str, digest: bytes, size: int) -> None:
         """Notes that its last row is a signal which no receive has taken."""

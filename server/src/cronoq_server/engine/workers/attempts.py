@@ -157,8 +157,7 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
         if key_prefix and is_first:
             choose_keys(state, task, session)
         if journals and (journal := journals.get(task.id)):
-            journal_rows = journal.handler_rows if journal.has_handler_rows else 0
-            journal_bytes = journal.handler_size
+            journal_rows, journal_bytes = journal.fill_for(session.protocol)
             generation, tried = journal.generation, journal.tried
             if journal.has_id_keys:
                 key_prefix = ""
