@@ -25,12 +25,19 @@ class Program:
     aliases: tuple[str, ...] = ()
 
 
+BROWSER = "chromium-headless-shell"
+
 # Debian 12's Go, Node and Rust are too old for the SDKs.
 PROGRAMS = (
     Program("initdb", "postgresql"),
     Program("psql", "postgresql-client"),
     Program("pgbouncer", "pgbouncer"),
-    Program("chromium", "chromium", aliases=("chromium-browser", "google-chrome")),
+    # A full browser also renders its own toolbar for each tab, which costs more than most tests.
+    Program(
+        BROWSER,
+        f"{BROWSER} fonts-liberation",
+        aliases=("chromium", "chromium-browser", "google-chrome"),
+    ),
     Program("redis-server", "redis-server", aliases=("valkey-server",)),
     Program("mvn", "maven"),
     Program("javac", "default-jdk-headless"),
@@ -89,7 +96,7 @@ def provide(programs: Iterable[Program]) -> list[Program]:
         print(f"installing {' '.join(packages)}", flush=True)
         apt = ["apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=3"]
         environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
-        for action in (["update"], ["install", "-y", *packages]):
+        for action in (["update"], ["install", "-y", "--no-install-recommends", *packages]):
             subprocess.run([*apt, *action], env=environment, stdout=subprocess.DEVNULL, check=False)
     return [program for program in missing if not find(program)]
 

@@ -23,7 +23,7 @@ from playwright.async_api import Error, Page, async_playwright
 from cronoq import Attempt, Client, Permanent, RetryPolicy, ScheduleSpec, TaskSpec, Worker
 from cronoq_server import config
 from cronoq_server.app import Server
-from tools.prerequisites import locate
+from tools.prerequisites import BROWSER, locate
 
 PICTURES = Path(__file__).resolve().parent.parent / "docs/pictures"
 MANUAL = {"overview": "console.png", "steps": "journal.png"}
@@ -178,7 +178,7 @@ async def main(folder: Path | None) -> None:
         places = await seed(await stack.enter_async_context(Client(str(server.address))))
         playwright = await stack.enter_async_context(async_playwright())
         browser = await playwright.chromium.launch(
-            executable_path=locate("chromium"), args=["--disable-gpu"]
+            executable_path=locate(BROWSER), args=["--disable-gpu"]
         )
         stack.push_async_callback(browser.close)
         page = await browser.new_page(

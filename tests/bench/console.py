@@ -33,7 +33,7 @@ from tests.bench.worker import WORKING
 from tests.console.conftest import SWITCHES
 from tests.processes import cpu_seconds, running_server, started
 from tests.stores.pg import running_cluster
-from tools.prerequisites import locate
+from tools.prerequisites import BROWSER, locate
 
 FLOWING: Final = "flowing to "
 PORTION: Final = 20
@@ -132,7 +132,7 @@ async def first_paint(browser: Browser, load: Load) -> tuple[float, float]:
 async def launched() -> AsyncIterator[Browser]:
     """A headless browser."""
     async with async_playwright() as player:
-        browser = await player.chromium.launch(executable_path=locate("chromium"), args=SWITCHES)
+        browser = await player.chromium.launch(executable_path=locate(BROWSER), args=SWITCHES)
         yield browser
         await browser.close()
 

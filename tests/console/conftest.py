@@ -16,7 +16,7 @@ from playwright.async_api import Browser, Page, async_playwright, expect
 
 from cronoq_server.runtime import Clock
 from tests.api.conftest import Edge, serving
-from tools.prerequisites import locate
+from tools.prerequisites import BROWSER, locate
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache/cronoq")
@@ -48,7 +48,7 @@ def find_axe() -> str:
 @pytest.fixture(scope="session")
 def browser_path() -> str:
     """Where the browser is."""
-    return locate("chromium")
+    return locate(BROWSER)
 
 
 @pytest.fixture(scope="session")
