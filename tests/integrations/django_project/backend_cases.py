@@ -8,8 +8,10 @@
 import asyncio
 import contextlib
 import os
+import py_compile
 import subprocess
 import sys
+import tempfile
 import time
 import unittest
 from datetime import datetime, timedelta
@@ -40,7 +42,7 @@ from django.utils.module_loading import import_string
 from shop import added, tasks
 
 from cronoq import Priority, RetryPolicy, TaskFailedError, TaskFilter, TaskStatus
-from cronoq.django import Backend
+from cronoq.django import Backend, _reloading
 from cronoq.django._tasks_api import exceptions, task_backends
 from cronoq.django._transactions import Pending
 from cronoq.django._worker import DjangoWorkers
@@ -717,6 +719,21 @@ class Command(Case):
         assert [error.traceback[-2] for error in failed.errors] == list("1234")
         assert client.get(last.id).status == TaskStatus.SUCCEEDED
         assert client.cancel(left.id)
+
+    def test_a_reload_runs_the_saved_code(self):
+        """Even after a save of the same size in the same second, which Python's cache misses."""
+        source = Path(self.enterContext(tempfile.TemporaryDirectory()), "edited.py")
+        self.enterContext(mock.patch.object(sys, "path", [str(source.parent), *sys.path]))
+        source.write_text("VERSION = 1")
+        os.utime(source, (1000.25, 1000.25))
+        os.utime(py_compile.compile(str(source)), (1000.5, 1000.5))
+        assert import_string("edited.VERSION") == 1
+        source.write_text("VERSION = 2")
+        os.utime(source, (1000.75, 1000.75))
+        with mock.patch("os.execv"), mock.patch("logging.shutdown"):
+            _reloading.restart()
+        del sys.modules["edited"]
+        assert import_string("edited.VERSION") == 2
 
     def test_reloads_when_code_changes(self):
         pids = tasks.pids.using(queue_name="idle")

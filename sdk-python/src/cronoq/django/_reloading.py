@@ -6,6 +6,8 @@ worker keeps the main thread and its signals, and the process replaces itself.
 
 from __future__ import annotations
 
+import contextlib
+import importlib.util
 import logging
 import os
 import subprocess
@@ -33,9 +35,19 @@ def watch_files() -> Future[None]:
     return changed
 
 
+def _drop_stale_bytecode() -> None:
+    """Python compares only sizes and whole seconds, so it can miss a quick second save."""
+    for source in autoreload.iter_all_python_module_files():
+        cached = importlib.util.cache_from_source(str(source))
+        with contextlib.suppress(OSError):
+            if os.stat(source).st_mtime_ns > os.stat(cached).st_mtime_ns:
+                os.unlink(cached)
+
+
 def restart() -> NoReturn:
     """Runs the same command again, in place of this process."""
     arguments = [os.fspath(argument) for argument in autoreload.get_child_arguments()]
+    _drop_stale_bytecode()
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()
