@@ -460,7 +460,7 @@ func (c *Client) Signal(
 			return false, payloadError(err)
 		}
 	}
-	request.ContentType = signalType(given.ContentType, request.ContentType)
+	request.ContentType = signalType(payload, given.ContentType, request.ContentType)
 	answer, err := call(ctx, c.caller, "signal", c.caller.tasks.Signal, request, true)
 	return err == nil && (given.ID == "" || !answer.GetDuplicate()), err
 }

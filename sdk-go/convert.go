@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"bytes"
+	"encoding/json"
 	"maps"
 	"math"
 	"slices"
@@ -105,7 +106,7 @@ func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 	if !isBytes && areOtherFormats(plain, contentType) {
 		plain = "" // It is the type of a payload that this value has replaced.
 	} else if !isBytes {
-		plain = withParametersOf(plain, contentType)
+		plain = withParametersOf(spec.Payload, plain, contentType)
 	}
 	message.Payload, message.ContentType = payload, or(plain, contentType)
 	if at := strings.Index(contentType, transformMark); at >= 0 && plain != "" {
@@ -115,8 +116,8 @@ func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 }
 
 // signalType lets a given content type replace the codec's, whose transforms stay unless it names its own.
-func signalType(given, written string) string {
-	named := or(withParametersOf(given, written), written)
+func signalType(value any, given, written string) string {
+	named := or(withParametersOf(value, given, written), written)
 	if at := strings.Index(written, transformMark); at >= 0 && !strings.Contains(named, transformMark) {
 		return named + written[at:]
 	}
@@ -124,13 +125,19 @@ func signalType(given, written string) string {
 }
 
 // withParametersOf updates a given content type with the parameters that the codec wrote for a value.
-func withParametersOf(given, written string) string {
+func withParametersOf(value any, given, written string) string {
 	if given == "" {
 		return given
 	}
 	media := mediaOf(written)
 	if (media != jsonType && media != msgpackType) || mediaOf(given) != media {
 		return given
+	}
+	switch value.(type) {
+	case json.RawMessage, *json.RawMessage:
+		if media == jsonType {
+			return given // The codec has only copied it.
+		}
 	}
 	nameOf := func(parameter string) string {
 		name, _, _ := strings.Cut(parameter, "=")

@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"encoding/json"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -62,7 +63,7 @@ func TestWriteSpec_LabelsANewValueWithItsOwnFormat(t *testing.T) {
 // The receiver undoes only the transforms that are named.
 func TestSignalType_NamesTheTransformsOnce(t *testing.T) {
 	for _, given := range []string{"text/csv", "text/csv;transform=mark"} {
-		if sent := signalType(given, bytesType+";transform=mark"); sent != "text/csv;transform=mark" {
+		if sent := signalType(7, given, bytesType+";transform=mark"); sent != "text/csv;transform=mark" {
 			t.Error(given, sent)
 		}
 	}
@@ -86,8 +87,27 @@ func TestWriteSpec_SendsTheParametersOfANewValue(t *testing.T) {
 	}
 	const plain = msgpackType + ";form=plain"
 	for given, written := range map[string]string{plain: jsonFormType, jsonFormType: plain} {
-		if sent := signalType(given, written); sent != jsonFormType {
+		if sent := signalType(7, given, written); sent != jsonFormType {
 			t.Error(given, sent)
+		}
+	}
+}
+
+// Without the counts, a strict reader decodes the forwarded text as base64.
+func TestWriteSpec_KeepsTheCountsOfRawJSON(t *testing.T) {
+	const given = base64Type + ";strings=0+1+1"
+	raw := json.RawMessage(`["/w==","abcd"]`)
+	for _, payload := range []any{raw, &raw} {
+		sent, err := writeSpec(&TaskSpec{Payload: payload, ContentType: given}, JSONCodec{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if named := signalType(payload, given, jsonType); named != given {
+			t.Error(named)
+		}
+		var read [][]byte
+		if err := (JSONCodec{Strict: true}).Decode(sent.Payload, sent.ContentType, &read); err == nil || sent.ContentType != given {
+			t.Errorf("%s was read as %q", sent.ContentType, read)
 		}
 	}
 }

@@ -160,3 +160,13 @@ def test_a_new_value_is_sent_with_its_own_parameters() -> None:
         sent = task_pb2.TaskSpec()
         fill_spec(sent, TaskSpec("job", [b"\xff"], content_type=f"application/{given}"), codec)
         assert sent.content_type == f"application/{wanted}"
+
+
+async def test_a_signal_of_raw_json_keeps_its_counts() -> None:
+    """Without them, readers decode its text as base64. Other values get their own."""
+    marked = "application/json;bytes=base64"
+    async with Client() as client:
+        for payload, counts in ((Raw(b'["/w==","abcd"]'), ";strings=0+1+1"), ([b"a"], "")):
+            with patch.object(type(client._caller), "call") as call:
+                await client.signal(1, "rows", payload, content_type=f"{marked};strings=0+1+1")
+            assert call.call_args.args[1].content_type == marked + counts

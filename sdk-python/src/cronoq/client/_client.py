@@ -638,7 +638,8 @@ class Client(FigureCalls, KindCalls):
         fill_ref(request.task, target)
         if payload is not NO_PAYLOAD:
             request.payload, encoded_as = self._caller.options.codec.encode(payload)
-            request.content_type = with_parameters_of(content_type or "", encoded_as) or encoded_as
+            given = with_parameters_of(payload, content_type or "", encoded_as)
+            request.content_type = given or encoded_as
             if TRANSFORM_MARK not in request.content_type:  # The receiver must undo the codec's.
                 request.content_type += "".join(encoded_as.partition(TRANSFORM_MARK)[1:])
         ends_at = self._ends_at(call_deadline)

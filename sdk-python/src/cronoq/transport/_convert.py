@@ -190,13 +190,15 @@ def type_to_send(value: object, given: str, written: str) -> str:
         formats = {plain_type(given), plain_type(written)}
         if formats == {JSON_TYPE, MSGPACK_TYPE}:
             return written  # The given type is that of a payload which this value has replaced.
-        given = with_parameters_of(given, written)
+        given = with_parameters_of(value, given, written)
     _, mark, transforms = written.partition(TRANSFORM_MARK)
     return given.partition(TRANSFORM_MARK)[0] + mark + transforms
 
 
-def with_parameters_of(given: str, written: str) -> str:
+def with_parameters_of(value: object, given: str, written: str) -> str:
     """Updates a given content type with the parameters that the codec wrote for a value."""
+    if isinstance(value, msgspec.Raw):
+        return given  # The codec has only copied it.
     media = plain_type(written)
     if media not in (JSON_TYPE, MSGPACK_TYPE) or plain_type(given) != media:
         return given
