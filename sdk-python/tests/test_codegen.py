@@ -319,3 +319,32 @@ def test_a_type_keeps_the_letters_that_its_reference_lacks(language):
     ):
         kinds = [KindSchemas("p", "job", "", schema_of(types.GenericAlias(list, made)))]
         assert re.search(r"\bUbersetzung\b", generate(kinds, language).source)
+
+
+def test_go_sends_an_optional_time_that_is_zero():
+    """With omitzero, a pointer to `datetime.min` in UTC would be left out like nil."""
+    schema = {"properties": {"since": {**STRING, "format": "date-time"}}}
+    source = generate([KindSchemas("p", "job", "", schema)], "go").source
+    assert '*time.Time `json:"since,omitempty"`' in source
+
+
+def test_go_sends_a_tuple_of_small_integers_as_a_list():
+    """A [3]uint8 is binary in MessagePack, which Python does not read as a tuple."""
+    schema = {"type": "array", "prefixItems": [{"type": "integer", "format": "uint8"}] * 3}
+    assert "[3]uint16" in generate([KindSchemas("p", "job", "", schema)], "go").source
+
+
+@pytest.mark.parametrize(
+    ("language", "key", "is_raw"),
+    [("go", "\U0002ebf0", True), ("go", "名前é1", False), ("typescript", "__defineGetter__", True)],
+)
+def test_a_key_that_the_language_would_misread_makes_raw_json(language, key, is_raw):
+    """Go ignores a tag with a letter that it does not know, and zod reads inherited methods."""
+    kind = KindSchemas("p", "job", "", {"properties": {key: STRING}})
+    assert bool(generate([kind], language).warnings) == is_raw
+
+
+def test_a_python_union_with_a_raw_member_is_raw_as_a_whole(load):
+    """Beside `Any`, msgspec reads every member as a dict, so no `isinstance` would match."""
+    members = [record(op={"const": "a"}, **{'5"': STRING}), record(op={"const": "b"})]
+    assert load(record(of={"oneOf": members})).JobPayload.__annotations__ == {"of": "Any"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import unicodedata
 
 from .model import (
     Definition,
@@ -105,19 +106,22 @@ class GoWriter(Writer):
             case Integer():
                 return f"{'' if of.is_signed else 'u'}int{of.bits or 64}"
             case ListOf():
-                # A []uint8 would be written as base64.
-                item = self._type(of.item)
-                return f"[]{'uint16' if item == 'uint8' else item}"
+                return f"[]{self._item_type(of.item)}"
             case MapOf():
                 return f"map[string]{self._type(of.item)}"
             case Nullable():
                 item = self._type(of.item)
                 return item if item in _INCLUDES_NULL or item.startswith("*") else f"*{item}"
             case TupleOf():
-                return f"[{len(of.items)}]{self._type(of.items[0])}"
+                return f"[{len(of.items)}]{self._item_type(of.items[0])}"
             case _:
                 assert isinstance(of, Enumeration | Record)
                 return self._declared(of)
+
+    def _item_type(self, of: Type) -> str:
+        """Widens uint8, whose slices and arrays would be written as bytes."""
+        found = self._type(of)
+        return "uint16" if found == "uint8" else found
 
     def _declaration(self, name: str, of: Enumeration | Record | Union) -> str:
         if isinstance(of, Enumeration):
@@ -127,8 +131,10 @@ class GoWriter(Writer):
         names = distinct_names(keys, lambda label: _exported(label, "field"))
         for field in of.fields:
             rows += [[line] for line in _comment(field.description)]
-            option = ",omitzero" if not field.is_required else "," * (field.key == "-")
             found = self._field_type(field, of)
+            # omitzero calls IsZero, so it would also leave out a pointer to the zero time.
+            omit = ",omitempty" if found == "*time.Time" else ",omitzero"
+            option = omit if not field.is_required else "," * (field.key == "-")
             nulls = ' cronoq:"keepnull"' if found.startswith("**") else ""
             rows.append([names[field.key], found, f'`json:"{field.key}{option}"{nulls}`'])
         body = ["struct {", *_aligned(rows), "}"] if rows else ["struct{}"]
@@ -202,9 +208,13 @@ def _exported(text: str, fallback: str) -> str:
 
 def _fits_a_tag(key: str) -> bool:
     """Whether encoding/json takes a key from a struct tag; it ignores others without an error."""
-    return bool(key) and all(
-        letter in _TAG_PUNCTUATION or letter.isalpha() or letter.isdecimal() for letter in key
-    )
+    return bool(key) and all(one in _TAG_PUNCTUATION or _is_letter_or_digit(one) for one in key)
+
+
+def _is_letter_or_digit(character: str) -> bool:
+    # Go's Unicode tables can be older than Python's, and 3.2 is the only older one that Python has.
+    is_known = unicodedata.ucd_3_2_0.category(character) != "Cn"
+    return is_known and (character.isalpha() or character.isdecimal())
 
 
 def _held_by_value(of: Type) -> list[Type]:

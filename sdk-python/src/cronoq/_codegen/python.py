@@ -66,6 +66,9 @@ class PythonWriter(Writer):
             return f"an object with the key {keys[0]!r}" if keys else None
         if not isinstance(of, Union):
             return None
+        for record in of.records:
+            if reason := self._obstacle(record):
+                return reason  # Beside `Any`, msgspec ignores the other members.
         forms = Counter(map(_json_form, of.members))
         if of.is_tagged:
             forms["object"] -= len(of.records) - 1

@@ -39,7 +39,8 @@ _SCALARS = {
 }
 # Every object has these, so neither zod nor the compiler sees one as missing.
 _INHERITED = word_set(
-    "constructor hasOwnProperty isPrototypeOf propertyIsEnumerable toLocaleString toString valueOf"
+    "constructor hasOwnProperty isPrototypeOf propertyIsEnumerable toLocaleString toString "
+    "valueOf __defineGetter__ __defineSetter__ __lookupGetter__ __lookupSetter__"
 )
 _INTEGER = "// Integers beyond 2^53 are bigints.\nconst integer = z.union([z.int(), z.bigint()]);"
 
