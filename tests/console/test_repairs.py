@@ -222,3 +222,27 @@ async def test_a_pool_names_the_order_of_its_ready_tasks(visit):
     await tab.go("pool?name=default", "Pool default")
     table = tab.page.get_by_label("Ready tasks in order of creation")
     await expect(table.locator("tbody tr")).to_contain_text(["redriven", "waiting"])
+
+
+async def test_a_redrive_shows_its_warnings(visit):
+    """A task's button asks first, also without a journal; a selection lists them afterwards."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    async with Client(str(tab.edge.server.address)) as client:
+        parent = await client.submit("charge")
+        child, _ = await client.submit_batch([TaskSpec("ship", deps=[parent.id])] * 2)
+        await parent.cancel()
+        await client.delete(parent.id)
+        await tab.go(f"task/{child.id}", "ship")
+        await page.get_by_role("button", name="Redrive").click()
+        await expect(dialog).to_contain_text("count as satisfied")
+        assert (await client.get(child.id)).status == TaskStatus.SKIPPED
+        await dialog.get_by_role("button", name="Redrive now").click()
+        await expect(dialog).to_be_hidden()
+        assert (await client.get(child.id)).status == TaskStatus.READY
+    await tab.go("tasks", "Tasks")
+    await page.get_by_label("Select all on this page").check()
+    await page.get_by_role("button", name="Redrive 1").click()
+    await dialog.get_by_role("button", name="Redrive 1 task").click()
+    await expect(dialog).to_contain_text("count as satisfied")
+    assert not tab.complaints

@@ -108,6 +108,8 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await page.keyboard.press("Escape")
         shop.broken.remove("refund")
         await alarm.get_by_role("button", name="Redrive").click()
+        await expect(page.get_by_role("dialog")).to_contain_text("will not see the result")
+        await page.get_by_role("button", name="Redrive now").click()
         await expect(alarm).to_contain_text("succeeded")
         await expect(alarm).to_contain_text("1 compensation repaired")
         await expect(alarm).not_to_contain_text("may not have been undone")

@@ -7,6 +7,7 @@ import { counted } from "./format.js";
 import { useLoad, usePoll } from "./hooks.js";
 import { Named, isRedrivable } from "./links.js";
 import { Act, Status } from "./parts.js";
+import { RedriveButton } from "./redrive.js";
 
 const SHOWN = 5;
 
@@ -51,6 +52,6 @@ function Failed({ entry }) {
   const [task, , again] = usePoll(entry.task_id && `/v1/tasks/${entry.task_id}`, 3000);
   return html`<div class="head">
       <span><b>${entry.name}</b> ${entry.task_id && html`task <${Named} of="task" name=${entry.task_id}/>`} ${task && html`<${Status} of=${task.status}/>`}</span>
-      ${task && isRedrivable(task) && html`<${Act} label="Redrive" of=${`compensation ${entry.name}`} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}</div>
+      ${task && isRedrivable(task) && html`<${RedriveButton} of=${`compensation ${entry.name}`} id=${task.id} done=${again}/>`}</div>
     ${entry.message && task?.status !== "succeeded" && html`<${Traceback} text=${entry.message}/>`}`;
 }

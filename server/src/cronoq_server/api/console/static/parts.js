@@ -50,8 +50,8 @@ export function openWhile(isBusy, closed) {
 }
 
 // A button that does something once, says what came of it, and asks first if that is wise.
-// `confirm` labels the dialog's button.
-export function Act({ label, of, ask, confirm = label, kind = "", path, method = "POST", body, done, disabled }) {
+// `confirm` labels the dialog's button. If `mayProceed` resolves to false, nothing is sent.
+export function Act({ label, of, ask, confirm = label, kind = "", path, method = "POST", body, mayProceed, done, disabled }) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(null);
   const box = useRef(null);
@@ -61,7 +61,7 @@ export function Act({ label, of, ask, confirm = label, kind = "", path, method =
     setBusy(true);
     setError(null);
     try {
-      done?.(await call(path, { method, body }));
+      if (!mayProceed || await mayProceed()) done?.(await call(path, { method, body }));
     } catch (problem) {
       setError(problem);
     }

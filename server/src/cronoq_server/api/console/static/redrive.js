@@ -1,11 +1,11 @@
-// Redrives a subtask or a task with a journal, after showing what a dry run says it would forget.
+// Redrives a task, after showing the warnings of a dry run and what it would forget.
 import { useEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
 import { count, entryName, entryState } from "./format.js";
 import { useLoad } from "./hooks.js";
 import { Named } from "./links.js";
-import { Trouble, openWhile } from "./parts.js";
+import { Act, Trouble, openWhile } from "./parts.js";
 
 const LISTED = 20;
 const CHECKED = 100;
@@ -36,9 +36,32 @@ function Preview({ plan }) {
     <${List} level="warn" title="Signals that must be sent again" items=${plan.dropped_signals}/>
     <${List} level="warn" title="Subtasks that are cancelled" items=${tasks(plan.cancelled_subtasks)}/>
     <${List} title="Forgotten" total=${plan.forgotten_count} items=${plan.forgotten.map((one) => `${one.kind} ${entryName(one)} (${plan.repaired.has(one.task_id) ? "repaired" : entryState(one)})`)}/>
-    ${plan.forgotten_count === 0 && html`<p>Nothing is forgotten: the handler continues where it stopped.</p>`}
+    ${plan.forgotten_count === 0 && html`<p>Nothing is forgotten: a task with steps continues where it stopped.</p>`}
     <${List} title="Subtasks that are redriven with it" items=${tasks(plan.redriven_subtasks)}/>
     <${List} title="Unread signals, which are kept" items=${plan.unread_signals}/>`;
+}
+
+// A plain redrive. An older shard has only the call without warnings and dry runs.
+export async function redriveTask(id, { isDryRun = false } = {}) {
+  try {
+    return await call(`/v1/tasks/${id}/redrive`, { method: "POST", body: { dry_run: isDryRun } });
+  } catch (error) {
+    if (error.reason !== "unsupported") throw error;
+    return isDryRun ? {} : { redriven: (await call(`/v1/tasks/${id}/retry`, { method: "POST" })).retried };
+  }
+}
+
+// Redrives at once, unless a dry run has warnings.
+export function RedriveButton({ id, of, disabled, done }) {
+  const [askedId, setAskedId] = useState(null);
+  async function mayProceed() {
+    const { warnings = [] } = await redriveTask(id, { isDryRun: true });
+    if (warnings.length > 0) setAskedId(id);
+    return warnings.length === 0;
+  }
+  return html`
+    <${Act} label="Redrive" of=${of} disabled=${disabled} path=${`/v1/tasks/${id}/retry`} mayProceed=${mayProceed} done=${done}/>
+    ${askedId && html`<${RedriveDialog} id=${askedId} from=${{}} done=${done} closed=${() => setAskedId(null)}/>`}`;
 }
 
 // `from` is {}, {from_entry} or {from_start}. The dialog is open for as long as it is rendered.
@@ -57,7 +80,7 @@ export function RedriveDialog({ id, from, done, closed }) {
     try {
       await (isOlderShard ? post("retry") : post("redrive", order));
       setState({});
-      done();
+      done?.();
       box.current.close();
     } catch (problem) {
       setState({ problem });

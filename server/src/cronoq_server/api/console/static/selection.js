@@ -5,13 +5,14 @@ import { call } from "./api.js";
 import { outcome } from "./bulk.js";
 import { counted } from "./format.js";
 import { ENDED, isRedrivable } from "./links.js";
+import { redriveTask } from "./redrive.js";
 import { Outages, SKIPS_NOTHING, waitsForTime } from "./reschedule.js";
 
 // Tasks are started oldest first, so that sequences keep their order and children follow their parents.
 // They are ended as listed, newest first, so that the end of one does not start the next.
 const ACTIONS = [
   { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, isOldestFirst: true, effect: SKIPS_NOTHING },
-  { verb: "Redrive", past: "redriven", kind: "", method: "POST", suffix: "/retry", flag: "retried", appliesTo: isRedrivable, isOldestFirst: true,
+  { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, isOldestFirst: true,
     effect: "They run again. A task with steps continues where it stopped." },
   { verb: "Cancel", past: "cancelled", kind: "danger", method: "POST", suffix: "/cancel", flag: "cancelled", appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
     effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
@@ -43,6 +44,8 @@ export function selectColumn({ page, tasks, set }) {
     onChange=${({ target }) => set([task], target.checked)}/>`, "select bare", all];
 }
 
+const note = ([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`;
+
 export function SelectionActions({ selection, done }) {
   const [job, setJob] = useState(null);
   const box = useRef(null);
@@ -57,15 +60,16 @@ export function SelectionActions({ selection, done }) {
 
   async function run() {
     const { action, tasks } = job;
-    const result = { changed: 0, problems: [], isBusy: true };
+    const result = { changed: 0, problems: [], warnings: [], isBusy: true };
     const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
     for (const task of action.isOldestFirst ? tasks.toReversed() : tasks) {
       if (openTasks.current !== tasks) break;
       show();
       try {
-        const response = await call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method });
+        const response = await (action.send?.(task.id) ?? call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method }));
         if (response[action.flag] === false) result.problems.push([task, "Its status has changed."]);
         else result.changed += 1;
+        for (const text of response.warnings ?? []) result.warnings.push([task, `${text}.`]);
       } catch (error) {
         result.problems.push([task, error.message]);
         result.isUnknown ||= error.isOutcomeUnknown;
@@ -92,7 +96,10 @@ export function SelectionActions({ selection, done }) {
       <p>${job.action.effect}</p>
       ${job.action.suffix === "/reschedule" && html`<${Outages} pools=${job.tasks.map((task) => task.pool)}/>`}
       <p role="status"><b>${hasBegun && outcome(job, job.tasks.length, job.action.past)}</b></p>
-      ${job.problems?.map(([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`)}
+      ${job.problems?.map(note)}
+      ${job.warnings?.length > 0 && job.changed > 1 && html`<p class="dim">
+        The tasks were ${job.action.past} one by one, so a later one may have resolved a warning below.</p>`}
+      ${job.warnings?.map(note)}
       <div class="row">
         ${!hasBegun && html`<button key="go" class=${job.action.kind || "main"} onClick=${run}>${job.action.verb} ${counted(job.tasks.length, "task")}${job.action.when}</button>`}
         <button key="close" autofocus onClick=${job.isBusy ? stop : () => box.current.close()}>${job.isBusy ? "Stop" : "Close"}</button>

@@ -5,6 +5,7 @@ import { counted } from "./format.js";
 import { useLoad, usePoll } from "./hooks.js";
 import { ENDED, Link, Named, to } from "./links.js";
 import { Act, Time } from "./parts.js";
+import { RedriveButton } from "./redrive.js";
 
 // A task's own page has a Redrive button already.
 export function HoldActions({ hold, changed, isOnHead }) {
@@ -15,7 +16,7 @@ export function HoldActions({ hold, changed, isOnHead }) {
     changed?.();
   }
   return html`<div class="row">
-    ${!isOnHead && html`<${Act} label="Redrive" of=${`the head of ${sequence}`} path=${`/v1/tasks/${hold.task_id}/retry`} done=${changed}/>`}
+    ${!isOnHead && html`<${RedriveButton} of=${`the head of ${sequence}`} id=${hold.task_id} done=${changed}/>`}
     <${Act} key=${hold.task_id} label="Release" of=${`sequence ${sequence}`} kind="danger" path="/v1/held-sequences/release" body=${{ sequence, pool, tenant, held_by: hold.task_id }} done=${done}
       ask=${`Sequence ${sequence} goes on without task ${hold.task_id}. If you redrive that task later, it runs after the others.`}/>
   </div>`;

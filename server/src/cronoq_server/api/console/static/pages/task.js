@@ -10,7 +10,7 @@ import { Journal } from "../journal.js";
 import { ENDED, FAILURES, Link, Named, isRedrivable, to } from "../links.js";
 import { LiveOutput, Log } from "../log.js";
 import { Act, Status, Time, Trouble } from "../parts.js";
-import { RedriveDialog } from "../redrive.js";
+import { RedriveButton, RedriveDialog } from "../redrive.js";
 import { RescheduleButtons } from "../reschedule.js";
 import { SequenceNote } from "../sequences.js";
 import { Tags } from "../tables.js";
@@ -35,7 +35,7 @@ export function Task({ parts, who }) {
     <div class="head"><${Title} id=${task.id} task=${task}/><div class="row">
       ${mayChange(who) && html`<${RescheduleButtons} task=${task} done=${again}/>`}
       ${(task.journal || task.starter) && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
-        : html`<${Act} label="Redrive" disabled=${!isRedrivable(task)} path=${`/v1/tasks/${task.id}/retry`} done=${again}/>`}
+        : html`<${RedriveButton} disabled=${!isRedrivable(task)} id=${task.id} done=${again}/>`}
       <${Act} label="Cancel" confirm="Cancel the task" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
         ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.`}/>
       <${Delete} task=${task}/>
