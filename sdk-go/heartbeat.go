@@ -72,6 +72,23 @@ func (s *session) statedDue() instant {
 	return s.statedFrom + time.Duration(s.register.GetHeartbeatMs())*time.Millisecond
 }
 
+// timeLeft is RR-03: the time left to reconnect without losing a lease; zero if none is held.
+func (s *session) timeLeft(now instant) time.Duration {
+	if s.isSettled() {
+		return 0
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	// The server awaits a report for a TTL, of which an outage may take two thirds.
+	least := beatsEvery(s.ttl)
+	for _, each := range s.runs {
+		if left := s.expiresAt(each) - now; left > 0 {
+			least = min(least, left)
+		}
+	}
+	return least
+}
+
 // expiresAt counts by our clock alone: the server granted no more than this.
 func (s *session) expiresAt(each *runningAttempt) instant {
 	return max(each.arrivedAt, s.confirmedAt) + each.ttl

@@ -112,6 +112,7 @@ type reconnectPolicy struct {
 	isRegistered bool
 	registeredAt instant
 	tries        []instant
+	timeLeft     time.Duration // until a lease is lost, or zero; set before each event
 }
 
 func newReconnectPolicy(settings reconnectSettings, random func() float64) *reconnectPolicy {
@@ -202,6 +203,9 @@ func (p *reconnectPolicy) ended(what ended, now instant) decision {
 
 func (p *reconnectPolicy) delay() time.Duration {
 	bound := backoffBound(p.settings.backoffInitial, p.settings.backoffMax, p.failures)
+	if p.timeLeft > 0 {
+		bound = min(bound, max(p.settings.backoffInitial, p.timeLeft/2))
+	}
 	p.failures++
 	return time.Duration(p.random() * float64(bound))
 }

@@ -181,3 +181,16 @@ func TestReconnect_RefusedEndpointsNameTheirFault(t *testing.T) {
 		t.Errorf("got %v, %v", got, err)
 	}
 }
+
+// The bound is half the time left, between the initial and the maximum backoff.
+func TestDelaysShrinkAsALeaseNearsItsExpiry(t *testing.T) {
+	settings := reconnectSettings{backoffInitial: inMs(100), backoffMax: inMs(5000)}
+	policy := newReconnectPolicy(settings, func() float64 { return 0.5 })
+	policy.failures = 10
+	for left, want := range map[float64]float64{60000: 2500, 2000: 500, 10: 50} {
+		policy.timeLeft = inMs(left)
+		if got := policy.delay(); got != inMs(want) {
+			t.Errorf("%v ms left: expected %v ms, got %v", left, want, got)
+		}
+	}
+}

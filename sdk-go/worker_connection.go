@@ -118,6 +118,7 @@ func (c *workerConnection) mayEnd() bool {
 }
 
 func (c *workerConnection) decide(what event) decision {
+	c.policy.timeLeft = c.session.timeLeft(c.clock())
 	next := c.policy.decide(what, c.clock())
 	if named, isRedirect := what.(redirected); isRedirect {
 		refused := ""

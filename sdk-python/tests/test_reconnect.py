@@ -140,6 +140,16 @@ def test_many_workers_come_back_soon_and_in_no_storm(outage: float) -> None:
     assert busiest < 250
 
 
+def test_delays_shrink_as_a_lease_nears_its_expiry() -> None:
+    """The bound is half the time left, between the initial and the maximum backoff."""
+    policy = _policy_of({"config": {"endpoint": "127.0.0.1:1"}, "chance": [0.5] * 13})
+    for _ in range(10):
+        policy.decide(Ended("UNAVAILABLE"), 0.0)
+    for left, until in [(60.0, 2.5), (2.0, 0.5), (0.01, 0.05)]:
+        policy.time_left = left
+        assert policy.decide(Ended("UNAVAILABLE"), 0.0) == Delay(until, "")
+
+
 def test_constants_are_those_of_all_languages() -> None:
     """What this SDK has built in equals the shared file, key for key."""
     worker, client = WorkerOptions(), ClientOptions()

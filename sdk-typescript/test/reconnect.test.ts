@@ -168,6 +168,18 @@ function comeBack(outageMs: number): { readonly backMs: number; readonly tries: 
 }
 
 describe("the reconnect policy", () => {
+  it("shrinks delays as a lease nears its expiry", () => {
+    const policy = policyOf({ endpoint: "127.0.0.1:1" }, () => 0.5);
+    for (let failures = 0; failures < 10; failures += 1) {
+      policy.decide({ type: "ended", code: "UNAVAILABLE", notLeader: false, message: "" }, 0);
+    }
+    const bounds = [60_000, 2000, 10].map((leftMs) => {
+      policy.timeLeftMs = leftMs;
+      return policy.backoffBoundMs;
+    });
+    assert.deepEqual(bounds, [5000, 1000, 100]);
+  });
+
   it("spreads delays over the whole bound", () => {
     const fractions = Array.from({ length: 20 }, (_, number) => number / 20);
     const delays = fractions.map((fraction) => {

@@ -82,6 +82,8 @@ pub(crate) struct ReconnectPolicy {
     failures: u32,
     registered_at: Option<Moment>,
     tries: VecDeque<Moment>,
+    /// Time until a lease is lost; set before each event.
+    pub(crate) time_left: Duration,
 }
 
 impl ReconnectPolicy {
@@ -95,6 +97,7 @@ impl ReconnectPolicy {
             failures: 0,
             registered_at: None,
             tries: VecDeque::with_capacity(TRIES_MAX),
+            time_left: Duration::MAX,
         }
     }
 
@@ -171,9 +174,10 @@ impl ReconnectPolicy {
 
     /// RR-03
     fn delay(&mut self) -> Duration {
+        let in_time = self.settings.backoff_initial.max(self.time_left / 2);
         let delay = jittered(
             self.settings.backoff_initial,
-            self.settings.backoff_max,
+            self.settings.backoff_max.min(in_time),
             self.failures,
             (self.random)(),
         );

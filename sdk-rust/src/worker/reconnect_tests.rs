@@ -248,3 +248,22 @@ fn constants_are_the_shared_ones() {
     ]);
     assert_eq!(own, shared);
 }
+
+/// The bound is half the time left, between the initial and the maximum backoff.
+#[test]
+fn delays_shrink_as_a_lease_nears_its_expiry() {
+    let settings = ReconnectSettings {
+        endpoint: parse_configured("127.0.0.1:1", false).unwrap(),
+        has_token: false,
+        insecure_redirect_http: false,
+        backoff_initial: Duration::from_millis(100),
+        backoff_max: Duration::from_secs(5),
+        session_reset: Duration::from_secs(50),
+    };
+    let mut policy = ReconnectPolicy::new(settings, Box::new(|| 0.5));
+    policy.failures = 10;
+    for (left, delay) in [(60_000, 2500), (2000, 500), (10, 50)] {
+        policy.time_left = Duration::from_millis(left);
+        assert_eq!(policy.delay(), Duration::from_millis(delay));
+    }
+}

@@ -177,6 +177,7 @@ export class WorkerConnection {
   }
 
   #next(event: ReconnectEvent): Decision {
+    this.#policy.timeLeftMs = this.#session.timeLeftMs(monotonicMs());
     const decision = this.#policy.decide(event, monotonicMs());
     if (event.type === "redirected") {
       const refused = "refused" in decision ? decision.refused : "";

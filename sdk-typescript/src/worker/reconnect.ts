@@ -90,6 +90,8 @@ export class ReconnectPolicy {
   #registeredAt: number | undefined;
   /** Instants of the last connections, oldest first. */
   readonly #tries: number[] = [];
+  /** Time until a lease is lost; set before each event. */
+  timeLeftMs = Infinity;
 
   constructor(settings: ReconnectSettings, random: () => number) {
     this.#settings = settings;
@@ -101,7 +103,8 @@ export class ReconnectPolicy {
   /** Upper end of the next delay, in milliseconds (RR-03). */
   get backoffBoundMs(): number {
     const grown = this.#settings.backoffInitialMs * 2 ** Math.min(this.#failures, DOUBLINGS_MAX);
-    return Math.min(this.#settings.backoffMaxMs, grown);
+    const inTime = Math.max(this.#settings.backoffInitialMs, this.timeLeftMs / 2);
+    return Math.min(this.#settings.backoffMaxMs, grown, inTime);
   }
 
   /** Returns what to do about an event that happened at `now`. */

@@ -627,6 +627,19 @@ export class Session {
     return ttlMs / BEATS_PER_TTL;
   }
 
+  /** RR-03: the time left to reconnect without losing a lease; infinite if none is held. */
+  timeLeftMs(now: number): number {
+    // The server awaits a report for a TTL, of which an outage may take two thirds.
+    let least = this.isSettled ? Infinity : this.#ttlMs / BEATS_PER_TTL;
+    for (const run of this.#attempts.values()) {
+      const left = this.#expiresAt(run) - now;
+      if (left > 0) {
+        least = Math.min(least, left);
+      }
+    }
+    return least;
+  }
+
   #expiresAt(run: RunningAttempt): number {
     // Our clock alone: the server granted no more than this.
     return Math.max(run.arrivedAt, this.#confirmedAt) + run.ttlMs;

@@ -215,6 +215,7 @@ class WorkerConnection:
         return self._is_over or (self._is_closing and not self._session.owes_server)
 
     def _next(self, event: Event) -> Decision:
+        self._policy.time_left = self._session.time_left(self._clock())
         decision = self._policy.decide(event, self._clock())
         if isinstance(event, Redirected):
             refused = decision.refused if isinstance(decision, Connect | Delay) else ""

@@ -8,6 +8,7 @@ language; conformance/vectors/reconnect.json holds them.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -120,13 +121,15 @@ class ReconnectPolicy:
         self._failures = 0
         self._registered_at: float | None = None
         self._tries: deque[float] = deque(maxlen=TRIES_MAX)
+        self.time_left = math.inf  # until a lease is lost; set before each event
 
     @property
     def backoff_bound(self) -> float:
         """Upper end of the next delay, in seconds (RR-03)."""
         # The exponent is capped: a float overflows long before the backoff matters.
         grown = self._settings.backoff_initial * 2.0 ** min(self._failures, 64)
-        return min(self._settings.backoff_max, grown)
+        in_time = max(self._settings.backoff_initial, self.time_left / 2)
+        return min(self._settings.backoff_max, grown, in_time)
 
     def decide(self, event: Event, now: float) -> Decision:
         """Returns what to do about `event`, which happened at `now`."""

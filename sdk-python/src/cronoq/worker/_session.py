@@ -618,6 +618,15 @@ class WorkerSession:
             return math.inf
         return self._stated_from + self._register.heartbeat_ms / 1000
 
+    def time_left(self, now: float) -> float:
+        """RR-03: the time left to reconnect without losing a lease; infinite if none is held."""
+        if self.is_settled:
+            return math.inf
+        with self._lock:
+            left = [self._expires_at(run) - now for run in self._runs.values()]
+            # The server awaits a report for a TTL, of which an outage may take two thirds.
+            return min([self._ttl / BEATS_PER_TTL, *(each for each in left if each > 0)])
+
     def _expires_at(self, run: RunningAttempt) -> float:
         # Our clock alone: the server granted no more than this.
         return max(run.arrived_at, self._confirmed_at) + run.ttl

@@ -67,6 +67,16 @@ impl Session {
         self.expiry_due = running.map(|run| self.expires_at(run)).min().unwrap_or(Moment::MAX);
     }
 
+    /// RR-03: the time left to reconnect without losing a lease; unlimited if none is held.
+    pub(crate) fn time_left(&self, now: Moment) -> Duration {
+        if self.is_settled() {
+            return Duration::MAX;
+        }
+        let left = self.runs.values().filter_map(|run| self.expires_at(run).checked_sub(now));
+        // The server awaits a report for a TTL, of which an outage may take two thirds.
+        left.fold(self.ttl / BEATS_PER_TTL, Duration::min)
+    }
+
     /// By our clock alone: the server granted no more than this.
     fn expires_at(&self, run: &RunningAttempt) -> Moment {
         run.arrived_at.max(self.confirmed_at) + run.ttl
