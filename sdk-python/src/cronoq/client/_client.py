@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 import msgspec
 
+from cronoq._codec.given_types import with_parameters_of
 from cronoq._codec.payload import TRANSFORM_MARK, Codec
 from cronoq._proto import tasks_pb2
 from cronoq.errors import (
@@ -65,7 +66,6 @@ from cronoq.transport._convert import (
     read_info,
     read_redrive,
     task_id_of,
-    with_parameters_of,
 )
 from cronoq.transport._endpoint import parse_configured
 from cronoq.transport._rescheduling import read_reschedule, write_change

@@ -14,13 +14,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, overload
 
+from cronoq._codec.given_types import type_to_send
 from cronoq._codec.payload import require_decodable
 from cronoq._proto import needs, task_pb2, workers_pb2
 from cronoq.errors import CronoqError
 from cronoq.options import Seconds, seconds
 from cronoq.outcomes import Suspended
 from cronoq.spec import NO_PAYLOAD, TaskCall, TaskOptions, TaskSpec
-from cronoq.transport._convert import fill_spec, given_payload, make_spec, type_to_send, unix_ns
+from cronoq.transport._convert import fill_spec, given_payload, make_spec, unix_ns
 from cronoq.transport._reported import Restarted
 
 from ._execution import CALL_ERRORS, ChangedExecution, CompensationExecution, StepExecution

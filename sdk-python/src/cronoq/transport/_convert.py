@@ -14,7 +14,8 @@ from typing import Any
 
 import msgspec
 
-from cronoq._codec.payload import JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, Codec, plain_type
+from cronoq._codec.given_types import type_to_send
+from cronoq._codec.payload import TRANSFORM_MARK, Codec
 from cronoq._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq.errors import CronoqError, InvalidFieldError, PayloadError
 from cronoq.failures import FailureInfo
@@ -182,41 +183,6 @@ def encode_typed_payload(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
         return spec.payload, given  # Read from the server, with its transforms applied.
     payload, media = encode_payload(spec.payload, codec)
     return payload, type_to_send(spec.payload, given, media)
-
-
-def type_to_send(value: object, given: str, written: str) -> str:
-    """Combines the content type that a value was given with the one that its codec has written."""
-    if not isinstance(value, (bytes, bytearray, memoryview, msgspec.Raw)):
-        formats = {plain_type(given), plain_type(written)}
-        if formats == {JSON_TYPE, MSGPACK_TYPE}:
-            return written  # The given type is that of a payload which this value has replaced.
-        given = with_parameters_of(value, given, written)
-    _, mark, transforms = written.partition(TRANSFORM_MARK)
-    return given.partition(TRANSFORM_MARK)[0] + mark + transforms
-
-
-def with_parameters_of(value: object, given: str, written: str) -> str:
-    """Updates a given content type with the parameters that the codec wrote for a value."""
-    if isinstance(value, msgspec.Raw):
-        return given  # The codec has only copied it.
-    media = plain_type(written)
-    if media not in (JSON_TYPE, MSGPACK_TYPE) or plain_type(given) != media:
-        return given
-    plain, mark, transforms = given.partition(TRANSFORM_MARK)
-    parts = plain.split(";")
-    fresh = written.partition(TRANSFORM_MARK)[0].split(";")[1:]
-    if "form=plain" in fresh and "form" in map(_parameter_name, parts):
-        fresh.remove("form=plain")
-    stale = {"strings", "floats"}  # These count the values of one payload.
-    stale.update(map(_parameter_name, fresh))
-    if "bytes" in stale:
-        stale.add("text")
-    kept = [part for part in parts if _parameter_name(part) not in stale]
-    return ";".join(kept + fresh) + mark + transforms
-
-
-def _parameter_name(parameter: str) -> str:
-    return parameter.partition("=")[0].strip().lower()
 
 
 def fill_spec(message: task_pb2.TaskSpec, spec: TaskSpec, codec: Codec) -> None:

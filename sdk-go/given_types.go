@@ -1,0 +1,61 @@
+package cronoq
+
+// The content type to send when a caller names one and the codec writes another.
+
+import (
+	"encoding/json"
+	"slices"
+	"strings"
+)
+
+// signalType lets a given content type replace the codec's, whose transforms stay unless it names its own.
+func signalType(value any, given, written string) string {
+	named := or(withParametersOf(value, given, written), written)
+	if at := strings.Index(written, transformMark); at >= 0 && !strings.Contains(named, transformMark) {
+		return named + written[at:]
+	}
+	return named
+}
+
+// withParametersOf updates a given content type with the parameters that the codec wrote for a value.
+func withParametersOf(value any, given, written string) string {
+	if given == "" {
+		return given
+	}
+	media := mediaOf(written)
+	if (media != jsonType && media != msgpackType) || mediaOf(given) != media {
+		return given
+	}
+	switch value.(type) {
+	case json.RawMessage, *json.RawMessage:
+		if media == jsonType {
+			return given // The codec has only copied it.
+		}
+	}
+	nameOf := func(parameter string) string {
+		name, _, _ := strings.Cut(parameter, "=")
+		return strings.ToLower(strings.TrimSpace(name))
+	}
+	plain, _, _ := strings.Cut(given, transformMark)
+	written, _, _ = strings.Cut(written, transformMark)
+	parts := strings.Split(plain, ";")
+	hasForm := slices.ContainsFunc(parts, func(part string) bool { return nameOf(part) == "form" })
+	fresh := slices.DeleteFunc(strings.Split(written, ";")[1:], func(part string) bool {
+		return hasForm && part == plainFormParameter
+	})
+	stale := map[string]bool{"strings": true, "floats": true} // These count the values of one payload.
+	for _, part := range fresh {
+		stale[nameOf(part)] = true
+	}
+	if stale["bytes"] {
+		stale["text"] = true
+	}
+	parts = slices.DeleteFunc(parts, func(part string) bool { return stale[nameOf(part)] })
+	return strings.Join(append(parts, fresh...), ";") + given[len(plain):]
+}
+
+// areOtherFormats reports whether one content type is JSON and the other MessagePack.
+func areOtherFormats(one, other string) bool {
+	one, other = mediaOf(one), mediaOf(other)
+	return (one == jsonType && other == msgpackType) || (one == msgpackType && other == jsonType)
+}
