@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import contextvars
 import logging
 import operator
 from collections.abc import Callable, Iterable
@@ -91,10 +92,11 @@ class Executor:
         self._engine = engine
         self._slots = slots
         self._prefetch = prefetch
-        self._is_wait_timed = False
+        self._is_wait_timed = self._is_filling = False
         self._clock = clock
         self._threads = sdk.HandlerThreads(slots) if use_threads else None
         self._loop: asyncio.AbstractEventLoop
+        self._context: contextvars.Context
         self._session: StreamSession | None = None
         self._leases: dict[int, _Job] = {}  # of the current session
         self._backlog: collections.deque[_Job] = collections.deque()
@@ -112,6 +114,7 @@ class Executor:
             Refused: The engine rejects the registration.
         """
         self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
         while True:
             try:
                 self._session = session = driver.sessions.open(self._registration)
@@ -268,10 +271,17 @@ class Executor:
     def _fill_slots(self) -> None:
         if self._prefetch and self._backlog:
             self._limit_wait()
-        while self._backlog and len(self._running) < self._slots:
-            job = self._backlog.popleft()
-            self._running.add(job)
-            job.task = asyncio.create_task(self._execute(job))
+        if self._is_filling:  # an eager task has ended inside `create_task`
+            return
+        self._is_filling = True
+        try:
+            while self._backlog and len(self._running) < self._slots:
+                job = self._backlog.popleft()
+                self._running.add(job)
+                # The current context may be that of the handler that freed the slot.
+                job.task = self._context.run(asyncio.create_task, self._execute(job))
+        finally:
+            self._is_filling = False
 
     async def _execute(self, job: _Job) -> None:
         outcome: sdk.Outcome = sdk.Failed("the handler was interrupted")

@@ -184,6 +184,7 @@ class Scheduler:
         self._warned = False
         self._leads = asyncio.Event()
         self._running: asyncio.Task[Outcome] | None = None
+        self._closing: asyncio.Task[None] | None = None
         self._pid = 0
         self._failure: BaseException | None = None
 
@@ -281,7 +282,19 @@ class Scheduler:
             executor.drain()
         # Bounded in real time too: nobody advances a manual clock while the context is left.
         draining = asyncio.wait({self._running}, timeout=self._grace / SECOND)
-        await within(self._clock, after(self._clock.now(), self._grace), draining)
+        try:
+            await within(self._clock, after(self._clock.now(), self._grace), draining)
+            self._closing = asyncio.create_task(self._release())
+            await asyncio.shield(self._closing)
+        except asyncio.CancelledError:
+            # This ends only the grace period. A slow store is released in the background.
+            self._closing = self._closing or asyncio.create_task(self._release())
+            await asyncio.wait({self._closing}, timeout=2 * STOP_GRACE_S)
+            raise
+
+    async def _release(self) -> None:
+        """Interrupts what still runs, and closes the socket and the store."""
+        assert self._running is not None
         self._webhooks.interrupt()
         await asyncio.gather(*(executor.close() for executor in self._executors))
         await asyncio.wait({self._running})
