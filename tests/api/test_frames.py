@@ -12,6 +12,7 @@ from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,
+    YEAR,
     CancelAttempt,
     CancelledByWorker,
     Completed,
@@ -242,3 +243,17 @@ def test_registration_is_checked() -> None:
         workers_pb2.Register(worker_name="w\0", kinds=["b", "a", "b"]), READER, 32
     )
     assert (read.pool, read.name, read.kinds) == ("default", "w\ufffd", ("a", "b"))
+
+
+@pytest.mark.parametrize(
+    ("number", "backoff", "multiplier"),
+    [(1e9, YEAR, 1e6), (float("inf"), YEAR, 1e6), (-1, 0, 0), (float("nan"), 0, 0)],
+)
+def test_a_step_policy_out_of_range_is_clamped(number, backoff, multiplier):
+    """Without the policy the try would count against the task, which would end too early."""
+    policy = {"initial_backoff_s": number, "multiplier": number, "max_backoff_s": number}
+    message = workers_pb2.Fail(lease=1, step_retry={"policy": policy, "tries": 2})
+    retry = worker_frames.fail(message).step_retry
+    assert retry.tries == 2
+    assert retry.policy.initial_backoff == retry.policy.max_backoff == backoff
+    assert retry.policy.multiplier == multiplier

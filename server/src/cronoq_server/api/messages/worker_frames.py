@@ -20,10 +20,11 @@ from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.failures import read_failure
 from cronoq_server.api.messages.journal import JournalReader, entry_message
 from cronoq_server.api.messages.read import RESERVED_BYTES, SpecReader
-from cronoq_server.api.messages.task_fields import read_retry_policy
+from cronoq_server.api.messages.task_fields import MULTIPLIER_MAX, read_retry_policy
 from cronoq_server.api.messages.write import fill_pairs, fill_progress
 from cronoq_server.engine import (
     SECOND,
+    YEAR,
     CancelAttempt,
     CancelledByWorker,
     Completed,
@@ -39,7 +40,6 @@ from cronoq_server.engine import (
     StepRetry,
     Unhandled,
 )
-from cronoq_server.runtime.refusals import Refused
 
 UNSTATED_VERSION = 3
 BATCHES_SINCE = 4
@@ -240,12 +240,18 @@ def _unhandled(message: workers_pb2.Fail) -> Unhandled:
     return Unhandled(names(message.unhandled_steps), names(message.unhandled_waits), signal)
 
 
-def _step_retry(message: workers_pb2.StepRetry) -> StepRetry | None:
-    """None if the policy is invalid: the failure then counts against the task."""
-    try:
-        return StepRetry(read_retry_policy(message.policy, "step_retry"), message.tries)
-    except Refused:
-        return None
+def _step_retry(message: workers_pb2.StepRetry) -> StepRetry:
+    """Clamps the policy's numbers: a negative one or NaN is unset."""
+
+    def clamp(number: float, limit: float) -> float:
+        return min(number, limit) if number > 0 else 0.0
+
+    policy = task_pb2.RetryPolicy()
+    policy.CopyFrom(message.policy)
+    policy.initial_backoff_s = clamp(policy.initial_backoff_s, YEAR / SECOND)
+    policy.max_backoff_s = clamp(policy.max_backoff_s, YEAR / SECOND)
+    policy.multiplier = clamp(policy.multiplier, MULTIPLIER_MAX)
+    return StepRetry(read_retry_policy(policy, "step_retry"), message.tries)
 
 
 def cancelled(message: workers_pb2.Cancelled) -> CancelledByWorker:
