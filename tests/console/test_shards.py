@@ -170,3 +170,18 @@ async def test_failures_of_a_shard_with_lower_ids_are_shown(shared_browser):
             rates.take(await client.snapshot(), 0)
             rates.take(view, 1)
             assert not any(rates.failed)
+
+
+async def test_figures_name_a_shard_that_is_too_old_for_them(shared_browser):
+    """It answers the page's other calls, so nothing else says that it is left out."""
+
+    async def without_shard(route):
+        view = await (await route.fetch()).json()
+        await route.fulfill(json={**view, "unavailable_shards": ["gpu"]})
+
+    async with sharded() as cluster, await shared_browser.new_page() as page:
+        await page.route("**/v1/{backlogs,errors}*", without_shard)
+        await page.goto(f"http://{cluster.edges['web'].server.http_address}/#/")
+        for title in "Keeping up", "Errors of the last 24 hours":
+            await expect(page.locator("section", has_text=title)).to_contain_text("this page: gpu")
+        await page.unroute_all(behavior="wait")

@@ -4,7 +4,7 @@ import { query } from "./api.js";
 import { count, millis, rate, seconds, words } from "./format.js";
 import { usePoll } from "./hooks.js";
 import { FAILURES, Link, Named, to } from "./links.js";
-import { Time } from "./parts.js";
+import { Missing, Time } from "./parts.js";
 import { Table } from "./tables.js";
 
 const TENANTS_NAMED = 3;
@@ -91,6 +91,7 @@ export function Backlogs({ pool }) {
   if (error && !view) return null; // figures are off, or the page already shows the trouble
   const rows = view?.backlogs.filter((one) => !pool || one.pool === pool);
   return html`<section class="card"><h2>Keeping up</h2>
+    ${!(pool && rows?.length) && html`<${Missing} shards=${view?.unavailable_shards}/>`}
     <${Table} label="Backlogs" missing=${view?.unavailable_shards} rows=${rows} id=${(one) => one.pool} empty="No such pool." columns=${[
       ["Pool", (one) => html`<span class="name">${one.pool}</span>`, "bare"],
       ["Trend", (one) => html`<span class=${`badge status ${TRENDS[one.trend] ?? ""}`}>${words(one.trend)}</span>`, "bare"],
@@ -105,9 +106,10 @@ export function Backlogs({ pool }) {
 // The largest errors of the last day, repaired or not; nothing if there were none.
 export function RecentErrors({ pool }) {
   const [view] = usePoll(`/v1/errors${query({ pool, limit: 5 })}`, 15_000);
-  if (!view?.groups.length) return null;
+  if (!view?.groups.length && !view?.unavailable_shards?.length) return null;
   const filter = { pool, span: 86_400 };
   return html`<section class="card">
     <div class="head"><h2>Errors of the last 24 hours</h2><${Link} href=${to.history(filter)}>All errors<//></div>
-    <${ErrorTable} groups=${view.groups} filter=${filter}/></section>`;
+    <${Missing} shards=${view.unavailable_shards}/>
+    <${ErrorTable} groups=${view.groups} filter=${filter} missing=${view.unavailable_shards}/></section>`;
 }
