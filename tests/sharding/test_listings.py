@@ -46,3 +46,19 @@ async def test_a_search_names_a_shard_that_does_not_search_tenants(cluster, monk
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await edge.tasks.Bulk(cancel)
     assert reason_of(caught.value)[1] == {"field": "filter.text", "protocol": "8", "shard": "gpu"}
+
+
+async def test_a_redrive_names_a_shard_that_cannot_warn(cluster, monkeypatch) -> None:
+    """Otherwise its answer looks as if there were nothing to warn of."""
+    edge = cluster.edges["cpu"]
+    await cluster.stop("gpu")
+    monkeypatch.setattr(servicer, "VERSION_SUFFIXES", ("",))  # as in version 0.5.1
+    await cluster.start("gpu")
+    await cluster.agree()
+    for pool, warnings in ("default", 0), ("llm", 1):
+        task = {"id": await edge.submit(pool=pool)}
+        await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=task))
+        for dry_run in True, False:
+            request = tasks_pb2.RedriveRequest(task=task, dry_run=dry_run)
+            done = await cluster.edges["web"].tasks.Redrive(request)
+            assert (done.redriven, len(done.warnings)) == (True, warnings)

@@ -84,7 +84,7 @@ RETRY = Call[tasks_pb2.RetryRequest, tasks_pb2.RetryResponse](
     "Retry", Operation.RETRY, lambda b: b.tasks.retry, routing.change_task
 )
 REDRIVE = Call[tasks_pb2.RedriveRequest, tasks_pb2.RedriveResponse](
-    "Redrive", Operation.RETRY, lambda b: b.tasks.redrive, routing.change_task
+    "Redrive", Operation.RETRY, lambda b: b.tasks.redrive, routing.redrive
 )
 DELETE = Call[tasks_pb2.DeleteRequest, tasks_pb2.DeleteResponse](
     "Delete", Operation.DELETE, lambda b: b.tasks.delete, routing.change_task

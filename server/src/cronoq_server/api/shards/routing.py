@@ -39,6 +39,9 @@ PAGE_MARGIN: Final = 32 * 1024
 NAMES_SEARCHED_SINCE: Final = 8
 """The first protocol version whose search for text includes tenants and sequences."""
 
+REDRIVE_WARNINGS: Final = needs.Need(8, "warnings")
+"""What a shard needs to warn of a redrive's consequences."""
+
 SAVING_CALLS: Final = (("SaveRecurring", math.inf), ("PutRecurring", 6), ("AddRecurring", 5))
 """The calls that put a schedule, newest first, and the highest version that may travel in each."""
 
@@ -106,6 +109,30 @@ async def change_task(
 ) -> Response:
     """Like `read_task`, but a key is refused while a shard that might also have it is missing."""
     return await shards.ask(await _task_owner(shards, request.task, changes=True), method, request)
+
+
+async def redrive(
+    shards: ShardClient,
+    method: Unary[tasks_pb2.RedriveRequest, tasks_pb2.RedriveResponse],
+    request: tasks_pb2.RedriveRequest,
+) -> tasks_pb2.RedriveResponse:
+    """Like `change_task`, but a plain redrive says if its shard is too old to send warnings."""
+    if request.from_entry or request.from_start:
+        # Only without warnings do clients look for forgotten compensations themselves.
+        return await change_task(shards, method, request)
+    owner = await _task_owner(shards, request.task, changes=True)
+    try:
+        return await shards.ask(owner, replace(method, least=REDRIVE_WARNINGS), request)
+    except Refused as refused:
+        if refused.refusal != too_old(owner.name, REDRIVE_WARNINGS):
+            raise
+    response = await shards.ask(owner, method, request)
+    if response.redriven:
+        response.warnings.append(
+            f"shard {owner.name!r} runs an older server, which gives no warnings, "
+            "such as of skipped children or a deleted parent"
+        )
+    return response
 
 
 async def get_task(
