@@ -80,7 +80,7 @@ func (s *session) timeLeft(now instant) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// The server awaits a report for a TTL, of which an outage may take two thirds.
-	least := beatsEvery(s.ttl)
+	least := beatsEvery(s.reportTTL)
 	for _, each := range s.runs {
 		if left := s.expiresAt(each) - now; left > 0 {
 			least = min(least, left)

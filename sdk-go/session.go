@@ -81,6 +81,7 @@ type session struct {
 	token           []byte
 	version         uint32
 	ttl             time.Duration
+	reportTTL       time.Duration // The shortest TTL since the registration.
 	maxMessageBytes int
 	journalRows     uint32
 	journalBytes    uint64
@@ -167,6 +168,7 @@ func (s *session) accepted(
 	if answer.LeaseTtlS != nil {
 		s.ttl = durationOf(answer.GetLeaseTtlS())
 	}
+	s.reportTTL = s.ttl
 	s.maxMessageBytes = or(int(answer.GetMaxMessageBytes()), s.maxMessageBytes)
 	s.journalRows, s.journalBytes = answer.GetMaxJournalRows(), answer.GetMaxJournalBytes()
 	s.write = write
@@ -292,6 +294,7 @@ func (s *session) begin(leases []grantedLease, now instant) []*runningAttempt {
 		made := newRunningAttempt(granted.message, now, s.ttl)
 		made.tags, made.traceContext = granted.tags, granted.traceContext
 		made.isPrefetched = s.isPrefetching
+		s.reportTTL = min(s.reportTTL, made.ttl)
 		s.runs[lease] = made
 		if s.isDraining { // WP-41
 			late = append(late, endedAttempt{made, made.unstarted("worker is stopping")})

@@ -239,6 +239,33 @@
     - elapsed: end
       at_most: 2
 
+- name: lease-limits-the-backoff
+  title: While a report is owed, its lease's TTL limits the backoff
+  levels: [resume]
+  rules: [RR-03]
+  languages: [python, go, typescript, rust]
+  because: The rule only recommends this limit.
+  steps:
+    - worker: {backoff_initial: 0.005, backoff_max: 3600}
+    - stream: a
+      accept: {lease_ttl_s: 86400}
+    - lease: s
+      leases: [{lease: 1, lease_ttl_s: 0.3}]
+    # Any report will do: on a busy machine, the lease may expire first.
+    - reports: s
+      expect: [{}]
+      confirm: false
+    - end: s
+      code: UNAVAILABLE
+    # Without the limit, these double the bound to an hour.
+    - refuse: a
+      times: 20
+      code: UNAVAILABLE
+    - stream: a
+      accept: {adopted: [1]}
+    - reports: s
+      expect: [{}]
+
 - name: fatal-codes
   title: A code that no retry can change ends the worker, before registration
   levels: [core]

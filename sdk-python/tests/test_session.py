@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -105,6 +106,17 @@ def test_attempts_that_end_together_are_reported_together(peer: Peer) -> None:
     assert peer.kinds() == ["reports"]
     assert list(range(1, 101)) == [r.complete.lease for r in peer.written[0].reports.reports]
     assert peer.written[0].reports.number == 1
+
+
+def test_time_left_to_reconnect(peer: Peer) -> None:
+    """It is a third of the TTL or the time to the next expiry, until the last receipt (RR-03)."""
+    peer.connect(lease_ttl_s=60)
+    (run,) = peer.lease(make_lease(1))
+    assert [peer.session.time_left(now) for now in (0, 58, 61)] == [20, 2, 20]
+    peer.session.report([_done(run)], 61)
+    assert peer.session.time_left(61) == 20
+    peer.receipt(reports=1)
+    assert peer.session.time_left(61) == math.inf
 
 
 def test_reports_are_split_by_count(peer: Peer) -> None:

@@ -77,6 +77,8 @@ export class Session {
   /** Called once, when a server does not prefetch although the worker asks for it (WP-100). */
   onPrefetchRefused: (() => void) | undefined;
   #ttlMs = LEASE_TTL_MS;
+  /** The shortest TTL since the registration. */
+  #reportTtlMs = LEASE_TTL_MS;
   #maxMessageBytes: number;
   readonly #attempts = new Map<bigint, RunningAttempt>();
   /** Leases that were reported, oldest first. */
@@ -160,6 +162,7 @@ export class Session {
     this.#version = answer.protocolVersion === 0 ? 1 : answer.protocolVersion;
     this.#token = answer.sessionToken;
     this.#ttlMs = answer.leaseTtlS === undefined ? LEASE_TTL_MS : answer.leaseTtlS * 1000;
+    this.#reportTtlMs = this.#ttlMs;
     if (answer.maxMessageBytes > 0) {
       this.#maxMessageBytes = answer.maxMessageBytes;
     }
@@ -373,6 +376,7 @@ export class Session {
       }
       const run = new RunningAttempt(message, now, this.#ttlMs);
       run.isPrefetched = this.#isPrefetching;
+      this.#reportTtlMs = Math.min(this.#reportTtlMs, run.ttlMs);
       this.#attempts.set(lease, run);
       if (this.#isDraining) {
         late.push([run, run.unstarted("worker is stopping")]); // WP-41, WP-103
@@ -630,7 +634,7 @@ export class Session {
   /** RR-03: the time left to reconnect without losing a lease; infinite if none is held. */
   timeLeftMs(now: number): number {
     // The server awaits a report for a TTL, of which an outage may take two thirds.
-    let least = this.isSettled ? Infinity : this.#ttlMs / BEATS_PER_TTL;
+    let least = this.isSettled ? Infinity : this.#reportTtlMs / BEATS_PER_TTL;
     for (const run of this.#attempts.values()) {
       const left = this.#expiresAt(run) - now;
       if (left > 0) {

@@ -105,6 +105,7 @@ class WorkerSession:
         self._version = PROTOCOL_VERSION
         self._has_warned_of_codes = False
         self._ttl = LEASE_TTL_S
+        self._report_ttl = LEASE_TTL_S  # the shortest TTL since the registration
         self._max_message_bytes = max_message_bytes
         self._runs: dict[int, RunningAttempt] = {}
         self._waiting = WaitingLeases(register.prefetch)  # They are among the runs too.
@@ -186,6 +187,7 @@ class WorkerSession:
                 self._version = min(self._version, SEQUENCES_SINCE - 1)
             self._token = answer.session_token
             self._ttl = answer.lease_ttl_s if answer.HasField("lease_ttl_s") else LEASE_TTL_S
+            self._report_ttl = self._ttl
             if answer.max_message_bytes:
                 self._max_message_bytes = answer.max_message_bytes
             self.granted = answer.slots
@@ -365,6 +367,7 @@ class WorkerSession:
             runs[lease] = run
             if run.ttl < ttl:
                 received.is_short_lived = True
+                self._report_ttl = min(self._report_ttl, run.ttl)
             if self._is_draining:
                 late.append((run, self.unstarted(STOPPING)))  # WP-41
             else:
@@ -625,7 +628,7 @@ class WorkerSession:
         with self._lock:
             left = [self._expires_at(run) - now for run in self._runs.values()]
             # The server awaits a report for a TTL, of which an outage may take two thirds.
-            return min([self._ttl / BEATS_PER_TTL, *(each for each in left if each > 0)])
+            return min([self._report_ttl / BEATS_PER_TTL, *(each for each in left if each > 0)])
 
     def _expires_at(self, run: RunningAttempt) -> float:
         # Our clock alone: the server granted no more than this.

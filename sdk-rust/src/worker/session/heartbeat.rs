@@ -74,7 +74,7 @@ impl Session {
         }
         let left = self.runs.values().filter_map(|run| self.expires_at(run).checked_sub(now));
         // The server awaits a report for a TTL, of which an outage may take two thirds.
-        left.fold(self.ttl / BEATS_PER_TTL, Duration::min)
+        left.fold(self.report_ttl / BEATS_PER_TTL, Duration::min)
     }
 
     /// By our clock alone: the server granted no more than this.

@@ -103,6 +103,8 @@ pub(crate) struct Session {
     has_warned_of_prefetch: bool,
     is_prefetching: bool,
     ttl: Duration,
+    /// The shortest TTL since the registration, including those of ended attempts.
+    report_ttl: Duration,
     max_message_bytes: usize,
     runs: BTreeMap<u64, Arc<RunningAttempt>>,
     recent: VecDeque<u64>,
@@ -146,6 +148,7 @@ impl Session {
             has_warned_of_prefetch: false,
             is_prefetching: false,
             ttl: LEASE_TTL_DEFAULT,
+            report_ttl: LEASE_TTL_DEFAULT,
             max_message_bytes,
             runs: BTreeMap::new(),
             recent: VecDeque::new(),
@@ -204,6 +207,7 @@ impl Session {
         self.negotiate_prefetch(answer.prefetch);
         self.token = answer.session_token.clone();
         self.ttl = answer.lease_ttl_s.map_or(LEASE_TTL_DEFAULT, duration_of);
+        self.report_ttl = self.ttl;
         if answer.max_message_bytes > 0 {
             self.max_message_bytes = answer.max_message_bytes as usize;
         }
@@ -378,6 +382,7 @@ impl Session {
             let run = RunningAttempt::new(message, now, self.ttl);
             run.set_prefetched(self.is_prefetching);
             self.shortest_ttl = self.shortest_ttl.min(run.ttl);
+            self.report_ttl = self.report_ttl.min(run.ttl);
             self.expiry_due = self.expiry_due.min(now + run.ttl);
             self.runs.insert(lease, Arc::clone(&run));
             if self.is_draining {
