@@ -195,6 +195,23 @@ def test_the_estimate_grows_while_a_permit_is_held() -> None:
     assert world.detail(last).queue.start_in == 15 * SECOND
 
 
+def test_the_estimate_leaves_out_workers_that_are_too_old_for_the_task() -> None:
+    """After a rollback of workers, only the slots of the newer ones promise a start."""
+    world = World()
+    newer = world.join(protocol=8)
+    _, begun, _ = world.add(spec(), spec(step_key_prefix="sabc"), spec())
+    world.advance(SECOND)
+    world.complete(newer)
+    world.fail(newer, retry_after=SECOND)
+    world.advance(SECOND)
+    alone = world.detail(begun).queue.start_in
+
+    world.join(slots=8, protocol=7)
+    assert world.detail(begun).queue.start_in == alone == SECOND
+    world.lose(newer, clean=True)
+    assert world.detail(begun).queue.start_in is None
+
+
 def test_a_slot_held_for_a_fixed_start_is_named() -> None:
     """To the tasks that could run in it, and without promising a start."""
     world = World()

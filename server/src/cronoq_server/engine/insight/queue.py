@@ -145,8 +145,7 @@ def _start_in(
         if session.connected
         and not session.unresponsive
         and session.pool == spec.pool
-        and (not session.kinds or spec.kind in session.kinds)
-        and all(label in session.labels for label in spec.labels)
+        and state.placement.session_fits(session.number, task.demand)
     ]
     # An aborted handler that still runs may never end, so its slot and permits promise nothing.
     slots = sum(max(0, session.granted - len(session.stuck)) for session in sessions)

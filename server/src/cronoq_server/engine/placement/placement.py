@@ -376,6 +376,10 @@ class Placement:
         """Returns a mask for a demand's `fits`, which keeps the bits of workers that have left."""
         return self._by_name[pool_name].workers.connected
 
+    def session_fits(self, session: int, demand: Demand) -> bool:
+        """Returns True if a connected session has a demand's kind, labels and protocol."""
+        return self._sessions[session].profile.fits(demand.labels, demand.kind)
+
     def sizes(self) -> tuple[int, int, int, int]:
         """Returns the numbers of demands, of their labels, of accounts and of tenants' queues."""
         demands = sum([pool.gates.demand_count for pool in self._pools])
