@@ -6,6 +6,7 @@ import sys
 import traceback
 from pathlib import Path
 
+import anyio
 import pytest
 
 from cronoq_server import Pool, Scheduler, SqliteStore
@@ -62,3 +63,23 @@ async def test_cancelling_the_exit_ends_the_grace_period(tmp_path: Path) -> None
     assert ended.is_set()
     async with Scheduler(pools=[Pool("default", lambda text: text)], store=store) as second:
         assert await second.result("task") == "again"
+
+
+async def test_an_exit_that_is_cancelled_repeatedly_still_cleans_up() -> None:
+    """AnyIO cancels every await, and the program may end right after the exit."""
+    began, ended = asyncio.Event(), asyncio.Event()
+
+    async def block(_: None) -> None:
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    with anyio.CancelScope() as scope:
+        async with Scheduler(pools=[Pool("default", block)]) as scheduler:
+            await scheduler.submit(None)
+            await began.wait()
+            scope.cancel()
+    assert scope.cancelled_caught
+    assert ended.is_set()

@@ -289,7 +289,10 @@ class Scheduler:
         except asyncio.CancelledError:
             # This ends only the grace period. A slow store is released in the background.
             self._closing = self._closing or asyncio.create_task(self._release())
-            await asyncio.wait({self._closing}, timeout=2 * STOP_GRACE_S)
+            waiting = asyncio.create_task(asyncio.wait({self._closing}, timeout=2 * STOP_GRACE_S))
+            while not waiting.done():
+                with contextlib.suppress(asyncio.CancelledError):  # AnyIO cancels every await
+                    await asyncio.wait({waiting})
             raise
 
     async def _release(self) -> None:
