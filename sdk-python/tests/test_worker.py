@@ -1312,6 +1312,24 @@ async def test_a_thread_that_does_not_end_is_reported_and_left(
     release.set()
 
 
+async def test_a_worker_starts_again_after_a_cancelled_stop(server: ScriptedServer) -> None:
+    """The stop goes on without its caller."""
+    worker = _worker(server)
+    worker.handler("echo")(_same)
+    worker.start()
+    stream = await server.stream()
+    await stream.accept()
+    await worker.wait_ready()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await worker.stop()
+    await _end(stream)
+    with pytest.raises(ClosedError):
+        await worker.wait_ready()
+    async with _running(worker, server):
+        assert worker.is_ready
+
+
 async def test_stopping_twice_is_stopping_once(server: ScriptedServer) -> None:
     """Both calls return when the worker has stopped."""
     worker = _worker(server)

@@ -261,7 +261,7 @@ class Worker:
         """
         if not self._handlers:
             raise ValueError("the worker has no handler")
-        if self._here() is not None:
+        if (previous := self._here()) is not None and not previous.is_stopped:
             raise ClosedError("the worker was started already")
         if self._before_start is not None:
             self._before_start()
