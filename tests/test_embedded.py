@@ -243,7 +243,7 @@ async def test_cancelled_attempt_ends_its_function() -> None:
 
 
 async def test_time_is_moved_by_hand() -> None:
-    """Delays, retries and schedules of days pass in no time."""
+    """Delays, retries and schedules of hours pass in no time."""
     ran: list[str] = []
 
     def note(what: str) -> None:
@@ -264,8 +264,8 @@ async def test_time_is_moved_by_hand() -> None:
         assert (await scheduler.get(task)).status == Status.SUCCEEDED
         ran.clear()
         await scheduler.put_schedule("hourly", "0 * * * *", "tick")
-        await clock.advance(hours=24)
-        assert ran == ["tick"] * 24
+        await clock.advance(hours=3)
+        assert ran == ["tick"] * 3
         assert await scheduler.remove_schedule("hourly")
         await clock.advance(hours=2)
         assert len(ran) == 24

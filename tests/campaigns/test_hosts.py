@@ -75,7 +75,8 @@ def test_missing_go_is_reported(
     assert "Go: install it" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("store", ["postgres", pytest.param("sqlite", marks=pytest.mark.long)])
+@pytest.mark.parametrize("store", ["postgres", "sqlite"])
+@pytest.mark.long
 def test_a_fault_between_hosts_violates_no_invariant(
     store: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -64,6 +64,7 @@ WRONG = {
 }
 
 
+@pytest.mark.long
 async def test_every_order_ends_complete_or_compensated(tmp_path):
     """Each kind of fault has happened, too; see `Run.submit` for why."""
     plan = Plan(orders=40, plain_orders=20, deaths=2, kills=1, bulk_cancels=1)

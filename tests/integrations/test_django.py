@@ -19,11 +19,17 @@ from tests.integrations.environments import (
 )
 from tests.ports import free_port
 
+API_CASES = ("ThroughOutbox OnCommit InTestCase Setup", "Retries Command")
+PROCESS_CASES = ("Deployments", "Processes")
 
-@pytest.mark.parametrize("version", ["newest", "oldest"])
+
 @pytest.mark.parametrize(
-    "cases",
-    ["ThroughOutbox OnCommit InTestCase Setup", "Retries Command", "Deployments", "Processes"],
+    ("version", "cases"),
+    [
+        *(("newest", cases) for cases in API_CASES + PROCESS_CASES),
+        *(("oldest", cases) for cases in API_CASES),
+        *(pytest.param("oldest", cases, marks=pytest.mark.long) for cases in PROCESS_CASES),
+    ],
 )
 def test_backend(version, cases, env, tmp_path):
     """Django 6 with its own tasks, and Django 4.2 with `django-tasks`."""

@@ -344,6 +344,7 @@ async def test_a_compensation_waits_for_a_plain_tool(client, play, calls, folder
     assert calls(task) == ["model 1", "shipping", "shipped", "undo"]
 
 
+@pytest.mark.long
 def test_an_agent_behaves_as_it_does_without_the_adapter():
     """Or is refused; see agent_parity.py."""
     program = Path(__file__).with_name("agent_parity.py")

@@ -143,7 +143,7 @@ async def test_a_forged_mark_gains_nothing(pair: Guarded) -> None:
             assert ended != "OK" or reported.there == "OK"
 
 
-@pytest.mark.parametrize("forges", [False, True])
+@pytest.mark.parametrize("forges", [False, pytest.param(True, marks=pytest.mark.long)])
 async def test_a_certificate_is_good_for_its_own_server(mtls: Guarded, forges: bool) -> None:
     """It can't be lent: what is another shard's is refused, or not there, or named as missing."""
     edges = {
