@@ -268,7 +268,7 @@ async def test_time_is_moved_by_hand() -> None:
         assert ran == ["tick"] * 3
         assert await scheduler.remove_schedule("hourly")
         await clock.advance(hours=2)
-        assert len(ran) == 24
+        assert len(ran) == 3
 
 
 async def test_file_outlives_the_process(tmp_path: Path) -> None:
