@@ -269,6 +269,7 @@ def test_a_forked_child_has_its_own_fork_server_and_finalizers(site):
     until(lambda: is_gone(int(child)))
     assert (site.has("flushed"), site.has(inherited), site.has(own)) == (True, True, False)
     assert not is_gone(int(helper))
+    os.kill(int(helper), signal.SIGKILL)  # It would outlive a killed worker.
 
 
 RANDOM_APP = """
