@@ -8,13 +8,17 @@ import (
 	"strings"
 )
 
-// signalType lets a given content type replace the codec's, whose transforms stay unless it names its own.
+// signalType returns a given content type, followed by the transforms that the codec applied. Bytes keep the
+// transforms that they were given, unless these are exactly the codec's: up to 0.5.1 the caller had to name those.
 func signalType(value any, given, written string) string {
 	named := or(withParametersOf(value, given, written), written)
-	if at := strings.Index(written, transformMark); at >= 0 && !strings.Contains(named, transformMark) {
-		return named + written[at:]
+	plain, _, _ := strings.Cut(named, transformMark)
+	own, _, _ := strings.Cut(written, transformMark)
+	applied := written[len(own):]
+	if media := mediaOf(own); media == jsonType || media == msgpackType || named == plain+applied {
+		return plain + applied
 	}
-	return named
+	return named + applied
 }
 
 // withParametersOf updates a given content type with the parameters that the codec wrote for a value.

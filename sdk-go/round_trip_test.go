@@ -69,6 +69,17 @@ func TestSignalType_NamesTheTransformsOnce(t *testing.T) {
 	}
 }
 
+// Forwarded bytes have both layers, and a new value has only the codec's.
+func TestSignalType_NamesTheNewKeyAfterAnOlderOne(t *testing.T) {
+	const old, applied = jsonType + ";transform=old", ";transform=mark"
+	if sent := signalType([]byte("7"), old, bytesType+applied); sent != old+applied {
+		t.Error(sent)
+	}
+	if sent := signalType(7, old, jsonType+applied); sent != jsonType+applied {
+		t.Error(sent)
+	}
+}
+
 // Readers ignore a content type's case and the spaces around it.
 func TestWriteSpec_RecognizesTheOldFormatInAnySpelling(t *testing.T) {
 	spec := TaskSpec{Payload: 7, ContentType: "Application/MsgPack ;a=b"}

@@ -125,6 +125,17 @@ async def test_a_signal_with_its_own_type_names_its_transforms() -> None:
             assert (sent.payload, sent.content_type) == (b"!7", "text/csv;transform=mark")
 
 
+async def test_a_signal_whose_type_names_an_older_key_names_the_new_one() -> None:
+    """Forwarded bytes have both layers, and a new value has only the codec's."""
+    old = "application/json;transform=old"
+    async with Client(codec=TransformingCodec(JsonCodec(), [Marking()])) as client:
+        for payload, kept in ((b"7", old), (7, "application/json")):
+            with patch.object(type(client._caller), "call") as call:
+                await client.signal(1, "rows", payload, content_type=old)
+            sent = call.call_args.args[1]
+            assert (sent.payload, sent.content_type) == (b"!7", f"{kept};transform=mark")
+
+
 @pytest.mark.parametrize("buffer", [bytes, bytearray])
 async def test_a_restart_transforms_bytes_with_a_content_type_once(buffer) -> None:
     """Otherwise they would be stored unencrypted, or be unreadable."""

@@ -58,6 +58,12 @@ it("a signal with its own type names its transforms once", () => {
   }
 });
 
+it("a signal whose type names an older key names the new one", () => {
+  const [old, applied] = ["application/json;transform=old", ";transform=mark"];
+  assert.equal(signalType(old, `application/octet-stream${applied}`), old + applied);
+  assert.equal(signalType(old, `application/json${applied}`), `application/json${applied}`);
+});
+
 it("the old format is recognized in any spelling", () => {
   const spec = { payload: 7, contentType: "Application/MsgPack ;a=b" };
   assert.equal(writeSpec(spec, new JsonCodec()).contentType, "application/json");

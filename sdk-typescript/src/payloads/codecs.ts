@@ -441,11 +441,20 @@ export function withParametersOf(given: string, written: string): string {
   return [[own, ...kept, ...fresh].join(";"), ...transforms].join(TRANSFORM_MARK);
 }
 
-/** A given content type replaces the codec's, whose transforms stay unless it names its own. */
+/**
+ * Returns a given content type, followed by the transforms that the codec applied. Bytes keep the
+ * transforms that they were given, unless these are exactly the codec's: up to 0.5.1 the caller had
+ * to name those.
+ */
 export function signalType(given: string | undefined, written: string): string {
   const named = (typeof given === "string" ? withParametersOf(given, written) : given) ?? written;
-  const at = written.indexOf(TRANSFORM_MARK);
-  // The call refuses an option that is no string.
-  const lacksThem = at >= 0 && typeof named === "string" && !named.includes(TRANSFORM_MARK);
-  return lacksThem ? named + written.slice(at) : named;
+  if (typeof named !== "string") {
+    return named; // The call refuses it.
+  }
+  const [plain = ""] = named.split(TRANSFORM_MARK);
+  const [own = ""] = written.split(TRANSFORM_MARK);
+  const applied = written.slice(own.length);
+  const [media] = own.split(";");
+  const isValue = media === JSON_TYPE || media === MSGPACK_TYPE;
+  return (isValue || named === plain + applied ? plain : named) + applied;
 }

@@ -18,6 +18,20 @@ def type_to_send(value: object, given: str, written: str) -> str:
     return given.partition(TRANSFORM_MARK)[0] + mark + transforms
 
 
+def signal_type(value: object, given: str, written: str) -> str:
+    """Returns a signal's given content type, followed by the transforms that the codec applied.
+
+    Bytes keep the transforms that they were given, unless these are exactly the codec's: up to
+    0.5.1 the caller had to name those.
+    """
+    named = with_parameters_of(value, given, written) or written
+    plain = named.partition(TRANSFORM_MARK)[0]
+    applied = "".join(written.partition(TRANSFORM_MARK)[1:])
+    if plain_type(written) in (JSON_TYPE, MSGPACK_TYPE) and not isinstance(value, msgspec.Raw):
+        return plain + applied
+    return named if named == plain + applied else named + applied
+
+
 def with_parameters_of(value: object, given: str, written: str) -> str:
     """Updates a given content type with the parameters that the codec wrote for a value."""
     if isinstance(value, msgspec.Raw):

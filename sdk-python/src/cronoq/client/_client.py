@@ -17,8 +17,8 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 import msgspec
 
-from cronoq._codec.given_types import with_parameters_of
-from cronoq._codec.payload import TRANSFORM_MARK, Codec
+from cronoq._codec.given_types import signal_type
+from cronoq._codec.payload import Codec
 from cronoq._proto import tasks_pb2
 from cronoq.errors import (
     ClosedError,
@@ -638,10 +638,7 @@ class Client(FigureCalls, KindCalls):
         fill_ref(request.task, target)
         if payload is not NO_PAYLOAD:
             request.payload, encoded_as = self._caller.options.codec.encode(payload)
-            given = with_parameters_of(payload, content_type or "", encoded_as)
-            request.content_type = given or encoded_as
-            if TRANSFORM_MARK not in request.content_type:  # The receiver must undo the codec's.
-                request.content_type += "".join(encoded_as.partition(TRANSFORM_MARK)[1:])
+            request.content_type = signal_type(payload, content_type or "", encoded_as)
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(_calls.SIGNAL, request, idempotent=True, ends_at=ends_at)
         return not (id and answer.duplicate)
