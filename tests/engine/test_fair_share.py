@@ -30,3 +30,23 @@ def test_tenants_get_equal_slot_time(hint: int | None, ticks: tuple[int, ...]) -
             if not left[number]:
                 world.complete(session, number)
     assert used["a"] / used.total() == pytest.approx(0.5, abs=0.04)
+
+
+@pytest.mark.parametrize("earlier", ["aaaa", "aaaac"])
+def test_usage_ends_with_the_backlog(earlier: str) -> None:
+    """Long attempts before an idle period give no credit to a tenant that comes after it."""
+    world = World(PoolSettings("default", fair_share=True))
+    session = world.join(slots=4)
+    for tenant in earlier:
+        world.add(spec(tenant=tenant))
+    world.leap(20 * SECOND)
+    while world.out[session]:
+        world.complete(session, next(iter(world.out[session])))
+    world.add(*[spec(tenant="a"), spec(tenant="b")] * 40)
+    used: Counter[str] = Counter()
+    for _ in range(10):
+        world.leap(SECOND)
+        for number, lease in list(world.out[session].items()):
+            used[lease.spec.tenant] += 1
+            world.complete(session, number)
+    assert used == {"a": 20, "b": 20}

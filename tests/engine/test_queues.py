@@ -298,11 +298,14 @@ def test_turns_do_not_remember_every_tenant_that_ever_came() -> None:
 def test_turns_remember_who_used_most_while_many_tenants_pass() -> None:
     """A crowd of tenants that come once does not clear another tenant's account."""
     turns = FairQueue({}, 1)
+    backlog = WaitingTask(0, 3, 0, demand(0, "backlog"))
+    turns.push(backlog)
     for number, name in enumerate(["heavy", *(f"once-{each}" for each in range(3 * IDLE_MAX))]):
         task = WaitingTask(number, 3, number, demand(0, name))
         turns.push(task)
         turns.start(task)
         turns.settle(task, 60 * SECOND if name == "heavy" else SECOND)
+    turns.remove(backlog)
     heavy = WaitingTask(1, 3, 1, demand(0, "heavy"))
     newcomer = WaitingTask(2, 3, 2, demand(0, "new"))
     turns.push(heavy)

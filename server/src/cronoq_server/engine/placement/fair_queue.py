@@ -14,6 +14,8 @@ Rules a change must keep:
   each with the OR of the masks of its queues. A heap could not skip those behind closed gates.
 - An idle tenant that is not ahead of the virtual time counts as new when it comes back. When too
   many are idle, only the most advanced are remembered.
+- An attempt that ends while nothing waits ends all usage. Virtual time stands still in an idle
+  class, so a tenant would otherwise owe its last attempts to whoever comes next, however late.
 """
 
 from __future__ import annotations
@@ -196,6 +198,9 @@ class FairQueue:
 
     def settle(self, task: WaitingTask, slot_ns: int) -> None:
         """Replaces what a task was charged at its start by the nanoseconds it held its slot."""
+        if not self._active:
+            self._idle.clear()
+            return
         if slot_ns < COST_MIN:
             slot_ns = COST_MIN
         active = self._active.get(task.demand.tenant)
