@@ -165,8 +165,10 @@ func readWholeFloats(raw []byte, into reflect.Value) bool {
 	return json.Unmarshal(text, into.Addr().Interface()) == nil
 }
 
-// asFraction keeps a whole float apart from an integer: 10.0.
-func asFraction(whole float64) any { return json.Number(strconv.FormatFloat(whole, 'f', 1, 64)) }
+// asFraction keeps a whole float apart from an integer: 10.0. It uses the shortest digits, as writeNumber does.
+func asFraction(whole float64) any {
+	return json.Number(strconv.FormatFloat(whole, 'f', -1, 64) + ".0")
+}
 
 // jsonValueOf changes an untyped value in place into one that encoding/json can write.
 func jsonValueOf(value any, wholeFloat func(float64) any) any {

@@ -384,3 +384,15 @@ func TestMsgpackBoolKeysAndTheirWordsAreTheSameKey(t *testing.T) {
 		t.Errorf("another text gave %v", err)
 	}
 }
+
+// A large float in raw JSON keeps its decimal value, and can be sent on.
+func TestMsgpackKeepsLargeFloatsInRawJSON(t *testing.T) {
+	const sent = `[1234567890123456800.0,-9223372036854776000.0,602214076123000000000.0,10.0]`
+	raw := struct{ Value json.RawMessage }{json.RawMessage(sent)}
+	for range 2 {
+		err := recode(MsgpackCodec{}, raw, &raw)
+		if err != nil || string(raw.Value) != sent {
+			t.Errorf("got %s, %v", raw.Value, err)
+		}
+	}
+}
