@@ -1312,7 +1312,9 @@ async def test_a_thread_that_does_not_end_is_reported_and_left(
     release.set()
 
 
-async def test_a_worker_starts_again_after_a_cancelled_stop(server: ScriptedServer) -> None:
+async def test_a_worker_starts_again_after_a_cancelled_stop(
+    server: ScriptedServer, caplog: pytest.LogCaptureFixture
+) -> None:
     """The stop goes on without its caller."""
     worker = _worker(server)
     worker.handler("echo")(_same)
@@ -1326,8 +1328,31 @@ async def test_a_worker_starts_again_after_a_cancelled_stop(server: ScriptedServ
     await _end(stream)
     with pytest.raises(ClosedError):
         await worker.wait_ready()
+    worker.handler("late")(_same)
+    assert "gets no tasks" not in caplog.text
     async with _running(worker, server):
         assert worker.is_ready
+
+
+async def test_the_end_of_a_run_does_not_stop_the_next_start(server: ScriptedServer) -> None:
+    """A start is accepted before `run` has noticed the stop."""
+    worker = _worker(server)
+    worker.handler("echo")(_same)
+    running = asyncio.create_task(worker.run())
+    stream = await server.stream()
+    await stream.accept()
+    await worker.wait_ready()
+    stopping = asyncio.gather(worker.stop(), _end(stream))
+    while True:
+        try:
+            worker.start()
+            break
+        except ClosedError:
+            await asyncio.sleep(0)
+    await asyncio.gather(running, stopping)
+    with pytest.raises(ClosedError, match="started already"):
+        worker.start()
+    await worker.stop(drain_timeout=0)
 
 
 async def test_stopping_twice_is_stopping_once(server: ScriptedServer) -> None:

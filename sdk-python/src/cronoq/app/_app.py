@@ -198,7 +198,7 @@ class App:
             whole = _with_retries(name, retries, {"pool": self._pool, **options})
             task = self._tasks[name] = TaskFunction(self, function, name, whole, cron)
             self._reuse_check.add(name, options, cron)
-            if any(worker._here() is not None for worker in self._workers):
+            if any(worker._is_started for worker in self._workers):
                 logger.warning(
                     "task %r was added after the app's workers started, so they do not run it; "
                     "import its module earlier",
@@ -461,7 +461,7 @@ class App:
         return [task.schedule.name or kind for kind, task in self._tasks.items() if task.schedule]
 
     def _note_start(self, worker: Worker) -> None:
-        self._workers = [*(one for one in self._workers if one._here() is not None), worker]
+        self._workers = [*(one for one in self._workers if one._is_started), worker]
         self._warn_if_unprepared()
 
     def _warn_if_unprepared(self) -> None:

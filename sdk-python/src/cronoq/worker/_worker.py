@@ -192,7 +192,7 @@ class Worker:
     def _handler_of(
         self, function: AnyHandler, signature: tuple[tuple[str, ...], Any] | None = None
     ) -> Handler:
-        if self._here() is not None and self._handlers.declared_kinds():
+        if self._is_started and self._handlers.declared_kinds():
             logger.warning("handler %r gets no tasks until the worker is started again", function)
         return Handler(function, self.options.codec, self._interceptors, signature)
 
@@ -248,6 +248,11 @@ class Worker:
         return worker_run is not None and worker_run.is_ready
 
     @property
+    def _is_started(self) -> bool:
+        worker_run = self._here()
+        return worker_run is not None and not worker_run.is_stopped
+
+    @property
     def _is_idle(self) -> bool:
         worker_run = self._here()
         return worker_run is None or worker_run.is_idle
@@ -261,7 +266,7 @@ class Worker:
         """
         if not self._handlers:
             raise ValueError("the worker has no handler")
-        if (previous := self._here()) is not None and not previous.is_stopped:
+        if self._is_started:
             raise ClosedError("the worker was started already")
         if self._before_start is not None:
             self._before_start()
@@ -306,7 +311,8 @@ class Worker:
         try:
             await worker_run.until(lambda: worker_run.is_stopped)
         finally:
-            await self.stop()
+            if self._worker_run is worker_run:  # It may have been started again meanwhile.
+                await self.stop()
 
     def run_forever(self, **options: Unpack[RunArguments]) -> None:
         """Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain.
