@@ -257,3 +257,11 @@ def test_a_step_policy_out_of_range_is_clamped(number, backoff, multiplier):
     assert retry.tries == 2
     assert retry.policy.initial_backoff == retry.policy.max_backoff == backoff
     assert retry.policy.multiplier == multiplier
+    note = "out of range and were replaced: initial_backoff_s, multiplier, max_backoff_s)"
+    assert worker_frames.fail(message).message.endswith(note)
+
+
+def test_a_step_policy_in_range_leaves_the_message():
+    """Neither a number at its limit nor an unset one is reported."""
+    message = workers_pb2.Fail(message="busy", step_retry={"policy": {"multiplier": 1e6}})
+    assert worker_frames.fail(message).message == "busy"

@@ -211,6 +211,11 @@ def fail(message: workers_pb2.Fail, version: int = UNSTATED_VERSION) -> Failed:
     delay = validators.clean_delay(after)
     if after and after * SECOND > validators.RETRY_AFTER_MAX:
         delay = validators.RETRY_AFTER_MAX + 1  # the engine cuts it, and says so if the task waits
+    step_retry = None
+    if message.HasField("step_retry"):
+        step_retry, note = _step_retry(message.step_retry)
+        if note:
+            text = f"{text} {note}".lstrip()
     return Failed(
         lease=message.lease,
         snoozed=is_snooze,
@@ -222,7 +227,7 @@ def fail(message: workers_pb2.Fail, version: int = UNSTATED_VERSION) -> Failed:
         interrupted=message.interrupted,
         unhandled=_unhandled(message) if message.permanent and version >= EXTENDED_SINCE else None,
         place=message.place and validators.clean(message.place, PLACE_MAX),
-        step_retry=_step_retry(message.step_retry) if message.HasField("step_retry") else None,
+        step_retry=step_retry,
         still_running=message.still_running,
         tried=_tried(message.tried_steps),
     )
@@ -240,18 +245,23 @@ def _unhandled(message: workers_pb2.Fail) -> Unhandled:
     return Unhandled(names(message.unhandled_steps), names(message.unhandled_waits), signal)
 
 
-def _step_retry(message: workers_pb2.StepRetry) -> StepRetry:
-    """Clamps the policy's numbers: a negative one or NaN is unset."""
-
-    def clamp(number: float, limit: float) -> float:
-        return min(number, limit) if number > 0 else 0.0
-
+def _step_retry(message: workers_pb2.StepRetry) -> tuple[StepRetry, str]:
+    """Clamps the policy's numbers, with a note if any changed. A negative one or NaN is unset."""
     policy = task_pb2.RetryPolicy()
     policy.CopyFrom(message.policy)
-    policy.initial_backoff_s = clamp(policy.initial_backoff_s, YEAR / SECOND)
-    policy.max_backoff_s = clamp(policy.max_backoff_s, YEAR / SECOND)
-    policy.multiplier = clamp(policy.multiplier, MULTIPLIER_MAX)
-    return StepRetry(read_retry_policy(policy, "step_retry"), message.tries)
+    replaced = []
+    for name, limit in (
+        ("initial_backoff_s", YEAR / SECOND),
+        ("multiplier", MULTIPLIER_MAX),
+        ("max_backoff_s", YEAR / SECOND),
+    ):
+        number = getattr(policy, name)
+        if not 0 <= number <= limit:
+            setattr(policy, name, limit if number > 0 else 0.0)
+            replaced.append(name)
+    names = ", ".join(replaced)
+    note = names and f"(the step's retry numbers are out of range and were replaced: {names})"
+    return StepRetry(read_retry_policy(policy, "step_retry"), message.tries), note
 
 
 def cancelled(message: workers_pb2.Cancelled) -> CancelledByWorker:
