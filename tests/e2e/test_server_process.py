@@ -221,7 +221,7 @@ async def test_hangup_keeps_a_configuration_that_came_from_a_pipe(tmp_path: Path
         assert "is a pipe" in line["message"]
 
 
-HANGUP_WHILE_IMPORTING = """
+EARLY_AND_LATE_HANGUP = """
 import os, signal, sys
 from cronoq_server.cli import main
 def hang_up(event, arguments):
@@ -229,14 +229,18 @@ def hang_up(event, arguments):
         os.kill(os.getpid(), signal.SIGHUP)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 sys.addaudithook(hang_up)
+class Late:
+    def __del__(self, send=signal.raise_signal, number=signal.SIGHUP):
+        send(number)
+sys.late = Late()  # deleted after the interpreter has removed its signal handlers
 sys.exit(main())
 """
 
 
-async def test_hangup_during_the_start_is_a_reload() -> None:
-    """A supervisor may reload a server that it has only just started."""
+async def test_hangup_during_the_start_or_the_exit_does_not_kill() -> None:
+    """A supervisor may reload a server that it has only just started or stopped."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", HANGUP_WHILE_IMPORTING, *ANY_PORTS, stderr=asyncio.subprocess.PIPE
+        sys.executable, "-c", EARLY_AND_LATE_HANGUP, *ANY_PORTS, stderr=asyncio.subprocess.PIPE
     )
     assert process.stderr is not None
     awaited = {"settings_reloaded", "server_ready"}

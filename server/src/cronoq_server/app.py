@@ -16,7 +16,7 @@ import signal
 import ssl
 import stat
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -599,10 +599,36 @@ async def _until_signal(
 
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, on_signal)
-    if reread is not None:
-        loop.add_signal_handler(signal.SIGHUP, _reload, server, reread)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # blocked by `cli.main`
-    return await server.run(announce)
+    if reread is None:
+        return await server.run(announce)
+    with _on_hangup(loop, lambda: _reload(server, reread)):
+        return await server.run(announce)
+
+
+@contextlib.contextmanager
+def _on_hangup(loop: asyncio.AbstractEventLoop, reload: Callable[[], None]) -> Iterator[None]:
+    """Reloads on SIGHUP, and ignores it afterwards, when it would kill the exiting process."""
+    is_pending = False
+
+    def run() -> None:
+        nonlocal is_pending
+        is_pending = False
+        reload()
+
+    def schedule(*_: object) -> None:
+        nonlocal is_pending
+        if not is_pending:  # a backlog of reloads would starve the loop
+            is_pending = True
+            loop.call_soon_threadsafe(run)
+
+    # asyncio's loop would restore the default action of its own handlers when it closes.
+    signal.signal(signal.SIGHUP, schedule)
+    signal.siginterrupt(signal.SIGHUP, False)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # blocked by `cli.main`
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def _exit_when_stdin_closes(loop: asyncio.AbstractEventLoop) -> None:
