@@ -108,7 +108,7 @@ func (d *declarations) registered(answer *pb.Registered, logger *slog.Logger) {
 		d.problems = append(d.problems, fmt.Sprintf("kind %q: %s", refused.GetName(), refused.GetMessage()))
 	}
 	if len(d.messages) > 0 && answer.GetProtocolVersion() < declarationsSince {
-		d.problems = append(d.problems, "the server is too old to store kinds")
+		d.problems = append(d.problems, d.forAll("the server is too old to store kinds"))
 	}
 	if d.hasWarned = len(d.problems) > 0; d.hasWarned {
 		logger.Warn("cronoq: declaring failed, so other programs' tasks may lack this worker's options",
@@ -123,7 +123,17 @@ func (d *declarations) notRegistered(err error) {
 	}
 	// Every server takes smaller ones.
 	if size := proto.Size(&pb.Register{Declarations: d.messages}); size > messageRoom {
+		problem := fmt.Sprintf("the declarations (%d bytes) exceed the message limit", size)
+		d.problems = append(d.problems, d.forAll(problem))
 		d.messages = nil
-		d.problems = append(d.problems, fmt.Sprintf("the declarations (%d bytes) exceed the message limit", size))
 	}
+}
+
+// forAll adds the kinds' names to a problem that concerns them all.
+func (d *declarations) forAll(problem string) string {
+	names := make([]string, len(d.messages))
+	for i, message := range d.messages {
+		names[i] = message.GetName()
+	}
+	return fmt.Sprintf("%s (not declared: %s)", problem, strings.Join(names, ", "))
 }

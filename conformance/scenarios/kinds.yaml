@@ -5,7 +5,7 @@
   levels: [core, resume, kinds]
   rules: [WP-97, WP-98]
   cases:
-    - {case: older-server, answer: {protocol_version: 7}, warning: too old}
+    - {case: older-server, answer: {protocol_version: 7}, warning: too old.*ship.*broken}
     - {case: refused, answer: {protocol_version: 8, refused_declarations: [{name: broken, reason: resource_unknown, message: no resource absent}]}, warning: broken.*no resource absent}
   steps:
     - worker: {}
@@ -52,7 +52,7 @@
     - {stream: a, register: {declarations: [{name: large}]}}
     - {end: s, code: RESOURCE_EXHAUSTED}
     - {stream: a, register: {declarations: {absent: true}, kinds: [large]}, accept: {protocol_version: 8}}
-    - {logged: "declaring failed.*message limit", times: 1}
+    - {logged: "declaring failed.*message limit.*large", times: 1}
 
 - name: older-server
   title: An older server takes submits and schedules that ask for defaults, and refuses calls for kinds

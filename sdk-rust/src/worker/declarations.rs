@@ -49,7 +49,7 @@ impl Declarations {
             self.problems.push(format!("kind {:?}: {}", refused.name, refused.message));
         }
         if !self.messages.is_empty() && answer.protocol_version < DECLARATIONS_SINCE {
-            self.problems.push("the server is too old to store kinds".to_owned());
+            self.problems.push(self.for_all("the server is too old to store kinds"));
         }
         self.has_warned = !self.problems.is_empty();
         if self.has_warned {
@@ -67,8 +67,15 @@ impl Declarations {
         let size: usize = self.messages.iter().map(Message::encoded_len).sum();
         // Every server takes smaller ones.
         if size > MESSAGE_ROOM {
+            let problem = format!("the declarations ({size} bytes) exceed the message limit");
+            self.problems.push(self.for_all(&problem));
             self.messages.clear();
-            self.problems.push(format!("the declarations ({size} bytes) exceed the message limit"));
         }
+    }
+
+    /// Adds the kinds' names to a problem that concerns them all.
+    fn for_all(&self, problem: &str) -> String {
+        let names: Vec<_> = self.messages.iter().map(|message| message.name.as_str()).collect();
+        format!("{problem} (not declared: {})", names.join(", "))
     }
 }

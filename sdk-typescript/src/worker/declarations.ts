@@ -34,7 +34,7 @@ export class Declarations {
     this.#hasRegistered = true;
     const refused =
       this.#messages.length > 0 && protocolVersion < DECLARATIONS_SINCE
-        ? ["the server is too old to store kinds"]
+        ? [this.#forAll("the server is too old to store kinds")]
         : refusedDeclarations.map(({ message, name }) => `kind '${name}': ${message}`);
     const problems = [...this.#problems, ...refused].join("; ");
     if (problems !== "" && !this.#hasWarned) {
@@ -51,8 +51,14 @@ export class Declarations {
     const size = sizes.reduce((sum, each) => sum + each, 0);
     // Every server takes smaller ones.
     if (size > MESSAGE_ROOM) {
+      const problem = `the declarations (${size} bytes) exceed the message limit`;
+      this.#problems.push(this.#forAll(problem));
       this.#messages = [];
-      this.#problems.push(`the declarations (${size} bytes) exceed the message limit`);
     }
+  }
+
+  /** Adds the kinds' names to a problem that concerns them all. */
+  #forAll(problem: string): string {
+    return `${problem} (not declared: ${this.#messages.map(({ name }) => name).join(", ")})`;
   }
 }

@@ -69,7 +69,7 @@ class Declarations:
         self._has_registered = True
         refused = [f"kind {one.name!r}: {one.message}" for one in answer.refused_declarations]
         if self._messages and answer.protocol_version < DECLARATIONS_SINCE:
-            refused = ["the server is too old to store kinds"]
+            refused = [self._for_all("the server is too old to store kinds")]
         problems = [*self._problems, *refused]
         if problems and not self._has_warned:
             self._has_warned = True
@@ -82,5 +82,11 @@ class Declarations:
         """A stream ended before `Registered` as one does whose first message is too large."""
         size = sum(message.ByteSize() for message in self._messages)
         if size > MESSAGE_ROOM:  # Every server takes smaller ones.
+            problem = f"the declarations ({size} bytes) exceed the message limit"
+            self._problems.append(self._for_all(problem))
             self._messages = []
-            self._problems.append(f"the declarations ({size} bytes) exceed the message limit")
+
+    def _for_all(self, problem: str) -> str:
+        """Adds the kinds' names to a problem that concerns them all."""
+        names = ", ".join(message.name for message in self._messages)
+        return f"{problem} (not declared: {names})"
