@@ -367,3 +367,22 @@ async def test_any_shard_reads_a_parents_output(cluster: Cluster) -> None:
             await other.workers.GetOutput(request)
         assert caught.value.code() is code
     await worker.close()
+
+
+async def test_a_shard_without_memory_refuses_only_changes_of_its_own_tasks(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A page that matches nothing leads to the next shard, and a refusal names its shard."""
+    tasks, gpu = cluster.edges["web"].tasks, cluster.edges["gpu"]
+    await gpu.submit(pool="llm")
+    await tasks.Cancel(tasks_pb2.CancelRequest(task={"id": await gpu.submit(pool="llm")}))
+    monkeypatch.setattr("cronoq_server.engine.memory.limits.CEILING_PERCENT", 0)
+    wanted = tasks_pb2.TaskFilter(pools=["default", "llm"])
+    change = {"priority": task_pb2.PRIORITY_HIGH}
+    for call, request in (
+        (tasks.RedriveMany, tasks_pb2.RedriveManyRequest(filter=wanted)),
+        (tasks.RescheduleMany, tasks_pb2.RescheduleManyRequest(filter=wanted, change=change)),
+    ):
+        request.after = (await call(request)).next_after
+        with pytest.raises(grpc.aio.AioRpcError, match="shard 'gpu': the server's memory"):
+            await call(request)

@@ -471,6 +471,10 @@ async def by_cursor(
                     "time, signature or resource; none of its tasks were changed"
                 )
                 raise Refused(Refusal(ErrorReason.UNSUPPORTED, message)) from refused
+            reason, details = refused.refusal.reason, refused.refusal.details
+            if reason is ErrorReason.QUEUE_FULL and not call_context().forwarded:
+                message = f"shard {left[0].name!r}: {refused}"
+                raise Refused(Refusal(reason, message, details)) from refused
             raise
         if not response.next_after and len(left) > 1:
             response.next_after = left[0].last_id()

@@ -13,6 +13,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.memory import limits, upkeep
 from cronoq_server.engine.model import BulkAction
+from cronoq_server.engine.tasks.bulk import candidates, redrive_candidates
 
 PAGE_HISTORY_BYTES: Final = 8 * 1024 * 1024
 """Bytes of evicted histories that one page of a bulk cancel may have to write again."""
@@ -78,9 +79,13 @@ def _cancels_at_once(state: State) -> int:
 
 def _adds(state: State, event: events.Event) -> bool:
     if isinstance(event, events.Bulk):
+        if event.dry_run:
+            return False
+        # An empty page passes, since its cursor may lead to a shard that has room.
+        if event.action == BulkAction.RETRY:
+            return any(not task.spec.starter for task in redrive_candidates(state, event))
         # A new priority takes a journal for each task. A new start may let tasks end.
-        adds = event.action == BulkAction.RETRY or bool(event.change and event.change.priority)
-        return adds and not event.dry_run
+        return bool(event.change and event.change.priority and candidates(state, event)[0])
     if isinstance(event, events.Redrive):
         return not event.dry_run
     if isinstance(event, events.PutSchedule):

@@ -192,11 +192,10 @@ def _last_end(event: Bulk, tasks: list[StoredTask]) -> int:
     return max((task.change.at for task in tasks if task.change is not None), default=0)
 
 
-def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
-    """Subtasks are skipped, since their starters may have handled the failure."""
-    state, wanted = unit.state, within(event.filter, event.scope)
-    earlier = event.revived or ()
-    matching = [
+def redrive_candidates(state: State, event: Bulk) -> list[StoredTask]:
+    """The ended tasks that a page of a redrive matches, subtasks included."""
+    wanted, earlier = within(event.filter, event.scope), event.revived or ()
+    return [
         stored
         for stored in event.found or ()
         if matches_redrive(stored, wanted)
@@ -205,6 +204,12 @@ def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
         and stored.task_id not in state.tasks.live
         and stored.task_id not in state.tasks.deleted
     ]
+
+
+def _redrive_page(unit: UnitOfWork, event: Bulk) -> BulkResult:
+    """Subtasks are skipped, since their starters may have handled the failure."""
+    state, earlier = unit.state, event.revived or ()
+    matching = redrive_candidates(state, event)
     roots = subtasks = refused = repeated = 0
     following = event.cursor(event.found_next)
     warnings: set[str] = set()
