@@ -231,6 +231,15 @@ async def test_a_copy_that_differs_is_never_served(
     await assert_refused(move.target, "has not finished")
 
 
+async def test_a_task_whose_key_is_too_long_is_named(move: Move) -> None:
+    """The key is random, since PostgreSQL compresses index entries."""
+    async with serving(f"{move.source}[limits]\nmax_key_len = 4096\n") as edge:
+        await edge.submit(key="short")
+        task = await edge.submit(key=random.Random(0).randbytes(2000).hex())
+    with pytest.raises(Unusable, match=rf"\[{task}\] have keys of more than 2692 bytes"):
+        await move.run()
+
+
 async def test_a_damaged_task_is_named_and_can_be_deleted(move: Move, tmp_path: Any) -> None:
     """Its copy would no longer be known as damaged."""
     done, waiting = await with_logs(move)

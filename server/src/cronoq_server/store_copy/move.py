@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from cronoq_server.config.store_limits import STORE_LIMITS
 from cronoq_server.engine.model import SECOND
 from cronoq_server.feeds.postgres import PostgresVolumes
 from cronoq_server.feeds.sqlite import SqliteVolumes
@@ -21,7 +22,7 @@ from cronoq_server.figures.sqlite import SqliteRows
 from cronoq_server.store_copy import figures, logs, source, tasks
 from cronoq_server.store_copy.target import Target
 from cronoq_server.store_copy.tasks import Progress, Side
-from cronoq_server.stores.base import JournalStore
+from cronoq_server.stores.base import JournalStore, Rejected
 from cronoq_server.stores.offline_term import leading, while_leading
 from cronoq_server.stores.postgres import PostgresStore
 from cronoq_server.stores.postgres.session import PostgresSettings
@@ -68,7 +69,12 @@ async def _copy(
         stack.push_async_callback(new_logs.close)
 
         async def work() -> None:
-            await tasks.copy(old, new, progress)
+            try:
+                await tasks.copy(old, new, progress)
+            except Rejected:
+                # Not checked in advance: a longer key fits if PostgreSQL can compress it.
+                await tasks.check_keys(old, STORE_LIMITS["postgres"]["max_key_len"])
+                raise
             await logs.copy(old_logs, new_logs, progress)
             await tasks.verify(old, new, progress)
             await figures.copy(SqliteRows(file.path), PostgresRows(new_store), progress)

@@ -46,6 +46,7 @@ Progress: TypeAlias = Callable[[str, int, int | None], object]
 TASKS_PER_READ: Final = 100
 """Bounds memory: a payload's size is not known before it is read."""
 
+TASKS_NAMED: Final = 100
 BATCH_ROWS: Final = 2000
 BATCH_BYTES: Final = 8 * 1024 * 1024
 REORDERED_MAX: Final = 60 * SECOND
@@ -137,6 +138,20 @@ async def _copy_ends(
                 highest = 0
         done += len(ids)
         report(done)
+
+
+async def check_keys(old: Side, limit: int) -> None:
+    """Raises `Unusable` if tasks have keys of more than `limit` bytes, and names the first ones."""
+    found: list[int] = []
+    async for ids in _pages(old):
+        tasks = await _load(old, ids)
+        found += [task.task_id for task in tasks if len((task.spec.key or "").encode()) > limit]
+    if found:
+        more = f" and {len(found) - TASKS_NAMED} more" if len(found) > TASKS_NAMED else ""
+        raise Unusable(
+            f"tasks {found[:TASKS_NAMED]}{more} have keys of more than {limit} bytes, the target's "
+            "limit: serve the source, and delete them once they have ended"
+        )
 
 
 async def verify(old: Side, new: Side, progress: Progress) -> None:
