@@ -48,7 +48,7 @@ WORDS = {
     "store.lock_url": "PostgreSQL: a route that keeps sessions, if `url` has a transaction pooler",
     "store.schema": "PostgreSQL: the schema of the tables; with shards it must hold `{shard}`; "
     "`public` if not given, or `cronoq_{shard}`",
-    "store.keep_finished_s": "how long the store keeps ended tasks; at least `retention_s`",
+    "store.keep_finished_s": "how long the store keeps ended tasks; from `retention_s` to 366 days",
     "store.retention_s": (
         "how far back a new leader loads finished tasks; at least `limits.key_retention_s`"
     ),
