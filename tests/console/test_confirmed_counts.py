@@ -1,5 +1,6 @@
 """Tasks that come to match between the count of a bulk change and its confirmation."""
 
+import pytest
 from playwright.async_api import Route, expect
 
 from cronoq import Client, TaskStatus
@@ -72,3 +73,41 @@ async def test_a_successor_in_a_sequence_does_not_count_as_left(visit):
     await expect(dialog).to_contain_text("1 of 1 task")
     await expect(dialog.get_by_role("button", name="Close")).to_be_visible()
     await expect(dialog).not_to_contain_text("left")
+
+
+async def _run_again(tab, client, task_id):
+    """Redrives a task as another operator would, and cancels it during its attempt."""
+    await client.redrive(task_id)
+    worker = await tab.edge.worker()
+    await worker.leases(1)
+    await client.cancel(task_id)
+
+
+@pytest.mark.parametrize("verb", ["Delete", "Redrive"])
+async def test_a_selected_task_that_has_run_since_is_spared(visit, verb):
+    """The list stands still, so its row shows the earlier end."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    async with Client(tab.edge.server.address) as client:
+        task = await client.submit("k")
+        await client.cancel(task.id)
+        await tab.go("tasks", "Tasks")
+        await page.get_by_label(f"Select task {task.id}").check()
+        await _run_again(tab, client, task.id)
+        await page.get_by_role("button", name=f"{verb} 1").click()
+        await dialog.get_by_role("button", name=f"{verb} 1 task").click()
+        await expect(page.get_by_role("group", name="Selected tasks")).to_be_hidden()
+        assert (await client.get(task.id)).status is TaskStatus.CANCELLED
+        await expect(dialog).to_contain_text("Its status has changed")
+
+
+async def test_a_task_that_runs_again_closes_its_delete_dialog(visit):
+    """The question was about its earlier end."""
+    tab = await visit()
+    async with Client(tab.edge.server.address) as client:
+        task = await client.submit("k")
+        await client.cancel(task.id)
+        await tab.open_task(task.id)
+        await tab.page.get_by_role("button", name="Delete").click()
+        await _run_again(tab, client, task.id)
+        await expect(tab.page.get_by_role("dialog")).to_be_hidden()

@@ -20,6 +20,17 @@ const ACTIONS = [
     effect: "They are deleted with their outputs, and any sequences that they hold are released. This cannot be undone." },
 ];
 
+const CHANGED = "Its status has changed.";
+
+export const outcomeKey = (task) => `${task.status} ${task.attempt}`;
+
+// Someone may have redriven an ended task since it was shown, and its new outcome must not be discarded unseen.
+export async function requireSameOutcome(task) {
+  // A plain error, because a failed read leaves no doubt about the change.
+  const current = await call(`/v1/tasks/${task.id}`).catch((error) => { throw new Error(error.message); });
+  if (outcomeKey(current) !== outcomeKey(task)) throw new Error(CHANGED);
+}
+
 // While rows are selected, `page` stays as it was, so that no row moves away under the pointer.
 // A new `key` drops the selection.
 export function useSelection(key, livePage) {
@@ -66,8 +77,9 @@ export function SelectionActions({ selection, done }) {
       if (openTasks.current !== tasks) break;
       show();
       try {
+        if (ENDED.includes(task.status)) await requireSameOutcome(task);
         const response = await (action.send?.(task.id) ?? call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method }));
-        if (response[action.flag] === false) result.problems.push([task, "Its status has changed."]);
+        if (response[action.flag] === false) result.problems.push([task, CHANGED]);
         else result.changed += 1;
         for (const text of response.warnings ?? []) result.warnings.push([task, `${text}.`]);
       } catch (error) {

@@ -12,6 +12,7 @@ import { LiveOutput, Log } from "../log.js";
 import { Act, Status, Time, Trouble } from "../parts.js";
 import { RedriveButton, RedriveDialog } from "../redrive.js";
 import { RescheduleButtons } from "../reschedule.js";
+import { outcomeKey, requireSameOutcome } from "../selection.js";
 import { SequenceNote } from "../sequences.js";
 import { Tags } from "../tables.js";
 import { mayChange } from "../roles.js";
@@ -66,8 +67,10 @@ function Title({ id, task }) {
     <h1>${task?.kind || "Task"} ${task && html`<span class="key">${task.key}</span> <${Status} of=${task.status} isSuperseded=${task.superseded_by}/>`}</h1></div>`;
 }
 
+// The key closes the dialog if the task is redriven meanwhile.
 function Delete({ task }) {
-  return html`<${Act} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
+  return html`<${Act} key=${outcomeKey(task)} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
+    mayProceed=${() => requireSameOutcome(task).then(() => true)}
     done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}`}/>`;
 }
 
