@@ -4,21 +4,39 @@ package cronoq
 
 import (
 	"encoding/json"
+	"log/slog"
 	"slices"
 	"strings"
+	"sync/atomic"
 )
 
-// signalType returns a given content type, followed by the transforms that the codec applied. Bytes keep the
-// transforms that they were given, unless these are exactly the codec's: up to 0.5.1 the caller had to name those.
+var hasWarnedOfNamedTransforms atomic.Bool
+
+// signalType returns a given content type, followed by the transforms that the codec applied. A type that
+// already ends with them stays as it is: up to 0.5.1 the caller had to name them.
 func signalType(value any, given, written string) string {
-	named := or(withParametersOf(value, given, written), written)
-	plain, _, _ := strings.Cut(named, transformMark)
+	if given == "" {
+		return written
+	}
+	named := withParametersOf(value, given, written)
 	own, _, _ := strings.Cut(written, transformMark)
-	applied := written[len(own):]
-	if media := mediaOf(own); media == jsonType || media == msgpackType || named == plain+applied {
+	applied, media := written[len(own):], mediaOf(own)
+	isNamed := strings.HasSuffix(named, applied)
+	// A value may be a transform's output, such as a reference to a file, but never zlib's.
+	isStale := !isNamed || strings.HasSuffix(named, transformMark+"zlib"+applied)
+	if isStale && (media == jsonType || media == msgpackType) {
+		plain, _, _ := strings.Cut(named, transformMark)
 		return plain + applied
 	}
-	return named + applied
+	if !isNamed {
+		return named + applied
+	}
+	if applied != "" && media == bytesType && !hasWarnedOfNamedTransforms.Swap(true) {
+		slog.Warn("cronoq: a signal's content type already names the client's transforms, but its bytes are still " +
+			"transformed; for plain bytes, leave those names out, and to forward transformed bytes, " +
+			"decode them first or use a client without transforms")
+	}
+	return named
 }
 
 // withParametersOf updates a given content type with the parameters that the codec wrote for a value.

@@ -144,18 +144,13 @@ func (c TransformingCodec) Decode(payload []byte, contentType string, into any) 
 // find returns the transform for one of a payload's layers, or nil. Transforms that share a name,
 // such as a cipher with two keys, pair up in order.
 func (c TransformingCodec) find(names []string, layer int) Transform {
-	var known []Transform
-	for _, transform := range c.Transforms {
-		if transform.Name() == names[layer] {
-			known = append(known, transform)
-		}
-	}
 	var layers []int
 	for index, name := range names {
 		if name == names[layer] {
 			layers = append(layers, index)
 		}
 	}
+	known := c.candidates(names[layer], len(layers))
 	switch len(known) {
 	case 0:
 		return nil
@@ -163,6 +158,23 @@ func (c TransformingCodec) find(names []string, layer int) Transform {
 		return known[slices.Index(layers, layer)]
 	}
 	return known[0]
+}
+
+// candidates returns the transforms of a name. A nested codec's count if there is no other, or one per layer.
+func (c TransformingCodec) candidates(name string, layers int) []Transform {
+	var own, nested []Transform
+	for _, transform := range c.Transforms {
+		if transform.Name() == name {
+			own = append(own, transform)
+		}
+	}
+	if inner, isNested := c.Inner.(interface{ candidates(string, int) []Transform }); isNested {
+		nested = inner.candidates(name, layers-len(own))
+	}
+	if len(own) == 0 || len(nested)+len(own) == layers {
+		return append(nested, own...)
+	}
+	return own
 }
 
 // ZlibTransform compresses payloads that are long enough to gain from it.

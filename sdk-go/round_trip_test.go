@@ -2,6 +2,9 @@ package cronoq
 
 import (
 	"encoding/json"
+	stdlog "log"
+	"log/slog"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -119,6 +122,46 @@ func TestWriteSpec_KeepsTheCountsOfRawJSON(t *testing.T) {
 		var read [][]byte
 		if err := (JSONCodec{Strict: true}).Decode(sent.Payload, sent.ContentType, &read); err == nil || sent.ContentType != given {
 			t.Errorf("%s was read as %q", sent.ContentType, read)
+		}
+	}
+}
+
+// Only bytes whose type names the codec's transforms are ambiguous.
+func TestSignalType_KeepsTheCallersOwnLayersAndWarnsOnce(t *testing.T) {
+	var log strings.Builder
+	defer stdlog.SetFlags(stdlog.Flags())
+	defer stdlog.SetOutput(stdlog.Writer())
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+	hasWarnedOfNamedTransforms.Store(false)
+	const mark, packed, reference = ";transform=mark", jsonType + ";transform=zlib", jsonType + ";transform=ref"
+	for _, each := range []struct {
+		given, written, want string
+		warnings             int
+	}{
+		{reference, jsonType, reference, 0},
+		{packed + mark, jsonType + mark, jsonType + mark, 0},
+		{"", bytesType + mark, bytesType + mark, 0},
+		{packed, bytesType, packed, 0},
+		{jsonType + mark, bytesType + mark, jsonType + mark, 1},
+		{packed + mark, bytesType + mark, packed + mark, 1},
+	} {
+		sent := signalType(nil, each.given, each.written)
+		if sent != each.want || strings.Count(log.String(), "a signal's") != each.warnings {
+			t.Error(each, sent, log.String())
+		}
+	}
+}
+
+// The inner codec may be a value or a pointer.
+func TestTransformingCodec_ReadsItsOwnOutputWhenNested(t *testing.T) {
+	packing := TransformingCodec{Inner: JSONCodec{}, Transforms: []Transform{ZlibTransform{}}}
+	for _, inner := range []Codec{packing, &packing} {
+		codec := TransformingCodec{Inner: inner, Transforms: []Transform{marking{}}}
+		text, got := strings.Repeat("a", 2000), ""
+		payload, contentType, _ := codec.Encode(text)
+		if err := codec.Decode(payload, contentType, &got); err != nil || got != text {
+			t.Error(got, err)
 		}
 	}
 }

@@ -17,6 +17,7 @@ from cronoq import (
     TransformingCodec,
     ZlibTransform,
 )
+from cronoq._codec.given_types import _warn_once_of_named_transforms, signal_type
 from cronoq._proto import task_pb2
 from cronoq.client._columns import EncodedTask, SpecEncoder
 from cronoq.testing import run_task
@@ -181,3 +182,43 @@ async def test_a_signal_of_raw_json_keeps_its_counts() -> None:
             with patch.object(type(client._caller), "call") as call:
                 await client.signal(1, "rows", payload, content_type=f"{marked};strings=0+1+1")
             assert call.call_args.args[1].content_type == marked + counts
+
+
+def test_a_signal_keeps_the_callers_own_layers_and_warns_once(caplog) -> None:
+    """Only bytes whose type names the codec's transforms are ambiguous."""
+    _warn_once_of_named_transforms.cache_clear()
+    json, raw, mark = "application/json", "application/octet-stream", ";transform=mark"
+    packed, reference = f"{json};transform=zlib", f"{json};transform=ref"
+    for applied in ("", mark):
+        assert signal_type(7, reference + applied, json + applied) == reference + applied
+        assert signal_type(7, packed + applied, json + applied) == json + applied
+        assert signal_type(b"7", "", raw + applied) == raw + applied
+        assert signal_type(b"7", packed, raw + applied) == packed + applied
+    assert not caplog.records
+    for given in (json + mark, packed + mark):
+        assert signal_type(b"7", given, raw + mark) == given
+        assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize("name", ["mark", "zlib"])
+def test_a_nested_codec_reads_its_own_output(name) -> None:
+    """Whether or not the two transforms share a name."""
+    outer = Marking()
+    outer.name = name
+    codec = TransformingCodec(TransformingCodec(JsonCodec(), [ZlibTransform()]), [outer])
+    for text in ("a", "a" * 2000):
+        assert codec.decode(*codec.encode(text), str) == text
+
+
+async def test_a_transform_error_without_text_is_named() -> None:
+    """A cipher with the wrong key raises such an error."""
+
+    class Refusing(Marking):
+        def unwrap(self, _payload: bytes) -> bytes:
+            raise LookupError
+
+    async def handler(attempt: Attempt) -> None:
+        await attempt.step("a", str, as_type=str)
+
+    run = await run_task(handler, codec=TransformingCodec(JsonCodec(), [Refusing()]))
+    assert "is not decodable: LookupError" in repr(run)

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
-import { JsonCodec, type Transform, TransformingCodec } from "../src/index.js";
+import { JsonCodec, type Transform, TransformingCodec, ZlibTransform } from "../src/index.js";
 import { signalType } from "../src/payloads/codecs.js";
 import { readSpec, writeSpec } from "../src/transport/convert.js";
 
@@ -73,4 +73,30 @@ it("a new value is not sent with the counts of the old one", () => {
   const contentType = "application/json;bytes=base64;strings=1+1";
   const sent = writeSpec({ payload: ["abcd", 1e18], contentType }, new JsonCodec());
   assert.equal(sent.contentType, "application/json;bytes=base64;floats=1");
+});
+
+it("a signal keeps the caller's own layers, and ambiguous bytes warn once", (t) => {
+  const { mock } = t.mock.method(process, "emitWarning", () => undefined);
+  const [json, raw, mark] = ["application/json", "application/octet-stream", ";transform=mark"];
+  const [packed, reference] = [`${json};transform=zlib`, `${json};transform=ref`];
+  assert.equal(signalType(reference, json), reference);
+  assert.equal(signalType(packed + mark, json + mark), json + mark);
+  assert.equal(signalType(undefined, raw + mark), raw + mark);
+  assert.equal(signalType(packed, raw), packed);
+  assert.equal(mock.callCount(), 0);
+  for (const given of [json + mark, packed + mark]) {
+    assert.equal(signalType(given, raw + mark), given);
+    assert.equal(mock.callCount(), 1);
+  }
+});
+
+it("a nested codec reads its own output", () => {
+  const inner = new TransformingCodec(new JsonCodec(), [new ZlibTransform()]);
+  for (const name of ["mark", "zlib"]) {
+    const codec = new TransformingCodec(inner, [{ ...marking, name }]);
+    for (const text of ["a", "a".repeat(2000)]) {
+      const { payload, contentType } = codec.encode(text);
+      assert.equal(codec.decode(payload, contentType), text);
+    }
+  }
 });

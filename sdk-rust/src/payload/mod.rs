@@ -181,13 +181,25 @@ impl Codec for StrictCodec {
 #[derive(Clone)]
 pub struct TransformingCodec {
     inner: Arc<dyn Codec>,
+    /// The inner codec, if it has transforms too.
+    nested: Option<Box<Self>>,
     transforms: Vec<Arc<dyn Transform>>,
 }
 
 impl TransformingCodec {
     /// Makes the codec.
     pub fn new(inner: impl Codec, transforms: Vec<Arc<dyn Transform>>) -> Self {
-        Self { inner: Arc::new(inner), transforms }
+        let nested = (&inner as &dyn std::any::Any).downcast_ref::<Self>().cloned().map(Box::new);
+        Self { inner: Arc::new(inner), nested, transforms }
+    }
+
+    /// The transforms of a name. A nested codec's count if there is no other, or one per layer.
+    fn candidates(&self, name: &str, layers: usize) -> Vec<&Arc<dyn Transform>> {
+        let own: Vec<_> = self.transforms.iter().filter(|one| one.name() == name).collect();
+        let Some(nested) = &self.nested else { return own };
+        let mut all = nested.candidates(name, layers.saturating_sub(own.len()));
+        all.extend(&own);
+        if own.is_empty() || all.len() == layers { all } else { own }
     }
 }
 
@@ -210,12 +222,12 @@ impl Codec for TransformingCodec {
         let names: Vec<&str> = parts.collect();
         let mut unwrapped: Option<Vec<u8>> = None;
         for (index, name) in names.iter().enumerate().rev() {
-            let mut known = self.transforms.iter().filter(|transform| transform.name() == *name);
             let layers = |among: &[&str]| among.iter().filter(|other| *other == name).count();
+            let known = self.candidates(name, layers(&names));
             // Transforms that share a name, such as a cipher with two keys, pair up in order.
-            let is_paired = known.clone().count() == layers(&names);
+            let is_paired = known.len() == layers(&names);
             let position = if is_paired { layers(&names[..index]) } else { 0 };
-            let transform = known.nth(position).ok_or_else(|| not_configured(name))?;
+            let transform = known.get(position).ok_or_else(|| not_configured(name))?;
             unwrapped = Some(transform.unwrap(unwrapped.as_deref().unwrap_or(payload))?);
         }
         self.inner.decode(unwrapped.as_deref().unwrap_or(payload), plain_type, slot)

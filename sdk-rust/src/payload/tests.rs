@@ -259,3 +259,14 @@ fn transforms_of_one_name_each_undo_their_own_layer() {
     let encoded = encode(&codec, &4444).unwrap();
     assert_eq!(decode::<i32>(&codec, &encoded.payload, &encoded.content_type).unwrap(), 4444);
 }
+
+/// Whether or not the two transforms share a name.
+#[test]
+fn a_nested_codec_reads_its_own_output() {
+    for first in [Arc::new(Xor(1)) as Arc<dyn Transform>, Arc::new(XorKey(1))] {
+        let inner = TransformingCodec::new(JsonCodec, vec![first]);
+        let codec = TransformingCodec::new(inner, vec![Arc::new(XorKey(2))]);
+        let encoded = encode(&codec, &4444).unwrap();
+        assert_eq!(decode::<i32>(&codec, &encoded.payload, &encoded.content_type).unwrap(), 4444);
+    }
+}

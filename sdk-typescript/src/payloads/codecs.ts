@@ -157,8 +157,8 @@ export class TransformingCodec implements Codec {
     const [plainType = "", ...names] = contentType.split(TRANSFORM_MARK);
     let plain = payload;
     for (const [index, name] of [...names.entries()].reverse()) {
-      const known = this.#transforms.filter((one) => one.name === name);
       const layers = [...names.keys()].filter((at) => names[at] === name);
+      const known = this.#candidates(name, layers.length);
       // Transforms that share a name, such as a cipher with two keys, pair up in order.
       const transform = known[known.length === layers.length ? layers.indexOf(index) : 0];
       if (transform === undefined) {
@@ -170,6 +170,16 @@ export class TransformingCodec implements Codec {
       plain = copyOf(plain); // A transform may reuse its buffer.
     }
     return this.#inner.decode(plain, plainType, wanted);
+  }
+
+  /** The transforms of a name. A nested codec's count if there is no other, or one per layer. */
+  #candidates(name: string, layers: number): Transform[] {
+    const own = this.#transforms.filter((one) => one.name === name);
+    if (!(#candidates in this.#inner)) {
+      return own;
+    }
+    const all = [...this.#inner.#candidates(name, layers - own.length), ...own];
+    return own.length === 0 || all.length === layers ? all : own;
   }
 }
 
@@ -441,10 +451,11 @@ export function withParametersOf(given: string, written: string): string {
   return [[own, ...kept, ...fresh].join(";"), ...transforms].join(TRANSFORM_MARK);
 }
 
+let hasWarnedOfNamedTransforms = false;
+
 /**
- * Returns a given content type, followed by the transforms that the codec applied. Bytes keep the
- * transforms that they were given, unless these are exactly the codec's: up to 0.5.1 the caller had
- * to name those.
+ * Returns a given content type, followed by the transforms that the codec applied. A type that
+ * already ends with them stays as it is: up to 0.5.1 the caller had to name them.
  */
 export function signalType(given: string | undefined, written: string): string {
   const named = (typeof given === "string" ? withParametersOf(given, written) : given) ?? written;
@@ -455,6 +466,19 @@ export function signalType(given: string | undefined, written: string): string {
   const [own = ""] = written.split(TRANSFORM_MARK);
   const applied = written.slice(own.length);
   const [media] = own.split(";");
-  const isValue = media === JSON_TYPE || media === MSGPACK_TYPE;
-  return (isValue || named === plain + applied ? plain : named) + applied;
+  const isNamed = named.endsWith(applied);
+  // A value may be a transform's output, such as a reference to a file, but never zlib's.
+  const isStale = !isNamed || named.endsWith(`${TRANSFORM_MARK}zlib${applied}`);
+  if (isStale && (media === JSON_TYPE || media === MSGPACK_TYPE)) {
+    return plain + applied;
+  }
+  if (given && isNamed && applied && media === BYTES_TYPE && !hasWarnedOfNamedTransforms) {
+    hasWarnedOfNamedTransforms = true;
+    process.emitWarning(
+      "cronoq: a signal's content type already names the client's transforms, but its bytes are still " +
+        "transformed; for plain bytes, leave those names out, and to forward transformed bytes, " +
+        "decode them first or use a client without transforms",
+    );
+  }
+  return isNamed ? named : named + applied;
 }

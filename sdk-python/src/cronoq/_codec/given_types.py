@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+import logging
+
 import msgspec
 
-from .payload import JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, plain_type
+from .payload import BYTES_TYPE, JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, plain_type
 
 
 def type_to_send(value: object, given: str, written: str) -> str:
@@ -21,15 +24,30 @@ def type_to_send(value: object, given: str, written: str) -> str:
 def signal_type(value: object, given: str, written: str) -> str:
     """Returns a signal's given content type, followed by the transforms that the codec applied.
 
-    Bytes keep the transforms that they were given, unless these are exactly the codec's: up to
-    0.5.1 the caller had to name those.
+    A type that already ends with them stays as it is: up to 0.5.1 the caller had to name them.
     """
-    named = with_parameters_of(value, given, written) or written
-    plain = named.partition(TRANSFORM_MARK)[0]
+    if not given:
+        return written
+    named = with_parameters_of(value, given, written)
     applied = "".join(written.partition(TRANSFORM_MARK)[1:])
-    if plain_type(written) in (JSON_TYPE, MSGPACK_TYPE) and not isinstance(value, msgspec.Raw):
-        return plain + applied
-    return named if named == plain + applied else named + applied
+    media = BYTES_TYPE if isinstance(value, msgspec.Raw) else plain_type(written)
+    is_named = named.endswith(applied)
+    # A value may be a transform's output, such as a reference to a file, but never zlib's.
+    is_stale = not is_named or named.endswith(f"{TRANSFORM_MARK}zlib{applied}")
+    if is_stale and media in (JSON_TYPE, MSGPACK_TYPE):
+        return named.partition(TRANSFORM_MARK)[0] + applied
+    if is_named and applied and media == BYTES_TYPE:
+        _warn_once_of_named_transforms()
+    return named if is_named else named + applied
+
+
+@functools.cache
+def _warn_once_of_named_transforms() -> None:
+    logging.getLogger("cronoq").warning(
+        "a signal's content type already names the client's transforms, but its bytes are still "
+        "transformed; for plain bytes, leave those names out, and to forward transformed bytes, "
+        "decode them first or use a client without transforms"
+    )
 
 
 def with_parameters_of(value: object, given: str, written: str) -> str:

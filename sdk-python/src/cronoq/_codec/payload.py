@@ -117,7 +117,8 @@ class _ValueCodec:
                 refuse_or_warn(type(value).__name__, losses.pop(), strict=self.strict)
             return payload, self.content_type + self._parameters(value, payload, marks)
         except (TypeError, ValueError, OverflowError, RecursionError, BufferError) as error:
-            raise PayloadError(f"cannot encode {type(value).__name__}: {error}") from error
+            reason = str(error) or type(error).__name__
+            raise PayloadError(f"cannot encode {type(value).__name__}: {reason}") from error
         finally:
             if marks or losses or WRITTEN.texts:
                 losses.clear()
@@ -181,13 +182,21 @@ class TransformingCodec:
         """Unwraps what the content type names, outermost first, then decodes."""
         plain_type, *names = content_type.split(TRANSFORM_MARK)
         for index, name in reversed(list(enumerate(names))):
-            known = self._by_name.get(name)
-            if known is None:
+            known = self._candidates(name, names.count(name))
+            if not known:
                 raise PayloadError(f"payload needs transform {name!r}, which is not configured")
             # Transforms that share a name, such as a cipher with two keys, pair up in order.
             position = names[:index].count(name) if len(known) == names.count(name) else -1
             payload = known[position].unwrap(payload)
         return self._inner.decode(payload, plain_type, wanted)
+
+    def _candidates(self, name: str, layers: int) -> list[Transform]:
+        """The transforms of a name. A nested codec's count if there is no other, or one a layer."""
+        own = self._by_name.get(name, [])
+        if not isinstance(self._inner, TransformingCodec):
+            return own
+        known = self._inner._candidates(name, layers - len(own)) + own
+        return known if not own or len(known) == layers else own
 
 
 class ZlibTransform:
@@ -284,7 +293,10 @@ def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str, *, st
     except DECODE_ERRORS as error:
         if takes_no_arguments(wanted) and _is_empty(payload, media):
             return _nothing(wanted)
-        raise PayloadError(f"payload is not a valid {_name(wanted)} in {media}: {error}") from error
+        reason = str(error) or type(error).__name__
+        raise PayloadError(
+            f"payload is not a valid {_name(wanted)} in {media}: {reason}"
+        ) from error
     return value
 
 

@@ -44,6 +44,7 @@ from cronoq._codec.time_units import MILLISECONDS_MARK
 from cronoq._codec.unapplied import unapplied_in_parameters
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
+from cronoq.steps._meaning import reason_of
 from cronoq.worker._handlers import signature_of, type_hints
 
 # Null is how some SDKs send a task without arguments.
@@ -213,7 +214,9 @@ class Arguments:
         try:
             parts = codec.decode(payload, content_type, _PARTS) or {}
         except PayloadError as error:
-            raise PayloadError(f"task {self._kind!r}: no object of arguments: {error}") from error
+            raise PayloadError(
+                f"task {self._kind!r}: no object of arguments: {reason_of(error)}"
+            ) from error
         if is_check:  # A worker in another language may read them correctly.
             content_type = content_type.replace(MILLISECONDS_MARK, "").replace(PARSED_MARK, "")
         types_, strict = self._types, is_strict(codec)
@@ -229,13 +232,15 @@ class Arguments:
                     bytes(part), media, types_[name], content_type, strict=strict, whole=whole
                 )
             except DECODE_ERRORS as error:
-                raise PayloadError(f"task {self._kind!r}: argument {name!r}: {error}") from error
+                raise PayloadError(
+                    f"task {self._kind!r}: argument {name!r}: {reason_of(error)}"
+                ) from error
         try:
             if self._unapplied:
                 refuse_or_warn(self._kind, self._unapplied, strict=strict)
             check_text_kept(values, whole, content_type, self._kind, is_json=is_json, strict=strict)
         except DECODE_ERRORS as error:
-            raise PayloadError(f"task {self._kind!r}: {error}") from error
+            raise PayloadError(f"task {self._kind!r}: {reason_of(error)}") from error
         return values
 
     def call_with(self, values: Mapping[str, Any], attempt: Attempt) -> inspect.BoundArguments:

@@ -36,7 +36,7 @@ from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_mes
 from ._anyio_threads import warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
-from ._meaning import describe, meaning_of, message_of
+from ._meaning import describe, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
 
@@ -335,7 +335,9 @@ class StepExecution:
             if self._records:
                 require_same_fields(value, self._value, self._records)
         except Exception as error:
-            raise journal.fail(f"the result of {self._name!r} is not decodable: {error}") from error
+            raise journal.fail(
+                f"the result of {self._name!r} is not decodable: {reason_of(error)}"
+            ) from error
         if self._is_untyped:
             warn_if_untyped(self._function, value)
         record.output, record.content_type = output, content_type

@@ -31,7 +31,7 @@ from cronoq.transport._reported import (
 
 from ._changes import Changes
 from ._lease import LeaseState, Stop
-from ._meaning import drop_tracebacks, is_shorter_snooze, longest_delay_s, meaning_of
+from ._meaning import drop_tracebacks, is_shorter_snooze, longest_delay_s, meaning_of, reason_of
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
 
@@ -235,7 +235,7 @@ class Journal:
             if entry.kind == task_pb2.ENTRY_KIND_RECEIVE and self.verdict is None:
                 # WP-54: servers below version 6 recognize this wording.
                 what, self._undecodable_signal = f"the signal for '{entry.name}'", key[1]
-            raise self.fail(f"{what} is not decodable: {error}") from error
+            raise self.fail(f"{what} is not decodable: {reason_of(error)}") from error
 
     def encode(self, what: str, value: Any, content_type: str = "") -> tuple[bytes, str]:
         """Encodes a value for a report, or fails the task.
@@ -248,7 +248,7 @@ class Journal:
             else:
                 content, media = self.codec.encode(value)
         except Exception as error:
-            raise self.fail(f"{what} not encodable: {error}") from error
+            raise self.fail(f"{what} not encodable: {reason_of(error)}") from error
         if type(content) is not bytes or type(media) is not str or not media.isascii():
             raise self.fail(f"{what} not encodable: the codec gave no bytes")
         self.require_size(what, len(content))

@@ -102,6 +102,11 @@ def describe(error: BaseException) -> str:
     return "; caused by ".join(_describe_one(one) for _, one in chain)
 
 
+def reason_of(error: BaseException) -> str:
+    """The text of an exception, or its description if it has none."""
+    return str(error) or describe(error)
+
+
 def _describe_one(error: BaseException) -> str:
     name = type(error).__name__
     try:

@@ -29,7 +29,7 @@ from cronoq.errors import PayloadError
 from cronoq.outcomes import Suspended
 from cronoq.steps._anyio_threads import warn_if_abandoned
 from cronoq.steps._attempt_threads import threads_ended
-from cronoq.steps._meaning import describe, drop_tracebacks
+from cronoq.steps._meaning import describe, drop_tracebacks, reason_of
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Completed, Failed, Outcome
 
@@ -86,7 +86,7 @@ class Handler:
             payload = self._codec.decode(run.payload, run.content_type, self._payload_type)
         except PayloadError as error:
             logger.error("task %d failed: %s", attempt.task_id, error)
-            return Failed(str(error), permanent=True)
+            return Failed(reason_of(error), permanent=True)
         # A codec is the user's, and so are the types that it makes.
         except Exception as error:
             logger.exception("the codec failed")
@@ -100,7 +100,7 @@ class Handler:
         try:
             output, content_type = self._codec.encode(value)
         except PayloadError as error:
-            message = f"output not encodable: {error}"
+            message = f"output not encodable: {reason_of(error)}"
             if inspect.iscoroutine(value):
                 value.close()
                 message += "; await it, and make any decorator of an async handler async too"
