@@ -228,7 +228,7 @@ type BulkOutcome struct {
 	RefusedByCause map[string]uint64
 	// RepeatedSteps counts, in the dry run of a redrive, the finished steps that would run again.
 	RepeatedSteps uint64
-	// Warnings has each warning that applies to any task of a redrive or a deletion.
+	// Warnings has each warning that applies to any task or waiting outbox row.
 	Warnings []string
 }
 

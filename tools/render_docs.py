@@ -234,7 +234,7 @@ def errors() -> str:
             *rows,
             "",
             "`NOT_LEADER`, `STOPPING` and a refused connection mean that nothing was executed.",
-            "So does a `SHARD_UNAVAILABLE` whose detail `executed` is `false`.",
+            "So does any error whose detail `executed` is `false`.",
             "After any other UNAVAILABLE a change may have been made: try again with the same",
             "key.",
             "",

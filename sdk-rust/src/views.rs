@@ -301,7 +301,7 @@ pub struct BulkOutcome {
     pub refused_by_cause: BTreeMap<String, u64>,
     /// In the dry run of a redrive, the finished steps that would run again.
     pub repeated_steps: u64,
-    /// Each warning that applies to any task of a redrive or a deletion.
+    /// Each warning that applies to any task or waiting outbox row.
     pub warnings: Vec<String>,
     /// Pass it as `after` to continue; 0 when there is no more.
     pub next_after: u64,

@@ -198,7 +198,7 @@ export interface BulkOutcome {
   readonly refusedByCause?: Readonly<Record<string, number>>;
   /** In a redrive's dry run, the finished steps that would run again; absent if there are none. */
   readonly repeatedSteps?: number;
-  /** Each warning that applies to any task of a redrive or a deletion; absent if there are none. */
+  /** Each warning that applies to any task or waiting outbox row; absent if there are none. */
   readonly warnings?: readonly string[];
   /** Pass it as `after` to continue; 0 when there is no more. */
   readonly nextAfter: bigint;

@@ -4,12 +4,19 @@ import asyncio
 
 import pytest
 
-from cronoq import Client, TaskFilter, TaskStatus, TaskUnknownError, Worker, errors
+from cronoq import BulkAction, Client, TaskFilter, TaskStatus, TaskUnknownError, Worker, errors
 from cronoq.errors import NotTerminalError
 from cronoq_server._proto import tasks_pb2
+from cronoq_server.api.outbox import bulk
 from tests.api.web import browsing
+from tests.cli.test_cli import Terminal
 from tests.outbox.rig import POOLS, relaying, task_keys
 from tests.sharding.conftest import sharded
+
+
+@pytest.fixture(autouse=True)
+def _long_check_timeout(monkeypatch):
+    monkeypatch.setattr(bulk, "CHECK_TIMEOUT_S", 60)
 
 
 async def test_calls_do_not_wait_for_the_next_poll(shop, hold):
@@ -82,6 +89,29 @@ async def test_a_row_at_a_full_pool_counts_as_a_task(shop, hold):
         assert await task_keys(client) == [first, "ended", second]
 
 
+async def test_changes_say_that_they_leave_a_waiting_row(shop, hold, capsys, monkeypatch):
+    """A change by filter warns, also if it cannot look. One by key is known not to be made."""
+    hold(0)
+    await shop.submit_many(1, pool="small")
+    [key] = await shop.submit_many(1, pool="small", tenant="acme")
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        await shop.drained(left=1)
+        me = Terminal(edge, capsys)
+        for command in "cancel", "reschedule":
+            await me.type(command, "--tenant=acme", "--status=blocked", "--yes")
+            assert "still wait in outbox 'shop'" in me.errors
+        await me.type("reschedule", f"key:{key}")
+        assert "still waits in outbox" in me.errors
+        assert "may have been made" not in me.errors
+        for field in "tenants", "pools", "keys":
+            other = TaskFilter(**{field: ["default"]})
+            assert not (await client.bulk(BulkAction.CANCEL, other)).warnings
+        monkeypatch.setattr(bulk, "CHECK_TIMEOUT_S", 0)
+        done = await client.bulk(BulkAction.CANCEL, TaskFilter())
+        assert done.changed == 1
+        assert "could not be checked" in done.warnings[0]
+
+
 @pytest.mark.parametrize("limit", ["pools = ['default']", "tenant = 'other'"])
 async def test_rows_are_hidden_like_tasks(shop, limit):
     """A caller who may not see the task learns nothing of its row."""
@@ -95,6 +125,7 @@ async def test_rows_are_hidden_like_tasks(shop, limit):
             for key in waiting, refused:
                 with pytest.raises(TaskUnknownError):
                     await call(key)
+        assert not (await client.bulk(BulkAction.CANCEL, TaskFilter())).warnings
 
 
 async def test_shards_take_their_own_pools_and_know_all_keys(shop, hold):
@@ -107,5 +138,6 @@ async def test_shards_take_their_own_pools_and_know_all_keys(shop, hold):
     ):
         await shop.drained(left=1)
         assert [(await client.get(key)).id >> 56 for key in (own, other, waiting)] == [1, 2, 0]
+        assert (await client.bulk(BulkAction.CANCEL, TaskFilter(), dry_run=True)).warnings
         assert await client.cancel(waiting)
         assert (await shop.count(), await shop.count("refused")) == (0, 0)

@@ -1167,7 +1167,7 @@ type BulkResponse struct {
 	RefusedByCause map[string]uint64 `protobuf:"bytes,8,rep,name=refused_by_cause,json=refusedByCause,proto3" json:"refused_by_cause,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks.
 	RepeatedSteps uint64 `protobuf:"varint,9,opt,name=repeated_steps,json=repeatedSteps,proto3" json:"repeated_steps,omitempty"`
-	// Of a redrive or a deletion: each warning about any task, for people. Pages may repeat one.
+	// Each warning about any task or waiting outbox row, for people. Pages may repeat one.
 	Warnings []string `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// Of a redrive or a deletion with `last_ids`: the latest end of the tasks that it found, in Unix
 	// nanoseconds. As a bound after a dry run, it spares tasks that end later. 0: none.

@@ -266,7 +266,7 @@ class BulkOutcome(msgspec.Struct, frozen=True, kw_only=True):
         unchanged: Matched tasks that were already as a reschedule wants them.
         refused_by_cause: The refused tasks of a reschedule or cancel, by cause.
         repeated_steps: In the dry run of a redrive, the finished steps that would run again.
-        warnings: Each warning that applies to any task of a redrive or a deletion.
+        warnings: Each warning that applies to any task or waiting outbox row.
         last_end: Of a redrive or deletion with `last_ids`: the latest end that it found.
     """
 

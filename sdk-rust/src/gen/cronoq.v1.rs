@@ -3304,7 +3304,7 @@ pub struct BulkResponse {
     /// Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks.
     #[prost(uint64, tag="9")]
     pub repeated_steps: u64,
-    /// Of a redrive or a deletion: each warning about any task, for people. Pages may repeat one.
+    /// Each warning about any task or waiting outbox row, for people. Pages may repeat one.
     #[prost(string, repeated, tag="10")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Of a redrive or a deletion with `last_ids`: the latest end of the tasks that it found, in Unix

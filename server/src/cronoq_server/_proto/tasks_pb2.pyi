@@ -696,7 +696,7 @@ class BulkResponse(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Of a redrive or a deletion: each warning about any task, for people. Pages may repeat one."""
+        """Each warning about any task or waiting outbox row, for people. Pages may repeat one."""
 
     def __init__(
         self,

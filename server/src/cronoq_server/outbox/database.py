@@ -173,6 +173,10 @@ SELECT found.* FROM unnest($1::text[]) wanted, LATERAL (
   ORDER BY reason LIMIT 1
 ) found
 """
+_ANY_WAITING: Final = f"""
+SELECT 1 FROM cronoq_outbox.tasks WHERE {_IN_POOLS}
+AND ($2::text[] IS NULL OR tenant = ANY($2)) AND ($3::text[] IS NULL OR key = ANY($3)) LIMIT 1
+"""
 _REFUSED_TOTALS: Final = """
 SELECT count(*), coalesce(sum(id), 0)::text FROM cronoq_outbox.refused WHERE pool = ANY($1::text[])
 """
@@ -446,6 +450,13 @@ class Database:
         [(count, age)] = await self._fetch(f"SELECT count, {_AGE} FROM ({totals}) totals", pools)
         return count, age
 
+    async def has_waiting(
+        self, pools: Sequence[str], tenants: Sequence[str], keys: Sequence[str]
+    ) -> bool:
+        """Whether a row waits with one of these pools, tenants and keys; empty = any."""
+        values = [await self._storable(some) if some else None for some in (pools, tenants, keys)]
+        return bool(await self._fetch(_ANY_WAITING, *values))
+
     async def count_refused(
         self, limit: int | None = None, pools: Sequence[str] | None = None
     ) -> int:
@@ -539,8 +550,9 @@ class Database:
                 except _UNCONVERTIBLE:
                     can_hold[character] = False
 
+        keys = [key for key in keys if "\0" not in key]
         if all(map(str.isascii, keys)):
-            return [key for key in keys if "\0" not in key]
+            return keys
         await self._run(learn)
         return [key for key in keys if all(can_hold.get(character, True) for character in key)]
 

@@ -305,7 +305,7 @@ export interface BulkResponse {
   refusedByCause: Map<string, bigint>;
   /** Of a redrive's dry run: the successful steps and subtasks that would run again, in all tasks. */
   repeatedSteps: bigint;
-  /** Of a redrive or a deletion: each warning about any task, for people. Pages may repeat one. */
+  /** Each warning about any task or waiting outbox row, for people. Pages may repeat one. */
   warnings: string[];
   /**
    * Of a redrive or a deletion with `last_ids`: the latest end of the tasks that it found, in Unix

@@ -207,7 +207,7 @@ class Bulked(Answer, kw_only=True):
     repeated_steps: Annotated[
         Counted, Meta(description="Of a redrive's dry run: finished steps that would run again.")
     ] = 0
-    warnings: Annotated[list[str], Meta(description="Of a redrive or deletion, for people.")] = []
+    warnings: Annotated[list[str], Meta(description="About tasks or outbox rows, for people.")] = []
     last_end_unix_ns: Annotated[
         Digits | None,
         Meta(description="Of a redrive or deletion with `last_ids`: the latest end that it found."),

@@ -38,7 +38,7 @@ class Waiting(NamedTuple):
         """The answer to a call that needs its task."""
         name = self.outbox.config.name
         text = f"the task with key {self.entry.key!r} still waits in outbox {name!r}"
-        return Refusal(reason, text, (("outbox", name),))
+        return Refusal(reason, text, (("outbox", name), ("executed", "false")))
 
 
 Found: TypeAlias = dict[str, Waiting | Refusal]

@@ -22,6 +22,7 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import write
 from cronoq_server.api.messages.read import NAMES_MAX
 from cronoq_server.api.outbox.admission import read_row
+from cronoq_server.api.outbox.bulk import waiting_row_warnings
 from cronoq_server.api.outbox.lookup import HOLD_S, Found, KeyLookup, Waiting
 from cronoq_server.api.services import Messages
 from cronoq_server.api.services.outboxes import unreachable
@@ -168,7 +169,14 @@ class OutboxTaskCalls:
         keys = (request if method is calls.LIST_TASKS else request.filter).keys
         if 0 < len(keys) <= NAMES_MAX and self._applies(method):
             await self._lookup.settle(await self._only_in_outboxes(keys), HOLD_S)
-        return await self._inner[method](request)
+        if not (self._applies(method) and _begins_change_of_live_tasks(method, request)):
+            return await self._inner[method](request)
+        # Rows first: one that is admitted in between is then found as a task.
+        outboxes = self._lookup.outboxes.running.values()
+        warnings = await waiting_row_warnings(outboxes, request.filter, self._reader.default_pool)
+        response = await self._inner[method](request)
+        response.warnings.extend(warnings)
+        return response
 
     def _stream(self, method: Stream[Any, Any], request: Any) -> Messages[Any]:
         if not (request.keys and self._applies(method)):
@@ -246,6 +254,13 @@ def _names_a_task(method: str) -> bool:
     described = tasks_pb2.DESCRIPTOR.services_by_name["Tasks"].methods_by_name.get(method)
     field = described and described.input_type.fields_by_name.get("task")
     return bool(field and field.message_type is task_pb2.TaskRef.DESCRIPTOR)
+
+
+def _begins_change_of_live_tasks(method: Rpc, request: Any) -> bool:
+    """Whether this is the first page of a bulk cancel or reschedule."""
+    action = method is calls.BULK and (request.action or request.search_action)
+    is_cancel = action == tasks_pb2.BULK_ACTION_CANCEL
+    return (is_cancel or method is calls.RESCHEDULE_MANY) and not request.after
 
 
 def _refusals(found: Found, while_waiting: ErrorReason) -> list[tuple[str, Refusal]]:
