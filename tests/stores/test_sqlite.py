@@ -15,7 +15,7 @@ import pytest
 from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import Tombstone
 from cronoq_server.stores.base import FinishedQuery, Leadership, Store
-from cronoq_server.stores.sqlite import SqliteStore, tombstones
+from cronoq_server.stores.sqlite import SqliteStore, reads, tombstones
 from cronoq_server.stores.sqlite.file import SqliteSettings, connect
 from cronoq_server.testing.builders import batch, changed, inserted
 from cronoq_server.testing.store_suite import *  # noqa: F403 (a store's tests are the suite)
@@ -143,6 +143,23 @@ async def test_text_is_found_in_a_utf16_file(place: Any) -> None:
     store, _ = await written(place, *finished(1, tags=(("t", "needle"),)), *failed, *finished(3))
     page = await store.find_finished(FinishedQuery(filter=TaskFilter(text="needle")))
     assert ids(page.tasks) == [1, 2]
+
+
+async def test_text_is_found_if_sqlite_was_built_with_icu(place: Any) -> None:
+    """Its `lower` decodes blobs, folds all of Unicode, and follows the locale, here Turkish."""
+
+    def lower(value: str | bytes | None) -> str | None:
+        text = value.decode(errors="replace") if isinstance(value, bytes) else value
+        return text and text.replace("I", "\N{LATIN SMALL LETTER DOTLESS I}").lower()
+
+    text = "Émile Иван INVOICE"
+    failed = [inserted(3), changed(3, Status.FAILED, message=text)]
+    await written(place, *finished(1, key=text), *finished(2, tags=(("t", text),)), *failed)
+    with closing(connect(place.settings)) as db:
+        db.create_function("lower", 1, lower)
+        for part in ("ÉMILE", "Иван", "invoice", "i", "Пётр", "absent"):
+            page = reads.page(db, FinishedQuery(filter=TaskFilter(text=part)))
+            assert ids(page.tasks) == ([1, 2, 3] if part.lower() in text.lower() else []), part
 
 
 async def test_the_tombstones_of_a_task_are_found_without_a_scan(place: Any) -> None:

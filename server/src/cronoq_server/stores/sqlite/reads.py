@@ -10,6 +10,7 @@ row by row, during recovery, when the loop is idle.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
@@ -387,6 +388,9 @@ def ends_before(
 
 # --- pages ---------------------------------------------------------------------------------------
 
+_RUNS = re.compile(rb"[\x80-\xff]+|[^i\x80-\xff]+")
+"""Runs that need no folding, or that every locale folds alike; Turkish has another small I."""
+
 
 class _Statement(Statement):
     task_of_end = _TASK_OF_END
@@ -414,11 +418,20 @@ class _Statement(Statement):
         return f"instr({column}, {self.bind(part)}) > 0"
 
     def mentions(self, column: str, part: bytes, *, is_blob: bool = False) -> str:
-        if is_blob:
-            # In a UTF-16 file `lower` misreads the bytes, so the caller's filter decides alone.
-            found = self.contains(f"CAST(lower({column}) AS BLOB)", part)
-            return f"(CAST('a' AS BLOB) <> x'61' OR {found})"
-        return f"instr(lower({column}), {self.bind(part.decode())}) > 0"
+        def has(value: str, wanted: bytes) -> str:
+            if is_blob:
+                return self.contains(f"CAST({value} AS BLOB)", wanted)
+            return f"instr({value}, {self.bind(wanted.decode())}) > 0"
+
+        # Built with ICU, `lower` changes more than ASCII. SQL then looks for one run of the text,
+        # and the caller's filter checks the rest.
+        run, lowered = max(_RUNS.findall(part), key=len, default=b""), f"lower({column})"
+        found = (
+            f"CASE WHEN lower('É') = 'É' THEN {has(lowered, part)} "
+            f"ELSE {has(lowered if run.isascii() else column, run)} END"
+        )
+        # In a UTF-16 file `lower` misreads a blob, so the caller's filter decides alone.
+        return f"(CAST('a' AS BLOB) <> x'61' OR {found})" if is_blob else found
 
     def ends(self, keys: Sequence[str], failures_by: str) -> str:
         if keys:
