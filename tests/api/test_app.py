@@ -106,6 +106,7 @@ async def test_a_leadership_leaves_nothing_in_memory() -> None:
     store = faulty()
     async with serving(store=store) as edge:
         kept = await edge.submit()
+        await edge.server.metrics.render()
         driver = weakref.ref(edge.server.leader())
         store.add_faults(Fault.REJECTED)
         assert await reason(edge.submit()) == "STORE_UNAVAILABLE"

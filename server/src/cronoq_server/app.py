@@ -455,6 +455,7 @@ class Server:
         self._http.stand_by()
         self.api.submit_streams.end_all()
         await self._listener.stand_by()
+        self.metrics.stand_by()
         unfreeze_gc()
 
     def _engine(self, leadership: Leadership) -> Engine:

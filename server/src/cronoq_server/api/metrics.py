@@ -255,6 +255,11 @@ class Metrics:
         self._collector.reading = msgspec.structs.replace(await self._read(pools), pools=pools)
         return content_type, encode(self._registry)
 
+    def stand_by(self) -> None:
+        """Drops the readings, which would keep their driver and all its tasks in memory."""
+        self._collector.reading = Reading(False)
+        self._shared.clear()
+
     async def _read(self, pools: frozenset[str] | None) -> Reading:
         try:
             driver = self._leader()
