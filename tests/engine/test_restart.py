@@ -96,3 +96,19 @@ def test_a_redrive_from_the_start_forgets_the_progress(rewind, expected):
     world.redrive(rewind)
     assert world.lease(world.worker).progress == expected
     assert world.ledger.changes[world.task].progress == expected
+
+
+@pytest.mark.parametrize("protocol", [6, 8])
+def test_a_redrive_from_the_start_leases_no_journal(protocol):
+    """Workers mark the live output of a lease with a journal as continuing the earlier text."""
+    world = Journals().start(protocol=protocol)
+    world.record("draft")
+    world.signal(b"unread")
+    world.give_up()
+    world.redrive(Rewind())
+    lease = world.lease(world.worker)
+    assert (lease.journal_rows, lease.generation) == (0, 1)
+
+    world.record("draft")
+    world.suspend(receive())
+    assert len(world.lease(world.worker).entries) == 2

@@ -174,7 +174,10 @@ class Journal(msgspec.Struct, gc=False, eq=False):
             rows, size = self.rows, self.size
         else:
             rows, size = self.handler_rows, self.handler_size
-        return (rows if self.has_handler_rows else 0), size
+        # A redrive from the start leaves one row: its marker, or a restart, which is `extended`.
+        # After a marker there is nothing to replay, and no live output to continue.
+        is_cleared = self.generation > 0 and self.handler_rows == 1 and not self.extended
+        return (rows if self.has_handler_rows and not is_cleared else 0), size
 
     def add_unread(self, name: str, digest: bytes, size: int) -> None:
         """Notes that its last row is a signal which no receive has taken."""
