@@ -175,3 +175,26 @@ async def test_a_cancel_is_not_shown_as_a_failure(visit):
             .map(([kind, status]) => entryState({ kind, status, state: "failed" }));
     }""")
     assert shown == ["abandoned", "cancelled", "failed", "failed"]
+
+
+@pytest.mark.parametrize("succeeds", [False, True])
+async def test_an_outdated_preview_is_not_confirmed(visit, succeeds):
+    """Another operator redrives the task meanwhile; it succeeds, or its refund fails this time."""
+    tab = await visit()
+    dialog = tab.page.get_by_role("dialog")
+    confirm = dialog.get_by_role("button", name="Redrive now")
+    async with shop_of(tab.edge) as shop:
+        shop.broken = {"ship"}
+        trip = await shop.failed_trip()
+        await tab.open_task(trip)
+        await tab.page.get_by_role("button", name="Redrive from the start").click()
+        await expect(dialog).to_contain_text("refund (done)")
+        shop.broken = set() if succeeds else {"ship", "refund"}
+        await shop.client.redrive(trip, from_start=True)
+        await shop.client.wait(trip)
+        await confirm.click()
+        await expect(dialog).to_contain_text("has succeeded" if succeeds else "refund (failed)")
+        assert shop.ran["pay"] == 2
+        if not succeeds:
+            await confirm.click()
+            await expect(dialog).to_be_hidden()

@@ -25,7 +25,11 @@ async function withRepairs(plan, signal) {
   return { ...plan, repaired, owed: failed.filter((one) => !repaired.has(one.task_id) && !isReported(one)) };
 }
 
+// What the operator agrees to, without the times of entries.
+const planKey = (plan) => JSON.stringify({ ...plan, forgotten: plan.forgotten.map((one) => [one.name, one.state, one.attempt]) });
+
 function Preview({ plan }) {
+  if (!plan.redriven) return html`<p>The task has succeeded, so there is nothing to redrive.</p>`;
   const tasks = (ids) => ids.map((id) => html`<${Named} of="task" name=${id}/>`);
   return html`
     <${List} level="warn" title="Compensations that failed, and that this does not run" items=${plan.owed.map((one) => one.name)}/>
@@ -71,13 +75,20 @@ export function RedriveDialog({ id, from, done, closed }) {
   const post = (verb, body, signal) => call(`/v1/tasks/${id}/${verb}`, { method: "POST", body, signal });
   const [keeps, setKeeps] = useState(false);
   const order = keeps ? { ...from, keep_compensations: true } : from;
-  const [plan, error] = useLoad(`preview ${keeps}`, async (signal) => withRepairs(await post("redrive", { ...order, dry_run: true }, signal), signal), 0);
+  const preview = async (signal) => withRepairs(await post("redrive", { ...order, dry_run: true }, signal), signal);
+  const [outdated, setOutdated] = useState(0);
+  const [plan, error] = useLoad(`preview ${keeps} ${outdated}`, preview, 0);
   useEffect(() => box.current.showModal(), []);
   const isPlain = !from.from_entry && !from.from_start;
   const isOlderShard = isPlain && error?.reason === "unsupported";
   async function redrive() {
     setState({ busy: true });
     try {
+      // Someone may have redriven the task since, and a compensation that failed then must not be forgotten unseen.
+      if (!isOlderShard && planKey(await preview()) !== planKey(plan)) {
+        setOutdated(outdated + 1);
+        throw new Error("The preview was out of date, so nothing was redriven. Check the new one.");
+      }
       await (isOlderShard ? post("retry") : post("redrive", order));
       setState({});
       done?.();
