@@ -246,3 +246,18 @@ async def test_a_redrive_shows_its_warnings(visit):
     await dialog.get_by_role("button", name="Redrive 1 task").click()
     await expect(dialog).to_contain_text("count as satisfied")
     assert not tab.complaints
+
+
+async def test_an_open_page_forgets_a_deleted_task(visit):
+    """After an erasure, its payload and key must not stay on a screen."""
+    tab = await visit()
+    main = tab.page.locator("main")
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit("mail", "to Ada", key="Ada")
+        await task.cancel()
+        await tab.open_task(task.id)
+        await expect(main).to_contain_text("to Ada")
+        await client.delete(task.id)
+    await expect(main).to_contain_text("no task with id")
+    assert "Ada" not in await main.inner_text()
+    await expect(tab.page).to_have_title(f"Task {task.id} · cronoq")

@@ -41,7 +41,9 @@ export function useLoad(key, load, everyMs, restMaxMs = REST_MAX_MS) {
         rest &&= Math.max(everyMs, deferred, Math.min(restMaxMs, REST_FACTOR * (performance.now() - began)));
       } catch (error) {
         if (error.isTransient) rest = RETRY_MS;
-        if (!signal.aborted) setState((old) => ({ key, value: old.key === key ? old.value : null, error }));
+        // The last value outlasts an outage, but not a deletion. A proxy's 404 has no reason.
+        const isGone = error.status === 404 && error.reason !== "unknown";
+        if (!signal.aborted) setState((old) => ({ key, value: old.key === key && !isGone ? old.value : null, error }));
       }
       hasTried ||= !signal.aborted;
       if (!signal.aborted && rest) timer = setTimeout(run, rest);
