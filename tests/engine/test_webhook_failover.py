@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
-from cronoq_server.engine.events import Failed
+from cronoq_server.engine.events import Failed, Get, SnapshotQuery
 from cronoq_server.engine.model import SECOND, Overlap, ResourceSettings, Status
 from tests.engine.harness import World, spec
 from tests.engine.test_schedules import TO_MINUTE, put
@@ -110,3 +111,17 @@ def test_an_occurrence_that_may_overlap_is_retried_after_the_lease():
     world.join()
     world.advance(40 * SECOND)
     assert world.view(first).attempt == 2
+
+
+@pytest.mark.parametrize("is_webhook", [True, False])
+def test_a_lost_request_is_not_shown_as_a_lost_worker(is_webhook):
+    """A worker of the same pool still is, since it can return."""
+    world = with_webhook()
+    world.step(replace(world.registration(), is_webhook=is_webhook))
+    running, ready = world.add(spec()), world.add(spec())
+    world.crash()
+    (reason,) = world.ask(Get(world.call(), running)).waiting_for
+    assert reason.startswith("its webhook" if is_webhook else "its worker")
+    assert ("not respond" in str(world.ask(Get(world.call(), ready)).waiting_for)) != is_webhook
+    (pool,) = world.ask(SnapshotQuery(world.call())).pools
+    assert pool.workers_disconnected == pool.unresponsive == (0 if is_webhook else 1)

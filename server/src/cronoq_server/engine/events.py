@@ -608,6 +608,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
         is_reconnect: Whether it had a session before, so that it replaces no declaration now.
         heartbeat: The interval of its heartbeats, also while it is idle; 0 if it states none.
         prefetch: How many leases it can hold beyond its slots.
+        is_webhook: Whether it stands for the pool's webhook.
     """
 
     session: int
@@ -628,6 +629,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
     is_reconnect: bool = False
     heartbeat: Duration = 0
     prefetch: int = 0
+    is_webhook: bool = False
 
 
 class WorkerLost(msgspec.Struct, frozen=True, gc=False):

@@ -151,6 +151,7 @@ class WebhookWorker:
             credential="",
             token=token,
             sdk=SDK,
+            is_webhook=True,
         )
 
     # --- the session -----------------------------------------------------------------------------

@@ -275,6 +275,8 @@ class Pace:
 
 HOLDER_BYTES = 12
 """The length of `Session.holder`."""
+WEBHOOK_HOLDER_PREFIX = b"hook"
+"""Starts the holder of a webhook's session, so that a new leader can tell it from a worker's."""
 
 
 class Session:
@@ -388,6 +390,11 @@ class Session:
     def is_recovered(self) -> bool:
         """Whether it stands for a session of an earlier leader; those have negative numbers."""
         return self.number < 0
+
+    @property
+    def is_webhook(self) -> bool:
+        """Whether it stands for a webhook. Only explanations read it, never a decision."""
+        return self.holder.startswith(WEBHOOK_HOLDER_PREFIX)
 
     def stored_holder(self, lease: int) -> bytes:
         """`holder`, then its slots if the lease waits: with those a new leader infers its start."""

@@ -169,11 +169,14 @@ def _silent_workers(state: State, pool: str) -> SilentWorkers:
         and (_is_unresponsive(state, session, lease_now) if session.connected else session.leases)
     ]
     attempts = sum(len(session.leases.keys() - session.waiting) for session in found)
-    return SilentWorkers(len(found), sum(session.granted for session in found), attempts)
+    workers = sum(not session.is_webhook for session in found)
+    return SilentWorkers(workers, sum(session.granted for session in found), attempts)
 
 
 def _worker_trouble(state: State, session: Session) -> tuple[str, ...]:
     if not session.connected:
+        if session.is_webhook:
+            return ("its webhook request was cut off: the attempt fails when its lease expires",)
         return ("its worker is disconnected: the attempt goes on if it returns within the lease",)
     if _is_unresponsive(state, session, state.timers.last_mono - state.workers.stalled):
         return ("its worker does not respond: the attempt fails when its lease expires",)
@@ -384,7 +387,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
     gone = sum(
         1
         for s in state.workers.sessions.values()
-        if s.leases and s.pool == name and not s.connected
+        if s.leases and s.pool == name and not s.connected and not s.is_webhook
     )
     unstartable, of_paused_kinds = state.placement.unstartable(name)
     return PoolView(

@@ -13,6 +13,7 @@ from hashlib import blake2b
 from cronoq_server.engine.core.records import (
     HOLDER_BYTES,
     RESUMABLE_PROTOCOL,
+    WEBHOOK_HOLDER_PREFIX,
     Attempt,
     Pool,
     Session,
@@ -111,7 +112,8 @@ def _holder(token: bytes, event: WorkerJoined) -> bytes:
     The same token under another credential or for another pool is another holder.
     """
     identity = ascii((token, event.credential, event.pool)).encode()
-    return blake2b(identity, digest_size=HOLDER_BYTES).digest()
+    prefix = WEBHOOK_HOLDER_PREFIX if event.is_webhook else b""
+    return prefix + blake2b(identity, digest_size=HOLDER_BYTES - len(prefix)).digest()
 
 
 def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[int, ...]:
