@@ -33,6 +33,7 @@ from cronoq_server.engine.model import (
     TaskFilter,
 )
 from tests.engine.harness import World, after, spec
+from tests.engine.trees import Trees, follower
 
 A, B = frozenset({"a"}), frozenset({"b"})
 
@@ -564,6 +565,26 @@ def test_a_child_gets_the_end_of_its_parent_before_a_redrive() -> None:
     world.complete(session, world.lease_of(parent).lease)
     answer = world.ask(GetOutput(world.call(), session, lease, parent))
     assert answer == effects.FromStore(parent, effects.Wanted.OUTPUT, None)
+
+
+@pytest.mark.parametrize("pause", [0, 7200 * SECOND])
+def test_a_child_that_is_redriven_into_a_wait_gets_the_earlier_end(pause: int) -> None:
+    """EN-232: it does not wait for its parent, which may have been evicted meanwhile."""
+    world = Trees()
+    parent = world.add(spec(delay=86400 * SECOND))
+    child = world.add(follower(parent))
+    world.cancel(parent)
+    subtask = world.starts(child)
+    world.cancel(child)
+    world.handler_returns(subtask)
+    world.advance(pause)
+    world.redrive(task=parent)
+    world.redrive(task=child)
+    world.complete(world.worker, world.lease_of(subtask).lease)
+
+    answer = world.ask(GetOutput(world.call(), world.worker, world.lease_of(child).lease, parent))
+    assert isinstance(answer, effects.Result)
+    assert answer.status == Status.CANCELLED
 
 
 # --- what a store gave back ----------------------------------------------------------------------

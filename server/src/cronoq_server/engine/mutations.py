@@ -213,7 +213,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
         priority: The priority that a reschedule gave it in place of its spec's; 0 = none did.
         not_before: The wall instant that a reschedule set for its next attempt.
         has_id_keys: Whether the keys of its steps have its id in spite of a `step_key_prefix`.
-        earlier_end: How it ended before its last redrive, if it had live children then.
+        earlier_end: How it ended before its last redrive, if it had children then.
         joined: The position at which a reopened subtask joined its sequence; it orders equal ones.
         unread_sizes: The bytes of each of `unread`; empty if 0.5 wrote it.
     """

@@ -439,8 +439,9 @@ def _revive(unit: UnitOfWork, plan: _Plan, histories: Histories) -> None:
         stored, rows = end.journal or JournalState(0, 0), histories.journals.get(task.id, ())
         journal = reopen_journal(unit, task, stored, rows, plan.repair, plan.rewind)
     keep_overrides(state, task, end.journal)
-    if task.id in state.graph.pinned and state.settings.store_journals:
-        # Children that this end has released still run, and may ask for it.
+    has_children = end.children or task.id in state.graph.child_ids or task.id in state.graph.pinned
+    if has_children and state.settings.store_journals:
+        # Children that this end has released may ask for it, also after a redrive of their own.
         state.steps.journal(task).earlier_end = Ending(end.status, end.message, failure=end.failure)
     if spec.step_key_prefix:
         restore_keys(state, task, end)
