@@ -52,6 +52,21 @@ def test_tasks_on_later_pages_do_not_start_but_others_do(fails_over):
     assert (world.running(), world.ledger.trees) == ([unselected, last], {})
 
 
+@pytest.mark.parametrize(("size", "limit", "count"), [(1, 0, 4), (2, 0, 4), (9, 0, 4), (1, 2, 2)])
+def test_selected_tasks_that_end_with_an_earlier_page_are_counted(size, limit, count):
+    """The count does not depend on the page size, and stays within the caller's limit."""
+    world = Trees()
+    parent = world.add(spec(tags=THEIRS))
+    for tags in (THEIRS, (), THEIRS):
+        world.add(spec(dependencies=after(parent), tags=tags))
+    world.starts(parent, tags=THEIRS)
+    done = world.ask(
+        events.Bulk(world.call(), BY_TAG, BulkAction.CANCEL, size, 0, caller_limit=limit)
+    )
+
+    assert (done.matched, done.changed) == (count, count)
+
+
 def test_tasks_that_are_selected_as_blocked_stay_selected():
     """EN-240."""
     world, blocked = Trees(), TaskFilter(statuses=(Status.BLOCKED,))

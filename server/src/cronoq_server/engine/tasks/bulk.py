@@ -100,8 +100,6 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     if event.force:
         below = owned_work(state, wanted, event.last_id)
         found = list({task.id: task for task in (*found, *below)}.values())
-    # Such a caller need not come back, and a fence would stall other tasks until it expires.
-    has_reached_limit = 0 < event.caller_limit <= len(found) + len(later)
     fence = state.fences.find(wanted, event.force)
     if fence is None:
         fence = Fence(StoredFence(0, wanted, event.force), state.ids.last)
@@ -113,13 +111,36 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         if task.status < FIRST_TERMINAL:
             cancel_task(unit, task, force=event.force)
     cancel_abandoned(unit)
+    matched = len(found) + _ended_ahead(unit, event, [*found, *later], following)
+    # Such a caller need not come back, and a fence would stall other tasks until it expires.
+    has_reached_limit = 0 < event.caller_limit <= matched + len(later)
     is_last = not following or scan(state, wanted, following, 1, newest_first=False) == ([], 0)
     if is_last or has_reached_limit or not (fence.until or state.ids.left()):
         lift_fence(unit, fence)
     else:
         _await_next_page(unit, fence)
         withhold_reserved(unit, fence, held_slots, claims)
-    return BulkResult(len(found), len(found) - refused, following, refused=refused), later
+    return BulkResult(matched, matched - refused, following, refused=refused), later
+
+
+def _ended_ahead(unit: UnitOfWork, event: Bulk, page: list[Task], following: int) -> int:
+    """Counts the selected children and subtasks that a page has ended: no later one finds them."""
+    if not following:
+        return 0
+    wanted, counted = within(event.filter, event.scope), {task.id for task in page}
+    count = sum(
+        passes(task.spec, Status.BLOCKED, wanted)
+        for task in unit.changed.values()
+        if task.id > following
+        and task.id not in counted
+        and event.covers(task.id)
+        # A skipped task was blocked; the earlier status of a cancelled one is not known.
+        and (
+            task.status == Status.SKIPPED
+            or (task.status == Status.CANCELLED and not wanted.statuses)
+        )
+    )
+    return min(count, max(0, event.caller_limit - len(page))) if event.caller_limit else count
 
 
 def _is_failing(state: State, task: Task) -> bool:
