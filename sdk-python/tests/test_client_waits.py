@@ -126,6 +126,25 @@ async def test_a_wait_has_no_deadline_unless_given(client: Client, results: Resu
     assert (await long).id == 1
 
 
+async def test_a_zero_timeout_polls(
+    server: ScriptedServer, client: Client, results: Results, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It returns the results of ended tasks, and does not wait for a live one."""
+    monkeypatch.setattr("cronoq.client._client._POLL_LIMIT_S", 3600)
+    status = task_pb2.TASK_STATUS_SUCCEEDED
+
+    async def get(_request: Any) -> task_pb2.TaskInfo:
+        return task_pb2.TaskInfo(id=1, status=status)
+
+    server.on("Get", get)
+    await results.end(result(1))
+    assert await client.result(1, timeout=0) == "done"
+    assert len(await client.wait_many(iter([1, 1]), timeout=-1)) == 2
+    status = task_pb2.TASK_STATUS_RUNNING
+    with pytest.raises(WaitTimeoutError):
+        await client.wait(2, timeout=0)
+
+
 async def test_a_wait_by_key_finds_the_task_first(
     server: ScriptedServer, client: Client, results: Results
 ) -> None:

@@ -639,6 +639,16 @@ describe("waits", () => {
     await soon(assert.rejects(wait, /enough/));
   });
 
+  it("poll with a timeout of zero", async () => {
+    let status = WireStatus.SUCCEEDED;
+    server.on("get", () => ({ ...WireInfo.create(), id: 1n, status }));
+    const wait = client.result(1n, { timeoutMs: 0 });
+    (await results.opened.take()).put(ended(1n));
+    assert.equal(await soon(wait), 1);
+    status = WireStatus.READY;
+    await soon(assert.rejects(client.waitMany([2n], { timeoutMs: 0 }), WaitTimeoutError));
+  });
+
   it("by key find the task first", async () => {
     server.on("get", () => ({ ...WireInfo.create(), id: 9n, status: WireStatus.READY }));
     const wait = client.wait("k");

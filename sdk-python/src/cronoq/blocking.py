@@ -231,7 +231,8 @@ class Client:
 
         Args:
             target: Id, key or handle.
-            timeout: Longest wait, seconds; forever when None.
+            timeout: Longest wait, seconds; forever when None. Zero or less polls: it waits only
+                for the server's answer, up to a second.
 
         Raises:
             WaitTimeoutError: The task had not ended by then.

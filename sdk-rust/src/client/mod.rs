@@ -371,7 +371,8 @@ impl Client {
         self.waits.begin(id)?.result().await
     }
 
-    /// The same, at most for `timeout`: then [`ErrorReason::WaitTimeout`].
+    /// The same, at most for `timeout`: then [`ErrorReason::WaitTimeout`]. Zero polls: it waits
+    /// only for the server's answer, up to a second.
     pub async fn wait_within(
         &self,
         target: impl Into<TaskRef>,
@@ -379,7 +380,34 @@ impl Client {
     ) -> Result<TaskResult> {
         let target = target.into();
         let text = format!("task {target} has not ended");
-        within(timeout, self.wait(target), text).await
+        self.within(timeout, [target.clone()], self.wait(target), text).await
+    }
+
+    /// Bounds a wait; a timeout of zero expires when one of the tasks is found to be live.
+    async fn within<T>(
+        &self,
+        timeout: Duration,
+        targets: impl IntoIterator<Item = impl Into<TaskRef>>,
+        wait: impl Future<Output = Result<T>>,
+        text: String,
+    ) -> Result<T> {
+        const POLL_LIMIT: Duration = Duration::from_secs(1);
+        let find_live = async {
+            for target in targets {
+                // The wait itself reports errors.
+                if self.get(target).await.is_ok_and(|task| !task.status.is_terminal()) {
+                    return;
+                }
+            }
+            std::future::pending().await
+        };
+        let limit = if timeout.is_zero() { POLL_LIMIT } else { timeout };
+        let outcome = tokio::select! {
+            biased;
+            outcome = tokio::time::timeout(limit, wait) => outcome.ok(),
+            () = find_live, if timeout.is_zero() => None,
+        };
+        outcome.unwrap_or_else(|| Err(Error::of(ErrorReason::WaitTimeout, text)))
     }
 
     /// Finds the id of a key, however long it takes.
@@ -413,7 +441,9 @@ impl Client {
         ids: impl IntoIterator<Item = u64>,
         timeout: Duration,
     ) -> Result<Vec<TaskResult>> {
-        within(timeout, self.wait_many(ids), "some tasks have not ended".to_owned()).await
+        let ids: Vec<_> = ids.into_iter().collect();
+        let text = "some tasks have not ended".to_owned();
+        self.within(timeout, ids.clone(), self.wait_many(ids), text).await
     }
 
     /// Waits for a task to succeed and returns its output. Fails with [`ErrorKind::TaskFailed`] when
@@ -537,17 +567,6 @@ impl Client {
         let request = proto::DeleteRequest { task: Some(write_ref(target.into())) };
         let answer = self.ask("delete", rpc!(tasks, delete), request, true).await?;
         Ok(answer.deleted)
-    }
-}
-
-async fn within<T>(
-    timeout: Duration,
-    work: impl Future<Output = Result<T>>,
-    text: String,
-) -> Result<T> {
-    match tokio::time::timeout(timeout, work).await {
-        Ok(outcome) => outcome,
-        Err(_) => Err(Error::of(ErrorReason::WaitTimeout, text)),
     }
 }
 

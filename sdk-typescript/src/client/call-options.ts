@@ -61,7 +61,10 @@ export interface ResourceSize {
 
 /** Timeout and cancellation of a wait. */
 export interface WaitOptions {
-  /** Longest wait, ms; forever if not given. */
+  /**
+   * Longest wait, ms; forever if not given. Zero or less polls: it waits only for the server's
+   * answer, up to a second.
+   */
   readonly timeoutMs?: number | undefined;
   /** Ends the wait; its reason is thrown then. */
   readonly signal?: AbortSignal | undefined;

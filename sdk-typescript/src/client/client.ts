@@ -40,6 +40,7 @@ import { validated } from "../payloads/outgoing.js";
 import { decodeValidated } from "../payloads/schema.js";
 import {
   type BulkAction,
+  isTerminal,
   type ListFilter,
   newKey,
   type Target,
@@ -112,7 +113,7 @@ import type { Admitted } from "./pending-submit.js";
 import { KindCalls } from "./kind-calls.js";
 import { TaskHandle, TypedTaskHandle } from "./task-handle.js";
 import { Turns } from "./turns.js";
-import { bounded, SharedWaits } from "./waits.js";
+import { bounded, type LiveCheck, SharedWaits } from "./waits.js";
 import { watchEvents } from "./watch.js";
 
 // For the part of a wait that is a call, since waits have no deadline of their own.
@@ -557,11 +558,23 @@ export class Client extends KindCalls implements AsyncDisposable {
   async wait(target: Target, options: WaitOptions = {}): Promise<TaskResult> {
     this.endsAt(undefined); // Throws when the client is closed.
     const task = typeof target === "string" ? target : taskIdOf(target, "task");
-    return await bounded(`task ${task} has not ended`, options, async (signal) => {
+    const hasLive = this.#liveCheck([task]);
+    return await bounded(`task ${task} has not ended`, options, hasLive, async (signal) => {
       // Shared streams answer by id.
       const id = typeof task === "string" ? await this.#idOfKey(task, signal) : task;
       return await this.#waitForId(id, signal);
     });
+  }
+
+  #liveCheck(targets: readonly Target[]): LiveCheck {
+    return async (signal) => {
+      for (const target of targets) {
+        if (!isTerminal((await this.get(target, { signal })).status)) {
+          return true;
+        }
+      }
+      return false;
+    };
   }
 
   /** A task has no id while its row waits in an outbox. */
@@ -602,7 +615,8 @@ export class Client extends KindCalls implements AsyncDisposable {
   ): Promise<TaskResult[]> {
     this.endsAt(undefined); // Throws when the client is closed.
     const ids = [...targets].map((target) => taskIdOf(target, "tasks"));
-    return await bounded("some tasks have not ended", options, async (signal) => {
+    const hasLive = this.#liveCheck(ids);
+    return await bounded("some tasks have not ended", options, hasLive, async (signal) => {
       const waiters = ids.map((id) => [id, this.#waits.begin(id)] as const);
       const forgetAll = (): void => {
         for (const [id, waiter] of waiters) {

@@ -35,6 +35,8 @@ const PIN_SPANS = [216, 36, 6];
 const SLICE_ROOM_MS = 30_000;
 // Single waits at a time toward a server that has no shared ones.
 const SINGLE_MAX = 256;
+// How long the server may take to answer a wait with a timeout of zero.
+const POLL_LIMIT_MS = 1000;
 
 /** One wait for one task. */
 export interface Waiter {
@@ -410,10 +412,14 @@ function newWaiter(): Waiter {
   return { promise, resolve, reject };
 }
 
-/** Runs abortable work with a timeout. */
+/** Asks the server whether any of the awaited tasks has not ended. */
+export type LiveCheck = (signal: AbortSignal) => Promise<boolean>;
+
+/** Runs an abortable wait with a timeout; one of zero expires when a task is found to be live. */
 export async function bounded<T>(
   what: string,
   options: WaitOptions,
+  hasLive: LiveCheck,
   work: (signal: AbortSignal | undefined) => Promise<T>,
 ): Promise<T> {
   checkFields(options, WAIT_OPTIONS);
@@ -426,14 +432,29 @@ export async function bounded<T>(
   const onAbort = (): void => {
     ending.abort(signal?.reason);
   };
-  const timer = setTimeout(() => {
+  const expire = (): void => {
     ending.abort(new WaitTimeoutError(what));
-  }, clamped(timeoutMs));
+  };
+  const isPoll = timeoutMs <= 0;
+  const timer = setTimeout(expire, isPoll ? POLL_LIMIT_MS : clamped(timeoutMs));
+  if (isPoll) {
+    hasLive(ending.signal).then(
+      (isLive) => {
+        if (isLive) {
+          expire();
+        }
+      },
+      () => undefined, // The wait itself reports errors.
+    );
+  }
   addAbortCallback(signal, onAbort);
   try {
     return await work(ending.signal);
   } finally {
     clearTimeout(timer);
+    if (isPoll) {
+      ending.abort();
+    }
     removeAbortCallback(signal, onAbort);
   }
 }

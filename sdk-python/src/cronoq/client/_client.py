@@ -97,6 +97,8 @@ T = TypeVar("T")
 _OUTBOX_POLL_S = 0.1
 # Keys that wait_many looks up at a time.
 _LOOKUPS_MAX = 32
+# How long the server may take to answer a wait with a timeout of zero.
+_POLL_LIMIT_S = 1.0
 
 
 class TaskHandle:
@@ -138,10 +140,6 @@ class TaskHandle:
     async def signal(self, name: str, payload: Any = NO_PAYLOAD, *, id: str = "") -> bool:  # noqa: A002
         """Sends the task a signal; see `Client.signal`."""
         return await self._client.signal(self.id, name, payload, id=id)
-
-
-def _time_limit(timeout: Seconds | None) -> asyncio.Timeout:
-    return asyncio.timeout(None if timeout is None else checked_seconds("timeout", timeout))
 
 
 def _id_or_key(target: Target) -> int | str:
@@ -439,7 +437,8 @@ class Client(FigureCalls, KindCalls):
 
         Args:
             target: Id, key or handle.
-            timeout: Longest wait, seconds; forever when None.
+            timeout: Longest wait, seconds; forever when None. Zero or less polls: it waits only
+                for the server's answer, up to a second.
 
         Raises:
             WaitTimeoutError: The task had not ended by then.
@@ -449,7 +448,7 @@ class Client(FigureCalls, KindCalls):
         if timeout is None and not isinstance(target, str):
             return (await self._here().waits.wait((task_id_of(target),)))[0]
         try:
-            async with _time_limit(timeout):
+            async with self._time_limit(timeout, (target,)):
                 if isinstance(target, str):
                     # Shared streams answer by id.
                     target = await self._id_of(target)
@@ -458,6 +457,32 @@ class Client(FigureCalls, KindCalls):
             if isinstance(error, CronoqError):
                 raise
             raise self._wait_timeout(f"task {target} has not ended") from error
+
+    def _time_limit(
+        self, timeout: Seconds | None, targets: Iterable[Target]
+    ) -> contextlib.AbstractAsyncContextManager[object]:
+        seconds = None if timeout is None else checked_seconds("timeout", timeout)
+        if seconds is None or seconds > 0:
+            return asyncio.timeout(seconds)
+        return self._poll_limit(targets)
+
+    @contextlib.asynccontextmanager
+    async def _poll_limit(self, targets: Iterable[Target]) -> AsyncIterator[None]:
+        """A time limit that expires early when one of the tasks is found to be live."""
+
+        async def find_live() -> None:
+            with contextlib.suppress(CronoqError):  # The wait itself reports errors.
+                for target in targets:
+                    if not (await self.get(target)).status.is_terminal and not limit.expired():
+                        limit.reschedule(0)
+                        return
+
+        async with asyncio.timeout(_POLL_LIMIT_S) as limit:
+            search = asyncio.create_task(find_live())
+            try:
+                yield
+            finally:
+                search.cancel()
 
     async def _id_of(self, key: str) -> int:
         while True:
@@ -497,9 +522,10 @@ class Client(FigureCalls, KindCalls):
             WaitTimeoutError: Some had not ended by then.
             TaskUnknownError: One of them does not exist.
         """
+        targets = tuple(one_or_many(targets))
         try:
-            async with _time_limit(timeout):
-                ids = await self._ids_of(one_or_many(targets))
+            async with self._time_limit(timeout, targets):
+                ids = await self._ids_of(targets)
                 return await self._here().waits.wait(ids)
         except TimeoutError as error:
             if isinstance(error, CronoqError):

@@ -405,6 +405,22 @@ async fn waits_take_keys_and_timeouts() {
     assert_eq!(soon(waiting).await.unwrap().unwrap_err().reason(), Some(ErrorReason::WaitTimeout));
 }
 
+/// A timeout of zero returns the result of an ended task, and fails for a live one.
+#[tokio::test]
+async fn a_zero_timeout_polls() {
+    for status in [TaskStatus::Succeeded, TaskStatus::Running] {
+        let server = ScriptedServer::start().await;
+        let (has_ended, status) = (status.is_terminal(), status.number());
+        server.reply("get", Ok(proto::TaskInfo { id: 1, status, ..Default::default() }));
+        let result = proto::TaskResult { id: 1, status, ..Default::default() };
+        let answers = if has_ended { vec![results(vec![result])] } else { Vec::new() };
+        server.reply("wait_many", Ok(endless(answers)));
+        let outcome = soon(client_of(&server).wait_within(1, Duration::ZERO)).await;
+        let expected = if has_ended { Ok(1) } else { Err(Some(ErrorReason::WaitTimeout)) };
+        assert_eq!(outcome.map(|result| result.id).map_err(|error| error.reason()), expected);
+    }
+}
+
 fn event(id: u64, cursor: &'static [u8]) -> proto::StatusEvent {
     let status = TaskStatus::Succeeded.number();
     proto::StatusEvent { id, status, cursor: cursor.into(), ..Default::default() }
