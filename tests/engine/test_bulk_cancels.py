@@ -67,6 +67,16 @@ def test_selected_tasks_that_end_with_an_earlier_page_are_counted(size, limit, c
     assert (done.matched, done.changed) == (count, count)
 
 
+def test_a_page_does_not_count_what_another_call_has_ended():
+    """Concurrent calls share a step of the engine."""
+    world = Trees()
+    *_, last = world.add(*[spec(tags=THEIRS, delay=60 * SECOND)] * 3)
+    event = events.Bulk(world.call(), BY_TAG, BulkAction.CANCEL, 1, 0)
+    world.step(events.Cancel(world.call(), last), event)
+
+    assert world.replies[event.call].changed == 1
+
+
 def test_tasks_that_are_selected_as_blocked_stay_selected():
     """EN-240."""
     world, blocked = Trees(), TaskFilter(statuses=(Status.BLOCKED,))

@@ -106,12 +106,14 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         state.fences.add(fence)
     unit.aborted.clear()
     held_slots, claims = state.placement.held_slots(), state.placement.claims()
+    # Other events of this step may have ended tasks too.
+    ended_before = {task.id for task in unit.changed.values() if task.status >= FIRST_TERMINAL}
     for task in found:
         # An earlier one's end may have skipped this one.
         if task.status < FIRST_TERMINAL:
             cancel_task(unit, task, force=event.force)
     cancel_abandoned(unit)
-    matched = len(found) + _ended_ahead(unit, event, [*found, *later], following)
+    matched = len(found) + _ended_ahead(unit, event, [*found, *later], following, ended_before)
     # Such a caller need not come back, and a fence would stall other tasks until it expires.
     has_reached_limit = 0 < event.caller_limit <= matched + len(later)
     is_last = not following or scan(state, wanted, following, 1, newest_first=False) == ([], 0)
@@ -123,7 +125,9 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     return BulkResult(matched, matched - refused, following, refused=refused), later
 
 
-def _ended_ahead(unit: UnitOfWork, event: Bulk, page: list[Task], following: int) -> int:
+def _ended_ahead(
+    unit: UnitOfWork, event: Bulk, page: list[Task], following: int, ended_before: Container[int]
+) -> int:
     """Counts the selected children and subtasks that a page has ended: no later one finds them."""
     if not following:
         return 0
@@ -133,6 +137,7 @@ def _ended_ahead(unit: UnitOfWork, event: Bulk, page: list[Task], following: int
         for task in unit.changed.values()
         if task.id > following
         and task.id not in counted
+        and task.id not in ended_before
         and event.covers(task.id)
         # A skipped task was blocked; the earlier status of a cancelled one is not known.
         and (
