@@ -14,6 +14,7 @@ from cronoq_server.engine.steps.journal import size_of
 from cronoq_server.engine.steps.repair import failed_compensations, plan_repair
 from cronoq_server.engine.steps.skipped import rows_to_check, subtasks_of, unsuccessful
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
+from cronoq_server.runtime.linked_children import ends_with_children
 from cronoq_server.runtime.named import first_outputs
 from cronoq_server.stores.base import JournalStore, Store, Unreadable
 
@@ -68,7 +69,8 @@ class HistoryLoader:
         while wanted:
             some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
             succeeded: set[int] = set()
-            for subtask in await self._store.load_tasks(some):
+            subtasks = await self._store.load_tasks(some)
+            for subtask in await ends_with_children(self._store, subtasks):
                 self.histories.subtasks[subtask.task_id] = subtask
                 self._rows += 1
                 self._bytes += task_bytes(subtask)

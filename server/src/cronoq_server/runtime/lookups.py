@@ -44,6 +44,7 @@ from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
 from cronoq_server.runtime.evicted_histories import complete_matches
 from cronoq_server.runtime.histories import ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox
+from cronoq_server.runtime.linked_children import ends_with_children
 from cronoq_server.runtime.named import by_name, find_outlines
 from cronoq_server.runtime.redrive_pages import PAYLOADS_AT_ONCE, RedrivePage, parents_of
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
@@ -249,7 +250,7 @@ class Lookups:
         redrives = [event for event in redrives if event.target in found]
         wanted = list({found[event.target].task_id: None for event in redrives})
         if wanted:
-            tasks = await self._store.load_tasks(wanted)
+            tasks = await ends_with_children(self._store, await self._store.load_tasks(wanted))
             whole = by_name(tasks, names)
             # One that was missed gets no histories, and so is looked up again.
             redrives = [event for event in redrives if event.target in whole]
