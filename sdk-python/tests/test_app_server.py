@@ -416,3 +416,36 @@ async def test_an_app_outlives_a_test_server(
     assert app.client is not client
     await app.client.submit("later", key="k")
     assert (await asyncio.to_thread(app.blocking.client.get, "k")).kind == "later"
+
+
+@pytest.mark.usefixtures("cronoq_server")
+async def test_hooks_that_are_not_called_are_named(caplog: pytest.LogCaptureFixture) -> None:
+    """`run` calls the start and stop hooks; a lifespan does not, and warns."""
+    app = _app()
+
+    @app.on_child_start
+    def load_model() -> None:
+        pass
+
+    running = asyncio.create_task(app.run())
+    await (await app.submit(app.tasks["square"], 2)).result()
+    await app.stop()
+    await running
+    assert "load_model" not in caplog.text
+    async with app.worker_lifespan():
+        assert "load_model" in caplog.text
+
+
+@pytest.mark.parametrize("register", ["on_child_start", "on_child_stop", "on_child_death"])
+def test_a_hook_that_yields_is_named(register: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Calling a generator function runs none of its code."""
+
+    def open_file() -> Any:
+        yield
+
+    async def open_pool() -> Any:
+        yield
+
+    for hook in (open_file, open_pool):
+        getattr(_app().worker(), register)(hook)
+        assert hook.__name__ in caplog.text

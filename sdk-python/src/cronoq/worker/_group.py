@@ -282,9 +282,13 @@ class WorkerGroup:
                 if inspect.isawaitable(result):
                     with warning_if_slow(what, with_stack=False):
                         await result
+        for each in hooks:
+            each.is_active = True
         try:
             yield
         finally:
+            for each in hooks:
+                each.is_active = False
             for hook in reversed(dict.fromkeys(hook for each in hooks for hook in each.on_stop)):
                 try:
                     if inspect.isawaitable(result := hook()):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 import logging
 import os
 import pickle
@@ -40,6 +41,12 @@ from .processes._pool import PoolSettings
 logger = logging.getLogger("cronoq.worker")
 
 F = TypeVar("F", bound=AnyHandler)
+
+
+def _warn_if_generator(hook: Callable[..., object]) -> None:
+    function = inspect.unwrap(hook)
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        logger.warning("hook %r yields, but hooks are only called, not iterated or entered", hook)
 
 
 class Worker:
@@ -203,11 +210,13 @@ class Worker:
 
         Without processes, `run_forever` and `cronoq worker` call it once.
         """
+        _warn_if_generator(hook)
         self._child_hooks.on_start.append(hook)
         return hook
 
     def on_child_stop(self, hook: F) -> F:
         """Registers a function that a child calls before it exits; see `on_child_start`."""
+        _warn_if_generator(hook)
         self._child_hooks.on_stop.append(hook)
         return hook
 
@@ -218,6 +227,7 @@ class Worker:
         end is reported. If children keep failing to start, or a drain ends first, the worker logs
         an error instead.
         """
+        _warn_if_generator(hook)
         self._child_hooks.on_death.append(hook)
         return hook
 
@@ -272,10 +282,20 @@ class Worker:
             self._before_start()
         if self._processes is None:
             warn_of_unstoppable(self._handlers.definitions, self.options.pool)
+            self._warn_of_skipped_hooks()
         self._worker_run = WorkerRun(
             self.options, self._handlers, self._hooks, self._processes, self._budget
         )
         self._worker_run.start(self._endpoint)
+
+    def _warn_of_skipped_hooks(self) -> None:
+        hooks = self._child_hooks
+        if not hooks.is_active and (skipped := hooks.on_start + hooks.on_stop):
+            logger.warning(
+                "this worker does not call the hooks %r; `run_forever`, `App.run` and "
+                "`cronoq worker` do",
+                skipped,
+            )
 
     async def wait_ready(self) -> None:
         """Waits until the worker receives work.

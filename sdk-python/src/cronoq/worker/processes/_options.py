@@ -81,3 +81,4 @@ class ChildHooks:
     on_start: list[Hook] = field(default_factory=list)
     on_stop: list[Hook] = field(default_factory=list)
     on_death: list[DeathHook] = field(default_factory=list)
+    is_active: bool = False  # A group has called the start hooks, and will call the stop hooks.
