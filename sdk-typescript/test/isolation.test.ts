@@ -3,11 +3,12 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { describe, it } from "node:test";
+import { setImmediate } from "node:timers/promises";
 
 import { z } from "zod";
 
 import type { SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
-import { Client, MsgpackCodec, TransformingCodec } from "../src/index.js";
+import { Client, type Interceptor, MsgpackCodec, TransformingCodec } from "../src/index.js";
 import { CONSOLE, guardedLogger } from "../src/logger.js";
 import { runHandler } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
@@ -108,5 +109,31 @@ describe("a rejection", () => {
     });
     await client.submit("k");
     assert.match(await logged.wait(), /offline/);
+  });
+});
+
+describe("a handler's error fails only its attempt", () => {
+  const cases: Record<string, Interceptor> = {
+    late: async (_, next) => {
+      const result = next();
+      await setImmediate();
+      return await result;
+    },
+    never: async (_, next) => {
+      void next();
+      await setImmediate();
+    },
+  };
+  const fail = (): unknown => Promise.reject(new Error("offline"));
+  for (const [when, interceptor] of Object.entries(cases)) {
+    it(`when an interceptor awaits it ${when}`, async () => {
+      const outcome = await runHandler(fail, null, { interceptors: [interceptor] });
+      assert.throws(() => outcome.value(), /offline/);
+    });
+  }
+
+  it("unless an interceptor catches it", async () => {
+    const interceptors: Interceptor[] = [(_, next) => next().catch(() => 1)];
+    assert.equal((await runHandler(fail, null, { interceptors })).value(), 1);
   });
 });

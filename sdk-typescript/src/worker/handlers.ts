@@ -67,6 +67,44 @@ function isEncoded(value: unknown): value is EncodedOutput {
 /** On a function: it takes no payload, since it decodes the attempt's own elsewhere. */
 export const RUNS_ELSEWHERE = Symbol.for("cronoq.elsewhere");
 
+/** What `next` returns: a promise that notes whether anything has awaited it. */
+class NextPromise extends Promise<unknown> {
+  static override readonly [Symbol.species] = Promise;
+  isAwaited = false;
+
+  constructor(result: Promise<unknown>) {
+    super((resolve) => {
+      resolve(result);
+    });
+    // It may reject before it is awaited, which would end the process.
+    super.then(undefined, () => undefined);
+  }
+
+  override then<A = unknown, B = never>(
+    onFulfilled?: ((value: unknown) => A | PromiseLike<A>) | null,
+    onRejected?: ((reason: unknown) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
+    this.isAwaited = true;
+    return super.then(onFulfilled, onRejected);
+  }
+}
+
+/** Calls an interceptor, then awaits the handler if the interceptor has only started it. */
+async function intercept(
+  interceptor: Interceptor,
+  attempt: Attempt,
+  next: () => Promise<unknown>,
+): Promise<unknown> {
+  let started: NextPromise | undefined;
+  try {
+    return await interceptor(attempt, () => (started = new NextPromise(next())));
+  } finally {
+    if (started?.isAwaited === false) {
+      await started;
+    }
+  }
+}
+
 /** A function of the user, and how to call it. */
 export class Handler {
   readonly #wanted: Schema | undefined;
@@ -213,7 +251,7 @@ export class Handler {
       return this.#function(payload as never, attempt);
     }
     // Its own promise: what the handler throws at once must reach the interceptor's await.
-    return interceptor(attempt, async () => {
+    return intercept(interceptor, attempt, async () => {
       let own: unknown;
       try {
         return await this.#call(depth + 1, payload, attempt, run);
