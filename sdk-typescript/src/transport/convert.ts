@@ -35,7 +35,7 @@ import {
   type TaskSpec,
   TaskStatus,
 } from "../spec.js";
-import { checkAwaited, checkFields, type Shape } from "../util/fields.js";
+import { checkAwaited, checkFields, isTime, type Shape } from "../util/fields.js";
 import { serializable } from "../util/serializable.js";
 import { textOf } from "../util/thrown.js";
 import type {
@@ -203,8 +203,12 @@ export function secondsOf(ms: number | null | undefined, field: string): number 
 
 /** Returns a duration in seconds as milliseconds. */
 export function msOf(seconds: number | undefined): number | undefined {
-  // Whole microseconds: what came from milliseconds goes back to the same number.
-  return seconds === undefined ? undefined : Math.round(seconds * 1e6) / 1e3;
+  if (seconds === undefined) {
+    return undefined;
+  }
+  // Whole microseconds if that loses nothing: the nanoseconds of months do not fit a number exactly.
+  const microseconds = Math.round(seconds * 1e6);
+  return microseconds / 1e6 === seconds ? microseconds / 1e3 : Math.round(seconds * 1e9) / 1e6;
 }
 
 /** Returns an id, checked: what is outside 64 bits would be cut off silently. */
@@ -417,6 +421,9 @@ export function writeListFilter(wanted: ListFilter): WireFilter & { starter: big
 
 /** Returns the options of a reschedule as fields of its request. */
 export function writeReschedule(options: RescheduleOptions): Omit<RescheduleRequest, "task"> {
+  if (isTime(options)) {
+    throw new InvalidFieldError("options: is a time; give { notBefore } or { delayMs }");
+  }
   const change = {
     delayS: secondsOf(options.delayMs, "delayMs"),
     notBeforeUnixNs: maybeNs(options.notBefore, "notBefore"),

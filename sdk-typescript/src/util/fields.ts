@@ -67,14 +67,21 @@ export function checkAwaited(given: object | undefined, name: string): void {
   }
 }
 
-/** Warns of a promise or a Map in the place of a plain object, where it counts as empty. */
+/** Whether it is a Date or a Temporal value, neither of which has fields of its own. */
+export function isTime(given: unknown): boolean {
+  return (
+    isObject(given) && /^\[object (Date\]|Temporal\.)/.test(Object.prototype.toString.call(given))
+  );
+}
+
+/** Warns of a promise, a Map or a time in the place of a plain object, where it counts as empty. */
 export function warnIfUnread(given: unknown, name: string): void {
   const isPromise = given instanceof Promise;
-  if ((isPromise || given instanceof Map) && !warned.has(name)) {
+  if ((isPromise || given instanceof Map || isTime(given)) && !warned.has(name)) {
     warned.add(name);
     const problem = isPromise
       ? "a promise is ignored; await it"
-      : "a Map is ignored; give a plain object";
+      : `a ${given instanceof Map ? "Map" : "time"} is ignored; give a plain object`;
     process.emitWarning(`cronoq: ${name}: ${problem}`);
   }
 }
