@@ -6,6 +6,7 @@ from datetime import datetime
 
 from cronoq._codec.payload import JsonCodec
 from cronoq._proto import task_pb2, tasks_pb2
+from cronoq.errors import InvalidFieldError
 from cronoq.options import Seconds
 from cronoq.spec import Priority, TaskSpec
 from cronoq.views import RescheduleOutcome
@@ -19,6 +20,9 @@ def write_change(
     """A new start and priority, which are checked as those of a new task are."""
     spec = task_pb2.TaskSpec()
     fill_spec(spec, TaskSpec(delay=delay, not_before=not_before, priority=priority), JsonCodec())
+    if priority is not None and not spec.priority:
+        # Zero is unset on the wire, and a change with nothing set runs the task now.
+        raise InvalidFieldError("priority: expected a Priority")
     return tasks_pb2.Rescheduling(
         delay_s=spec.delay_s if spec.HasField("delay_s") else None,
         not_before_unix_ns=spec.not_before_unix_ns if not_before is not None else None,
