@@ -3,19 +3,23 @@
 import asyncio
 import math
 import pickle
-from datetime import date
+import threading
+from datetime import date, timedelta
+from unittest import mock
 
 import grpc
 import pytest
 from scripted_server import PATIENCE_S, Refusal, result
 
 from cronoq import (
+    Attempt,
     BulkAction,
     Client,
     CronoqError,
     JsonCodec,
     ParentResult,
     RetryPolicy,
+    Step,
     TaskFailedError,
     TaskFilter,
     TaskSpec,
@@ -90,6 +94,38 @@ async def test_a_deadline_may_be_infinite_but_not_nan(client):
     assert (await client.submit("k", 1, call_deadline=math.inf)).id == 1
     with pytest.raises(ValueError, match="call_deadline"):
         await client.submit("k", 1, call_deadline=math.nan)
+
+
+async def test_logs_are_read_with_an_infinite_deadline(server):
+    """Uncapped, gRPC treats it as expired."""
+
+    async def read_feed(_request):
+        return tasks_pb2.FeedPart(task_id=1)
+
+    server.on("ReadFeed", read_feed)
+    async with Client(server.endpoint, deadline=math.inf) as client:
+        assert [line async for line in client.logs(1)] == []
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_a_wait_for_cancellation_may_exceed_the_limit_of_locks(in_step):
+    """A timeout above `threading.TIMEOUT_MAX` would raise OverflowError."""
+
+    def handler(attempt: Attempt):
+        if in_step:
+            return attempt.step_blocking(Step("a", timeout=timedelta.max), wait, attempt, None)
+        return wait(attempt, math.inf)
+
+    def wait(attempt, timeout):
+        with mock.patch.object(threading.Event, "wait", free_lock_wait):
+            return attempt.wait_cancelled(timeout)
+
+    def free_lock_wait(event, timeout=None, real_wait=threading.Event.wait):
+        if timeout is None or timeout < 86_400:
+            return real_wait(event, timeout)
+        return threading.Lock().acquire(timeout=timeout)
+
+    assert (await run_handler(handler)).value() is True
 
 
 @pytest.mark.parametrize("target", [0, -1, 2**64, None, 1.5])

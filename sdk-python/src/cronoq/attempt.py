@@ -10,6 +10,7 @@ import asyncio
 import contextvars
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -182,7 +183,7 @@ class Attempt(JournalCalls):
             Whether it should stop.
         """
         wait = self._run.wait_stop if (step := self._step) is None else step.wait_cancelled
-        return wait(None if timeout is None else seconds(timeout))
+        return wait(None if timeout is None else min(seconds(timeout), threading.TIMEOUT_MAX))
 
     @property
     def cancel_reason(self) -> str:

@@ -13,7 +13,7 @@ import msgspec
 
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
-from cronoq.options import seconds
+from cronoq.options import FOREVER_S, seconds
 from cronoq.spec import Target
 from cronoq.transport._calls import BackoffSeries, Caller
 from cronoq.transport._connection import Method, is_unavailable
@@ -171,7 +171,7 @@ async def _parts(
 
 async def _read_part(caller: Caller, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:
     request.wait_s = 0
-    ends_at = asyncio.get_running_loop().time() + seconds(caller.options.deadline)
+    ends_at = asyncio.get_running_loop().time() + min(seconds(caller.options.deadline), FOREVER_S)
     return await caller.call(READ_FEED, request, idempotent=True, ends_at=ends_at)
 
 

@@ -69,7 +69,7 @@ class RunningStep:
         if self.timeout_s is not None:
             left = self.began_at + self.timeout_s - time.monotonic()
             if timeout is None or left <= timeout:
-                signal.wait(max(left, 0))
+                signal.wait(min(max(left, 0), threading.TIMEOUT_MAX))
                 self.has_expired |= not signal.is_set()
                 return True
         return signal.wait(timeout)
