@@ -21,7 +21,7 @@ import { builtInTypeOf, type Codec, JsonCodec, type Parser } from "./payloads/co
 import type { Schema } from "./payloads/schema.js";
 import { journalOf } from "./steps/journal.js";
 import { type GrantedLease, tagsOf, traceContextOf } from "./transport/columns.js";
-import { clamped, monotonicMs } from "./util/clock.js";
+import { monotonicMs, startTimer } from "./util/clock.js";
 import { checkFields, type Shape } from "./util/fields.js";
 import { describeCauses, textOf, traceOf } from "./util/thrown.js";
 import { Attempt, insideOf } from "./worker/attempt.js";
@@ -271,9 +271,9 @@ function runIn(
   };
   const relay = new HostRelay(host, run, post);
   return new Promise((resolve, reject) => {
-    let termination: NodeJS.Timeout | undefined;
+    let cancelTermination: (() => void) | undefined;
     const end = (): void => {
-      clearTimeout(termination);
+      cancelTermination?.();
       relay.close();
       run.signal.removeEventListener("abort", onStop);
       thread.off("message", onMessage);
@@ -326,7 +326,7 @@ function runIn(
         );
       }
       if (terminateAfterMs !== undefined) {
-        termination = setTimeout(terminate, clamped(terminateAfterMs));
+        cancelTermination = startTimer(terminate, terminateAfterMs);
       }
     };
     // Bound, so that the spans of steps become children of this attempt's.

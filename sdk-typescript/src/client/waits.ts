@@ -15,7 +15,7 @@ import { isUnavailable, type ServerStream } from "../transport/channel.js";
 import { readResult } from "../transport/convert.js";
 import { statusError } from "../transport/status.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
-import { clamped, monotonicMs } from "../util/clock.js";
+import { monotonicMs, startTimer } from "../util/clock.js";
 import { checkFields } from "../util/fields.js";
 import { serializable } from "../util/serializable.js";
 import type { TaskResult } from "../views.js";
@@ -436,7 +436,7 @@ export async function bounded<T>(
     ending.abort(new WaitTimeoutError(what));
   };
   const isPoll = timeoutMs <= 0;
-  const timer = setTimeout(expire, isPoll ? POLL_LIMIT_MS : clamped(timeoutMs));
+  const cancelTimer = startTimer(expire, isPoll ? POLL_LIMIT_MS : timeoutMs);
   if (isPoll) {
     hasLive(ending.signal).then(
       (isLive) => {
@@ -451,7 +451,7 @@ export async function bounded<T>(
   try {
     return await work(ending.signal);
   } finally {
-    clearTimeout(timer);
+    cancelTimer();
     if (isPoll) {
       ending.abort();
     }

@@ -20,7 +20,7 @@ import {
   type Parser,
 } from "../payloads/codecs.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
-import { clamped, monotonicMs } from "../util/clock.js";
+import { monotonicMs, startTimer } from "../util/clock.js";
 import { describe, traceOf, typeNameOf } from "../util/thrown.js";
 import { WORKFLOWS_SINCE } from "../worker/host.js";
 import { cleanMessage } from "../worker/outcome.js";
@@ -200,13 +200,13 @@ class StepTry {
     const onStop = (): void => {
       controller.abort(signal.reason);
     };
-    const timer = setTimeout(() => {
+    const cancelTimer = startTimer(() => {
       const text = `step '${name}' timed out after ${timeoutMs} ms`;
       controller.abort((this.#timeout = new DOMException(text, "TimeoutError")));
-    }, clamped(timeoutMs));
+    }, timeoutMs);
     addAbortCallback(signal, onStop);
     return () => {
-      clearTimeout(timer);
+      cancelTimer();
       removeAbortCallback(signal, onStop);
     };
   }

@@ -26,6 +26,21 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   });
 }
 
+/** Like `setTimeout`, for a delay of any length. Returns a function that cancels the timer. */
+export function startTimer(callback: () => void, ms: number): () => void {
+  let timer: NodeJS.Timeout;
+  const arm = (leftMs: number): void => {
+    timer =
+      leftMs > TIMER_MAX_MS
+        ? setTimeout(arm, TIMER_MAX_MS, leftMs - TIMER_MAX_MS)
+        : setTimeout(callback, clamped(leftMs));
+  };
+  arm(ms);
+  return () => {
+    clearTimeout(timer);
+  };
+}
+
 /** Returns a time that a timer can hold. */
 export function clamped(ms: number): number {
   return Math.min(TIMER_MAX_MS, Math.max(0, ms));
