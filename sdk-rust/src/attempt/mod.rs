@@ -212,9 +212,10 @@ impl Attempt {
     /// Returns whether it should stop.
     #[must_use]
     pub fn wait_cancelled(&self, timeout: Duration) -> bool {
-        let waiting = tokio::time::timeout(timeout, self.cancelled());
-        Handle::try_current().is_ok_and(|runtime| runtime.block_on(async { waiting.await.is_ok() }))
-            || self.is_cancelled()
+        // The timer must be created inside the runtime, which this thread may not have entered.
+        let waiting = async { tokio::time::timeout(timeout, self.cancelled()).await.is_ok() };
+        let runtime = Handle::try_current().unwrap_or_else(|_| self.host.runtime());
+        runtime.block_on(waiting) || self.is_cancelled()
     }
 
     /// Reports progress. Updates are coalesced, so only the latest is sent.

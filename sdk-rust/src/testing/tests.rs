@@ -190,3 +190,23 @@ async fn deadline_and_trace_of_a_task_reach_its_attempt() {
         assert_eq!(outcome.value::<String>().unwrap(), wanted);
     }
 }
+
+/// A thread that a blocking handler spawns has no runtime of its own.
+#[tokio::test]
+async fn a_spawned_thread_can_wait_for_cancellation() {
+    let fake = FakeAttempt::default();
+    let cancelled = fake.cancelled.clone();
+    let (sender, answers) = mpsc::channel();
+    let handler = move |attempt: Attempt, (): ()| -> Result<(), HandlerError> {
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                sender.send(attempt.wait_cancelled(Duration::ZERO)).unwrap();
+                cancelled.cancel();
+                sender.send(attempt.wait_cancelled(Duration::MAX)).unwrap();
+            });
+        });
+        Ok(())
+    };
+    run_handler_blocking(handler, fake).await.unwrap();
+    assert_eq!(answers.try_iter().collect::<Vec<_>>(), [false, true]);
+}
