@@ -72,12 +72,14 @@ class NextPromise extends Promise<unknown> {
   static override readonly [Symbol.species] = Promise;
   isAwaited = false;
 
-  constructor(result: Promise<unknown>) {
-    super((resolve) => {
+  static of(result: Promise<unknown>): NextPromise {
+    const promise = new NextPromise((resolve) => {
       resolve(result);
     });
     // It may reject before it is awaited, which would end the process.
-    super.then(undefined, () => undefined);
+    promise.catch(() => undefined);
+    promise.isAwaited = false;
+    return promise;
   }
 
   override then<A = unknown, B = never>(
@@ -96,13 +98,12 @@ async function intercept(
   next: () => Promise<unknown>,
 ): Promise<unknown> {
   let started: NextPromise | undefined;
-  try {
-    return await interceptor(attempt, () => (started = new NextPromise(next())));
-  } finally {
-    if (started?.isAwaited === false) {
-      await started;
-    }
+  // An interceptor that throws ends the attempt at once, with its own error.
+  const output = await interceptor(attempt, () => (started = NextPromise.of(next())));
+  if (started?.isAwaited === false) {
+    await started;
   }
+  return output;
 }
 
 /** A function of the user, and how to call it. */
