@@ -1,10 +1,14 @@
-"""Converts a time zone object to the name that a server takes."""
+"""Adapts `datetime`'s time zones and folds to those of a server."""
 
 from __future__ import annotations
 
+import logging
 from datetime import UTC, tzinfo
+from enum import Enum
 
 from .errors import InvalidFieldError
+
+logger = logging.getLogger("cronoq.client")
 
 
 def zone_name(zone: str | tzinfo, field: str = "tz") -> str:
@@ -15,3 +19,12 @@ def zone_name(zone: str | tzinfo, field: str = "tz") -> str:
     if not isinstance(name, str) or not name:
         raise InvalidFieldError(f"{field}: must be an IANA name or its ZoneInfo, not {zone!r}")
     return name
+
+
+def warn_of_plain_fold(fold: int | None) -> None:
+    """To `datetime`, a fold of 1 is the second of two equal local times."""
+    if fold == 1 and not isinstance(fold, Enum):
+        logger.warning(
+            "schedule: fold=1 means the first of two equal local times, unlike in datetime; "
+            "give Fold.FIRST or Fold.LAST"
+        )

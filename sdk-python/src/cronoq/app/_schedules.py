@@ -20,7 +20,7 @@ import msgspec
 
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2
-from cronoq._zones import zone_name
+from cronoq._zones import warn_of_plain_fold, zone_name
 from cronoq.client import Client
 from cronoq.errors import PermissionDeniedError, ScheduleUnknownError, UnsupportedError
 from cronoq.operations import ScheduleInfo
@@ -87,6 +87,7 @@ class Cron(DeclaredArguments):
         if self.every is not None and not seconds(self.every) >= 1:
             raise ValueError(f"schedule: the interval must be at least a second, got {self.every}")
         object.__setattr__(self, "tz", zone_name(self.tz))
+        warn_of_plain_fold(self.fold)
         self._note_arguments(self.args, self.kwargs)
 
     def spec(self, template: TaskSpec, *, name: str = "") -> ScheduleSpec:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from cronoq._proto import admin_pb2, attention_pb2, needs, task_pb2, tasks_pb2
-from cronoq._zones import zone_name
+from cronoq._zones import warn_of_plain_fold, zone_name
 from cronoq.errors import (
     ClosedError,
     InvalidFieldError,
@@ -201,6 +201,7 @@ class Operations:
         )
         fill_spec(request.template, spec.template, self._caller.options.codec)
         _admin.fill_timing(request, spec)
+        warn_of_plain_fold(spec.fold)
         for name, enum in ("overlap", Overlap), ("gap", Gap), ("fold", Fold), ("catch_up", CatchUp):
             if (value := getattr(spec, name)) is None:
                 continue
