@@ -15,10 +15,13 @@ from cronoq import (
     Attempt,
     BulkAction,
     Client,
+    Cron,
     CronoqError,
+    Fold,
     JsonCodec,
     ParentResult,
     RetryPolicy,
+    ScheduleSpec,
     Step,
     TaskFailedError,
     TaskFilter,
@@ -304,3 +307,48 @@ async def test_names_of_two_letters_are_no_pairs(client):
         await client.bulk(BulkAction.DELETE, TaskFilter(tags=["eu"]))
     with pytest.raises(ValueError, match="mapping"):
         Worker(labels=["eu"])
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("form", ["none", "raising", "async_end", "async_hook"])
+async def test_a_hook_does_not_fail_a_submit_that_is_stored(server, caplog, form):
+    """The caller would submit again. Async hooks run, and `close` waits for them."""
+
+    def fail(_error):
+        raise OSError("offline")
+
+    async def fail_later(error):
+        fail(error)
+
+    async def begin(submission):
+        submission.trace_context = {}
+        return fail_later
+
+    ends = {"none": None, "raising": fail, "async_end": fail_later}
+    hook = begin if form == "async_hook" else lambda _: ends[form]
+    async with Client(server.endpoint, on_submit=hook) as client:
+        assert (await client.submit("k", 7)).id == 7
+    assert ("offline" in caplog.text) == (form != "none")
+    assert ("trace_context" in caplog.text) == (form == "async_hook")
+
+
+async def test_a_hook_may_replace_the_error_of_a_submit(server):
+    """The submit raises either way."""
+
+    def translate(error):
+        raise LookupError from error
+
+    async with Client(server.endpoint, on_submit=lambda _: translate) as client:
+        with pytest.raises(LookupError):
+            await client.submit("k", retry=3)
+
+
+@pytest.mark.parametrize(("fold", "warnings"), [(1, 1), (0, 0), (Fold.FIRST, 0)])
+async def test_a_plain_fold_of_one_gets_a_warning(client, caplog, fold, warnings):
+    """It stays the first of two times, although `datetime` means the second."""
+    spec = ScheduleSpec(name="s", cron="0 2 * * *", template=TaskSpec("k"), fold=fold)
+    assert client._schedule_request(spec).fold == fold
+    assert caplog.text.count("Fold.LAST") == warnings
+    declared = Cron(cron=spec.cron, fold=fold)
+    assert caplog.text.count("Fold.LAST") == 2 * warnings
+    assert declared.fold == fold

@@ -483,6 +483,23 @@ async def test_an_abort_cancels_the_handler_and_is_reported_when_it_has_ended(
     assert reported == [(1001, "timeout")]
 
 
+async def test_async_hooks_run(server: ScriptedServer, caplog: pytest.LogCaptureFixture) -> None:
+    """Their errors are logged, and a stop waits for them."""
+
+    async def hook(*_: object) -> None:
+        await asyncio.to_thread(int, "not a number")
+
+    hooks = dict.fromkeys(["on_connect", "on_abort", "on_disconnect"], hook)
+    worker, gate = _worker(server, **hooks), Gate()
+    worker.handler("echo")(gate)
+    async with _running(worker, server) as stream:
+        await stream.lease(make_lease(1))
+        await gate.entered()
+        await stream.send(aborts=workers_pb2.AbortBatch(aborts=[{"lease": 1}]))
+        await stream.reports(1)
+    assert [name for name in hooks if name not in caplog.text] == []
+
+
 @pytest.mark.regression("R31")
 async def test_a_sync_handler_that_ignores_its_abort_keeps_its_slot(server: ScriptedServer) -> None:
     """The next lease waits until the thread has ended, and both are named in heartbeats."""

@@ -116,7 +116,10 @@ export interface Submission {
   taskIds: readonly bigint[];
 }
 
-/** Called as a submission begins; what it returns is called as it ends, with what was thrown. */
+/**
+ * Called as a submission begins; what it returns is called as it ends, with what was thrown. After a
+ * success, its errors are only logged. The submission awaits neither function.
+ */
 export type OnSubmit = (submission: Submission) => (error?: unknown) => void;
 
 /** Options of a `Worker`. */

@@ -8,7 +8,13 @@ import { setImmediate } from "node:timers/promises";
 import { z } from "zod";
 
 import type { SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
-import { Client, type Interceptor, MsgpackCodec, TransformingCodec } from "../src/index.js";
+import {
+  Client,
+  type Interceptor,
+  MsgpackCodec,
+  type OnSubmit,
+  TransformingCodec,
+} from "../src/index.js";
 import { CONSOLE, guardedLogger } from "../src/logger.js";
 import { runHandler } from "../src/testing.js";
 import { threadHandler } from "../src/thread.js";
@@ -92,24 +98,35 @@ describe("a rejection", () => {
     assert.equal(await printed.wait(), "cronoq: slow");
   });
 
-  it("at the end of onSubmit is logged", async (t) => {
-    const server = await new ScriptedServer().start();
-    server.on<SubmitManyRequest>("submitMany", (request) => admitAll(request));
-    const logged = new Deferred<string>();
-    const logger = {
-      ...CONSOLE,
-      error: (message: string): void => {
-        logged.resolve(message);
-      },
-    };
-    const client = new Client({ endpoint: server.endpoint, logger, onSubmit: () => reject });
-    t.after(() => {
-      client.close();
-      server.stop();
+  const fail = (): never => {
+    throw new Error("offline");
+  };
+  const hooks: Record<string, () => unknown> = {
+    "at the end of onSubmit": () => reject,
+    "or a throw at the end of onSubmit": () => fail,
+    "of an async onSubmit": reject,
+    "at the end of an async onSubmit": () => Promise.resolve(reject),
+  };
+  for (const [where, hook] of Object.entries(hooks)) {
+    it(`${where} is logged`, async (t) => {
+      const server = await new ScriptedServer().start();
+      server.on<SubmitManyRequest>("submitMany", (request) => admitAll(request));
+      const logged = new Deferred<string>();
+      const logger = {
+        ...CONSOLE,
+        error: (message: string): void => {
+          logged.resolve(message);
+        },
+      };
+      const client = new Client({ endpoint: server.endpoint, logger, onSubmit: hook as OnSubmit });
+      t.after(() => {
+        client.close();
+        server.stop();
+      });
+      await client.submit("k");
+      assert.match(await logged.wait(), /offline/);
     });
-    await client.submit("k");
-    assert.match(await logged.wait(), /offline/);
-  });
+  }
 });
 
 describe("a handler's error fails only its attempt", () => {
@@ -136,4 +153,27 @@ describe("a handler's error fails only its attempt", () => {
     const interceptors: Interceptor[] = [(_, next) => next().catch(() => 1)];
     assert.equal((await runHandler(fail, null, { interceptors })).value(), 1);
   });
+});
+
+describe("an interceptor ends the attempt before its handler", () => {
+  const expire = (): Promise<never> => Promise.reject(new Error("too slow"));
+  const cases: Record<string, Interceptor> = {
+    "wins a race": (_, next) => Promise.race([next(), expire()]),
+    "uses the class of the promise": (_, next) => {
+      const result = next();
+      return (result.constructor as PromiseConstructor).race([result, expire()]);
+    },
+    "throws before it awaits": async (_, next) => {
+      const result = next();
+      await expire();
+      return await result;
+    },
+  };
+  for (const [how, interceptor] of Object.entries(cases)) {
+    it(`when it ${how}`, async () => {
+      const hang = (): unknown => new Promise(() => undefined);
+      const outcome = await soon(runHandler(hang, null, { interceptors: [interceptor] }));
+      assert.throws(() => outcome.value(), /too slow/);
+    });
+  }
 });

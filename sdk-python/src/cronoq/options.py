@@ -180,7 +180,8 @@ class ClientOptions(ConnectOptions):
         trace_context: Supplies the W3C trace context of each task that has none;
             `cronoq.otel.current_trace_context` is one.
         on_submit: Called as a submission begins; what it returns is called with the error, or
-            None, as it ends. `cronoq.otel.submitting()` is one.
+            None, as it ends. After a success, its errors are only logged. Coroutines run in the
+            background. `cronoq.otel.submitting()` is one.
     """
 
     deadline: Seconds = 60.0

@@ -18,7 +18,7 @@ import {
   OutputUnavailableError,
   TaskFailedError,
 } from "../errors.js";
-import { catchRejection, type Logger } from "../logger.js";
+import type { Logger } from "../logger.js";
 import {
   type Chunk,
   type FollowOptions,
@@ -68,7 +68,6 @@ import {
 import { admittedOf, columnsOf, rowsOf, TaskSplitter } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { checkFields, warnIfUnread } from "../util/fields.js";
-import { textOf } from "../util/thrown.js";
 import type {
   BulkOutcome,
   CancelOutcome,
@@ -111,6 +110,7 @@ import { SequencePlaces } from "./gaps.js";
 import { inPages, TaskPages } from "./pages.js";
 import type { Admitted } from "./pending-submit.js";
 import { KindCalls } from "./kind-calls.js";
+import { observed } from "./submit-hook.js";
 import { TaskHandle, TypedTaskHandle } from "./task-handle.js";
 import { Turns } from "./turns.js";
 import { bounded, type LiveCheck, SharedWaits } from "./waits.js";
@@ -244,25 +244,8 @@ export class Client extends KindCalls implements AsyncDisposable {
     submit: (submission: Submission) => Promise<T>,
   ): Promise<T> {
     const submission: Submission = { operation, tasks, taskIds: [] };
-    const hook: ((error?: unknown) => unknown) | undefined =
-      this.caller.settings.onSubmit?.(submission);
-    const ended = (...thrown: [error?: unknown]): void => {
-      catchRejection(
-        () => hook?.(...thrown),
-        (error) => {
-          this.caller.settings.logger.error(`hook onSubmit failed: ${textOf(error)}`);
-        },
-      );
-    };
-    let outcome: T;
-    try {
-      outcome = await submit(submission);
-    } catch (error) {
-      ended(error);
-      throw error;
-    }
-    ended();
-    return outcome;
+    const { onSubmit, logger } = this.caller.settings;
+    return await observed(onSubmit, submission, logger, submit);
   }
 
   async #settled(member: Member, signal: AbortSignal | undefined): Promise<Admitted> {

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -19,6 +20,7 @@ import msgspec
 
 from cronoq._codec.given_types import signal_type
 from cronoq._codec.payload import Codec
+from cronoq._hooks import HookTasks
 from cronoq._proto import tasks_pb2
 from cronoq.errors import (
     ClosedError,
@@ -88,6 +90,7 @@ from ._gaps import SequencePlaces
 from ._kind_calls import KindCalls
 from ._pages import TaskPages, fill_bulk_filter, run_bulk
 from ._snapshots import NextChunk, in_chunks, original_of, snapshot
+from ._submit_hook import observed
 from ._waits import SharedWaits
 from ._watch import watch_events
 
@@ -155,6 +158,7 @@ class _Shared:
         self.pid = os.getpid()
         self.submits = SubmitCoalescer(caller, loop)
         self.waits = SharedWaits(caller, loop)
+        self.hooks = HookTasks(logging.getLogger("cronoq.client"))
 
     async def close(self) -> None:
         await self.submits.close()
@@ -233,6 +237,8 @@ class Client(FigureCalls, KindCalls):
         if shared is not None and shared.pid == os.getpid():
             await shared.close()
         self._caller.connection.close()
+        if shared is not None and shared.pid == os.getpid():
+            await shared.hooks.wait()
 
     def _here(self) -> _Shared:
         """What is shared on this loop of this process, made on first use."""
@@ -356,13 +362,8 @@ class Client(FigureCalls, KindCalls):
         if hook is None:
             yield submission
             return
-        ended = hook(submission)
-        try:
+        with observed(hook, submission, self._here().hooks):
             yield submission
-        except BaseException as error:
-            ended(error)
-            raise
-        ended(None)
 
     def _traced(self, spec: TaskSpec, submission: Submission | None = None) -> TaskSpec:
         """The spec with the present trace context, if it names none and the program wants it."""

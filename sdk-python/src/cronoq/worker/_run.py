@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from cronoq._hooks import HookTasks
 from cronoq._proto import workers_pb2
 from cronoq._version import __version__
 from cronoq.attempt import Attempt
@@ -99,6 +100,7 @@ class WorkerRun:
         self._budget = budget
         self._handlers = handlers
         self._hooks = hooks
+        self._hook_tasks = HookTasks(logger)
         self._loop = asyncio.get_running_loop()
         self.codec = options.codec
         self.session = WorkerSession(self._register(), self._options.max_message_bytes)
@@ -298,7 +300,7 @@ class WorkerRun:
         if hook is None:
             return
         try:
-            hook(*arguments)
+            self._hook_tasks.start(name, hook(*arguments))
         # A hook is the user's; its fault must not end the worker.
         except Exception:
             logger.exception("hook %s failed", name)
@@ -538,6 +540,7 @@ class WorkerRun:
             children.close()
         self._threads.close()
         self._fetcher.close()
+        await self._hook_tasks.wait()
         self.is_stopped = True
         self._change_event.set()
 

@@ -103,7 +103,8 @@ class Worker:
             codec: How values become bytes.
             max_message_bytes: Largest message until a server names its own.
             interceptors: Factories of context managers, entered around every handler.
-            on_connect: Called with the endpoint when a server accepted the worker.
+            on_connect: Called with the endpoint when a server accepted the worker. This hook and
+                the next three may be async; a stop waits up to 5 s for them.
             on_disconnect: Called with endpoint and reason when such a stream ended.
             on_redirect: Called with the endpoint of a redirect, and why it is not followed
                 (empty if it is).
