@@ -6,12 +6,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import py_compile
 import signal
 import socket
 import subprocess
 import sys
 import textwrap
 import time
+import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -19,6 +21,7 @@ import httpx
 import psutil
 import pytest
 
+import cronoq
 from cronoq import Dep, RetryPolicy, TaskStatus, Worker, blocking
 from cronoq.cli.app import run
 from cronoq.worker import parse_size
@@ -566,6 +569,27 @@ def test_run_forever_takes_processes_in_a_script(site, guard):
     (site.folder / "script.py").write_text(textwrap.dedent(script))
     parent = site.python("script.py")
     assert site.call("version") == [1, parent.pid]
+
+
+@pytest.mark.parametrize("program", ["app", "app/all.pyz", "app/main.pyc"])
+def test_children_load_a_packaged_program(site, program):
+    """The archive holds the SDK too. The current folder is not on the program's import path."""
+    (site.folder / "json.py").touch()
+    script = site.folder / "app" / "__main__.py"
+    script.parent.mkdir()
+    start = "app.run_forever(processes=1, max_tasks=1)"
+    script.write_text(textwrap.dedent(SCRIPT.format(version=1, run=start)))
+    if program.endswith(".pyc"):
+        py_compile.compile(script, site.folder / program)
+    elif program.endswith(".pyz"):
+        with zipfile.PyZipFile(site.folder / program, "w") as archive:
+            archive.write(script, script.name)
+            archive.writepy(Path(cronoq.__file__).parent)
+    task = site.submit("version")
+    parent = site.python(program)
+    until(lambda: site.output or parent.poll() is not None)
+    assert not site.output
+    assert task.result(timeout=PATIENCE_S) == [1, parent.pid]
 
 
 def test_reload_restarts_the_worker(site):

@@ -9,7 +9,10 @@ import sys
 import tokenize
 import types
 from collections.abc import Callable
+from importlib.machinery import ModuleSpec, PathFinder, SourcelessFileLoader
+from pathlib import Path
 from typing import Any
+from zipimport import zipimporter
 
 _CHILD_MAIN = "__mp_main__"  # As in multiprocessing, which handlers may use.
 _is_importing = False
@@ -42,14 +45,30 @@ def import_object(name: str) -> Any:
     return _import(functools.partial(importlib.import_module, module), attribute)
 
 
+def _find_main(path: str, name: str) -> ModuleSpec | None:
+    if name == "__main__":  # The program is a folder or an archive.
+        return PathFinder.find_spec(name, [str(Path(path).parent)])
+    return importlib.util.find_spec(name)
+
+
+def _read_code(path: str, spec: ModuleSpec | None) -> types.CodeType | None:
+    loader = getattr(spec, "loader", None)
+    if spec is not None and isinstance(loader, zipimporter):
+        return loader.get_code(spec.name)
+    if path.endswith(".pyc"):
+        return SourcelessFileLoader(_CHILD_MAIN, path).get_code(_CHILD_MAIN)
+    with tokenize.open(path) as source:
+        return compile(source.read(), path, "exec", dont_inherit=True)
+
+
 def _import_main(path: str, name: str | None, attribute: str) -> Any:
     def load() -> types.ModuleType:
         module = sys.modules["__main__"] = sys.modules[_CHILD_MAIN] = types.ModuleType(_CHILD_MAIN)
         module.__file__ = path
-        if name is not None and (spec := importlib.util.find_spec(name)) is not None:
+        if name is not None and (spec := _find_main(path, name)) is not None:
             module.__spec__, module.__package__ = spec, spec.parent
-        with tokenize.open(path) as source:
-            code = compile(source.read(), path, "exec", dont_inherit=True)
+        code = _read_code(path, module.__spec__)
+        assert code is not None
         exec(code, vars(module))
         return module
 

@@ -23,8 +23,14 @@ from ._messages import READ_BYTES, STOP_SIGNALS, Decoder, ToChild, ToParent, enc
 logger = logging.getLogger("cronoq.worker")
 
 _CHILD_PROGRAM = (
-    "import json, os, sys; sys.path[:] = json.loads(os.environ.pop('CRONOQ_CHILD_PATH')); "
+    "import sys; sys.path[:] = filter(None, sys.path); "  # `-c` puts the current folder first.
+    "import json, os; sys.path[:] = json.loads(os.environ.pop('CRONOQ_CHILD_PATH')); "
     "from cronoq.worker.processes._child import main; main()"
+)
+# Found as a module, since the SDK may be in an archive or have no sources.
+_REAPER_PROGRAM = (
+    "import runpy, sys; sys.path.append(sys.argv[1]); "
+    "runpy.run_module('_reaper', run_name='__main__')"
 )
 
 
@@ -74,8 +80,8 @@ class Reaper:
     """The process that runs `_reaper.py`."""
 
     def __init__(self) -> None:
-        program = str(Path(__file__).with_name("_reaper.py"))
-        self._process = _spawn(["-I", "-S", program], stdin=subprocess.PIPE, bufsize=0)
+        arguments = ["-I", "-S", "-c", _REAPER_PROGRAM, str(Path(__file__).parent)]
+        self._process = _spawn(arguments, stdin=subprocess.PIPE, bufsize=0)
 
     def write(self, group: int) -> None:
         """Adds a process group, or removes it if the id is negated."""
