@@ -2,6 +2,7 @@
 
 import { encodeFailure, type FailureOptions, withFailure, writeFailure } from "./failure-info.js";
 import type { TaskStatus } from "./spec.js";
+import { brand } from "./util/shared.js";
 import { describeCauses, isError, textOf, wrappedBy } from "./util/thrown.js";
 import type { FailureInfo } from "./views.js";
 
@@ -160,22 +161,6 @@ brand({
   SubtaskFailedError,
   Suspended,
 });
-
-/** Makes `instanceof` accept the instances of the same class in the package's other build. */
-function brand(classes: Record<string, { readonly prototype: object }>): void {
-  for (const [name, branded] of Object.entries(classes)) {
-    const mark = Symbol.for(`cronoq.${name}`);
-    Object.defineProperty(branded.prototype, mark, { value: true });
-    Object.defineProperty(branded, Symbol.hasInstance, {
-      value(this: unknown, value: unknown): boolean {
-        // A user's subclass inherits this method, and is tested the ordinary way.
-        return this === branded
-          ? mark in Object(value)
-          : Function.prototype[Symbol.hasInstance].call(this, value);
-      },
-    });
-  }
-}
 
 /**
  * Returns the end that an error is or wraps. An end hides what it wraps itself; among the members of

@@ -26,6 +26,7 @@
 import { CronoqError, type CronoqErrorOptions } from "./base-error.js";
 import * as generated from "./gen/error-classes.js";
 import { ErrorReason } from "./gen/reasons.js";
+import { brand } from "./util/shared.js";
 import type { FailureInfo } from "./views.js";
 
 export { CronoqError, type CronoqErrorOptions };
@@ -97,6 +98,16 @@ export class TaskFailedError extends CronoqError {
     this.failure = failure;
   }
 }
+
+brand({
+  ...generated,
+  CronoqError,
+  OutputUnavailableError,
+  PayloadError,
+  GaveUpError,
+  ClosedError,
+  TaskFailedError,
+});
 
 type ErrorClass = new (message?: string, options?: CronoqErrorOptions) => CronoqError;
 

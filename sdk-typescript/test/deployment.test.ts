@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { execFileSync, spawnSync } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createRequire } from "node:module";
 import { type AddressInfo, createServer } from "node:net";
 import { it } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -11,9 +12,11 @@ import { fileURLToPath } from "node:url";
 import { buildSync } from "esbuild";
 
 import { ListPoolsResponse } from "../src/gen/cronoq/v1/admin.js";
+import * as sdk from "../src/index.js";
 import { Client, defineTask, GaveUpError, JsonCodec, jsonReplacer, Worker } from "../src/index.js";
 import { clientSettings, workerSettings } from "../src/options.js";
 import { startTestServer } from "../src/testing.js";
+import { typeNameOf } from "../src/util/thrown.js";
 import { ScriptedServer, soon } from "./scripted-server.js";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
@@ -183,6 +186,38 @@ it("errors keep their names in a minified bundle", (test) => {
     outfile,
   });
   assert.equal(execFileSync(process.execPath, [outfile], { encoding: "utf8" }), "true 0\n");
+});
+
+it("errors and handles are instances of the classes in another copy of the package", (test) => {
+  const folder = mkdtempSync(`${ROOT}/build/bundle-`);
+  test.after(() => {
+    rmSync(folder, { recursive: true });
+  });
+  const outfile = `${folder}/out.cjs`;
+  const entryPoints = [`${ROOT}/build/src/index.js`];
+  buildSync({ entryPoints, bundle: true, packages: "external", platform: "node", outfile });
+  const other = createRequire(import.meta.url)(outfile) as typeof sdk;
+  for (const name of Object.keys(sdk).filter((key) => /^[A-Z].*(Error|Handle)$/.test(key))) {
+    const key = name as "CronoqError";
+    assert.ok(Object.create(other[key].prototype) instanceof sdk[key], name);
+  }
+  assert.ok(new other.QueueFullError() instanceof sdk.ExhaustedError);
+  assert.ok(!(new other.ExhaustedError() instanceof sdk.QueueFullError));
+});
+
+it("an error's type ignores the affixes that a bundler gives its class", () => {
+  class _Declined extends Error {
+    override name = "Declined";
+  }
+  class Declined2 extends Error {
+    override name = "Declined";
+  }
+  class Declined402 extends _Declined {}
+  class Error404 extends Error {}
+  assert.deepEqual(
+    [_Declined, Declined2, Declined402, Error404].map((Class) => typeNameOf(new Class())),
+    ["Declined", "Declined", "Declined402", "Error404"],
+  );
 });
 
 it("the compiler reports a wrong payload as that", (test) => {

@@ -1,6 +1,7 @@
 /** What a submit returns. */
 
 import type { HasId } from "../spec.js";
+import { brand } from "../util/shared.js";
 import type { TaskResult } from "../views.js";
 import type { CancelOptions, ResultOptions, WaitOptions } from "./call-options.js";
 
@@ -69,3 +70,5 @@ export class TypedTaskHandle<Result> extends TaskHandle {
     return options.as === undefined ? this.#read(options) : super.result(options);
   }
 }
+
+brand({ TaskHandle, TypedTaskHandle });

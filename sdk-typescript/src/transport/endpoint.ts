@@ -8,6 +8,8 @@
 
 import { isIPv4, isIPv6 } from "node:net";
 
+import { brand } from "../util/shared.js";
+
 const DEFAULT_PORT = 7070;
 const CONFIGURED_PORTS = { http: DEFAULT_PORT, https: DEFAULT_PORT } as const;
 const REDIRECT_PORTS = { http: 80, https: 443 } as const;
@@ -25,6 +27,8 @@ export class EndpointError extends Error {
     this.name = "EndpointError";
   }
 }
+
+brand({ EndpointError });
 
 /** Where a server listens, and whether the way there is encrypted. */
 export class Endpoint {

@@ -55,12 +55,28 @@ export function typeNameOf(thrown: unknown): string {
     // A minifier shortens the names of classes, but not a `name` that the class sets.
     const isMinified = name.length <= MINIFIED_NAME_MAX && thrown.name !== "Error";
     const isGeneral = isMinified || ["", "Error", "DOMException"].includes(name);
-    const specific = isGeneral ? textOf(thrown.name) : name;
+    const specific = isGeneral || isRenamed(thrown) ? textOf(thrown.name) : name;
     return specific
       .slice(0, TYPE_NAME_MAX)
       .replace(/\p{Cc}/gu, "")
       .toWellFormed();
   });
+}
+
+/** Whether the class is its `name` with a bundler's affix, as in `_Declined` or `Declined2`. */
+function isRenamed(error: Error): boolean {
+  const matches = ({ name }: { name: string }): boolean => {
+    const bare = name.replace(/^_/, "");
+    return bare.startsWith(error.name) && /^\d*$/.test(bare.slice(error.name.length));
+  };
+  // A subclass such as `HttpError404` only inherits the `name`.
+  let base: unknown = Object.getPrototypeOf(error.constructor);
+  for (; typeof base === "function"; base = Object.getPrototypeOf(base)) {
+    if (matches(base)) {
+      return false;
+    }
+  }
+  return matches(error.constructor);
 }
 
 function headline(thrown: unknown): string {
