@@ -25,3 +25,18 @@ async def test_the_end_of_a_cancelled_attempt_may_be_missing(visit) -> None:
     await expect(log.locator(".line")).to_have_count(1)
     await expect(notes).to_have_count(1)
     assert not tab.complaints
+
+
+async def test_a_feed_says_what_it_does_not_show(visit) -> None:
+    """Long live output is cut, and dropped lines may have had the chosen level."""
+    tab = await visit()
+    task, writer = await running(tab.edge)
+    await writer.send(block(task, LOG, 4, "a"), block(task, LIVE, 1, "x" * 10_001))
+    await tab.open_task(task)
+    await expect(tab.page.get_by_text("The last 10,000 chunks")).to_be_visible()
+    await tab.page.get_by_role("combobox", name="Level").select_option("error")
+    log = tab.page.locator("#log")
+    await expect(log).to_contain_text("No matching lines")
+    await expect(log).to_contain_text("3 lines dropped")
+    await writer.send(block(task, LOG, 7, "b", level=4))
+    await expect(log.get_by_text("dropped")).to_have_text(["5 lines dropped"])

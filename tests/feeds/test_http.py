@@ -119,3 +119,16 @@ async def test_text_of_a_revoked_reader_says_where_to_resume(edge, web):
     async with web.stream("GET", f"/v1/tasks/{task}/live?format=text&follow=true") as answer:
         edge.server.authenticator.replace(tokens.auth)
         assert (await answer.aread()).endswith(b"; read up to 1-2]\n")
+
+
+async def test_a_level_does_not_hide_a_gap(edge, web):
+    """No line that is shown follows the gap, so the page or the stream's end reports it."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LOG, 3, "ab"))
+    await writer.complete()
+    path = f"/v1/tasks/{task}/log?level=error"
+    assert (await web.get(path)).json()["missed"] == 2
+    assert "missed" not in (await web.get(f"{path}&after=1-4")).json()
+    assert (await web.get(f"{path}&format=text")).text == "[2 lines missed]\n"
+    [end] = events((await web.get(path, headers=SSE)).text)
+    assert json.loads(end["data"]) == {"status": "succeeded", "missed": 2}

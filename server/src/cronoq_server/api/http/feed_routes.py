@@ -73,7 +73,7 @@ class _Cursor:
         self._only = query.attempt
         levels = list(shapes.LEVELS.values())
         self._hidden = levels[: levels.index(query.level)] if isinstance(query, LogQuery) else []
-        self._missed = 0
+        self.missed = 0  # dropped entries that no returned entry has reported yet
 
     def seek(self, position: str, field: str) -> None:
         """Goes on after a position."""
@@ -116,11 +116,11 @@ class _Cursor:
         if len(entries) == part.count:
             self.end_with(part.ended)
         self.size += len(part.entries)
-        self._missed += part.missed
+        self.missed += part.missed
         if self._hidden:
             entries = [entry for entry in entries if entry.level not in self._hidden]
         if entries:
-            entries[0].missed, self._missed = self._missed, 0
+            entries[0].missed, self.missed = self.missed, 0
         return entries
 
 
@@ -130,19 +130,22 @@ class _Format(NamedTuple):
     media: str
     entries: Callable[[list[FeedEntry]], bytes]
     chunks: Render
-    end: Callable[[str | None, list[int]], bytes]
+    end: Callable[[str | None, list[int], int], bytes]
     error: Callable[[Refusal], bytes]
 
 
-def _end_event(status: str | None, incomplete: list[int]) -> bytes:
+def _end_event(status: str | None, incomplete: list[int], missed: int) -> bytes:
     value = f'"{status}"' if status else "null"
+    if missed:
+        value += f',"missed":{missed}'
     if incomplete:
         value += f',"incomplete_attempts":{incomplete}'
     return f'event: end\nid: {END_ID}\ndata: {{"status":{value}}}\n\n'.encode()
 
 
-def _end_text(_status: str | None, incomplete: list[int]) -> bytes:
-    return b"".join(b"\n[the end of attempt %d may be missing]\n" % one for one in incomplete)
+def _end_text(_status: str | None, incomplete: list[int], missed: int) -> bytes:
+    gap = b"[%d lines missed]\n" % missed if missed else b""
+    return gap + b"".join(b"\n[the end of attempt %d may be missing]\n" % one for one in incomplete)
 
 
 def _text(entries: list[FeedEntry]) -> bytes:
@@ -236,6 +239,7 @@ async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:
         more=cursor.has_more,
         ended=cursor.ended,
         incomplete_attempts=sorted(cursor.incomplete),
+        missed=cursor.missed,
     )
 
 
@@ -257,7 +261,7 @@ async def _stream(
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
                 if follow and cursor.may_poll:
                     cursor.end_with(await poller.forward(cursor.request, call.try_write))
-        last = form.end(cursor.ended, sorted(cursor.incomplete))
+        last = form.end(cursor.ended, sorted(cursor.incomplete), cursor.missed)
     except Refused as refused:
         last = form.error(_with_position(refused.refusal, cursor))
     await write(last)

@@ -90,6 +90,9 @@ class FeedPage(Answer, kw_only=True):
         list[int],
         Meta(description="Attempts that end in this page, and may lack their last entries."),
     ] = msgspec.field(default_factory=list)
+    missed: Annotated[
+        int, Meta(description="With `level`: dropped lines that no entry of this page reports.")
+    ] = 0
 
 
 def entries_of(

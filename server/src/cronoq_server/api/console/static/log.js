@@ -26,17 +26,24 @@ function useFeed(task, feed, filter) {
     // A feed that has ended continues when a redrive starts another attempt.
     let [entries, after, endedWith] = [null, null, null];
     const incomplete = new Set();
+    // Dropped lines that no line of the chosen level has followed yet.
+    let missed = 0;
     async function read() {
       const { attempt } = latest.current;
       // Lines of a level may lie anywhere, so a filtered log is read from its start.
       const from = after ? { after } : { last: !filter.level && KEPT[feed] };
       // A browser has six connections per server: only a feed in use may hold one open.
       const page = await call(`/v1/tasks/${task.id}/${feed}${query({ ...filter, ...from, wait_s: entries?.length ? 5 : 0 })}`, { signal });
+      if (page.entries.length) {
+        page.entries[0].missed += missed;
+        missed = 0;
+      }
+      missed += page.missed ?? 0;
       entries = [...(entries ?? []), ...page.entries].slice(-KEPT[feed]);
       [after, endedWith] = [page.next_after, page.ended ? attempt : null];
       if (feed === "live") incomplete.clear(); // A redrive replaces the output.
       for (const one of page.incomplete_attempts ?? []) incomplete.add(one);
-      if (!signal.aborted) setState({ entries, incomplete });
+      if (!signal.aborted) setState({ entries, incomplete, missed });
       return page.more ? 0 : page.entries.length ? 200 : 1000;
     }
     (async () => {
@@ -46,7 +53,7 @@ function useFeed(task, feed, filter) {
           await pause(document.hidden || endedWith === latest.current.attempt ? 500 : await read());
         } catch (error) {
           if (signal.aborted) return;
-          setState({ entries, error, incomplete });
+          setState({ entries, error, incomplete, missed });
           if (error.reason === "unsupported" || [400, 403, 404].includes(error.status)) return;
           await pause(2000);
         }
@@ -81,7 +88,7 @@ export function Log({ task, attempt, setAttempt }) {
   const [level, setLevel] = useState("debug");
   const [failure, setFailure] = useState(null);
   const filter = { attempt: attempt || "", level: level === "debug" ? "" : level };
-  const { entries, error, incomplete } = useFeed(task, "log", filter);
+  const { entries, error, incomplete, missed } = useFeed(task, "log", filter);
   const numbers = Array.from({ length: Math.min(task.attempt, 200) }, (_, index) => task.attempt - index);
   async function download() {
     try {
@@ -100,13 +107,14 @@ export function Log({ task, attempt, setAttempt }) {
       <${Choice} label="Level" value=${level} options=${LEVELS} onChange=${setLevel}/>
       <button disabled=${!entries?.length} onClick=${download}>Download</button></div>
     ${error?.reason === "unsupported" ? html`<p class="dim">${error.message}</p>` : html`<${Trouble} error=${failure ?? error}/>`}
-    ${entries?.length === KEPT.log && html`<p class="dim">The last ${counted(KEPT.log, "line")}; the download has all.</p>`}
+    ${entries?.length === KEPT.log && html`<p class="dim">The last ${counted(KEPT.log, "line")}; the download has all that are kept.</p>`}
     ${entries?.length > 0 && html`<${Tail} label="Log">${entries.map((line, index) => html`<div key=${line.position}>
       ${line.attempt !== entries[index - 1]?.attempt && html`<div class="mark">Attempt ${line.attempt}</div>`}
       ${line.missed > 0 && html`<div class="mark">${counted(line.missed, "line")} dropped</div>`}
       <div class=${`line ${line.level}`}><${Time} ns=${line.at_unix_ns}/><b>${line.level}</b>
         <div>${line.level === "error" && line.text.includes("\n") ? html`<${Traceback} text=${line.text}/><${Copy} text=${line.text} label="Copy"/>` : line.text}</div></div>
     </div>`)}<//>`}
+    ${missed > 0 && html`<p class="dim">${counted(missed, "line")} dropped, of any level.</p>`}
     ${lostEnds(incomplete)}
     ${entries?.length === 0 && (query(filter) ? html`<p class="dim">No matching lines.</p>` : html`<${NoLines} pool=${task.pool}/>`)}
   </section>`;
@@ -121,5 +129,7 @@ export function LiveOutput({ task }) {
   const { entries, incomplete } = useFeed(task, "live", {});
   if (!entries?.length) return null;
   const start = Math.max(0, entries.findLastIndex((chunk) => chunk.first));
-  return html`<section class="card"><h2>Live output</h2><${Tail} label="Live output">${entries.slice(start).map(chunkText).join("")}<//>${lostEnds(incomplete)}</section>`;
+  return html`<section class="card"><h2>Live output</h2>
+    ${entries.length - start === KEPT.live && html`<p class="dim">The last ${counted(KEPT.live, "chunk")}; <code>cronoq logs ${task.id} --live</code> prints all that are kept.</p>`}
+    <${Tail} label="Live output">${entries.slice(start).map(chunkText).join("")}<//>${lostEnds(incomplete)}</section>`;
 }
