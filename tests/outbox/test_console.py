@@ -3,7 +3,7 @@
 from playwright.async_api import expect
 
 from tests.console.conftest import Visit, browser, browser_path  # noqa: F401 (fixtures)
-from tests.outbox.rig import POOLS, relaying
+from tests.outbox.rig import POOLS, SUBMIT, relaying
 
 
 async def test_a_search_for_a_key_names_its_outbox(shop, hold, browser):  # noqa: F811
@@ -16,3 +16,11 @@ async def test_a_search_for_a_key_names_its_outbox(shop, hold, browser):  # noqa
         for field, key in ("text", "order-1"), ("key", "order-2"):
             await Visit(page, edge).go(f"tasks?{field}={key}", "Tasks")
             await expect(page.locator("main")).to_contain_text(f"{key} still waits in outbox shop")
+
+
+async def test_a_search_for_a_key_shows_its_refusal(shop, browser):  # noqa: F811
+    """Otherwise the task would seem never to have been submitted."""
+    await shop.app.execute(SUBMIT, '{"kind": "job", "key": "order-1", "priority": "soon"}')
+    async with relaying(POOLS + shop.outbox()) as (edge, _), await browser.new_page() as page:
+        await Visit(page, edge).go("tasks?text=order-1", "Tasks")
+        await expect(page.locator("main")).to_contain_text("refused the task with key 'order-1'")

@@ -37,9 +37,10 @@ function described(field, values) {
   return `${{ signature: "error", starter: "subtask of" }[field] ?? field}: ${(field === "status" ? values.map(words) : values).join(", ")}`;
 }
 
-// No listing has the rows of an outbox, but a lookup by key gives them with id 0.
+// No listing has the rows of an outbox, but a lookup by key gives them with id 0, or their refusal.
 function OutboxRow({ name }) {
   const [task, error] = usePoll(`/v1/task-by-key${query({ key: name })}`, 10_000);
+  if (error?.details?.outbox) return html`<${Trouble} error=${error}/>`;
   return !error && task?.id === "0" && html`<p class="note warn">
     The task with the key <span class="name">${name}</span> still waits in ${task.waiting_for[0]}, so it is not listed yet.</p>`;
 }
