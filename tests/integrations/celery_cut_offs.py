@@ -304,3 +304,28 @@ def test_what_the_function_publishes_is_not_held_back(monkeypatch):
     canvas.meanwhile = publish
     canvas.run(canvas.parent)
     assert counts == [2]
+
+
+@pytest.mark.parametrize("shape", ["link", "chain"])
+@pytest.mark.parametrize("is_claim_lost", [False, True])
+def test_a_redrive_repeats_no_callbacks_after_a_backend_outage(monkeypatch, shape, is_claim_lost):
+    """The callbacks are published before the result is stored."""
+    canvas = Canvas(monkeypatch, shape)
+
+    def fail(*_):
+        raise OSError("the backend is down")
+
+    with monkeypatch.context() as patch:
+
+        def fail_and_recover(*_):
+            patch.undo()
+            fail()
+
+        patch.setattr(type(canvas.app.backend), "mark_as_done", fail_and_recover)
+        if is_claim_lost:
+            patch.setattr("cronoq.celery._outcomes.write_note", fail)
+        with pytest.warns(RuntimeWarning):
+            canvas.run(canvas.parent)
+    canvas.run(canvas.parent, 2)
+    assert canvas.run_the_rest()[0] == ["parent", "a", "b"]
+    assert canvas.app.AsyncResult(canvas.id).result == "parent"

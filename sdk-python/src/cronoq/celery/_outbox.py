@@ -81,12 +81,13 @@ def stores_result(request: Any) -> bool:
 class Outbox:
     """The outbox of one attempt."""
 
-    __slots__ = ("_attempt", "_callbacks", "_claimed", "_request")
+    __slots__ = ("_attempt", "_callbacks", "_claimed", "_has_sent_callbacks", "_request")
 
     def __init__(self, request: Any, attempt: Attempt, *, has_callbacks: bool) -> None:
         """`has_callbacks` includes a chain."""
         self._request, self._attempt = request, attempt
         self._claimed: Outcome | None = None
+        self._has_sent_callbacks = False
         self._callbacks: list[Publish] | None = [] if has_callbacks else None
         task = request.task
         if "replace" not in vars(task):
@@ -126,6 +127,7 @@ class Outbox:
         messages, self._callbacks = self._callbacks, None
         if messages:
             self.send(states.SUCCESS, messages, result)
+            self._has_sent_callbacks = True
 
     def send(self, state: str, messages: list[Publish], result: Any = None) -> None:
         """Raises `AttemptClosed` instead if the attempt has ended without this outcome."""
@@ -164,7 +166,13 @@ class Outbox:
         if outcome is not None:
             outcomes = outcomes_of(self._request, self._attempt)
             try:
-                (outcomes.withdraw if has_failed else outcomes.complete)(outcome)
+                if not has_failed:
+                    outcomes.complete(outcome)
+                elif self._has_sent_callbacks:
+                    # A redrive must not repeat them, and the first claim may have failed too.
+                    outcomes.claim(msgspec.structs.replace(outcome, publishes=[]))
+                else:
+                    outcomes.withdraw(outcome)
             except Exception as error:  # noqa: BLE001 - it would repeat a task that has ended
                 logger.warning("cannot update the outcome of %s: %r", self._request.id, error)
 
