@@ -112,9 +112,10 @@ pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A task with this payload, whose options can be changed.
     fn spec(self) -> TypedSpec<Self> {
         let (kind, payload) = (Self::KIND.to_owned(), Self::payload_of(self));
-        let spec = TaskSpec { kind, payload, ..Self::defaults() };
-        let has_own_options = has_declarable(&spec);
-        TypedSpec { spec: spec.skip_kind_defaults(has_own_options), task: PhantomData }
+        let defaults = Self::defaults();
+        let skip = has_declarable(&defaults) || !defaults.asks_for_kind_defaults();
+        let spec = TaskSpec { kind, payload, ..defaults };
+        TypedSpec { spec: spec.skip_kind_defaults(skip), task: PhantomData }
     }
 }
 

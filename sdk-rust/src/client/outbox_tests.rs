@@ -89,3 +89,23 @@ fn texts_match_the_shared_vectors() {
         assert_eq!(with_floats(&text.parse().unwrap()), with_floats(&vector["text"]));
     }
 }
+
+/// A definition without other options can skip the defaults that its kind has declared.
+#[test]
+fn a_definition_can_skip_kind_defaults() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Book<const SKIP: bool>;
+
+    impl<const SKIP: bool> crate::Task for Book<SKIP> {
+        const KIND: &str = "book";
+        type Output = ();
+
+        fn defaults() -> TaskSpec {
+            TaskSpec::default().skip_kind_defaults(SKIP)
+        }
+    }
+
+    let row = |spec: TaskSpec| outbox_text(&spec).unwrap().parse::<Value>().unwrap();
+    assert_eq!(row(Book::<true>.into()).get("kind_defaults"), Some(&Value::Null));
+    assert_eq!(row(Book::<false>.into()).get("kind_defaults"), None);
+}
