@@ -88,3 +88,56 @@ async def test_a_cancelled_anyio_thread_is_reported(is_step, abandons, caplog):
     assert not ended
     may_end.set()
     assert ("may still be running" in caplog.text) == (not abandons)
+
+
+class _Panic(BaseException):
+    """Like a Rust extension's `PanicException`, it is no `Exception`."""
+
+
+async def test_a_base_exception_of_an_async_handler_is_reported():
+    """It fails the attempt with its own message, as in a sync handler."""
+
+    async def handler():
+        raise _Panic("boom")
+
+    assert (await run_handler(handler)).failure == "_Panic: boom"
+
+
+@pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
+async def test_a_base_exception_uses_a_try_of_its_step(is_async):
+    """With `retries=0`, the function runs once and the handler can fall back."""
+    step, tries = Step("pay", retries=0), []
+
+    def pay():
+        tries.append(1)
+        raise _Panic
+
+    async def handler(task: Attempt):
+        try:
+            await task.step(step, pay)
+        except StepFailedError as error:
+            return error.error_type
+
+    def blocking(task: Attempt):
+        try:
+            task.step_blocking(step, pay)
+        except StepFailedError as error:
+            return error.error_type
+
+    outcome = await run_task(handler if is_async else blocking)
+    assert len(tries) == 1
+    assert outcome.value() == "_Panic"
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, pytest.fail.Exception])
+async def test_an_interrupt_passes_through_step_and_handler(error):
+    """Ctrl-C still ends a program, and `pytest.fail` a test."""
+
+    def pay():
+        raise error
+
+    async def handler(task: Attempt):
+        await task.step(Step("pay", retries=0), pay)
+
+    with pytest.raises(error):
+        await run_handler(handler)

@@ -8,6 +8,7 @@ import contextvars
 import functools
 import inspect
 import logging
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -57,6 +58,14 @@ REPLACE_CALL: contextvars.ContextVar[
 ] = contextvars.ContextVar("cronoq_replace_call", default=None)
 
 
+def must_propagate(error: BaseException) -> bool:
+    """Whether an error ends the program, coroutine or test around a handler, and is no failure."""
+    pytest = sys.modules.get("pytest")
+    if pytest is not None and isinstance(error, pytest.fail.Exception | pytest.skip.Exception):
+        return True
+    return isinstance(error, KeyboardInterrupt | GeneratorExit)
+
+
 class Withdrawn(Exception):
     """Ends a step without deciding it. The integration that raises it may call it again."""
 
@@ -101,8 +110,9 @@ class StepExecution:
         except asyncio.CancelledError:
             self._journal.deliver([self._key])
             raise
-        except CALL_ERRORS as error:
-            await self._journal.hold_back(error, [self._key])
+        except BaseException as error:
+            if isinstance(error, CALL_ERRORS) or error is self._error:
+                await self._journal.hold_back(error, [self._key])
             raise
 
     def run_blocking(self) -> Any:
@@ -120,8 +130,9 @@ class StepExecution:
                 finally:
                     self._journal.running.end(self._running)
             return self._result()
-        except CALL_ERRORS as error:
-            self._journal.hold_back_blocking(error, [self._key])
+        except BaseException as error:
+            if isinstance(error, CALL_ERRORS) or error is self._error:
+                self._journal.hold_back_blocking(error, [self._key])
             raise
 
     # --- beginning ------------------------------------------------------------------------------
@@ -202,7 +213,7 @@ class StepExecution:
                         self._value = await self._finish_call(self._value)
             except CALL_ERRORS as error:
                 self._error = error
-            except asyncio.CancelledError as error:
+            except BaseException as error:
                 if not self._take_as_failed_try(error):
                     raise
             finally:
@@ -261,7 +272,7 @@ class StepExecution:
                     self._value = asyncio.run(self._finish_call(self._value))
         except CALL_ERRORS as error:
             self._error = error
-        except asyncio.CancelledError as error:
+        except BaseException as error:
             if not self._take_as_failed_try(error):
                 raise
         finally:
@@ -270,13 +281,19 @@ class StepExecution:
         if self._record():
             receipt.wait()
 
-    def _take_as_failed_try(self, error: asyncio.CancelledError) -> bool:
-        """Applies the step's retries if nobody cancelled it, as when a library cancels a future."""
+    def _take_as_failed_try(self, error: BaseException) -> bool:
+        """Applies the step's retries to an error that is no `Exception`, such as a native panic.
+
+        A cancellation counts if nobody cancelled the step, as when a library cancels a future.
+        """
         task = self._running.task
-        if self._policy is None or self._journal.run.stop is not None:
+        if self._policy is None or self._journal.run.stop is not None or must_propagate(error):
             return False
         if task is not None and task.cancelling():
             return False
+        if not isinstance(error, asyncio.CancelledError):
+            self._error = error
+            return True
         self._error = CancelledError(f"raised by the function of step {self._name!r}")
         self._error.__cause__ = error
         return True

@@ -26,9 +26,9 @@ from cronoq._codec.text_bytes import refuse_or_warn
 from cronoq._codec.unapplied import function_name, unapplied_in_parameters
 from cronoq.attempt import CURRENT, Attempt, Interceptor
 from cronoq.errors import PayloadError
-from cronoq.outcomes import Suspended
 from cronoq.steps._anyio_threads import warn_if_abandoned
 from cronoq.steps._attempt_threads import threads_ended
+from cronoq.steps._execution import must_propagate
 from cronoq.steps._meaning import describe, drop_tracebacks, reason_of
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Completed, Failed, Outcome
@@ -42,7 +42,6 @@ AnyHandler = Callable[..., Any]
 
 _ATTEMPT_HINTS = (Attempt, Attempt | None)
 _LOOSE_HINTS = (Any | None, object | None)
-_HANDLER_ENDS = (Exception, SystemExit, asyncio.CancelledError, Suspended, BaseExceptionGroup)
 
 
 class Handler:
@@ -131,7 +130,9 @@ class Handler:
                 with _forks.boundary:
                     value = await self._function(*arguments)
         # Whatever a handler raises is its attempt's end, never the worker's.
-        except _HANDLER_ENDS as error:
+        except BaseException as error:
+            if must_propagate(error):
+                raise
             if isinstance(error, asyncio.CancelledError):
                 warn_if_abandoned(run, error)
             await _work_ended(attempt, run)
