@@ -12,7 +12,8 @@ import pytest
 from pydantic_core import SchemaValidator
 from typing_extensions import TypeAliasType
 
-from cronoq import JsonCodec, MsgpackCodec, PayloadError
+from cronoq import JsonCodec, Kind, MsgpackCodec, PayloadError
+from cronoq._codec.hints import return_type
 
 DAY, MIDNIGHT = date(2026, 3, 1), datetime(2026, 3, 1, tzinfo=UTC)
 
@@ -202,3 +203,40 @@ def test_a_decimal_does_not_become_a_boolean(codec):
     model = pydantic.RootModel[list[bool | Decimal]]
     values = [Decimal(1), Decimal(0), True, False]
     assert repr(codec.decode(*codec.encode([*values, "yes"]), model).root) == repr([*values, True])
+
+
+class Mail(pydantic.BaseModel):
+    """Fits the same values as `Text`."""
+
+    to: bytes
+
+
+class Text(pydantic.BaseModel):
+    """Fits the same values as `Mail`."""
+
+    to: bytes
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
+@pytest.mark.parametrize("to", ["ann", [255]])
+def test_a_union_keeps_its_order(codec: JsonCodec, to: object) -> None:
+    """The first member that fits wins, also after an equal union with another order was used."""
+    for first, second in [(Mail, Text), (Text, Mail)]:
+        assert type(codec.decode(*codec.encode({"to": to}), first | second)) is first
+        assert type(codec.decode(*codec.encode([{"to": to}]), list[first | second])[0]) is first
+
+
+def test_a_kind_keeps_the_order_of_its_union() -> None:
+    """`typing` caches subscripts by equality."""
+    for first, second in [(Mail, Text), (Text, Mail)]:
+        call = Kind[None, first | second]("notify").call(None)
+        assert call.returns.__args__ == (first, second)
+
+
+def test_a_nested_function_keeps_the_order_of_its_union() -> None:
+    """The functions share their code, by which return hints are cached."""
+    for first, second in [(Mail, Text), (Text, Mail)]:
+
+        def step() -> first | second: ...
+
+        assert return_type(step).__args__ == (first, second)

@@ -12,6 +12,7 @@ import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from .hint_cache import order_of
 from .readers import first_record, require_readable
 
 logger = logging.getLogger("cronoq.worker")
@@ -48,7 +49,7 @@ def return_type(function: Callable[..., Any]) -> Any:
     # By code, since a nested function is a new object in every attempt.
     code = getattr(function, "__code__", function)
     known = _RESOLVED.get(id(code))
-    if known is None or known[1] != hint:
+    if known is None or known[1] != hint or order_of(known[1]) != order_of(hint):
         if len(_RESOLVED) >= RESOLVED_MAX:
             _RESOLVED.clear()
         known = _RESOLVED[id(code)] = (code, hint, _resolve(hint, function))

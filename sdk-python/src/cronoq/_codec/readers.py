@@ -23,6 +23,7 @@ from .binary_fields import (
 )
 from .core_schemas import core_schema_of, nodes_in
 from .forms import BOOL_KEYS, as_json, in_wanted_form
+from .hint_cache import cached_by_hint
 from .json_fields import PARSED_MARK, has_json_field
 from .pydantic import validator
 from .string_runs import untyped
@@ -71,7 +72,7 @@ _COLLECTIONS: dict[object, type] = {
 }
 
 
-@functools.lru_cache(maxsize=1024)
+@cached_by_hint(position=1)
 def reader(media: str, wanted: Any) -> Reader:
     """Returns the decoder for one type; cached, since building it is expensive.
 
@@ -212,7 +213,7 @@ def _read_any_form(payload: bytes, media: str, wanted: Any, content_type: str = 
         raise
 
 
-@functools.lru_cache(maxsize=1024)
+@cached_by_hint(position=1)
 def _converter(media: str, wanted: Any, has_url_safe: bool) -> Reader:
     """Reads what `reader` has refused, which may have the forms of other languages."""
     decode = reader(media, wanted)
@@ -264,7 +265,7 @@ def _read_refused_model(plain: Any, wanted: Any) -> Any:
     return value
 
 
-@functools.lru_cache(maxsize=1024)
+@cached_by_hint(position=0)
 def _plain_validator(wanted: Any) -> Reader:
     return validator(wanted, from_json=False)
 

@@ -8,12 +8,13 @@ a payload, and a reader that has misread it refuses it.
 from __future__ import annotations
 
 import dataclasses
-import functools
 import math
 from collections import Counter, deque
 from collections.abc import Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Any
+
+from .hint_cache import cached_by_hint
 
 MILLISECONDS_MARK = ";times=ms"
 _TIMES = (date, time, timedelta)
@@ -48,7 +49,7 @@ def has_read_seconds(sent: object, decoded: object, wanted: Any) -> bool:
     return not suspects.isdisjoint(lost) and any(round(1000 * s, 0) in gained for s in suspects)
 
 
-@functools.lru_cache(maxsize=1024)
+@cached_by_hint(position=0)
 def _adapter(wanted: Any) -> Any:
     import pydantic
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import typing
 from collections.abc import Awaitable, Callable
+from itertools import zip_longest
 from typing import Any, Generic, Protocol, Self, TypeVar, Unpack
 
 from cronoq import blocking
@@ -62,6 +63,13 @@ class Kind(Generic[In, Out]):
         self.description = description
         self._options = repeatable_options(options)
         self._declared = declarable_options(TaskSpec(**self._options))
+
+    def __class_getitem__(cls, hints: Any) -> Any:
+        # `typing` caches subscripts, and so may return a union with its members in another order.
+        alias = super().__class_getitem__(hints)  # type: ignore[misc]
+        given = hints if isinstance(hints, tuple) else (hints,)
+        pairs = zip_longest(given, alias.__args__)
+        return alias.copy_with(tuple(own if own == cached else cached for own, cached in pairs))
 
     def __repr__(self) -> str:
         return f"Kind({self.name!r})"
