@@ -137,6 +137,16 @@ async def test_threads_keep_order_slots_and_contexts(
     worker = Worker(endpoint=server.endpoint, slots=slots, prefetch=100)
     is_used = contextvars.ContextVar("is_used", default=False)
     free, started = threading.BoundedSemaphore(slots), []
+    start = threading.Thread.start
+
+    def start_in_context(thread: threading.Thread) -> None:
+        """As with Python's `thread_inherit_context`."""
+        context, run = contextvars.copy_context(), thread.run
+        monkeypatch.setattr(thread, "run", lambda: context.run(run))
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_in_context)
+    is_used.set(True)
 
     def enter(attempt: Attempt) -> None:
         assert not is_used.get()

@@ -353,12 +353,14 @@ class WorkerRun:
             self._tasks[run] = None
             self._children.run(run, entries)
             return
-        attempt = Attempt(run, self)
+        # With `thread_inherit_context`, leases arrive in the context of whoever started the worker.
+        attempt, empty = Attempt(run, self), contextvars.Context()
         if handler.is_async:
-            self._tasks[run] = self._start_task(self._run_async(handler, attempt, run))
+            self._tasks[run] = empty.run(self._start_task, self._run_async(handler, attempt, run))
         else:
             self._tasks[run] = None
-            self._threads.submit(functools.partial(self._run_blocking, handler, attempt, run))
+            work = functools.partial(self._run_blocking, handler, attempt, run)
+            empty.run(self._threads.submit, work)
 
     def _start_fetched(self, fetched: list[Fetched]) -> None:
         for run, entries in fetched:
@@ -432,7 +434,7 @@ class WorkerRun:
         self._ended.append((run, outcome))
         if not self._is_flushing:
             self._is_flushing = True
-            # The flush starts handlers, which must not inherit this one's context variables.
+            # The flush starts timers, which must not keep this handler's context variables.
             context = contextvars.Context()
             if asyncio._get_running_loop() is self._loop:
                 self._loop.call_soon(self._flush, context=context)
