@@ -181,6 +181,15 @@ def test_only_a_definition_with_declarable_options_skips_the_defaults():
     assert Kind[int, int]("refund", timeout=5).call(1).skip_kind_defaults
 
 
+@pytest.mark.parametrize(("options", "skips"), [({}, True), ({"timeout": 5}, False)])
+def test_a_kind_takes_an_explicit_skip_kind_defaults(options, skips):
+    """It overrides what the definition's other options imply."""
+    kind, flag = Kind("refund", **options), {"skip_kind_defaults": skips}
+    assert Kind("refund", **options, **flag).spec(1).skip_kind_defaults is skips
+    assert kind.options(**flag).spec(1).skip_kind_defaults is skips
+    assert kind.spec(1, **flag).skip_kind_defaults is skips
+
+
 @pytest.mark.parametrize(
     ("pool", "declared"),
     [("", ["a"]), ("default", ["a"]), ("mail", ["b"]), ("staging", ["a"])],

@@ -95,10 +95,10 @@ class Kind(Generic[In, Out]):
         """Returns a task, for a subtask, a compensation, a batch, a schedule or the outbox."""
         payload_type, result_type = self._types
         whole: dict[str, Any] = {**self._options, **options}
+        whole.setdefault("skip_kind_defaults", self._declared is not None)
         return TaskCall(
             self.name,
             NO_PAYLOAD if payload_type is None else payload,
-            skip_kind_defaults=self._declared is not None,
             returns=result_type,
             **whole,
         )
