@@ -218,6 +218,11 @@ it("an error's type ignores the affixes that a bundler gives its class", () => {
     [_Declined, Declined2, Declined402, Error404].map((Class) => typeNameOf(new Class())),
     ["Declined", "Declined", "Declined402", "Error404"],
   );
+  class Http404 extends Error {
+    override name = "Http";
+  }
+  class Declined51 extends _Declined {}
+  assert.deepEqual([new Http404(), new Declined51()].map(typeNameOf), ["Http404", "Declined51"]);
 });
 
 it("the compiler reports a wrong payload as that", (test) => {

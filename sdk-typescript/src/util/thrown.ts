@@ -67,9 +67,10 @@ export function typeNameOf(thrown: unknown): string {
 function isRenamed(error: Error): boolean {
   const matches = ({ name }: { name: string }): boolean => {
     const bare = name.replace(/^_/, "");
-    return bare.startsWith(error.name) && /^\d*$/.test(bare.slice(error.name.length));
+    // A longer number is a status code, not a bundler's counter.
+    return bare.startsWith(error.name) && /^\d{0,2}$/.test(bare.slice(error.name.length));
   };
-  // A subclass such as `HttpError404` only inherits the `name`.
+  // A subclass such as `Declined51` only inherits the `name`.
   let base: unknown = Object.getPrototypeOf(error.constructor);
   for (; typeof base === "function"; base = Object.getPrototypeOf(base)) {
     if (matches(base)) {
