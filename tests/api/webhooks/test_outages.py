@@ -258,3 +258,29 @@ def test_the_status_is_part_of_the_signature() -> None:
     """Also one that has no phrase."""
     _, report = judge(1, Response(520, {}, b""), 100, 0, str)
     assert signature(report.message) == "the endpoint answered HTTP 520"
+
+
+@pytest.mark.parametrize(
+    "limit", [{"expires_in_s": 5}, {"start_in_s": 0, "tolerance_s": 5, "on_miss": "skip"}]
+)
+@pytest.mark.parametrize("returns_in_time", [False, True])
+async def test_a_failed_connection_keeps_a_start_limit(
+    limit: dict[str, object], returns_in_time: bool
+) -> None:
+    """Nothing was sent, so the task has not started."""
+    with reserved_port() as port:
+        async with served(pool(f"http://127.0.0.1:{port.getsockname()[1]}/")) as server:
+            task_id = await server.submit(**limit)
+            for _ in range(2):
+                await server.clock.advance(PAUSE_MIN)
+                await server.workers(lambda workers: not workers[0]["slots"])
+                assert (await server.get(f"tasks/{task_id}"))["status"] != "retrying"
+                await server.reaches(task_id, "ready", 0)
+            if returns_in_time:
+                async with receiving(bound=port) as receiver:
+                    await server.clock.advance(seconds=1)
+                    (await receiver.next()).answer()
+                    await server.reaches(task_id, "succeeded", 1)
+            else:
+                await server.clock.advance(seconds=10)
+                await server.reaches(task_id, "missed", 0)

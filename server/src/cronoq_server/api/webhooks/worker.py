@@ -314,6 +314,8 @@ class WebhookWorker:
         self._offer_slots()  # before the report, which frees a slot
         if delivery.is_aborted and not may_run_on:
             self._report(CancelledByWorker(lease.lease))
+        elif result is Result.UNREACHABLE and lease.send_by is not None:
+            self._give_back(lease.lease)  # a failure would count as a start, and lift the limit
         else:
             self._report(report)
 
@@ -381,6 +383,11 @@ class WebhookWorker:
             result = Result.DISCONNECTED if error.was_sent else Result.UNREACHABLE
             return Verdict(result, Failed(lease.lease, str(error), still_running=error.was_sent))
         return judge(lease.lease, response, bytes_max, self._clock.now().wall, endpoint.redact)
+
+    def _give_back(self, lease: int) -> None:
+        if self._deliveries.pop(lease, None) is not None:
+            self._session.give_back([lease])
+            self._leave_if_done()
 
     def _report(self, report: Report) -> None:
         if self._deliveries.pop(report.lease, None) is not None:
