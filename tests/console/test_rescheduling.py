@@ -110,3 +110,16 @@ async def test_a_cancelled_task_is_not_said_to_have_failed(visit):
     await tab.open_task(task.id)
     await tab.page.get_by_role("link", name="Others that ended like this").click()
     await expect(tab.page.get_by_label("Select task")).to_have_count(1)
+
+
+async def test_a_dropped_expiry_is_not_shown_as_the_current_one(visit):
+    """The spec keeps the expiry that a redrive has dropped."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit(TaskSpec("mail", expires_in=0))
+        await client.wait(task.id)
+        await client.redrive(task.id)
+        await tab.open_task(task.id)
+        await expect(tab.page.locator("dt:text-is('Must start by') + dd")).to_contain_text(
+            "originally"
+        )

@@ -134,7 +134,7 @@ function About({ task, spec }) {
   const time = (ns) => ns && html`<${Time} ns=${ns}/> <span class="dim"><${Time} ns=${ns} relative/></span>`;
   const length = (value) => value !== undefined && seconds(value);
   const moment = (ns, afterS) => time(ns) || (length(afterS) && `${seconds(afterS)} after submission`);
-  // The spec is the submitted one, so a reschedule may have replaced its start.
+  // The spec is the submitted one: a reschedule may have replaced its start, or a redrive dropped its expiry.
   const original = (value) => value && html`originally ${value}`;
   const start = moment(spec.start_unix_ns, spec.start_in_s);
   const { progress } = task;
@@ -168,7 +168,7 @@ function About({ task, spec }) {
     Tolerance: length(spec.tolerance_s),
     "If late": (start || spec.on_miss !== "run_late") && words(spec.on_miss ?? "run_late"),
     Deadline: moment(spec.deadline_unix_ns, spec.deadline_in_s),
-    "Must start by": moment(null, spec.expires_in_s),
+    "Must start by": original(moment(null, spec.expires_in_s)),
     "Expected run time": length(spec.duration_hint_s),
     Trace: spec.trace_context?.traceparent?.split("-")[1],
     Progress: progress && `${progress.fraction === undefined ? "" : `${Math.min(Math.round(progress.fraction * 100), progress.fraction < 1 ? 99 : 100)} % `}${textOf(progress, "data")}`,
