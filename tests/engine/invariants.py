@@ -52,6 +52,7 @@ def check_memory(state: State) -> None:
         fresh.note_evicted(task_id, length)
     memory, live = state.memory, state.tasks.live
     assert (memory.live, memory.histories) == (fresh.live, fresh.histories)
+    assert memory.subtasks == fresh.subtasks
     assert memory.finished == fresh.finished
     assert memory.used == fresh.used + memory.shared + sum(memory.extras.values())
     assert live.keys() >= {*memory.extras, *memory.held.tasks, *memory.held.promised}

@@ -237,6 +237,19 @@ def test_fan_out_is_held_back_and_finishes(roots: int, levels: int, width: int, 
     assert trees.peak < 1.5 * limit + 1100 * roots + 2 * 1700 * levels * width
 
 
+@pytest.mark.parametrize("options", [{"payload": bytes(5000)}, {"tags": (("note", "x" * 5000),)}])
+def test_large_subtasks_leave_room_for_submits(options: dict[str, Any]) -> None:
+    """Their payloads and options count against the share that is reserved for subtasks."""
+    world = World(max_memory_bytes=200_000)
+    world.add(spec("other", payload=bytes(140_000)))
+    ids = world.add(*[spec()] * 12)
+    session = world.join(12, kinds=("work",), protocol=6)
+    for task in ids:
+        world.report(session, events.Suspended(world.lease_of(task).lease, (subtask(**options),)))
+    assert memory(world).held == 8  # three fit the share, and one may pass it
+    assert not isinstance(world.submit(spec()), Refusal)
+
+
 def held_world(**first: Any) -> tuple[World, int, list[int]]:
     """Two starters in a world without room: the first has its subtask, the second is held."""
     world = World()

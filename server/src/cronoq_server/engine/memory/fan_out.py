@@ -139,7 +139,8 @@ def _fits(state: State, size: int, subtasks: int, burst: int) -> bool:
         return False
     if 100 * total <= FAN_OUT_PERCENT * limit:
         return True
-    reserved = (WAIT + TASK) * len(state.steps.subtasks) + state.memory.held.promised_bytes + size
+    taken = state.memory.subtasks + WAIT * len(state.steps.subtasks)
+    reserved = taken + state.memory.held.promised_bytes + size
     return 100 * reserved <= RESERVED_PERCENT * limit and total <= limits.ceiling(state)
 
 

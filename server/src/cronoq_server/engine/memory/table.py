@@ -55,6 +55,7 @@ class Memory:
         self._calls = calls
         self._steps = steps
         self._live = 0
+        self._subtasks = 0
         self._histories = 0
         self._finished = 0
         self._parked = 0
@@ -94,6 +95,11 @@ class Memory:
         return self._live
 
     @property
+    def subtasks(self) -> int:
+        """The part of `live` that subtasks and compensations take."""
+        return self._subtasks
+
+    @property
     def histories(self) -> int:
         """Bytes of the past attempts of live tasks."""
         return self._histories
@@ -111,6 +117,8 @@ class Memory:
     def add_tasks(self, tasks: Sequence[Task]) -> None:
         """Counts tasks that live from now on."""
         self._live += weigh_tasks(tasks, self._arrived)
+        if subtasks := [task for task in tasks if task.spec.starter]:
+            self._subtasks += weigh_tasks(subtasks, [])
 
     def add_history(self, task: Task) -> None:
         """Counts the past attempts with which a redriven task has come back."""
@@ -121,6 +129,8 @@ class Memory:
     def remove_tasks(self, tasks: Sequence[Task]) -> None:
         """Stops counting tasks that have ended."""
         self._live -= weigh_tasks(tasks, [])
+        if subtasks := [task for task in tasks if task.spec.starter]:
+            self._subtasks -= weigh_tasks(subtasks, [])
         held = self.held
         if not (self._histories or self._evicted or self._extras or held.tasks or held.promised):
             return
@@ -212,6 +222,8 @@ class Memory:
             task.spec = replace(task.spec, payload=b"")
             self._evicted[task.id] = length
             self._live -= length
+            if task.spec.starter:
+                self._subtasks -= length
 
     def _drop_history(self, task: Task) -> None:
         before = task.history
