@@ -75,6 +75,7 @@ func nilIfNone[V any](pairs map[string]V) map[string]V {
 // declarations belong to one start of a worker, and to its connection's goroutine.
 type declarations struct {
 	messages                 []*pb.KindDeclaration
+	schedules                []*pb.RecurringRequest
 	problems                 []string
 	hasRegistered, hasWarned bool
 }
@@ -96,6 +97,7 @@ func newDeclarations(kinds []AnyKind, options WorkerOptions) (d declarations) {
 // fill adds the declarations to the first message of a stream.
 func (d *declarations) fill(register *pb.Register) {
 	register.Declarations, register.Reconnect = d.messages, d.hasRegistered
+	register.ScheduleDeclarations = d.schedules
 }
 
 // registered takes the server's acceptance of the worker.
@@ -122,7 +124,11 @@ func (d *declarations) notRegistered(err error) {
 		return
 	}
 	// Every server takes smaller ones.
-	if size := proto.Size(&pb.Register{Declarations: d.messages}); size > messageRoom {
+	size := proto.Size(&pb.Register{Declarations: d.messages, ScheduleDeclarations: d.schedules})
+	if size > messageRoom && len(d.schedules) > 0 {
+		d.problems = append(d.problems, "the schedules exceed the message limit, and are not restored")
+		d.schedules = nil
+	} else if size > messageRoom {
 		problem := fmt.Sprintf("the declarations (%d bytes) exceed the message limit", size)
 		d.problems = append(d.problems, d.forAll(problem))
 		d.messages = nil

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
 // How a handler is called and what its end means.
@@ -56,7 +58,9 @@ type handlerSet struct {
 	fallback   handler
 	typedKinds []AnyKind
 	schedules  []string // The names of the declared ones.
-	isFixed    bool     // The worker was started.
+	// Their definitions, for the server to restore.
+	scheduleDeclarations []*pb.RecurringRequest
+	isFixed              bool // The worker was started.
 }
 
 func (h *handlerSet) add(kind string, made handler) {

@@ -31,6 +31,7 @@ func (c *Client) declareSchedule(ctx context.Context, schedule declaredSchedule,
 	request := proto.CloneOf(schedule.request)
 	request.KeepBrokenChain = Overlap(request.GetOverlap()) == OverlapQueueOnSuccess
 	request.Declared = new(schedule.pool == workerPool)
+	request.PausedInCode = new(request.GetPaused())
 	return c.putSchedule(ctx, request, schedule.skipKindDefaults)
 }
 

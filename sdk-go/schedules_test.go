@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
@@ -184,5 +186,24 @@ func TestADeclaredScheduleIsCopied(t *testing.T) {
 	}
 	if got := (<-admin.saved).GetTemplate(); string(got.GetPayload()) != `{"host":"a"}` || got.GetTags()["host"] != "a" {
 		t.Errorf("saved %v", got)
+	}
+}
+
+// The server restores a schedule from the Register, so that must say what the put says.
+func TestAWorkerRegistersWithTheSchedulesThatItPuts(t *testing.T) {
+	admin := &recordingAdmin{saved: make(chan *pb.RecurringRequest, 1)}
+	worker, _ := NewWorker(WorkerOptions{Endpoint: startScripted(t, nil, admin).endpoint, Logger: quiet})
+	worker.Schedule(ScheduleSpec{Cron: "@daily", Paused: true})
+	if err := worker.putSchedules(t.Context(), func() {}); err != nil {
+		t.Fatal(err)
+	}
+	var register pb.Register
+	newWorkerRun(worker.options, worker.connection, worker.handlers).connection.declarations.fill(&register)
+	want := register.GetScheduleDeclarations()[0]
+	want.Declared, want.PausedInCode = new(true), new(true)
+	got := <-admin.saved
+	got.KindDefaults = new(true) // This server is too old for the flag.
+	if !proto.Equal(got, want) {
+		t.Errorf("saved %v, want %v", got, want)
 	}
 }

@@ -83,6 +83,7 @@ func newWorkerRun(
 		outage: outageLog{logger: options.Logger}, declarations: newDeclarations(handlers.typedKinds, options),
 		wantsPrefetch: options.Prefetch > 0,
 	}
+	made.connection.declarations.schedules = handlers.scheduleDeclarations
 	return made
 }
 

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
@@ -41,7 +43,13 @@ func (w *Worker) Schedule(spec ScheduleSpec) {
 	if slices.Contains(w.handlers.schedules, spec.Name) {
 		panic(fmt.Sprintf("cronoq: schedule %q is already declared; give it a Name", spec.Name))
 	}
-	w.schedules = append(w.schedules, newDeclaredSchedule(spec, w.options.Codec))
+	declared := newDeclaredSchedule(spec, w.options.Codec)
+	if declared.err == nil {
+		request := proto.CloneOf(declared.request)
+		request.KindDefaults = new(!declared.skipKindDefaults)
+		w.handlers.scheduleDeclarations = append(w.handlers.scheduleDeclarations, request)
+	}
+	w.schedules = append(w.schedules, declared)
 	w.handlers.schedules = append(w.handlers.schedules, spec.Name)
 }
 

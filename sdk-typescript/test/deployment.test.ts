@@ -144,6 +144,11 @@ it("a worker answers probes and puts its schedules", async () => {
   assert.equal((await client.schedule("report")).schedule.warnings?.length, 1);
   assert.equal((await client.schedule("new")).schedule.warnings?.length, 0);
 
+  // The server knows the worker's version, so it reports an edit.
+  const declared = (await client.schedule("new")).spec;
+  await client.putSchedule({ ...declared, cron: "@monthly" });
+  assert.equal((await client.schedule("new")).schedule.warnings?.length, 1);
+
   // A loop may reuse one payload and one date for all its declarations.
   await using looped = new Worker({ endpoint, logger });
   const reused = { cron: "@yearly", payload: { host: "a" }, startAt: new Date(1000) };

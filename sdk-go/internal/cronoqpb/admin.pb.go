@@ -1169,7 +1169,11 @@ type RecurringRequest struct {
 	KeepBrokenChain bool `protobuf:"varint,17,opt,name=keep_broken_chain,json=keepBrokenChain,proto3" json:"keep_broken_chain,omitempty"`
 	// Whether a worker of its pool puts it from its code, and names it in `Register.schedules`.
 	// Absent: false. A server from version 8 on always sets it in its responses.
-	Declared      *bool `protobuf:"varint,18,opt,name=declared,proto3,oneof" json:"declared,omitempty"`
+	Declared *bool `protobuf:"varint,18,opt,name=declared,proto3,oneof" json:"declared,omitempty"`
+	// Present if a worker of any pool puts it from its code: whether that code declares it as paused.
+	// Only such a schedule is restored; see `Register.schedule_declarations`. Responses never have it.
+	// Absent: a client puts it.
+	PausedInCode  *bool `protobuf:"varint,19,opt,name=paused_in_code,json=pausedInCode,proto3,oneof" json:"paused_in_code,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1319,6 +1323,13 @@ func (x *RecurringRequest) GetKeepBrokenChain() bool {
 func (x *RecurringRequest) GetDeclared() bool {
 	if x != nil && x.Declared != nil {
 		return *x.Declared
+	}
+	return false
+}
+
+func (x *RecurringRequest) GetPausedInCode() bool {
+	if x != nil && x.PausedInCode != nil {
+		return *x.PausedInCode
 	}
 	return false
 }
@@ -4813,7 +4824,7 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\alacking\x18\f \x03(\v2 .cronoq.v1.Resource.LackingEntryB\x04\xa0\x9f\x19\bR\alacking\x1a:\n" +
 	"\fLackingEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xc8\x05\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x90\x06\n" +
 	"\x10RecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x0e\n" +
@@ -4832,11 +4843,13 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\tboth_days\x18\x0f \x01(\bB\x04\xa0\x9f\x19\x06R\bbothDays\x12.\n" +
 	"\rkind_defaults\x18\x10 \x01(\bB\x04\xa0\x9f\x19\bH\x02R\fkindDefaults\x88\x01\x01\x120\n" +
 	"\x11keep_broken_chain\x18\x11 \x01(\bB\x04\xa0\x9f\x19\bR\x0fkeepBrokenChain\x12)\n" +
-	"\bdeclared\x18\x12 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01H\x03R\bdeclared\x88\x01\x01B\x10\n" +
+	"\bdeclared\x18\x12 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01H\x03R\bdeclared\x88\x01\x01\x123\n" +
+	"\x0epaused_in_code\x18\x13 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01H\x04R\fpausedInCode\x88\x01\x01B\x10\n" +
 	"\x0e_start_unix_nsB\x0e\n" +
 	"\f_end_unix_nsB\x10\n" +
 	"\x0e_kind_defaultsB\v\n" +
-	"\t_declaredJ\x04\b\x05\x10\x06\"2\n" +
+	"\t_declaredB\x11\n" +
+	"\x0f_paused_in_codeJ\x04\b\x05\x10\x06\"2\n" +
 	"\x14PutRecurringResponse\x12\x1a\n" +
 	"\bwarnings\x18\x01 \x03(\tR\bwarnings\"N\n" +
 	"\x16RemoveRecurringRequest\x12\x12\n" +

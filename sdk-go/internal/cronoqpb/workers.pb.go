@@ -304,9 +304,14 @@ type Register struct {
 	// Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages.
 	AttachedReceipts bool `protobuf:"varint,16,opt,name=attached_receipts,json=attachedReceipts,proto3" json:"attached_receipts,omitempty"`
 	// Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none.
-	Schedules     []string `protobuf:"bytes,17,rep,name=schedules,proto3" json:"schedules,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Schedules []string `protobuf:"bytes,17,rep,name=schedules,proto3" json:"schedules,omitempty"`
+	// Those of `schedules` that it puts at its start; registering does not put them. If a worker put the
+	// stored version, and no connected worker has had it for a lease TTL, the server restores that of a
+	// connected one whose credential may put it. A name without a valid entry here prevents that.
+	// Leave these out first if the Register is too large. Empty: none.
+	ScheduleDeclarations []*RecurringRequest `protobuf:"bytes,18,rep,name=schedule_declarations,json=scheduleDeclarations,proto3" json:"schedule_declarations,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *Register) Reset() {
@@ -454,6 +459,13 @@ func (x *Register) GetAttachedReceipts() bool {
 func (x *Register) GetSchedules() []string {
 	if x != nil {
 		return x.Schedules
+	}
+	return nil
+}
+
+func (x *Register) GetScheduleDeclarations() []*RecurringRequest {
+	if x != nil {
+		return x.ScheduleDeclarations
 	}
 	return nil
 }
@@ -3410,7 +3422,7 @@ var File_cronoq_v1_workers_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\n" +
-	"\x17cronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\x81\x04\n" +
+	"\x17cronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x15cronoq/v1/admin.proto\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\x81\x04\n" +
 	"\rWorkerMessage\x121\n" +
 	"\bregister\x18\x01 \x01(\v2\x13.cronoq.v1.RegisterH\x00R\bregister\x124\n" +
 	"\theartbeat\x18\x02 \x01(\v2\x14.cronoq.v1.HeartbeatH\x00R\theartbeat\x121\n" +
@@ -3425,7 +3437,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"heartbeats\x12(\n" +
 	"\x05feeds\x18\n" +
 	" \x01(\v2\x10.cronoq.v1.FeedsH\x00R\x05feedsB\t\n" +
-	"\amessage\"\xd3\x05\n" +
+	"\amessage\"\xaf\x06\n" +
 	"\bRegister\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x1f\n" +
@@ -3446,7 +3458,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\fheartbeat_ms\x18\x0e \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\vheartbeatMs\x12$\n" +
 	"\bprefetch\x18\x0f \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bprefetch\x125\n" +
 	"\x11attached_receipts\x18\x10 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x10attachedReceipts\x12&\n" +
-	"\tschedules\x18\x11 \x03(\tB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\tschedules\x1a9\n" +
+	"\tschedules\x18\x11 \x03(\tB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\tschedules\x12Z\n" +
+	"\x15schedule_declarations\x18\x12 \x03(\v2\x1b.cronoq.v1.RecurringRequestB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x14scheduleDeclarations\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"E\n" +
@@ -3758,17 +3771,18 @@ var file_cronoq_v1_workers_proto_goTypes = []any{
 	nil,                        // 36: cronoq.v1.Lease.TagsEntry
 	nil,                        // 37: cronoq.v1.Lease.TraceContextEntry
 	(*KindDeclaration)(nil),    // 38: cronoq.v1.KindDeclaration
-	(*FailureInfo)(nil),        // 39: cronoq.v1.FailureInfo
-	(*RetryPolicy)(nil),        // 40: cronoq.v1.RetryPolicy
-	(*Progress)(nil),           // 41: cronoq.v1.Progress
-	(*RefusedDeclaration)(nil), // 42: cronoq.v1.RefusedDeclaration
-	(Priority)(0),              // 43: cronoq.v1.Priority
-	(*JournalEntry)(nil),       // 44: cronoq.v1.JournalEntry
-	(TaskStatus)(0),            // 45: cronoq.v1.TaskStatus
-	(*MapColumn)(nil),          // 46: cronoq.v1.MapColumn
-	(*TaskSpec)(nil),           // 47: cronoq.v1.TaskSpec
-	(Feed)(0),                  // 48: cronoq.v1.Feed
-	(*Journal)(nil),            // 49: cronoq.v1.Journal
+	(*RecurringRequest)(nil),   // 39: cronoq.v1.RecurringRequest
+	(*FailureInfo)(nil),        // 40: cronoq.v1.FailureInfo
+	(*RetryPolicy)(nil),        // 41: cronoq.v1.RetryPolicy
+	(*Progress)(nil),           // 42: cronoq.v1.Progress
+	(*RefusedDeclaration)(nil), // 43: cronoq.v1.RefusedDeclaration
+	(Priority)(0),              // 44: cronoq.v1.Priority
+	(*JournalEntry)(nil),       // 45: cronoq.v1.JournalEntry
+	(TaskStatus)(0),            // 46: cronoq.v1.TaskStatus
+	(*MapColumn)(nil),          // 47: cronoq.v1.MapColumn
+	(*TaskSpec)(nil),           // 48: cronoq.v1.TaskSpec
+	(Feed)(0),                  // 49: cronoq.v1.Feed
+	(*Journal)(nil),            // 50: cronoq.v1.Journal
 }
 var file_cronoq_v1_workers_proto_depIdxs = []int32{
 	1,  // 0: cronoq.v1.WorkerMessage.register:type_name -> cronoq.v1.Register
@@ -3784,62 +3798,63 @@ var file_cronoq_v1_workers_proto_depIdxs = []int32{
 	35, // 10: cronoq.v1.Register.labels:type_name -> cronoq.v1.Register.LabelsEntry
 	2,  // 11: cronoq.v1.Register.resume:type_name -> cronoq.v1.Resume
 	38, // 12: cronoq.v1.Register.declarations:type_name -> cronoq.v1.KindDeclaration
-	7,  // 13: cronoq.v1.Fail.step_retry:type_name -> cronoq.v1.StepRetry
-	39, // 14: cronoq.v1.Fail.failure:type_name -> cronoq.v1.FailureInfo
-	6,  // 15: cronoq.v1.Fail.snooze:type_name -> cronoq.v1.Snooze
-	40, // 16: cronoq.v1.StepRetry.policy:type_name -> cronoq.v1.RetryPolicy
-	12, // 17: cronoq.v1.Reports.reports:type_name -> cronoq.v1.Report
-	4,  // 18: cronoq.v1.Report.complete:type_name -> cronoq.v1.Complete
-	5,  // 19: cronoq.v1.Report.fail:type_name -> cronoq.v1.Fail
-	9,  // 20: cronoq.v1.Report.nack:type_name -> cronoq.v1.Nack
-	10, // 21: cronoq.v1.Report.cancelled:type_name -> cronoq.v1.Cancelled
-	28, // 22: cronoq.v1.Report.record:type_name -> cronoq.v1.StepRecord
-	30, // 23: cronoq.v1.Report.suspend:type_name -> cronoq.v1.Suspend
-	27, // 24: cronoq.v1.Report.completes:type_name -> cronoq.v1.CompleteColumns
-	29, // 25: cronoq.v1.Report.restart:type_name -> cronoq.v1.Restart
-	14, // 26: cronoq.v1.Heartbeats.progress:type_name -> cronoq.v1.LeaseProgress
-	41, // 27: cronoq.v1.LeaseProgress.progress:type_name -> cronoq.v1.Progress
-	16, // 28: cronoq.v1.ServerMessage.registered:type_name -> cronoq.v1.Registered
-	17, // 29: cronoq.v1.ServerMessage.lease:type_name -> cronoq.v1.Lease
-	20, // 30: cronoq.v1.ServerMessage.abort:type_name -> cronoq.v1.Abort
-	23, // 31: cronoq.v1.ServerMessage.shutdown:type_name -> cronoq.v1.Shutdown
-	19, // 32: cronoq.v1.ServerMessage.leases:type_name -> cronoq.v1.LeaseBatch
-	21, // 33: cronoq.v1.ServerMessage.aborts:type_name -> cronoq.v1.AbortBatch
-	22, // 34: cronoq.v1.ServerMessage.receipt:type_name -> cronoq.v1.Receipt
-	26, // 35: cronoq.v1.ServerMessage.lease_columns:type_name -> cronoq.v1.LeaseColumns
-	22, // 36: cronoq.v1.ServerMessage.attached_receipt:type_name -> cronoq.v1.Receipt
-	42, // 37: cronoq.v1.Registered.refused_declarations:type_name -> cronoq.v1.RefusedDeclaration
-	36, // 38: cronoq.v1.Lease.tags:type_name -> cronoq.v1.Lease.TagsEntry
-	43, // 39: cronoq.v1.Lease.priority:type_name -> cronoq.v1.Priority
-	37, // 40: cronoq.v1.Lease.trace_context:type_name -> cronoq.v1.Lease.TraceContextEntry
-	41, // 41: cronoq.v1.Lease.last_progress:type_name -> cronoq.v1.Progress
-	44, // 42: cronoq.v1.Lease.entries:type_name -> cronoq.v1.JournalEntry
-	18, // 43: cronoq.v1.Lease.last_attempt:type_name -> cronoq.v1.LastAttempt
-	17, // 44: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
-	20, // 45: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
-	45, // 46: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
-	39, // 47: cronoq.v1.Output.failure:type_name -> cronoq.v1.FailureInfo
-	17, // 48: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
-	43, // 49: cronoq.v1.LeaseColumns.priorities:type_name -> cronoq.v1.Priority
-	46, // 50: cronoq.v1.LeaseColumns.tags:type_name -> cronoq.v1.MapColumn
-	46, // 51: cronoq.v1.LeaseColumns.trace_contexts:type_name -> cronoq.v1.MapColumn
-	47, // 52: cronoq.v1.StepRecord.compensation:type_name -> cronoq.v1.TaskSpec
-	39, // 53: cronoq.v1.StepRecord.failure_info:type_name -> cronoq.v1.FailureInfo
-	31, // 54: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
-	47, // 55: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
-	34, // 56: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
-	48, // 57: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
-	0,  // 58: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
-	24, // 59: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
-	32, // 60: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
-	15, // 61: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
-	25, // 62: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
-	49, // 63: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
-	61, // [61:64] is the sub-list for method output_type
-	58, // [58:61] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	39, // 13: cronoq.v1.Register.schedule_declarations:type_name -> cronoq.v1.RecurringRequest
+	7,  // 14: cronoq.v1.Fail.step_retry:type_name -> cronoq.v1.StepRetry
+	40, // 15: cronoq.v1.Fail.failure:type_name -> cronoq.v1.FailureInfo
+	6,  // 16: cronoq.v1.Fail.snooze:type_name -> cronoq.v1.Snooze
+	41, // 17: cronoq.v1.StepRetry.policy:type_name -> cronoq.v1.RetryPolicy
+	12, // 18: cronoq.v1.Reports.reports:type_name -> cronoq.v1.Report
+	4,  // 19: cronoq.v1.Report.complete:type_name -> cronoq.v1.Complete
+	5,  // 20: cronoq.v1.Report.fail:type_name -> cronoq.v1.Fail
+	9,  // 21: cronoq.v1.Report.nack:type_name -> cronoq.v1.Nack
+	10, // 22: cronoq.v1.Report.cancelled:type_name -> cronoq.v1.Cancelled
+	28, // 23: cronoq.v1.Report.record:type_name -> cronoq.v1.StepRecord
+	30, // 24: cronoq.v1.Report.suspend:type_name -> cronoq.v1.Suspend
+	27, // 25: cronoq.v1.Report.completes:type_name -> cronoq.v1.CompleteColumns
+	29, // 26: cronoq.v1.Report.restart:type_name -> cronoq.v1.Restart
+	14, // 27: cronoq.v1.Heartbeats.progress:type_name -> cronoq.v1.LeaseProgress
+	42, // 28: cronoq.v1.LeaseProgress.progress:type_name -> cronoq.v1.Progress
+	16, // 29: cronoq.v1.ServerMessage.registered:type_name -> cronoq.v1.Registered
+	17, // 30: cronoq.v1.ServerMessage.lease:type_name -> cronoq.v1.Lease
+	20, // 31: cronoq.v1.ServerMessage.abort:type_name -> cronoq.v1.Abort
+	23, // 32: cronoq.v1.ServerMessage.shutdown:type_name -> cronoq.v1.Shutdown
+	19, // 33: cronoq.v1.ServerMessage.leases:type_name -> cronoq.v1.LeaseBatch
+	21, // 34: cronoq.v1.ServerMessage.aborts:type_name -> cronoq.v1.AbortBatch
+	22, // 35: cronoq.v1.ServerMessage.receipt:type_name -> cronoq.v1.Receipt
+	26, // 36: cronoq.v1.ServerMessage.lease_columns:type_name -> cronoq.v1.LeaseColumns
+	22, // 37: cronoq.v1.ServerMessage.attached_receipt:type_name -> cronoq.v1.Receipt
+	43, // 38: cronoq.v1.Registered.refused_declarations:type_name -> cronoq.v1.RefusedDeclaration
+	36, // 39: cronoq.v1.Lease.tags:type_name -> cronoq.v1.Lease.TagsEntry
+	44, // 40: cronoq.v1.Lease.priority:type_name -> cronoq.v1.Priority
+	37, // 41: cronoq.v1.Lease.trace_context:type_name -> cronoq.v1.Lease.TraceContextEntry
+	42, // 42: cronoq.v1.Lease.last_progress:type_name -> cronoq.v1.Progress
+	45, // 43: cronoq.v1.Lease.entries:type_name -> cronoq.v1.JournalEntry
+	18, // 44: cronoq.v1.Lease.last_attempt:type_name -> cronoq.v1.LastAttempt
+	17, // 45: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
+	20, // 46: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
+	46, // 47: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
+	40, // 48: cronoq.v1.Output.failure:type_name -> cronoq.v1.FailureInfo
+	17, // 49: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
+	44, // 50: cronoq.v1.LeaseColumns.priorities:type_name -> cronoq.v1.Priority
+	47, // 51: cronoq.v1.LeaseColumns.tags:type_name -> cronoq.v1.MapColumn
+	47, // 52: cronoq.v1.LeaseColumns.trace_contexts:type_name -> cronoq.v1.MapColumn
+	48, // 53: cronoq.v1.StepRecord.compensation:type_name -> cronoq.v1.TaskSpec
+	40, // 54: cronoq.v1.StepRecord.failure_info:type_name -> cronoq.v1.FailureInfo
+	31, // 55: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
+	48, // 56: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
+	34, // 57: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
+	49, // 58: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
+	0,  // 59: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
+	24, // 60: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
+	32, // 61: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
+	15, // 62: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
+	25, // 63: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
+	50, // 64: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
+	62, // [62:65] is the sub-list for method output_type
+	59, // [59:62] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_workers_proto_init() }
@@ -3847,6 +3862,7 @@ func file_cronoq_v1_workers_proto_init() {
 	if File_cronoq_v1_workers_proto != nil {
 		return
 	}
+	file_cronoq_v1_admin_proto_init()
 	file_cronoq_v1_kinds_proto_init()
 	file_cronoq_v1_task_proto_init()
 	file_cronoq_v1_versions_proto_init()

@@ -78,6 +78,7 @@ impl Client {
         let mut request = write_schedule(schedule, self.caller.options.codec.as_ref())?;
         request.keep_broken_chain = keep_broken_chain;
         request.declared = declared;
+        request.paused_in_code = declared.map(|_| schedule.paused);
         if schedule.task.spec.asks_for_kind_defaults() {
             let asking = proto::RecurringRequest { kind_defaults: Some(true), ..request.clone() };
             match self.send_request(asking).await {

@@ -1906,6 +1906,11 @@ pub struct RecurringRequest {
     /// Absent: false. A server from version 8 on always sets it in its responses.
     #[prost(bool, optional, tag="18")]
     pub declared: ::core::option::Option<bool>,
+    /// Present if a worker of any pool puts it from its code: whether that code declares it as paused.
+    /// Only such a schedule is restored; see `Register.schedule_declarations`. Responses never have it.
+    /// Absent: a client puts it.
+    #[prost(bool, optional, tag="19")]
+    pub paused_in_code: ::core::option::Option<bool>,
 }
 /// The outcome of putting a schedule.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4168,6 +4173,12 @@ pub struct Register {
     /// Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none.
     #[prost(string, repeated, tag="17")]
     pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Those of `schedules` that it puts at its start; registering does not put them. If a worker put the
+    /// stored version, and no connected worker has had it for a lease TTL, the server restores that of a
+    /// connected one whose credential may put it. A name without a valid entry here prevents that.
+    /// Leave these out first if the Register is too large. Empty: none.
+    #[prost(message, repeated, tag="18")]
+    pub schedule_declarations: ::prost::alloc::vec::Vec<RecurringRequest>,
 }
 /// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -275,6 +275,7 @@ pub(crate) fn write_schedule(
         kind_defaults: None,
         keep_broken_chain: false,
         declared: None,
+        paused_in_code: None,
     })
 }
 

@@ -13,14 +13,19 @@ const DECLARATIONS_SINCE: u32 = 8;
 #[derive(Default)]
 pub(crate) struct Declarations {
     messages: Vec<proto::KindDeclaration>,
+    schedules: Vec<proto::RecurringRequest>,
     problems: Vec<String>,
     has_registered: bool,
     has_warned: bool,
 }
 
 impl Declarations {
-    pub(crate) fn new(kinds: &[KindSpec], pool: &str) -> Self {
-        let mut made = Self::default();
+    pub(crate) fn new(
+        kinds: &[KindSpec],
+        schedules: &[proto::RecurringRequest],
+        pool: &str,
+    ) -> Self {
+        let mut made = Self { schedules: schedules.to_vec(), ..Self::default() };
         for kind in kinds.iter().filter(|kind| kind.is_of_pool(pool)) {
             match kind.write() {
                 Ok(message) => made.messages.push(message),
@@ -34,6 +39,7 @@ impl Declarations {
     pub(crate) fn added_to(&self, mut first: proto::WorkerMessage) -> proto::WorkerMessage {
         if let Some(proto::worker_message::Message::Register(register)) = &mut first.message {
             register.declarations.clone_from(&self.messages);
+            register.schedule_declarations.clone_from(&self.schedules);
             register.reconnect = self.has_registered;
         }
         first
@@ -65,8 +71,13 @@ impl Declarations {
     /// A stream ended before `Registered` as one does whose first message is too large.
     pub(crate) fn exhausted(&mut self) {
         let size: usize = self.messages.iter().map(Message::encoded_len).sum();
+        let schedules_size: usize = self.schedules.iter().map(Message::encoded_len).sum();
         // Every server takes smaller ones.
-        if size > MESSAGE_ROOM {
+        if schedules_size > 0 && size + schedules_size > MESSAGE_ROOM {
+            self.problems
+                .push("the schedules exceed the message limit, and are not restored".into());
+            self.schedules.clear();
+        } else if size > MESSAGE_ROOM {
             let problem = format!("the declarations ({size} bytes) exceed the message limit");
             self.problems.push(self.for_all(&problem));
             self.messages.clear();

@@ -146,6 +146,8 @@ pub(crate) struct Handlers {
     pub(crate) definitions: Vec<KindSpec>,
     /// The names of the declared schedules.
     pub(crate) schedules: Vec<String>,
+    /// Their definitions, for the server to restore.
+    pub(crate) schedule_declarations: Vec<crate::proto::RecurringRequest>,
 }
 
 impl Handlers {

@@ -29,6 +29,7 @@ use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::HandlerError;
 use crate::kinds::KindSpec;
 use crate::schedule::NewSchedule;
+use crate::transport::convert::write_schedule;
 use crate::transport::options::ConnectOptions;
 use crate::worker::handlers::{Handlers, typed, typed_blocking};
 use crate::worker::options::{PREFETCH_DEFAULT, WorkerOptions};
@@ -210,6 +211,11 @@ impl Worker {
             return Err(Error::new(ErrorKind::InvalidOption, text));
         }
         self.handlers.schedules.push(spec.name.clone());
+        // An error is reported when the schedule is put.
+        if let Ok(mut request) = write_schedule(&spec, self.options.codec.as_ref()) {
+            request.kind_defaults = Some(spec.task.spec.asks_for_kind_defaults());
+            self.handlers.schedule_declarations.push(request);
+        }
         self.schedules.push(spec);
         Ok(self)
     }

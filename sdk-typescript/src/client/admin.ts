@@ -180,6 +180,7 @@ export class AdminCalls {
     await this.#putSchedule(spec, options, {
       keepBrokenChain: spec.overlap === "queue_on_success",
       declared: spec.template.pool === workerPool,
+      pausedInCode: spec.paused ?? false,
     });
   }
 

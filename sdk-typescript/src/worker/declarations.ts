@@ -1,6 +1,7 @@
 /** What a worker declares when it registers, and its one warning if that fails (WP-97). */
 
 import type { TaskDefinition } from "../definition.js";
+import { RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import { KindDeclaration } from "../gen/cronoq/v1/kinds.js";
 import type { Register, Registered } from "../gen/cronoq/v1/workers.js";
 import type { Logger } from "../logger.js";
@@ -13,11 +14,17 @@ const DECLARATIONS_SINCE = 8;
 export class Declarations {
   readonly #logger: Logger;
   #messages: KindDeclaration[];
+  #schedules: RecurringRequest[];
   readonly #problems: string[] = [];
   #hasRegistered = false;
   #hasWarned = false;
 
-  constructor(definitions: readonly TaskDefinition[], settings: WorkerSettings) {
+  constructor(
+    definitions: readonly TaskDefinition[],
+    schedules: RecurringRequest[],
+    settings: WorkerSettings,
+  ) {
+    this.#schedules = schedules;
     this.#logger = settings.logger;
     this.#messages = definitions
       .filter((definition) => settings.declareKinds && isOfPool(definition, settings.pool))
@@ -25,8 +32,12 @@ export class Declarations {
   }
 
   /** Their fields in the first message of a stream. */
-  get fields(): Pick<Register, "declarations" | "reconnect"> {
-    return { declarations: this.#messages, reconnect: this.#hasRegistered };
+  get fields(): Pick<Register, "declarations" | "scheduleDeclarations" | "reconnect"> {
+    return {
+      declarations: this.#messages,
+      scheduleDeclarations: this.#schedules,
+      reconnect: this.#hasRegistered,
+    };
   }
 
   /** Takes the server's acceptance of the worker. */
@@ -49,8 +60,15 @@ export class Declarations {
   exhausted(): void {
     const sizes = this.#messages.map((message) => KindDeclaration.encode(message).finish().length);
     const size = sizes.reduce((sum, each) => sum + each, 0);
+    const total = this.#schedules.reduce(
+      (sum, each) => sum + RecurringRequest.encode(each).finish().length,
+      size,
+    );
     // Every server takes smaller ones.
-    if (size > MESSAGE_ROOM) {
+    if (this.#schedules.length > 0 && total > MESSAGE_ROOM) {
+      this.#problems.push("the schedules exceed the message limit, and are not restored");
+      this.#schedules = [];
+    } else if (size > MESSAGE_ROOM) {
       const problem = `the declarations (${size} bytes) exceed the message limit`;
       this.#problems.push(this.#forAll(problem));
       this.#messages = [];

@@ -19,6 +19,7 @@ import {
 import { PayloadError } from "../errors.js";
 import { failureOf } from "../failure-info.js";
 import { capturing } from "../feeds/capture.js";
+import type { RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import type { Logger } from "../logger.js";
 import { builtInTypeOf, BYTES, type Codec, encodeOutput } from "../payloads/codecs.js";
 import { type Path, runAsync, runSync } from "../payloads/forms.js";
@@ -383,6 +384,8 @@ export class Handlers {
   readonly definitions: TaskDefinition[] = [];
   /** The names of the schedules that they declare. */
   readonly schedules: string[] = [];
+  /** Their definitions, for the server to restore. */
+  readonly scheduleDeclarations: RecurringRequest[] = [];
 
   get isEmpty(): boolean {
     return this.#byKind.size === 0 && this.#default === undefined;

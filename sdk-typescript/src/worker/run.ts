@@ -97,6 +97,7 @@ export class WorkerRun implements Listener, Host {
       knownKinds: [],
       schedules: handlers.schedules,
       declarations: [],
+      scheduleDeclarations: [],
       reconnect: false,
       heartbeatMs: IDLE_BEAT_MS,
       prefetch: settings.prefetch,
@@ -123,7 +124,7 @@ export class WorkerRun implements Listener, Host {
       settings.connectTimeoutMs,
       this,
       settings.logger,
-      new Declarations(handlers.definitions, settings),
+      new Declarations(handlers.definitions, handlers.scheduleDeclarations, settings),
     );
   }
 

@@ -7,8 +7,9 @@ import { writeSchedule } from "../client/admin-convert.js";
 import { Client } from "../client/client.js";
 import type { TaskDefinition } from "../definition.js";
 import { DeadlineError, UnavailableError } from "../errors.js";
+import type { RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import type { WorkerOptions, WorkerSettings } from "../options.js";
-import { withSnapshot } from "../payloads/outgoing.js";
+import { validated, withSnapshot } from "../payloads/outgoing.js";
 import type { ScheduleSpec } from "../spec.js";
 import { checkFields } from "../util/fields.js";
 import { textOf } from "../util/thrown.js";
@@ -53,6 +54,21 @@ export function scheduleOf(
   // It is put only at the start, by when the caller may have reused its payload or dates.
   const bounds = structuredClone({ startAt: spec.startAt, endAt: spec.endAt });
   return { ...spec, ...bounds, template: withSnapshot(spec.template, codec) };
+}
+
+/** Returns a schedule as it will be put, or nothing if its schema is asynchronous or refuses it. */
+export function declarationsOf(spec: ScheduleSpec, { codec }: WorkerSettings): RecurringRequest[] {
+  try {
+    const template = validated(spec.template, codec, true);
+    if (!(template instanceof Promise)) {
+      const kindDefaults = template.skipKindDefaults !== true;
+      return [{ ...writeSchedule({ ...spec, template }, codec), kindDefaults }];
+    }
+    template.catch(() => undefined);
+  } catch {
+    // The put reports it.
+  }
+  return [];
 }
 
 /** Puts schedules. Those for another shard that is down follow in the background. */

@@ -11,7 +11,7 @@ import { textOf } from "../util/thrown.js";
 import { Handler, type HandlerFunction, Handlers, type TaskHandler } from "./handlers.js";
 import { type HealthAddress, parseHealthAddr, serveHealth } from "./health.js";
 import { WorkerRun } from "./run.js";
-import { type HandlerOptions, putSchedules, scheduleOf } from "./schedules.js";
+import { declarationsOf, type HandlerOptions, putSchedules, scheduleOf } from "./schedules.js";
 
 /** Options of `Worker.stop`. */
 export interface StopOptions {
@@ -96,6 +96,7 @@ export class Worker implements AsyncDisposable {
     if (schedule) {
       this.#schedules.push(schedule);
       this.#handlers.schedules.push(schedule.name);
+      this.#handlers.scheduleDeclarations.push(...declarationsOf(schedule, this.#settings));
     }
     this.#warnIfStarted(`the handler of '${kind}'`);
     return this;

@@ -13,6 +13,7 @@ slots: see `Register.prefetch`.
 """
 
 from collections import abc as _abc
+from . import admin_pb2 as _admin_pb2
 from . import kinds_pb2 as _kinds_pb2
 from . import task_pb2 as _task_pb2
 from google.protobuf import descriptor as _descriptor
@@ -152,6 +153,7 @@ class Register(_message.Message):
     PREFETCH_FIELD_NUMBER: _builtins.int
     ATTACHED_RECEIPTS_FIELD_NUMBER: _builtins.int
     SCHEDULES_FIELD_NUMBER: _builtins.int
+    SCHEDULE_DECLARATIONS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Pool to work for. Empty: "default", or the only pool there is."""
     slots: _builtins.int
@@ -215,6 +217,14 @@ class Register(_message.Message):
     def schedules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none."""
 
+    @_builtins.property
+    def schedule_declarations(self) -> _containers.RepeatedCompositeFieldContainer[_admin_pb2.RecurringRequest]:
+        """Those of `schedules` that it puts at its start; registering does not put them. If a worker put the
+        stored version, and no connected worker has had it for a lease TTL, the server restores that of a
+        connected one whose credential may put it. A name without a valid entry here prevents that.
+        Leave these out first if the Register is too large. Empty: none.
+        """
+
     def __init__(
         self,
         *,
@@ -235,10 +245,11 @@ class Register(_message.Message):
         prefetch: _builtins.int = ...,
         attached_receipts: _builtins.bool = ...,
         schedules: _abc.Iterable[_builtins.str] | None = ...,
+        schedule_declarations: _abc.Iterable[_admin_pb2.RecurringRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "schedules", b"schedules", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "schedule_declarations", b"schedule_declarations", "schedules", b"schedules", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

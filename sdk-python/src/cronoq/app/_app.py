@@ -24,6 +24,7 @@ import msgspec
 
 from cronoq._codec.payload import Codec, JsonCodec, Transform, TransformingCodec
 from cronoq._iterators import repeatable
+from cronoq._proto import admin_pb2
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.client import Client, TaskOptions
 from cronoq.client._frozen_clock import FROZEN_CLOCKS
@@ -139,6 +140,7 @@ class App:
         self._workers: list[Worker] = []
         self._reuse_check = ReuseCheck()
         self._saves_schedules = False
+        self._schedule_declarations: list[admin_pb2.RecurringRequest] = []
         self._declares_capacity = False
         self._late_puts: dict[str, asyncio.Task[None]] = {}
 
@@ -418,6 +420,7 @@ class App:
             for warning in declared.warnings:
                 logger.warning("pools and resources: %s", warning)
         specs = self.schedules()
+        self._schedule_declarations = [self.client._schedule_declaration(one) for one in specs]
         reachable = await self._pools_in_outage() if specs else None
         for spec in specs:
             pool = enum_values(spec.template.pool) or DEFAULT_POOL
@@ -446,7 +449,9 @@ class App:
     ) -> bool:
         is_saved = await put_if_new(self.client, spec, pool=pool)
         try:
-            await self.client._mark_declared(spec.name, [one or DEFAULT_POOL for one in served])
+            await self.client._mark_declared(
+                spec.name, [one or DEFAULT_POOL for one in served], is_saved=is_saved
+            )
         except CronoqError as error:  # An unchanged schedule needs no right to put it.
             logger.info("schedule %r is not marked as declared: %s", spec.name, error)
         return is_saved
@@ -462,6 +467,7 @@ class App:
 
     def _note_start(self, worker: Worker) -> None:
         self._workers = [*(one for one in self._workers if one._is_started), worker]
+        worker._handlers.schedule_declarations = self._schedule_declarations
         self._warn_if_unprepared()
 
     def _warn_if_unprepared(self) -> None:

@@ -170,15 +170,21 @@ class Operations:
             request.ClearField("kind_defaults")
         return await self._save_schedule(request, ends_at)
 
-    async def _mark_declared(self, name: str, pools: Sequence[str]) -> None:
-        """Has the server report a schedule of these pools (or any) once no worker declares it."""
+    def _schedule_declaration(self, spec: ScheduleSpec) -> admin_pb2.RecurringRequest:
+        request = self._schedule_request(spec)
+        request.kind_defaults = not spec.template.skip_kind_defaults
+        return request
+
+    async def _mark_declared(self, name: str, pools: Sequence[str], *, is_saved: bool) -> None:
+        """Marks a schedule as put by a worker, which serves these pools (or all)."""
         request, ends_at = admin_pb2.GetRecurringRequest(name=name), self._ends_at(None)
         call = self._caller.call
         spec = (await call(_admin.GET_RECURRING, request, idempotent=True, ends_at=ends_at)).spec
-        if pools and spec.template.pool not in pools:
+        is_served = not pools or spec.template.pool in pools
+        if not (is_served or is_saved):
             return
         if spec.HasField("declared") and not spec.declared:  # An older server lacks the field.
-            spec.declared = spec.keep_broken_chain = True
+            spec.declared, spec.keep_broken_chain, spec.paused_in_code = is_served, True, False
             # Its warnings were logged when it was put.
             await call(_admin.SAVE_RECURRING, spec, idempotent=True, ends_at=ends_at)
 

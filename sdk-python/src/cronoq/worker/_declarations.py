@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from cronoq._proto import kinds_pb2, workers_pb2
+from cronoq._proto import admin_pb2, kinds_pb2, workers_pb2
 from cronoq.errors import CronoqError
 from cronoq.kinds import KindSpec
 from cronoq.options import MESSAGE_ROOM
@@ -48,7 +48,13 @@ def warn_of_unstoppable(definitions: Iterable[Definition], pool: str) -> None:
 class Declarations:
     """The declarations of one start of a worker. Only the connection's thread changes them."""
 
-    def __init__(self, definitions: Iterable[Definition] = (), pool: str = "") -> None:
+    def __init__(
+        self,
+        definitions: Iterable[Definition] = (),
+        pool: str = "",
+        schedules: Iterable[admin_pb2.RecurringRequest] = (),
+    ) -> None:
+        self._schedules = list(schedules)
         self._messages: list[kinds_pb2.KindDeclaration] = []
         self._problems: list[str] = []
         self._has_registered = self._has_warned = False
@@ -62,6 +68,7 @@ class Declarations:
     def fill(self, register: workers_pb2.Register) -> None:
         """Adds the declarations to the first message of a stream."""
         register.declarations.extend(self._messages)
+        register.schedule_declarations.extend(self._schedules)
         register.reconnect = self._has_registered
 
     def registered(self, answer: workers_pb2.Registered) -> None:
@@ -81,7 +88,11 @@ class Declarations:
     def exhausted(self) -> None:
         """A stream ended before `Registered` as one does whose first message is too large."""
         size = sum(message.ByteSize() for message in self._messages)
-        if size > MESSAGE_ROOM:  # Every server takes smaller ones.
+        schedules_size = sum(message.ByteSize() for message in self._schedules)
+        if schedules_size and size + schedules_size > MESSAGE_ROOM:
+            self._problems.append("the schedules exceed the message limit, and are not restored")
+            self._schedules = []
+        elif size > MESSAGE_ROOM:  # Every server takes smaller ones.
             problem = f"the declarations ({size} bytes) exceed the message limit"
             self._problems.append(self._for_all(problem))
             self._messages = []

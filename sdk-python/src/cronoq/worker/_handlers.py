@@ -24,6 +24,7 @@ from cronoq._codec.hints import inner_hints
 from cronoq._codec.payload import Codec, is_strict
 from cronoq._codec.text_bytes import refuse_or_warn
 from cronoq._codec.unapplied import function_name, unapplied_in_parameters
+from cronoq._proto import admin_pb2
 from cronoq.attempt import CURRENT, Attempt, Interceptor
 from cronoq.errors import PayloadError
 from cronoq.steps._anyio_threads import warn_if_abandoned
@@ -229,6 +230,7 @@ class Handlers:
     Attributes:
         known_kinds: What the default handler is known to handle, for listings of workers.
         schedules: The names of the schedules that the program declares.
+        schedule_declarations: Those that it has put, for the server to restore.
         heartbeat_s: Heartbeats are sent this often also while no handler runs, so that listings
             show a frozen worker. Keepalive pings would end at a proxy.
         background_kinds: Kinds whose tasks `until_empty` does not wait for.
@@ -237,6 +239,7 @@ class Handlers:
     def __init__(self) -> None:
         self.known_kinds: list[str] = []
         self.schedules: list[str] = []
+        self.schedule_declarations: list[admin_pb2.RecurringRequest] = []
         self.heartbeat_s = 20.0
         self.background_kinds: set[str] = set()
         self._by_kind: dict[str, Handler] = {}

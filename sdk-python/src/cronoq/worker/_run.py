@@ -175,7 +175,7 @@ class WorkerRun:
         )
         policy = ReconnectPolicy(settings, random.random)
         definitions = self._handlers.definitions if options.declare_kinds else []
-        declarations = Declarations(definitions, options.pool)
+        declarations = Declarations(definitions, options.pool, self._handlers.schedule_declarations)
         self._connection = WorkerConnection(
             self.session,
             policy,

@@ -147,7 +147,11 @@ impl WorkerRun {
             policy: ReconnectPolicy::new(settings, Box::new(fraction)),
             connection: WorkerConnection::new(connect, epoch, fetcher),
             session,
-            declarations: Declarations::new(&handlers.definitions, &options.pool),
+            declarations: Declarations::new(
+                &handlers.definitions,
+                &handlers.schedule_declarations,
+                &options.pool,
+            ),
             slots: Arc::new(Slots {
                 count: options.slots as usize,
                 handlers,

@@ -808,6 +808,16 @@ async fn a_missing_shard_holds_up_only_its_own_schedules() {
     soon(async {
         while names.len() < 3 {
             let puts = server.requests::<proto::RecurringRequest>("save_recurring");
+            for put in &puts {
+                assert_eq!(put.paused_in_code, Some(false));
+                let plain = proto::RecurringRequest {
+                    declared: None,
+                    paused_in_code: None,
+                    kind_defaults: Some(true), // This server is too old for the flag.
+                    ..put.clone()
+                };
+                assert!(stream.register.schedule_declarations.contains(&plain));
+            }
             names.extend(puts.into_iter().map(|put| put.name));
             tokio::task::yield_now().await;
         }

@@ -620,6 +620,7 @@ class RecurringRequest(_message.Message):
     KIND_DEFAULTS_FIELD_NUMBER: _builtins.int
     KEEP_BROKEN_CHAIN_FIELD_NUMBER: _builtins.int
     DECLARED_FIELD_NUMBER: _builtins.int
+    PAUSED_IN_CODE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name, unique within the shard of the template's pool. Required."""
     cron: _builtins.str
@@ -663,6 +664,11 @@ class RecurringRequest(_message.Message):
     """Whether a worker of its pool puts it from its code, and names it in `Register.schedules`.
     Absent: false. A server from version 8 on always sets it in its responses.
     """
+    paused_in_code: _builtins.bool
+    """Present if a worker of any pool puts it from its code: whether that code declares it as paused.
+    Only such a schedule is restored; see `Register.schedule_declarations`. Responses never have it.
+    Absent: a client puts it.
+    """
     @_builtins.property
     def template(self) -> _task_pb2.TaskSpec:
         """Task template for each occurrence; without dependencies and absolute times. Required."""
@@ -687,10 +693,11 @@ class RecurringRequest(_message.Message):
         kind_defaults: _builtins.bool | None = ...,
         keep_broken_chain: _builtins.bool = ...,
         declared: _builtins.bool | None = ...,
+        paused_in_code: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_declared", b"_declared", "_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "declared", b"declared", "end_unix_ns", b"end_unix_ns", "kind_defaults", b"kind_defaults", "start_unix_ns", b"start_unix_ns", "template", b"template"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_declared", b"_declared", "_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_paused_in_code", b"_paused_in_code", "_start_unix_ns", b"_start_unix_ns", "declared", b"declared", "end_unix_ns", b"end_unix_ns", "kind_defaults", b"kind_defaults", "paused_in_code", b"paused_in_code", "start_unix_ns", b"start_unix_ns", "template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared", b"_declared", "_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_start_unix_ns", b"_start_unix_ns", "both_days", b"both_days", "catch_up", b"catch_up", "cron", b"cron", "declared", b"declared", "end_unix_ns", b"end_unix_ns", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "jitter_s", b"jitter_s", "keep_broken_chain", b"keep_broken_chain", "kind_defaults", b"kind_defaults", "name", b"name", "overlap", b"overlap", "paused", b"paused", "start_unix_ns", b"start_unix_ns", "template", b"template", "tz", b"tz"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_declared", b"_declared", "_end_unix_ns", b"_end_unix_ns", "_kind_defaults", b"_kind_defaults", "_paused_in_code", b"_paused_in_code", "_start_unix_ns", b"_start_unix_ns", "both_days", b"both_days", "catch_up", b"catch_up", "cron", b"cron", "declared", b"declared", "end_unix_ns", b"end_unix_ns", "every_s", b"every_s", "fold", b"fold", "gap", b"gap", "jitter_s", b"jitter_s", "keep_broken_chain", b"keep_broken_chain", "kind_defaults", b"kind_defaults", "name", b"name", "overlap", b"overlap", "paused", b"paused", "paused_in_code", b"paused_in_code", "start_unix_ns", b"start_unix_ns", "template", b"template", "tz", b"tz"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__declared: _TypeAlias = _typing.Literal["declared"]  # noqa: Y015
     _WhichOneofArgType__declared: _TypeAlias = _typing.Literal["_declared", b"_declared"]  # noqa: Y015
@@ -698,6 +705,8 @@ class RecurringRequest(_message.Message):
     _WhichOneofArgType__end_unix_ns: _TypeAlias = _typing.Literal["_end_unix_ns", b"_end_unix_ns"]  # noqa: Y015
     _WhichOneofReturnType__kind_defaults: _TypeAlias = _typing.Literal["kind_defaults"]  # noqa: Y015
     _WhichOneofArgType__kind_defaults: _TypeAlias = _typing.Literal["_kind_defaults", b"_kind_defaults"]  # noqa: Y015
+    _WhichOneofReturnType__paused_in_code: _TypeAlias = _typing.Literal["paused_in_code"]  # noqa: Y015
+    _WhichOneofArgType__paused_in_code: _TypeAlias = _typing.Literal["_paused_in_code", b"_paused_in_code"]  # noqa: Y015
     _WhichOneofReturnType__start_unix_ns: _TypeAlias = _typing.Literal["start_unix_ns"]  # noqa: Y015
     _WhichOneofArgType__start_unix_ns: _TypeAlias = _typing.Literal["_start_unix_ns", b"_start_unix_ns"]  # noqa: Y015
     @_typing.overload
@@ -706,6 +715,8 @@ class RecurringRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__end_unix_ns) -> _WhichOneofReturnType__end_unix_ns | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__kind_defaults) -> _WhichOneofReturnType__kind_defaults | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__paused_in_code) -> _WhichOneofReturnType__paused_in_code | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__start_unix_ns) -> _WhichOneofReturnType__start_unix_ns | None: ...
 

@@ -203,9 +203,10 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):
-    """The current state of a schedule."""
+    """The current state of a schedule, and whether it lastingly differs from its workers' code."""
 
     stored: StoredSchedule
+    has_drifted: bool = False
 
 
 class HoldView(msgspec.Struct, frozen=True, gc=False):
@@ -732,6 +733,14 @@ class KindDeclared(msgspec.Struct, frozen=True, gc=False):
     who: Declarer
 
 
+class ScheduleRestored(msgspec.Struct, frozen=True, gc=False):
+    """A schedule has returned to a connected worker's version; for the audit log."""
+
+    pool: str
+    name: str
+    who: Declarer
+
+
 class JournalNearlyFull(msgspec.Struct, frozen=True, gc=False):
     """A task's journal is near one of its limits."""
 
@@ -814,6 +823,7 @@ Effect: TypeAlias = (
     | Publish
     | Scaled
     | KindDeclared
+    | ScheduleRestored
     | JournalNearlyFull
     | DefaultLeftOut
     | ParentForgotten

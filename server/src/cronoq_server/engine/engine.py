@@ -68,7 +68,7 @@ from cronoq_server.engine.memory import fan_out, guards, limits, payloads, upkee
 from cronoq_server.engine.memory.recovery import lighten
 from cronoq_server.engine.model import SECOND, EngineSettings, Instant, Now, TaskFilter, TaskRef
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk, StoredTask
-from cronoq_server.engine.schedules import recurring
+from cronoq_server.engine.schedules import recurring, restoring
 from cronoq_server.engine.sequences import holds
 from cronoq_server.engine.steps import recording, signals, suspension
 from cronoq_server.engine.tasks import (
@@ -248,6 +248,8 @@ class Engine:
             deciding.decide(unit)
         if state.kinds.outdated:
             declaring.replace_outdated(unit)
+        if state.schedules.versions.outdated:
+            restoring.restore_outdated(unit)
         return self._finish(unit)
 
     def wants(self, event: events.Event) -> tuple[list[int], list[str]]:
@@ -417,6 +419,8 @@ class Engine:
             mono = min(mono, state.workers.undecided[0].until)
         if state.kinds.outdated:
             mono = min(mono, state.kinds.next_replacement())
+        if state.schedules.versions.outdated:
+            mono = min(mono, *state.schedules.versions.outdated.values())
         if state.workers.may_dispatch:
             # Else nothing could be started then, and asking for it again and again would never end.
             change = state.placement.next_change()

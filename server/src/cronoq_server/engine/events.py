@@ -586,6 +586,24 @@ class Resume(msgspec.Struct, frozen=True, gc=False):
     leases: tuple[int, ...]
 
 
+class ScheduleVersion(msgspec.Struct, frozen=True):
+    """A schedule as a worker's code has it.
+
+    Attributes:
+        name: Its name.
+        spec: None if the worker only names it.
+        calendar: As in `PutSchedule`.
+        scope: The pools of the worker's credential.
+        may_put: Whether that credential may put it.
+    """
+
+    name: str
+    spec: ScheduleSpec | None = None
+    calendar: Calendar | None = None
+    scope: Scope = None
+    may_put: bool = False
+
+
 class WorkerJoined(msgspec.Struct, frozen=True):
     """A worker registers a session.
 
@@ -609,6 +627,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
         heartbeat: The interval of its heartbeats, also while it is idle; 0 if it states none.
         prefetch: How many leases it can hold beyond its slots.
         is_webhook: Whether it stands for the pool's webhook.
+        schedules: The schedules that it declares; no name occurs twice.
     """
 
     session: int
@@ -630,6 +649,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
     heartbeat: Duration = 0
     prefetch: int = 0
     is_webhook: bool = False
+    schedules: tuple[ScheduleVersion, ...] = ()
 
 
 class WorkerLost(msgspec.Struct, frozen=True, gc=False):

@@ -528,6 +528,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         kind_defaults: Whether each occurrence gets the defaults of its kind.
         lacks_priority: With `kind_defaults`, whether the template was put without a priority.
         is_declared: Whether a worker put it from its code; the engine only stores this.
+        paused_in_code: Whether the worker that put it declares a pause; None = a client put it.
     """
 
     name: str
@@ -546,6 +547,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     kind_defaults: bool = False
     lacks_priority: bool = False
     is_declared: bool = False
+    paused_in_code: bool | None = None
 
 
 class AutoscaleSettings(msgspec.Struct, frozen=True):

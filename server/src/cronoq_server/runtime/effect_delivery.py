@@ -30,6 +30,7 @@ from cronoq_server.engine.effects import (
     Reply,
     Results,
     Scaled,
+    ScheduleRestored,
     SupersedeIgnored,
     Watching,
 )
@@ -71,6 +72,7 @@ class EffectDelivery:
             Joined: to_session,
             JournalNearlyFull: _warn_of_journal,
             KindDeclared: _audit_declaration,
+            ScheduleRestored: _audit_declaration,
             MissPolicyIgnored: functools.lru_cache(1024)(_warn_of_on_miss),  # once for each kind
             NotJoined: to_session,
             ParentForgotten: functools.lru_cache(1024)(_warn_of_parent),  # once for a fan-out
@@ -164,20 +166,22 @@ def _warn_of_supersede(effect: SupersedeIgnored) -> None:
     )
 
 
-def _audit_declaration(effect: KindDeclared) -> None:
+def _audit_declaration(effect: KindDeclared | ScheduleRestored) -> None:
     """Writes a line as `api.access.audit` does; no call is under way when a worker declares."""
     who = effect.who
+    is_kind = isinstance(effect, KindDeclared)
+    operation, noun = ("declare_kinds", "kind") if is_kind else ("put_schedule", "schedule")
     audit_log.info(
-        "%s declare kinds: pool=%r kind=%r worker=%r",
-        *(who.credential, effect.pool, effect.name, who.name),
+        "%s %s: pool=%r %s=%r worker=%r",
+        *(who.credential, operation.replace("_", " "), effect.pool, noun, effect.name, who.name),
         extra={
             "action": "change_made",
             "who": who.credential,
             "role": who.role,
-            "operation": "declare_kinds",
+            "operation": operation,
             "from": who.origin,
             "on_pool": effect.pool,
-            "on_kind": effect.name,
+            f"on_{noun}": effect.name,
             "on_worker": who.name,
         },
     )

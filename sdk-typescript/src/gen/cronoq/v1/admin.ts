@@ -341,7 +341,15 @@ export interface RecurringRequest {
    * Whether a worker of its pool puts it from its code, and names it in `Register.schedules`.
    * Absent: false. A server from version 8 on always sets it in its responses.
    */
-  declared?: boolean | undefined;
+  declared?:
+    | boolean
+    | undefined;
+  /**
+   * Present if a worker of any pool puts it from its code: whether that code declares it as paused.
+   * Only such a schedule is restored; see `Register.schedule_declarations`. Responses never have it.
+   * Absent: a client puts it.
+   */
+  pausedInCode?: boolean | undefined;
 }
 
 /** The outcome of putting a schedule. */
@@ -2502,6 +2510,7 @@ function createBaseRecurringRequest(): RecurringRequest {
     kindDefaults: undefined,
     keepBrokenChain: false,
     declared: undefined,
+    pausedInCode: undefined,
   };
 }
 
@@ -2563,6 +2572,9 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     }
     if (message.declared !== undefined) {
       writer.uint32(144).bool(message.declared);
+    }
+    if (message.pausedInCode !== undefined) {
+      writer.uint32(152).bool(message.pausedInCode);
     }
     return writer;
   },
@@ -2716,6 +2728,14 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
             message.declared = reader.bool();
             continue;
           }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.pausedInCode = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2756,6 +2776,7 @@ export const RecurringRequest: MessageFns<RecurringRequest> = {
     message.kindDefaults = object.kindDefaults ?? undefined;
     message.keepBrokenChain = object.keepBrokenChain ?? false;
     message.declared = object.declared ?? undefined;
+    message.pausedInCode = object.pausedInCode ?? undefined;
     return message;
   },
 };

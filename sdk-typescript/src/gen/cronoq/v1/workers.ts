@@ -22,6 +22,7 @@ import {
   type ServiceError,
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
+import { RecurringRequest } from "./admin.js";
 import { KindDeclaration, RefusedDeclaration } from "./kinds.js";
 import {
   FailureInfo,
@@ -147,6 +148,13 @@ export interface Register {
   attachedReceipts: boolean;
   /** Names of the schedules that its code declares; see `RecurringInfo.undeclared`. Empty: none. */
   schedules: string[];
+  /**
+   * Those of `schedules` that it puts at its start; registering does not put them. If a worker put the
+   * stored version, and no connected worker has had it for a lease TTL, the server restores that of a
+   * connected one whose credential may put it. A name without a valid entry here prevents that.
+   * Leave these out first if the Register is too large. Empty: none.
+   */
+  scheduleDeclarations: RecurringRequest[];
 }
 
 export interface Register_LabelsEntry {
@@ -1048,6 +1056,7 @@ function createBaseRegister(): Register {
     prefetch: 0,
     attachedReceipts: false,
     schedules: [],
+    scheduleDeclarations: [],
   };
 }
 
@@ -1103,6 +1112,9 @@ export const Register: MessageFns<Register> = {
     }
     for (const v of message.schedules) {
       writer.uint32(138).string(v!);
+    }
+    for (const v of message.scheduleDeclarations) {
+      RecurringRequest.encode(v!, writer.uint32(146).fork()).join();
     }
     return writer;
   },
@@ -1259,6 +1271,14 @@ export const Register: MessageFns<Register> = {
             message.schedules.push(reader.string());
             continue;
           }
+          case 18: {
+            if (tag !== 146) {
+              break;
+            }
+
+            message.scheduleDeclarations.push(RecurringRequest.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1303,6 +1323,7 @@ export const Register: MessageFns<Register> = {
     message.prefetch = object.prefetch ?? 0;
     message.attachedReceipts = object.attachedReceipts ?? false;
     message.schedules = object.schedules?.map((e) => e) || [];
+    message.scheduleDeclarations = object.scheduleDeclarations?.map((e) => RecurringRequest.fromPartial(e)) || [];
     return message;
   },
 };

@@ -31,7 +31,7 @@ from cronoq_server.api.messages.kinds import DeclarationReader
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.worker_frames import Registration, ReportReader
 from cronoq_server.api.services.kinds import declarer
-from cronoq_server.api.services.schedule_declarers import ScheduleDeclarers
+from cronoq_server.api.services.schedule_declarers import ScheduleDeclarers, read_versions
 from cronoq_server.engine import (
     CancelAttempt,
     Declaration,
@@ -44,6 +44,7 @@ from cronoq_server.engine import (
     Receipt,
     Refusal,
     Report,
+    ScheduleVersion,
     WorkerJoined,
 )
 from cronoq_server.feeds.intake import Intake
@@ -102,11 +103,12 @@ class WorkApi:
             )
             self._check_pool(registration.pool)
             declarations, refused_kinds = self._declarations.read_each(message.declarations)
+            versions = read_versions(message, registration.pool, who, self._reader)
             session, quarantine = self._join(
-                who, registration, declarations, is_reconnect=message.reconnect
+                who, registration, declarations, versions, is_reconnect=message.reconnect
             )
             schedules = frozenset(message.schedules)
-            del message, declarations  # the engine keeps one copy for all workers of a release
+            del message, declarations, versions  # the engine keeps one copy for each release
             stream = WorkerStream(
                 session,
                 registration,
@@ -131,6 +133,7 @@ class WorkApi:
         who: Principal,
         registration: Registration,
         declarations: tuple[Declaration, ...],
+        schedules: tuple[ScheduleVersion, ...],
         *,
         is_reconnect: bool,
     ) -> tuple[StreamSession, Quarantine | None]:
@@ -163,6 +166,7 @@ class WorkApi:
                 heartbeat=heartbeat_ms * 1_000_000,
                 prefetch=registration.prefetch,
                 declarations=declarations,
+                schedules=schedules,
                 declarer=declarer(who, registration.name, registration.sdk),
                 is_reconnect=is_reconnect,
             )

@@ -86,6 +86,7 @@ def read_schedule(
         kind_defaults=message.kind_defaults,
         lacks_priority=message.kind_defaults and not message.template.priority,
         is_declared=message.declared,
+        paused_in_code=message.paused_in_code if message.HasField("paused_in_code") else None,
     )
     if message.every_s and (spec.cron or spec.both_days):
         raise validators.conflict(f"{field}every_s", "cron" if spec.cron else "both_days")

@@ -250,22 +250,24 @@ class OperatorCalls:
     def _schedule_info(self, view: ScheduleView) -> admin_pb2.RecurringInfo:
         info = admin_pb2.RecurringInfo()
         admin.fill_schedule(info, view.stored)
-        self.declarers.annotate(info, view.stored)
+        self.declarers.annotate(info, view)
         return info
 
     async def get_schedule(
         self, request: admin_pb2.GetRecurringRequest
     ) -> admin_pb2.RecurringDetail:
         """Shows one schedule."""
-        stored = await self._stored(request)
-        detail = admin.schedule_detail(stored)
-        self.declarers.annotate(detail.info, stored)
+        view = await self._view(request)
+        detail = admin.schedule_detail(view.stored)
+        self.declarers.annotate(detail.info, view)
         return detail
 
     async def _stored(self, request: ScheduleRequest) -> StoredSchedule:
+        return (await self._view(request)).stored
+
+    async def _view(self, request: ScheduleRequest) -> ScheduleView:
         name, scope = _schedule(request)
-        view = await self._engine.ask(ScheduleView, lambda call: GetSchedule(call, name, scope))
-        return view.stored
+        return await self._engine.ask(ScheduleView, lambda call: GetSchedule(call, name, scope))
 
     async def pause_schedule(self, request: admin_pb2.PauseRecurringRequest) -> task_pb2.Empty:
         """Pauses or resumes a schedule."""

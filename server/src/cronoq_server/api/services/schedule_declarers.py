@@ -1,20 +1,44 @@
-"""Finds the schedules that a worker once declared, and that have left its code.
+"""Reads the schedules that workers declare, and reports the stored ones that depart from them.
 
-They are reported and not removed: the code may be rolled back, or belong to a program that is down.
+One that has left the code is not removed: that may be rolled back, or its program may be down.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from cronoq_server._proto import admin_pb2
+from msgspec.structs import replace
+
+from cronoq_server._proto import admin_pb2, workers_pb2
+from cronoq_server.api.access.auth import PERMISSIONS, Operation, Principal
+from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.admin import read_schedule
+from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.worker_frames import Registration
-from cronoq_server.engine import StoredSchedule
+from cronoq_server.engine import ScheduleVersion, ScheduleView
+from cronoq_server.runtime.refusals import Refused
 
 NAMES_SINCE: Final = 8
+
+
+def read_versions(
+    register: workers_pb2.Register, pool: str, who: Principal, reader: SpecReader
+) -> tuple[ScheduleVersion, ...]:
+    """The schedules of a worker of this pool. An invalid one is only named; its put is refused."""
+    found = {name: ScheduleVersion(name, scope=who.pools) for name in register.schedules}
+    has_role = Operation.PUT_SCHEDULE in PERMISSIONS[who.role]
+    for request in register.schedule_declarations:
+        with suppress(Refused):
+            validators.known_fields(request, "schedule")
+            spec, calendar = read_schedule(request, reader, reader.limits.max_key_len)
+            target = spec.template.pool
+            spec = replace(spec, is_declared=target == pool, paused_in_code=request.paused)
+            may_put = has_role and who.may_use(target)
+            found[spec.name] = ScheduleVersion(spec.name, spec, calendar, who.pools, may_put)
+    return tuple(found.values())
 
 
 class _Program(NamedTuple):
@@ -44,8 +68,14 @@ class ScheduleDeclarers:
             if not self._programs[program]:
                 del self._programs[program]
 
-    def annotate(self, info: admin_pb2.RecurringInfo, stored: StoredSchedule) -> None:
-        """Marks a schedule whose tasks would run although nobody declares it any more."""
+    def annotate(self, info: admin_pb2.RecurringInfo, view: ScheduleView) -> None:
+        """Marks a schedule that runs otherwise than declared, or although nobody declares it."""
+        stored = view.stored
+        if view.has_drifted:
+            info.warnings.append(
+                "it differs from what the connected workers declare; the next one to start puts "
+                "its own version"
+            )
         if not stored.spec.is_declared or stored.paused or stored.next_at is None:
             return
         if any(info.name in (one.schedules or ()) for one in self._programs):

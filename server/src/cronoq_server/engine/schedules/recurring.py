@@ -56,6 +56,7 @@ from cronoq_server.engine.model import (
     Instant,
     MissPolicy,
     Overlap,
+    Refusal,
     ScheduleSpec,
     TaskSpec,
 )
@@ -108,35 +109,35 @@ _CHAINS = {
 
 def put(unit: UnitOfWork, event: PutSchedule) -> None:
     """Creates or replaces a schedule."""
+    unit.reply(event.call, apply_put(unit, event))
+
+
+def apply_put(unit: UnitOfWork, event: PutSchedule) -> Done | Refusal:
+    """Like `put`, but returns the answer."""
     state, spec, wall = unit.state, event.spec, unit.now.wall
     template = spec.template
     if not state.capacity.has_pool(template.pool):
         message = f"template.pool: there is no pool {template.pool!r}"
-        unit.refuse(event.call, ErrorReason.POOL_UNKNOWN, message)
-        return
+        return Refusal(ErrorReason.POOL_UNKNOWN, message)
     old = state.schedules.by_name.get(spec.name)
     if old is not None and old.stored.is_quarantined:
         old = None  # its pool and its state are unknown
     if old is not None and not _may_see(old, event.scope):
         message = f"name: {spec.name!r} is in use in a pool that you may not use"
-        unit.refuse(event.call, ErrorReason.KEY_IN_USE, message)
-        return
+        return Refusal(ErrorReason.KEY_IN_USE, message)
     if template.supersede and spec.overlap in _CHAINS:
         message = "template.supersede: cannot be combined with an overlap that queues"
-        unit.refuse(event.call, ErrorReason.FIELD_CONFLICT, message, (("field", "supersede"),))
-        return
+        return Refusal(ErrorReason.FIELD_CONFLICT, message, (("field", "supersede"),))
     refusal = resources_refusal(state, template) or options_refusal(
         template, state.settings.store_holds
     )
     if refusal is not None:
-        unit.reply(event.call, refusal)
-        return
+        return refusal
     schedule = progress.new_schedule(spec, event.calendar, wall, old.stored if old else None)
     # An application goes on putting a schedule after its end.
     if schedule.stored.next_at is None and spec.end_at is None:
         message = f"cron: {spec.cron!r} is never due again"
-        unit.refuse(event.call, ErrorReason.CRON_NEVER_FIRES, message)
-        return
+        return Refusal(ErrorReason.CRON_NEVER_FIRES, message)
     paused = paused_by_put = event.paused
     if old is not None:
         schedule = progress.edited(old, schedule, state.settings.catch_up_max)
@@ -155,7 +156,23 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
     _save(unit, schedule)
     if spec.overlap == Overlap.ALLOW:
         release_all(unit, spec.name)
-    unit.reply(event.call, Done(True, shares_keys=state.schedules.is_shared(_key_base(schedule))))
+    state.schedules.versions.set_outdated(spec.name, None)
+    review(unit, spec.name)
+    return Done(True, shares_keys=state.schedules.is_shared(_key_base(schedule)))
+
+
+def review(unit: UnitOfWork, name: str) -> None:
+    """Notes whether a schedule is outdated now."""
+    schedules, restore_at = unit.state.schedules, None
+    if (found := schedules.by_name.get(name)) and not found.stored.is_quarantined:
+        pool = unit.state.capacity.pools.get(found.stored.spec.template.pool)
+        if pool is not None and schedules.versions.replacements(found.stored.spec):
+            restore_at = unit.now.mono + pool.settings.lease_ttl
+    schedules.versions.set_outdated(name, restore_at)
+
+
+def _view(state: State, schedule: Schedule) -> ScheduleView:
+    return ScheduleView(schedule.stored, state.schedules.versions.has_drifted(schedule.stored.spec))
 
 
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:
@@ -212,7 +229,7 @@ def get(unit: UnitOfWork, event: GetSchedule) -> None:
     """Reads the state of one schedule."""
     schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is not None:
-        unit.reply(event.call, ScheduleView(schedule.stored))
+        unit.reply(event.call, _view(unit.state, schedule))
 
 
 def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
@@ -225,7 +242,7 @@ def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
         and text in name.lower()
         and _may_see(schedule, event.scope)
     )
-    views = tuple(ScheduleView(schedules[name].stored) for name in names[: event.limit])
+    views = tuple(_view(unit.state, schedules[name]) for name in names[: event.limit])
     unit.reply(event.call, views)
 
 

@@ -10,6 +10,7 @@ from cronoq_server.engine.core.records import Pool, Task
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.schedules.timetable import Timetable
+from cronoq_server.engine.schedules.versions import Versions
 from cronoq_server.engine.sequences.options import SequenceId, sequence_of
 
 Stretch: TypeAlias = tuple[Instant, Instant]
@@ -45,6 +46,7 @@ class Schedules:
         live: The ids of all of those.
         redriven: The ids of the redriven ones among them.
         held: Names of those that are due, and wait for memory.
+        versions: What the connected workers declare.
     """
 
     def __init__(self) -> None:
@@ -57,6 +59,7 @@ class Schedules:
         self._due: deque[tuple[str, Instant]] = deque()
         self._late: deque[str] = deque()
         self._held: dict[str, None] = {}
+        self.versions: Final = Versions()
         self.held: Final[Mapping[str, None]] = self._held
         self.by_name: Final[Mapping[str, Schedule]] = self._by_name
         self.occurrences: Final[Mapping[str, Reversible[int]]] = self._occurrences

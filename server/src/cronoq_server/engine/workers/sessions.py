@@ -26,6 +26,7 @@ from cronoq_server.engine.events import SlotsSet, WorkerJoined, WorkerLost
 from cronoq_server.engine.kinds.declaring import worker_joined, worker_left
 from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL, EXTENDED_LABEL, JOURNAL_LABEL
+from cronoq_server.engine.schedules import restoring
 from cronoq_server.engine.steps.journal import CHANGES_PROTOCOL, EXTENDED_PROTOCOL, JOURNAL_PROTOCOL
 from cronoq_server.engine.workers import prefetch
 from cronoq_server.engine.workers.aborted import handler_ended, handler_left_running, renew_permits
@@ -80,6 +81,7 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
         session.number, session.pool, labels, session.kinds, session.free
     )
     refused_kinds = worker_joined(unit, event)
+    restoring.worker_joined(unit, event)
     unit.effects.append(
         Joined(
             session.number,
@@ -250,6 +252,7 @@ def _disconnect(unit: UnitOfWork, session: Session, *, is_clean: bool) -> None:
     unit.regrant[session.pool] = pool
     unit.state.placement.session_left(session.number)
     worker_left(unit, session, is_clean=is_clean)
+    restoring.worker_left(unit, session.number)
 
 
 def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
