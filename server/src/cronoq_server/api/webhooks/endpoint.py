@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import os
 import socket
@@ -70,10 +71,12 @@ class Transmission:
     Attributes:
         awaits_tunnel: Whether it still waits for a proxy's tunnel, so that nothing was sent.
         has_begun: Whether the endpoint may have received any of it.
+        is_abandoned: Whether it must not begin any more. A cancellation alone may come too late.
     """
 
     awaits_tunnel: bool = False
     has_begun: bool = False
+    is_abandoned: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -258,6 +261,8 @@ class Connections:
             if is_start and self.endpoint.proxy is not None and b":" in self._url.raw_host:
                 _restore_brackets(details["request"], self._url)
             if is_start and details["request"].method != b"CONNECT":
+                if transmission.is_abandoned:
+                    raise asyncio.CancelledError
                 transmission.awaits_tunnel = False
                 transmission.has_begun = True
                 timeouts.pop("read", None)

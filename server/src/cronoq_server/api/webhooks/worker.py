@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -59,6 +59,9 @@ STALL_GRACE_MAX: Final = SECOND
 
 CANCEL_AGAIN_S: Final = 1.0
 
+REREAD_PAUSE: Final = SECOND
+"""How long a lease is kept after a failed read, since one that goes back returns at once."""
+
 _TRANSIENT: Final = frozenset(
     {
         ErrorReason.NOT_LEADER,
@@ -92,7 +95,7 @@ class _Delivery:
 
     lease: Lease
     task: asyncio.Task[None] | None = None
-    is_sent: bool = False
+    transmission: Transmission = field(default_factory=Transmission)
     is_aborted: bool = False
 
 
@@ -238,8 +241,12 @@ class WebhookWorker:
         for lease, delivery in list(self._deliveries.items()):
             assert delivery.task is not None
             delivery.task.cancel()
-            message = "the server stopped before the endpoint answered"
-            self._report(Failed(lease, message, interrupted=True, still_running=delivery.is_sent))
+            delivery.transmission.is_abandoned = True
+            if delivery.transmission.has_begun:
+                message = "the server stopped before the endpoint answered"
+                self._report(Failed(lease, message, interrupted=True, still_running=True))
+            else:
+                self._give_back(lease)
 
     def _offer_slots(self) -> None:
         """Tells the engine how many attempts the endpoint gets now, and why not more."""
@@ -286,14 +293,19 @@ class WebhookWorker:
         except Refused as refused:
             message = f"the outcomes of its parents can't be read: {refused}"
             counts = refused.refusal.reason not in _TRANSIENT
-            self._report(Failed(lease.lease, message, uses_attempt=counts))
+            if counts or lease.send_by is None:
+                self._report(Failed(lease.lease, message, uses_attempt=counts))
+            else:
+                await self._give_back_later(lease)
             return
         if delivery.is_aborted:
             self._report(CancelledByWorker(lease.lease))
             return
-        began = self._clock.now().mono
-        delivery.is_sent = True
-        await self._settle(delivery, await self._post(lease, content_type, body), began)
+        now = self._clock.now()
+        if lease.send_by is not None and lease.send_by < now.wall:
+            self._give_back(lease.lease)
+            return
+        await self._settle(delivery, await self._post(delivery, content_type, body), now.mono)
 
     async def _settle(self, delivery: _Delivery, verdict: Verdict, began: Instant) -> None:
         """Reports a request's result, after the circuit has taken note of it."""
@@ -337,7 +349,8 @@ class WebhookWorker:
         term = self._term
         return JSON_TYPE, await requests.task_body(lease, term.driver.inbox, term.output_bytes_max)
 
-    async def _post(self, lease: Lease, content_type: str, body: bytes) -> Verdict:
+    async def _post(self, delivery: _Delivery, content_type: str, body: bytes) -> Verdict:
+        lease, transmission = delivery.lease, delivery.transmission
         connections, now = self._connections, self._clock.now()
         endpoint, bytes_max = connections.endpoint, self._term.output_bytes_max
         message_id = requests.message_id_of(lease)
@@ -347,7 +360,6 @@ class WebhookWorker:
             **requests.trace_headers(lease.spec),
         }
         deadline = after(now, round(endpoint.timeout_s * SECOND))
-        transmission = Transmission()
         posting = asyncio.create_task(connections.post(headers, body, bytes_max, transmission))
         alarm: Alarm
 
@@ -383,6 +395,12 @@ class WebhookWorker:
             result = Result.DISCONNECTED if error.was_sent else Result.UNREACHABLE
             return Verdict(result, Failed(lease.lease, str(error), still_running=error.was_sent))
         return judge(lease.lease, response, bytes_max, self._clock.now().wall, endpoint.redact)
+
+    async def _give_back_later(self, lease: Lease) -> None:
+        timeout = lease.spec.timeout  # to reach it would count as a start
+        pause = REREAD_PAUSE if timeout is None else min(REREAD_PAUSE, timeout // 2)
+        await self._clock.sleep_until(after(self._clock.now(), pause))
+        self._give_back(lease.lease)
 
     def _give_back(self, lease: int) -> None:
         if self._deliveries.pop(lease, None) is not None:

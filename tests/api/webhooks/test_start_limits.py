@@ -1,0 +1,71 @@
+"""A task whose request was never sent has not started, so it can still expire."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+from cronoq_server.api.webhooks import requests
+from cronoq_server.api.webhooks.endpoint import Connections, Endpoint, Transmission
+from cronoq_server.config import WebhookConfig
+from cronoq_server.engine import SECOND
+from cronoq_server.runtime.refusals import STORE_LATE, Refused
+from tests.api.webhooks.receiver import receiving, reserved_port
+from tests.api.webhooks.servers import eventually, pool, served
+
+
+async def test_a_shutdown_while_connecting_keeps_the_expiry() -> None:
+    """The endpoint never answers the TLS handshake."""
+    with reserved_port() as port:
+        port.listen()
+        port.setblocking(False)
+        url = f"https://127.0.0.1:{port.getsockname()[1]}/"
+        async with served(pool(url, "timeout_s = 600")) as server:
+            task_id = await server.submit(expires_in_s=5)
+            connection, _ = await asyncio.get_running_loop().sock_accept(port)
+            with connection:
+                await asyncio.get_running_loop().sock_recv(connection, 1)
+                stopping = asyncio.create_task(server.edge.server.leader().stop(10 * SECOND))
+                await server.clock.advance(seconds=10)
+                await stopping
+            await eventually(lambda: server.web.get("/v1/workers"), lambda got: got.is_success)
+            await server.reaches(task_id, "missed", 0)
+
+
+async def test_an_abandoned_request_is_not_sent() -> None:
+    """Its connection may open before its cancellation arrives."""
+    transmission = Transmission(is_abandoned=True)
+    async with (
+        receiving() as receiver,
+        aclosing(Connections(Endpoint.of(WebhookConfig(url=receiver.url)))) as connections,
+    ):
+        with pytest.raises(asyncio.CancelledError):
+            await connections.post({}, b"{}", 1000, transmission)
+    assert not transmission.has_begun
+
+
+@pytest.mark.parametrize("is_refused", [True, False], ids=["refused", "slow"])
+async def test_a_store_outage_before_sending_keeps_the_expiry(
+    monkeypatch: pytest.MonkeyPatch, is_refused: bool
+) -> None:
+    """The body needs the parents' outcomes. A refused read is not repeated at once."""
+    reads: asyncio.Queue[None] = asyncio.Queue()
+    is_back = asyncio.Event()
+
+    async def read(*_: object) -> bytes:
+        reads.put_nowait(None)
+        if is_refused:
+            raise Refused(STORE_LATE)
+        await is_back.wait()
+        return b"{}"
+
+    monkeypatch.setattr(requests, "task_body", read)
+    async with receiving() as receiver, served(pool(receiver.url)) as server:
+        task_id = await server.submit(expires_in_s=0.5)
+        await reads.get()
+        await server.clock.advance(seconds=2)
+        is_back.set()
+        await server.reaches(task_id, "missed", 0)
+        assert reads.empty()
