@@ -88,7 +88,9 @@ class Handler:
             logger.error("task %d failed: %s", attempt.task_id, error)
             return Failed(reason_of(error), permanent=True)
         # A codec is the user's, and so are the types that it makes.
-        except Exception as error:
+        except BaseException as error:
+            if must_propagate(error):
+                raise
             logger.exception("the codec failed")
             return Failed(f"payload not decodable: {describe(error)}", permanent=True)
         arguments[self._payload_at] = payload
@@ -107,7 +109,9 @@ class Handler:
             logger.error("task %d failed: %s", task_id, message)
             return Failed(message, permanent=True)
         # A codec is the user's: to run the handler again would do its work twice for no other end.
-        except Exception as error:
+        except BaseException as error:
+            if must_propagate(error):
+                raise
             logger.exception("the codec failed")
             return Failed(f"output not encodable: {describe(error)}", permanent=True)
         if type(output) is not bytes or type(content_type) is not str or not content_type.isascii():
