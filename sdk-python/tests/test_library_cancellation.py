@@ -6,7 +6,7 @@ import threading
 import anyio.to_thread
 import pytest
 
-from cronoq import Attempt, Step, StepFailedError
+from cronoq import Attempt, JsonCodec, Step, StepFailedError
 from cronoq.testing import run_handler, run_task
 
 
@@ -141,3 +141,46 @@ async def test_an_interrupt_passes_through_step_and_handler(error):
 
     with pytest.raises(error):
         await run_handler(handler)
+
+
+async def test_gevent_cancels_a_step_from_outside():
+    """A timeout around the step reaches its block. Only one inside the function uses a try."""
+    gevent = pytest.importorskip("gevent")
+
+    def throw(error):
+        raise error
+
+    def time_out():
+        with gevent.Timeout(60) as own:
+            raise own
+
+    def handler(task: Attempt):
+        with gevent.Timeout(60, False) as around:
+            task.step_blocking(Step("around", retries=0), throw, around)
+        with pytest.raises(gevent.GreenletExit):
+            task.step_blocking(Step("killed", retries=0), throw, gevent.GreenletExit())
+        with pytest.raises(StepFailedError):
+            task.step_blocking(Step("inside", retries=0), time_out)
+        gevent.get_hub().destroy()
+        return "fallback"
+
+    assert (await run_handler(handler)).value() == "fallback"
+
+
+@pytest.mark.parametrize("phase", ["payload", "output"])
+async def test_a_base_exception_of_a_codec_fails_the_task(phase):
+    """Otherwise a sync handler's thread would never report its attempt."""
+
+    class Panicking(JsonCodec):
+        def decode(self, *_):
+            if phase == "payload":
+                raise _Panic
+
+        def encode(self, value):
+            if value == "output":
+                raise _Panic
+            return super().encode(value)
+
+    outcome = await run_handler(lambda _payload: "output", 1, codec=Panicking())
+    assert outcome.is_permanent
+    assert outcome.failure.startswith(phase)

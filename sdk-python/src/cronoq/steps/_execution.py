@@ -32,6 +32,7 @@ from cronoq.outcomes import (
     failure_of,
 )
 from cronoq.transport._convert import read_failure
+from cronoq.transport._gevent import is_greenlet_cancellation
 from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_message
 
 from ._anyio_threads import warn_if_abandoned
@@ -289,7 +290,7 @@ class StepExecution:
         task = self._running.task
         if self._policy is None or self._journal.run.stop is not None or must_propagate(error):
             return False
-        if task is not None and task.cancelling():
+        if (task is not None and task.cancelling()) or is_greenlet_cancellation(error):
             return False
         if not isinstance(error, asyncio.CancelledError):
             self._error = error
