@@ -138,3 +138,26 @@ def test_a_payload_that_is_encrypted_anew_does_not_favor_old_code():
     connect(world, again)
     connect(world, OLD)
     assert settled(world) == (again, False)
+
+
+def test_a_worker_in_a_crash_loop_does_not_starve_an_interval():
+    """It puts another interval more often than either is due."""
+    world = Schedules()
+    start(world, NEW)
+    first = world.stored().next_at
+    for _ in range(5):
+        world.lose(start(world, OLD))
+        assert settled(world) == (NEW, False)
+        world.run_until(world.wall + 3 * DAY)
+    assert world.created() == [first, first + NEW.every]
+
+
+def test_the_version_of_a_draining_worker_is_not_restored():
+    """It would outlast a fleet whose old worker is the slowest to stop."""
+    world = Schedules()
+    old = start(world, OLD)
+    world.step(events.SlotsSet(old, 0))
+    world.lose(start(world, NEW), clean=True)
+    assert settled(world) == (NEW, False)
+    world.step(events.SlotsSet(old, 1))
+    assert settled(world) == (OLD, False)

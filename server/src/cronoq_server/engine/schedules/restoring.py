@@ -34,15 +34,18 @@ def restore_outdated(unit: UnitOfWork) -> None:
 
 
 def _restore(unit: UnitOfWork, stored: StoredSchedule) -> None:
-    versions = unit.state.schedules.versions
+    versions, sessions = unit.state.schedules.versions, unit.state.workers.sessions
     for version, workers in versions.replacements(stored.spec):
+        who = next((one for key, one in workers.items() if not sessions[key].is_draining), None)
+        if who is None:
+            review(unit, version.name)  # waits again, since they may ask for slots again
+            continue
         assert version.spec is not None
         spec = replace(version.spec, is_declared=versions.is_declared_in_pool(version.name))
         # Unless the versions disagree about the pause, an operator's resume stays too.
         agree = spec.paused_in_code == stored.spec.paused_in_code
         paused = stored.paused if agree else bool(spec.paused_in_code)
         put = PutSchedule(0, spec, version.calendar, paused, version.scope, keeps_broken_chain=True)
-        if isinstance(apply_put(unit, put), Done):
-            who = next(iter(workers.values()))
+        if isinstance(apply_put(unit, put, is_restore=True), Done):
             unit.effects.append(ScheduleRestored(spec.template.pool, spec.name, who))
             return
