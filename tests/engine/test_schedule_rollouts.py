@@ -161,3 +161,20 @@ def test_the_version_of_a_draining_worker_is_not_restored():
     assert settled(world) == (NEW, False)
     world.step(events.SlotsSet(old, 1))
     assert settled(world) == (OLD, False)
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+@pytest.mark.parametrize("arrive", [connect, start])
+def test_an_old_worker_does_not_postpone_an_interval(arrive, fails_over):
+    """The anchor returns by a restore or by a worker's start, also under another leader."""
+    world = Schedules()
+    start(world, NEW)
+    due = world.stored().next_at
+    world.advance(6 * DAY)
+    for _ in range(2):
+        world.lose(start(world, OLD))
+    if fails_over:
+        world.crash(SECOND)
+    arrive(world, NEW)
+    assert settled(world) == (NEW, False)
+    assert world.stored().next_at == due

@@ -423,6 +423,16 @@ class Skip(msgspec.Struct, frozen=True, gc=False, array_like=True):
     reason: str
 
 
+class Anchor(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """From when and how an interval counts; see `StoredSchedule` and its spec."""
+
+    every: Duration
+    at: Instant
+    zone: str
+    start_at: Instant | None
+    counts_local_days: bool
+
+
 class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     """A schedule with its durable state.
 
@@ -452,6 +462,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         first_put_at: Its `put_at` before the first edit; 0 = that is `put_at`.
         skips: What no backfill has covered, oldest first. Empty in rows of older servers.
         broken_at: Wall instant at which its chain broke; 0 = it is intact, or that is unknown.
+        past_anchors: Those of the intervals that it had before, latest first.
     """
 
     spec: ScheduleSpec
@@ -475,6 +486,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     first_put_at: Instant = 0
     skips: tuple[Skip, ...] = ()
     broken_at: Instant = 0
+    past_anchors: tuple[Anchor, ...] = ()
 
 
 class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):

@@ -22,7 +22,7 @@ from collections.abc import Set
 from msgspec.structs import replace
 
 from cronoq_server.engine.model import Instant, Overlap, ScheduleSpec
-from cronoq_server.engine.mutations import Skip, StoredSchedule
+from cronoq_server.engine.mutations import Anchor, Skip, StoredSchedule
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp
 from cronoq_server.engine.schedules.skips import with_skip
 from cronoq_server.engine.schedules.starts import tolerance_of
@@ -32,18 +32,27 @@ from cronoq_server.engine.schedules.timetable import Timetable, has_local_days, 
 ON_TIME_OWED_MAX = 10_000
 """How many on-time occurrences a backfill keeps waiting; each is written with the schedule."""
 
+PAST_ANCHORS_MAX = 4
+"""How many replaced intervals a schedule remembers."""
+
 _Owed = list[tuple[Instant, Instant]]
 
 
 def new_schedule(
     spec: ScheduleSpec, calendar: Calendar | None, wall: Instant, old: StoredSchedule | None = None
 ) -> Schedule:
-    """A schedule that begins at this instant. An unchanged interval keeps the timing of `old`."""
+    """A schedule that begins at this instant. An unchanged interval keeps the timing of `old`.
+
+    So does one that a worker brings back, or each restart during a rollout would postpone it.
+    """
     anchor_at, counts_local_days = wall if spec.every else 0, has_local_days(spec)
-    if old is not None and old.spec.every == spec.every:
-        anchor_at = old.anchor_at
-        if (old.spec.zone, old.spec.start_at) == (spec.zone, spec.start_at):
-            counts_local_days = old.counts_local_days
+    anchors = _anchors(old) if old else ()
+    kept = next((one for one in anchors if one.every == spec.every), None)
+    is_from_worker = spec.paused_in_code is not None
+    if old and kept and (is_from_worker or old.spec.every == spec.every):
+        anchor_at = kept.at
+        if (kept.zone, kept.start_at) == (spec.zone, spec.start_at):
+            counts_local_days = kept.counts_local_days
     stored = StoredSchedule(
         spec,
         put_at=wall,
@@ -51,9 +60,19 @@ def new_schedule(
         anchor_at=anchor_at,
         nominal_at=wall,
         counts_local_days=counts_local_days,
+        past_anchors=tuple(one for one in anchors if one is not kept)[:PAST_ANCHORS_MAX],
     )
     times = stored_timetable(stored, calendar)
     return Schedule(stored, None) if times is None else continued(stored, times, wall)
+
+
+def _anchors(stored: StoredSchedule) -> tuple[Anchor, ...]:
+    """The anchors of its present and past intervals, latest first."""
+    spec = stored.spec
+    if not spec.every:
+        return stored.past_anchors
+    own = Anchor(spec.every, stored.anchor_at, spec.zone, spec.start_at, stored.counts_local_days)
+    return own, *stored.past_anchors
 
 
 def continued(stored: StoredSchedule, times: Timetable, processed: Instant) -> Schedule:

@@ -112,7 +112,7 @@ def put(unit: UnitOfWork, event: PutSchedule) -> None:
     unit.reply(event.call, apply_put(unit, event))
 
 
-def apply_put(unit: UnitOfWork, event: PutSchedule, *, is_restore: bool = False) -> Done | Refusal:
+def apply_put(unit: UnitOfWork, event: PutSchedule) -> Done | Refusal:
     """Like `put`, but returns the answer."""
     state, spec, wall = unit.state, event.spec, unit.now.wall
     template = spec.template
@@ -133,12 +133,7 @@ def apply_put(unit: UnitOfWork, event: PutSchedule, *, is_restore: bool = False)
     )
     if refusal is not None:
         return refusal
-    timing = old.stored if old else None
-    if timing is not None and timing.spec.every != spec.every:
-        state.schedules.versions.keep_timing(timing)
-        if is_restore:  # With a new anchor each time, a worker's crash loop would starve it.
-            timing = state.schedules.versions.timing(spec)
-    schedule = progress.new_schedule(spec, event.calendar, wall, timing)
+    schedule = progress.new_schedule(spec, event.calendar, wall, old.stored if old else None)
     # An application goes on putting a schedule after its end.
     if schedule.stored.next_at is None and spec.end_at is None:
         message = f"cron: {spec.cron!r} is never due again"

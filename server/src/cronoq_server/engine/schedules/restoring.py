@@ -46,6 +46,6 @@ def _restore(unit: UnitOfWork, stored: StoredSchedule) -> None:
         agree = spec.paused_in_code == stored.spec.paused_in_code
         paused = stored.paused if agree else bool(spec.paused_in_code)
         put = PutSchedule(0, spec, version.calendar, paused, version.scope, keeps_broken_chain=True)
-        if isinstance(apply_put(unit, put, is_restore=True), Done):
+        if isinstance(apply_put(unit, put), Done):
             unit.effects.append(ScheduleRestored(spec.template.pool, spec.name, who))
             return

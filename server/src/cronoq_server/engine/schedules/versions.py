@@ -13,8 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from cronoq_server.engine.events import ScheduleVersion
-from cronoq_server.engine.model import Declarer, Duration, Instant, ScheduleSpec, TaskSpec
-from cronoq_server.engine.mutations import StoredSchedule
+from cronoq_server.engine.model import Declarer, Instant, ScheduleSpec
 
 
 class Held(NamedTuple):
@@ -34,7 +33,6 @@ class Versions:
     def __init__(self) -> None:
         self._held: dict[str, list[Held]] = {}
         self._sessions: dict[int, list[Held]] = {}
-        self._timings: dict[str, dict[Duration, StoredSchedule]] = {}
         self._outdated: dict[str, Instant] = {}
         self.outdated: Final[Mapping[str, Instant]] = self._outdated
 
@@ -58,20 +56,7 @@ class Versions:
                 self._held[name].remove(held)
                 if not self._held[name]:
                     del self._held[name]
-                    self._timings.pop(name, None)
         return names
-
-    def keep_timing(self, replaced: StoredSchedule) -> None:
-        """Remembers the anchor of an interval that a connected worker has, without the template."""
-        spec = replace(replaced.spec, template=TaskSpec("", ""))
-        if spec.every and spec.name in self._held:
-            wanted = {one.spec.every for one, _ in self._held[spec.name] if one.spec}
-            known = {**self._timings.get(spec.name, {}), spec.every: replace(replaced, spec=spec)}
-            self._timings[spec.name] = {key: one for key, one in known.items() if key in wanted}
-
-    def timing(self, spec: ScheduleSpec) -> StoredSchedule | None:
-        """What `keep_timing` has of this interval."""
-        return self._timings.get(spec.name, {}).get(spec.every)
 
     def set_outdated(self, name: str, restore_at: Instant | None) -> None:
         """Starts the wait for a restore, unless it has started; None ends it."""
