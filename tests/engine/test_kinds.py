@@ -116,6 +116,19 @@ def test_a_rollout_changes_a_record_while_memory_is_full(monkeypatch):
     assert stored(world) == NEW
 
 
+def test_a_draining_worker_does_not_declare_again():
+    """Its version would outlast a fleet whose old worker is the slowest to stop."""
+    world = World()
+    old = start(world, OLD)
+    world.step(events.SlotsSet(old, 0))
+    world.lose(start(world, NEW), clean=True)
+    world.advance(2 * TTL)
+    assert stored(world) == NEW
+    world.step(events.SlotsSet(old, 1))
+    world.advance(TTL + 1)
+    assert stored(world).options == OLD.options
+
+
 def test_a_rollout_ends_with_the_new_declaration():
     """EN-301: old workers and the leader restart meanwhile; the old worker reconnects first."""
     world = World()

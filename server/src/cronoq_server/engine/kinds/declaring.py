@@ -119,7 +119,11 @@ def replace_outdated(unit: UnitOfWork) -> None:
     records: list[StoredKind] = []
     for kind in [kind for kind, at in state.kinds.outdated.items() if at <= unit.now.mono]:
         state.kinds.set_outdated(kind, None)
-        if state.workers.is_stopping or (found := _replacement(state, kind)) is None:
+        if state.workers.is_stopping or not _outdated_parts(state, kind):
+            continue
+        if (found := _replacement(state, kind)) is None:
+            # Waits again, since draining workers may ask for slots again.
+            state.kinds.set_outdated(kind, unit.now.mono + _lease_ttl(state, kind[0]))
             continue
         merged, who = found
         if not (_options_refusal(state, merged) or _Room(state, kind[0]).take(merged)):
@@ -144,24 +148,36 @@ def _review(unit: UnitOfWork, pool: str, changed: Iterable[Declaration], delay: 
     """Notes which of these kinds are outdated now."""
     for declaration in changed:
         kind = (pool, declaration.name)
-        is_outdated = _replacement(unit.state, kind) is not None
+        is_outdated = bool(_outdated_parts(unit.state, kind))
         unit.state.kinds.set_outdated(kind, unit.now.mono + delay if is_outdated else None)
 
 
-def _replacement(state: State, kind: KindId) -> tuple[Declaration, Declarer] | None:
-    """The record with its outdated parts replaced, and by whom; None if it has none."""
+def _outdated_parts(state: State, kind: KindId) -> list[str]:
     record = state.kinds.records.get(kind)
     if record is None:
-        return None
-    versions = list(state.kinds.versions(kind))
-    changes: dict[str, Any] = {}
-    declarer = None
+        return []
+    versions = [version for version, _ in state.kinds.versions(kind)]
+    outdated = []
     for part in _PARTS:
-        stated = [(getattr(one, part), who) for one, who in versions]
-        stated = [(value, who) for value, who in stated if value is not None]
-        if stated and all(value != getattr(record.declaration, part) for value, _ in stated):
-            changes[part], declarer = stated[0]
-    return None if declarer is None else (replace(record.declaration, **changes), declarer)
+        stated = [value for one in versions if (value := getattr(one, part)) is not None]
+        if stated and getattr(record.declaration, part) not in stated:
+            outdated.append(part)
+    return outdated
+
+
+def _replacement(state: State, kind: KindId) -> tuple[Declaration, Declarer] | None:
+    """The record with its outdated parts replaced, and by whom; draining workers replace none."""
+    changes: dict[str, Any] = {}
+    declarer, sessions = None, state.workers.sessions
+    for part in _outdated_parts(state, kind):
+        for version, workers in state.kinds.versions(kind):
+            serving = [who for number, who in workers.items() if not sessions[number].is_draining]
+            if serving and (value := getattr(version, part)) is not None:
+                changes[part], declarer = value, serving[-1]
+                break
+    if declarer is None:
+        return None
+    return replace(state.kinds.records[kind].declaration, **changes), declarer
 
 
 def _merged(

@@ -121,12 +121,12 @@ class Kinds:
         self.weight -= sum(map(_weigh, release.declarations))
         return release.declarations
 
-    def versions(self, kind: KindId) -> Iterator[tuple[Declaration, Declarer]]:
-        """What connected workers have declared of a kind, the latest release first."""
+    def versions(self, kind: KindId) -> Iterator[tuple[Declaration, dict[int, Declarer]]]:
+        """What connected sessions have declared of a kind, the latest release first."""
         pool, name = kind
         for release in reversed(self._releases.get(pool, {}).values()):
             if name in release.by_name:
-                yield release.by_name[name], next(reversed(release.sessions.values()))
+                yield release.by_name[name], release.sessions
 
     def set_outdated(self, kind: KindId, replace_at: Instant | None) -> None:
         """Sets when a kind is declared again, unless that is set already; None = never."""
