@@ -30,8 +30,13 @@ async def work(address: str, calls: int, ends: asyncio.Event) -> list[float]:
             spec = task_pb2.TaskSpec(pool="quiet", key=f"neighbour-{number % 50}")
             response = await tasks.Submit(tasks_pb2.SubmitRequest(task=spec))
             ref = task_pb2.TaskRef(id=response.id)
-            info = await tasks.Get(tasks_pb2.GetRequest(task=ref))
-            assert info.id == response.id
+            try:
+                info = await tasks.Get(tasks_pb2.GetRequest(task=ref))
+                assert info.id == response.id
+            except grpc.aio.AioRpcError as error:
+                # Random bulk calls may have cancelled an earlier task, and deleted it just now.
+                if not (response.duplicate and error.code() is grpc.StatusCode.NOT_FOUND):
+                    raise
             took_s.append(time.perf_counter() - began)
             if number == 0:
                 print(flush=True)
