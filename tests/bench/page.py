@@ -36,9 +36,10 @@ def _table(rows: Sequence[Sequence[object]]) -> str:
 def _origin(results: Sequence[Result]) -> str:
     """Describes the run, and every commit if the results are not all of one."""
     commits = ", ".join(sorted({f"`{result['commit']}`" for result in results}))
+    days = " and ".join(sorted({result["at"][:10] for result in results}))
     first = results[0]
     return (
-        f"Measured on {first['at'][:10]} at commit {commits}, with CPython {first['python']} on "
+        f"Measured on {days} at commit {commits}, with CPython {first['python']} on "
         f"{first['cpu_count']} cores."
     )
 
