@@ -399,7 +399,7 @@ impl Client {
                     return;
                 }
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         let limit = if timeout.is_zero() { POLL_LIMIT } else { timeout };
         let outcome = tokio::select! {
