@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import anyio.to_thread
+import gevent
 import pytest
 
 from cronoq import Attempt, JsonCodec, Step, StepFailedError
@@ -145,7 +146,6 @@ async def test_an_interrupt_passes_through_step_and_handler(error):
 
 async def test_gevent_cancels_a_step_from_outside():
     """A timeout around the step reaches its block. Only one inside the function uses a try."""
-    gevent = pytest.importorskip("gevent")
 
     def throw(error):
         raise error
