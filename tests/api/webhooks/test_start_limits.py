@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
-from cronoq_server.api.webhooks import requests
+from cronoq_server.api.webhooks import requests, sockets
 from cronoq_server.api.webhooks.endpoint import Connections, Endpoint, Transmission
 from cronoq_server.config import WebhookConfig
 from cronoq_server.engine import SECOND
@@ -69,3 +69,26 @@ async def test_a_store_outage_before_sending_keeps_the_expiry(
         is_back.set()
         await server.reaches(task_id, "missed", 0)
         assert reads.empty()
+
+
+async def test_a_task_that_expires_while_connecting_is_not_sent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The endpoint does not count as down for it, so the next task is sent without a pause."""
+    is_connecting, is_open = asyncio.Event(), asyncio.Event()
+
+    async def connect(_: object) -> None:
+        is_connecting.set()
+        await is_open.wait()
+
+    monkeypatch.setattr(sockets, "take_over", connect)
+    async with receiving() as receiver, served(pool(receiver.url, "concurrency = 1")) as server:
+        task_id = await server.submit(expires_in_s=2)
+        await is_connecting.wait()
+        await server.clock.advance(seconds=5)
+        is_open.set()
+        await server.submit(kind="next")
+        delivery = await receiver.next()
+        delivery.answer()
+        assert delivery.task["kind"] == "next"
+        await server.reaches(task_id, "missed", 0)

@@ -72,11 +72,13 @@ class Transmission:
         awaits_tunnel: Whether it still waits for a proxy's tunnel, so that nothing was sent.
         has_begun: Whether the endpoint may have received any of it.
         is_abandoned: Whether it must not begin any more. A cancellation alone may come too late.
+        is_late: Asked once it has a connection; if true, it is abandoned.
     """
 
     awaits_tunnel: bool = False
     has_begun: bool = False
     is_abandoned: bool = False
+    is_late: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,6 +263,7 @@ class Connections:
             if is_start and self.endpoint.proxy is not None and b":" in self._url.raw_host:
                 _restore_brackets(details["request"], self._url)
             if is_start and details["request"].method != b"CONNECT":
+                transmission.is_abandoned |= transmission.is_late()
                 if transmission.is_abandoned:
                     raise asyncio.CancelledError
                 transmission.awaits_tunnel = False

@@ -301,11 +301,19 @@ class WebhookWorker:
         if delivery.is_aborted:
             self._report(CancelledByWorker(lease.lease))
             return
-        now = self._clock.now()
-        if lease.send_by is not None and lease.send_by < now.wall:
+        if self._is_late(lease):
             self._give_back(lease.lease)
             return
-        await self._settle(delivery, await self._post(delivery, content_type, body), now.mono)
+        delivery.transmission.is_late = lambda: self._is_late(lease)
+        began = self._clock.now().mono
+        verdict = await self._post(delivery, content_type, body)
+        if delivery.transmission.is_abandoned:  # which says nothing about the endpoint
+            self._give_back(lease.lease)
+        else:
+            await self._settle(delivery, verdict, began)
+
+    def _is_late(self, lease: Lease) -> bool:
+        return lease.send_by is not None and lease.send_by < self._clock.now().wall
 
     async def _settle(self, delivery: _Delivery, verdict: Verdict, began: Instant) -> None:
         """Reports a request's result, after the circuit has taken note of it."""
