@@ -129,6 +129,19 @@ def test_a_draining_worker_does_not_declare_again():
     assert stored(world).options == OLD.options
 
 
+def test_a_part_waits_for_its_draining_worker_while_another_is_replaced():
+    """The worker that goes on serving states no options."""
+    world = World()
+    old = start(world, OLD)
+    start(world, Declaration("work", "old"))
+    world.step(events.SlotsSet(old, 0))
+    world.lose(start(world, NEW), clean=True)
+    assert stored(world) == replace(NEW, description="old")
+    world.step(events.SlotsSet(old, 1))
+    world.advance(TTL + 1)
+    assert stored(world).options == OLD.options
+
+
 def test_a_rollout_ends_with_the_new_declaration():
     """EN-301: old workers and the leader restart meanwhile; the old worker reconnects first."""
     world = World()

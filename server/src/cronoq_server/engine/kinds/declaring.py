@@ -119,15 +119,16 @@ def replace_outdated(unit: UnitOfWork) -> None:
     records: list[StoredKind] = []
     for kind in [kind for kind, at in state.kinds.outdated.items() if at <= unit.now.mono]:
         state.kinds.set_outdated(kind, None)
-        if state.workers.is_stopping or not _outdated_parts(state, kind):
+        if state.workers.is_stopping:
             continue
-        if (found := _replacement(state, kind)) is None:
+        if (found := _replacement(state, kind)) is not None:
+            merged, who = found
+            if _options_refusal(state, merged) or _Room(state, kind[0]).take(merged):
+                continue
+            records.append(_put(unit, kind[0], merged, who))
+        if _outdated_parts(state, kind):
             # Waits again, since draining workers may ask for slots again.
             state.kinds.set_outdated(kind, unit.now.mono + _lease_ttl(state, kind[0]))
-            continue
-        merged, who = found
-        if not (_options_refusal(state, merged) or _Room(state, kind[0]).take(merged)):
-            records.append(_put(unit, kind[0], merged, who))
     _write(unit, records)
 
 
