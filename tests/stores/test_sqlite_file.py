@@ -29,6 +29,7 @@ from cronoq_server.stores.sqlite.servers import report_server
 from cronoq_server.stores.sqlite.thread import DbThread, transaction
 from cronoq_server.testing.builders import EPOCH_START, batch, inserted, output
 from cronoq_server.testing.store_suite import acquire, finished, ids, lead, recovered
+from tests.e2e.disk import NoSmallDisk, SmallDisk, small_disk
 
 
 class HandClock:
@@ -458,3 +459,35 @@ def test_a_file_that_ends_within_a_page_is_refused(tmp_path: Path) -> None:
     assert path.stat().st_size == size
     with pytest.raises(Unusable, match="truncated"):
         back_up(StoreSettings("sqlite", sqlite=settings), tmp_path / "backup.db")
+
+
+@pytest.fixture
+def disk() -> Iterator[SmallDisk]:
+    """A disk that can be filled."""
+    try:
+        with small_disk(2) as mounted:
+            yield mounted
+    except NoSmallDisk as reason:
+        pytest.skip(str(reason))
+
+
+async def test_a_log_that_filled_the_disk_is_emptied_after_its_reader(disk: SmallDisk) -> None:
+    """SQLite checkpoints only after a commit, and no commit fits until it has."""
+    path = disk.path / "cronoq.db"
+    async with store_at(path) as store:
+        leadership = await lead(store)
+        by_hand(path, "PRAGMA wal_checkpoint(TRUNCATE)")
+        with closing(sqlite3.connect(path, isolation_level=None)) as report:
+            report.execute("BEGIN")
+            report.execute("SELECT count(*) FROM cronoq_all_tasks").fetchall()
+            for number in (1, 2, 3):
+                await store.commit(leadership, batch(number, inserted(number)))
+            disk.fill()
+            commit = partial(store.commit, leadership, batch(4, inserted(4)))
+            with pytest.raises(Unavailable):
+                await commit()
+            report.execute("COMMIT")
+            with pytest.raises(Unavailable):
+                await commit()
+            await commit()
+    assert by_hand(path, "SELECT count(*) FROM cronoq_all_tasks") == [(4,)]

@@ -26,6 +26,9 @@ T = TypeVar("T")
 
 Work = Callable[[sqlite3.Connection], T]
 
+_NO_ROOM = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
+"""SQLite reports an exceeded quota as a failed write."""
+
 
 class _Job(Generic[T]):
     """One piece of work, and the future of its caller."""
@@ -127,7 +130,13 @@ class DbThread:
             return self._running is job
 
     def _tidy(self, error: sqlite3.Error) -> None:
-        code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the primary code
+        extended = getattr(error, "sqlite_errorcode", 0)
+        if self._db is not None and extended in _NO_ROOM:
+            # The log may be what fills the disk, and SQLite checkpoints only after a commit.
+            with suppress(sqlite3.Error):
+                self._db.execute("PRAGMA busy_timeout = 0")  # the connection is closed below
+                self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        code = extended & 0xFF  # the primary code
         is_stuck = self._db is not None and self._db.in_transaction
         if is_stuck or code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_INTERRUPT):
             self._disconnect()
