@@ -1,6 +1,7 @@
 """Cancellations that come from a library, and those that leave a library's thread running."""
 
 import asyncio
+import signal
 import threading
 
 import anyio.to_thread
@@ -9,6 +10,7 @@ import pytest
 
 from cronoq import Attempt, JsonCodec, Step, StepFailedError
 from cronoq.testing import run_handler, run_task
+from cronoq.worker._shutdown import may_come_from_signal
 
 
 @pytest.mark.parametrize("form", ["async", "timed", "thread", "blocking"])
@@ -94,6 +96,8 @@ async def test_a_cancelled_anyio_thread_is_reported(is_step, abandons, caplog):
 class _Panic(BaseException):
     """Like a Rust extension's `PanicException`, it is no `Exception`."""
 
+    __module__ = "pyo3_runtime"
+
 
 async def test_a_base_exception_of_an_async_handler_is_reported():
     """It fails the attempt with its own message, as in a sync handler."""
@@ -105,7 +109,7 @@ async def test_a_base_exception_of_an_async_handler_is_reported():
 
 
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
-async def test_a_base_exception_uses_a_try_of_its_step(is_async):
+async def test_a_panic_uses_a_try_of_its_step(is_async):
     """With `retries=0`, the function runs once and the handler can fall back."""
     step, tries = Step("pay", retries=0), []
 
@@ -144,8 +148,25 @@ async def test_an_interrupt_passes_through_step_and_handler(error):
         await run_handler(handler)
 
 
+async def test_a_control_flow_exception_passes_through_a_step():
+    """It uses no try, so the handler can catch it by its class."""
+
+    class Found(BaseException):
+        pass
+
+    def search():
+        raise Found
+
+    async def handler(task: Attempt):
+        with pytest.raises(Found):
+            await task.step(Step("search", retries=1), search)
+        return "found"
+
+    assert (await run_handler(handler)).value() == "found"
+
+
 async def test_gevent_cancels_a_step_from_outside():
-    """A timeout around the step reaches its block. Only one inside the function uses a try."""
+    """A timeout around the step reaches its block, and one inside it the handler."""
 
     def throw(error):
         raise error
@@ -159,7 +180,7 @@ async def test_gevent_cancels_a_step_from_outside():
             task.step_blocking(Step("around", retries=0), throw, around)
         with pytest.raises(gevent.GreenletExit):
             task.step_blocking(Step("killed", retries=0), throw, gevent.GreenletExit())
-        with pytest.raises(StepFailedError):
+        with pytest.raises(gevent.Timeout):
             task.step_blocking(Step("inside", retries=0), time_out)
         gevent.get_hub().destroy()
         return "fallback"
@@ -184,3 +205,30 @@ async def test_a_base_exception_of_a_codec_fails_the_task(phase):
     outcome = await run_handler(lambda _payload: "output", 1, codec=Panicking())
     assert outcome.is_permanent
     assert outcome.failure.startswith(phase)
+
+
+@pytest.mark.parametrize("has_runner", [True, False])
+def test_a_real_interrupt_is_not_the_handlers_own(has_runner):
+    """Python raises it at the first Ctrl-C, and `asyncio.run` at the second."""
+
+    def press():
+        signal.raise_signal(signal.SIGINT)
+
+    def check():
+        with pytest.raises(KeyboardInterrupt) as caught:
+            press()
+        assert may_come_from_signal(caught.value)
+
+    async def main():
+        press()
+        check()
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        if has_runner:
+            with pytest.raises(KeyboardInterrupt):
+                asyncio.run(main())
+        else:
+            check()
+    finally:
+        signal.signal(signal.SIGINT, previous)

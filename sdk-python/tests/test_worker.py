@@ -567,14 +567,17 @@ class _BadCodec(JsonCodec):
 
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
 async def test_what_users_code_does_wrong_harms_its_own_attempt_only(
-    server: ScriptedServer, is_async: bool
+    monkeypatch: pytest.MonkeyPatch, server: ScriptedServer, is_async: bool
 ) -> None:
     """Exceptions without text, messages that are no text, codecs that give no bytes."""
     worker = _worker(server, codec=_BadCodec())
+    monkeypatch.setattr("cronoq.worker._shutdown.ForkGuard.is_active", True)  # as in `run_forever`
     errors = {
         "no text": _BadText(),
         "number": Permanent(5),  # type: ignore[arg-type]
         "interrupt": SystemExit(),
+        "generator": GeneratorExit(),
+        "keyboard": KeyboardInterrupt(),
     }
 
     def misbehave(word: str) -> str:
@@ -598,6 +601,8 @@ async def test_what_users_code_does_wrong_harms_its_own_attempt_only(
         "no text": "_BadText",
         "number": "5",
         "interrupt": "SystemExit",
+        "generator": "GeneratorExit",
+        "keyboard": "KeyboardInterrupt",
         "bad": "output not encodable: the codec gave no bytes",
         "good": b'"good"',
     }

@@ -8,7 +8,6 @@ import contextvars
 import functools
 import inspect
 import logging
-import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -32,7 +31,6 @@ from cronoq.outcomes import (
     failure_of,
 )
 from cronoq.transport._convert import read_failure
-from cronoq.transport._gevent import is_greenlet_cancellation
 from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_message
 
 from ._anyio_threads import warn_if_abandoned
@@ -57,14 +55,6 @@ AROUND_STEP: contextvars.ContextVar[Callable[[str], contextlib.AbstractContextMa
 REPLACE_CALL: contextvars.ContextVar[
     Callable[[str, functools.partial[Any]], Callable[[], Any]] | None
 ] = contextvars.ContextVar("cronoq_replace_call", default=None)
-
-
-def must_propagate(error: BaseException) -> bool:
-    """Whether an error ends the program, coroutine or test around a handler, and is no failure."""
-    pytest = sys.modules.get("pytest")
-    if pytest is not None and isinstance(error, pytest.fail.Exception | pytest.skip.Exception):
-        return True
-    return isinstance(error, KeyboardInterrupt | GeneratorExit)
 
 
 class Withdrawn(Exception):
@@ -283,18 +273,21 @@ class StepExecution:
             receipt.wait()
 
     def _take_as_failed_try(self, error: BaseException) -> bool:
-        """Applies the step's retries to an error that is no `Exception`, such as a native panic.
+        """Applies the step's retries to a Rust extension's panic, which is no `Exception`.
 
         A cancellation counts if nobody cancelled the step, as when a library cancels a future.
+        Any other `BaseException` is control flow, which the handler may be waiting to catch.
         """
         task = self._running.task
-        if self._policy is None or self._journal.run.stop is not None or must_propagate(error):
+        if self._policy is None or self._journal.run.stop is not None:
             return False
-        if (task is not None and task.cancelling()) or is_greenlet_cancellation(error):
+        if task is not None and task.cancelling():
             return False
-        if not isinstance(error, asyncio.CancelledError):
+        if type(error).__module__ == "pyo3_runtime":  # Each extension has its own class.
             self._error = error
             return True
+        if not isinstance(error, asyncio.CancelledError):
+            return False
         self._error = CancelledError(f"raised by the function of step {self._name!r}")
         self._error.__cause__ = error
         return True

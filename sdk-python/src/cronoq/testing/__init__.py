@@ -214,7 +214,7 @@ async def run_handler(
     if not prepared.is_async:
         return _handler_outcome(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
     # In the test's own task, to which fixtures bind sessions and context variables.
-    outcome = await prepared.run_async(attempt, run)
+    outcome = await prepared.run_async(attempt, run, is_test=True)
     if cancellations and (test := asyncio.current_task()) and test.cancelling():
         raise cancellations[0]
     return _handler_outcome(outcome, host)

@@ -408,7 +408,7 @@ async def run_task(
         if not prepared.is_async:
             return await asyncio.to_thread(prepared.run_blocking, attempt, run)
         # A task of its own, so that cancelling the test is not taken for a failed attempt.
-        running = asyncio.create_task(prepared.run_async(attempt, run))
+        running = asyncio.create_task(prepared.run_async(attempt, run, is_test=True))
         try:
             return await asyncio.shield(running)
         finally:
@@ -437,7 +437,7 @@ def run_task_blocking(
 
     async def execute(prepared: Handler, attempt: Attempt, run: RunningAttempt) -> Outcome:
         if prepared.is_async:
-            return asyncio.run(prepared.run_async(attempt, run))
+            return asyncio.run(prepared.run_async(attempt, run, is_test=True))
         return prepared.run_blocking(attempt, run)
 
     script = _Script(signals, subtasks or {}, steps or {}, interceptors)

@@ -26,16 +26,6 @@ def patched_by() -> str | None:
     return library if library in ("gevent", "eventlet") else None
 
 
-def is_greenlet_cancellation(error: BaseException) -> bool:
-    """Whether an error kills a greenlet, or is a timeout whose block has not been left yet."""
-    if (gevent := sys.modules.get("gevent")) is None:
-        return False
-    if isinstance(error, gevent.Timeout):
-        # Leaving its block gives a timeout the placeholder timer of one without a limit.
-        return error.timer is not gevent.Timeout().timer
-    return isinstance(error, gevent.GreenletExit)
-
-
 def prepare_grpc() -> None:
     """Keeps gRPC's threads, which are greenlets then, from blocking the whole process."""
     if is_patched():

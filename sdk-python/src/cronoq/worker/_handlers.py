@@ -29,13 +29,13 @@ from cronoq.attempt import CURRENT, Attempt, Interceptor
 from cronoq.errors import PayloadError
 from cronoq.steps._anyio_threads import warn_if_abandoned
 from cronoq.steps._attempt_threads import threads_ended
-from cronoq.steps._execution import must_propagate
 from cronoq.steps._meaning import describe, drop_tracebacks, reason_of
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Completed, Failed, Outcome
 
 from ._declarations import Definition
 from ._handler_errors import outcome_of_error
+from ._shutdown import may_come_from_signal
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -43,6 +43,7 @@ AnyHandler = Callable[..., Any]
 
 _ATTEMPT_HINTS = (Attempt, Attempt | None)
 _LOOSE_HINTS = (Any | None, object | None)
+_INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
 
 
 class Handler:
@@ -89,7 +90,7 @@ class Handler:
             return Failed(reason_of(error), permanent=True)
         # A codec is the user's, and so are the types that it makes.
         except BaseException as error:
-            if must_propagate(error):
+            if _must_propagate(error):
                 raise
             logger.exception("the codec failed")
             return Failed(f"payload not decodable: {describe(error)}", permanent=True)
@@ -110,7 +111,7 @@ class Handler:
             return Failed(message, permanent=True)
         # A codec is the user's: to run the handler again would do its work twice for no other end.
         except BaseException as error:
-            if must_propagate(error):
+            if _must_propagate(error):
                 raise
             logger.exception("the codec failed")
             return Failed(f"output not encodable: {describe(error)}", permanent=True)
@@ -119,8 +120,13 @@ class Handler:
             return Failed("output not encodable: the codec gave no bytes", permanent=True)
         return Completed(output, content_type)
 
-    async def run_async(self, attempt: Attempt, run: RunningAttempt) -> Outcome:
-        """Runs an async handler to its end; cancellation is one of its ends."""
+    async def run_async(
+        self, attempt: Attempt, run: RunningAttempt, *, is_test: bool = False
+    ) -> Outcome:
+        """Runs an async handler to its end; cancellation is one of its ends.
+
+        With `is_test`, even the handler's own `KeyboardInterrupt` or `GeneratorExit` is raised.
+        """
         arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
             return _explained(arguments, run)
@@ -136,7 +142,7 @@ class Handler:
                     value = await self._function(*arguments)
         # Whatever a handler raises is its attempt's end, never the worker's.
         except BaseException as error:
-            if must_propagate(error):
+            if _must_propagate(error) or (is_test and isinstance(error, _INTERRUPTS)):
                 raise
             if isinstance(error, asyncio.CancelledError):
                 warn_if_abandoned(run, error)
@@ -181,6 +187,17 @@ class Handler:
             # WP-53: the stop has cut off a step, which a success would leave undone for good.
             return _explained(outcome_of_error(asyncio.CancelledError(), attempt, run), run)
         return _explained(self._completed(run.task_id, value), run)
+
+
+def _must_propagate(error: BaseException) -> bool:
+    """Whether an error ends the program, coroutine or test around a handler, and is no failure."""
+    if isinstance(error, KeyboardInterrupt):
+        return may_come_from_signal(error)
+    if isinstance(error, GeneratorExit):
+        # Closing a coroutine raises a new one in each frame; the handler's own has passed several.
+        return error.__traceback__ is None or error.__traceback__.tb_next is None
+    pytest = sys.modules.get("pytest")
+    return pytest is not None and isinstance(error, pytest.fail.Exception | pytest.skip.Exception)
 
 
 def _has_unfinished_step(run: RunningAttempt) -> bool:

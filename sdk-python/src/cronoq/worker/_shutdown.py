@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 import threading
+import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -56,6 +57,19 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_guard.before, after_in_parent=_guard.unblock, after_in_child=_guard.in_child
     )
+
+
+def may_come_from_signal(interrupt: KeyboardInterrupt) -> bool:
+    """Whether a signal may have raised it. With a program's own signal handlers, any may."""
+    if ForkGuard.is_active or threading.current_thread() is not threading.main_thread():
+        return False
+    for handler in filter(callable, map(signal.getsignal, _SIGNALS)):
+        module = getattr(getattr(handler, "func", handler), "__module__", None)
+        if module not in ("asyncio.runners", "asyncio.unix_events"):
+            return True
+    # `asyncio.run` raises it at the second Ctrl-C.
+    frames = traceback.walk_tb(interrupt.__traceback__)
+    return any(frame.f_globals is vars(asyncio.runners) for frame, _ in frames)
 
 
 async def _warning_of_slow_exit(main: Coroutine[Any, Any, None]) -> None:

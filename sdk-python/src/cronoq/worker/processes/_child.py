@@ -178,6 +178,8 @@ class _Child:
                 outcome = handler.run_blocking(attempt, run, guard)
         except asyncio.CancelledError:
             outcome = Failed("CancelledError") if run.stop is None else run.stop.failure
+        except GeneratorExit:  # As the error of an awaited future, it closes the coroutine.
+            outcome = Failed("GeneratorExit")
         return within_limit(run, outcome, host.max_output_bytes)
 
     async def _run_async(self, handler: Handler, attempt: Attempt, host: ChildHost) -> Outcome:
