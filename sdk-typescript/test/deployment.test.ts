@@ -181,7 +181,7 @@ it("errors keep their names in a minified bundle", (test) => {
   });
   const contents = `import * as errors from "./build/src/errors.js";
     const named = Object.entries(errors).filter(([name]) => /^[A-Z].*Error$/.test(name));
-    console.log(named.length > 50, named.filter(([name, Class]) => new Class().name !== name).length);`;
+    console.log(named.length > 50, named.filter(([name, Class]) => new Class().name !== name || Class.name !== name).length);`;
   const outfile = `${folder}/out.cjs`;
   buildSync({
     stdin: { contents, resolveDir: ROOT },
@@ -210,24 +210,17 @@ it("errors and handles are instances of the classes in another copy of the packa
   assert.ok(!(new other.ExhaustedError() instanceof sdk.QueueFullError));
 });
 
-it("an error's type ignores the affixes that a bundler gives its class", () => {
+it("an error's type is its class's name, even one that looks like a bundler's", () => {
   class _Declined extends Error {
     override name = "Declined";
   }
-  class Declined2 extends Error {
-    override name = "Declined";
+  class OAuth2 extends Error {
+    override name = "OAuth";
   }
-  class Declined402 extends _Declined {}
-  class Error404 extends Error {}
-  assert.deepEqual(
-    [_Declined, Declined2, Declined402, Error404].map((Class) => typeNameOf(new Class())),
-    ["Declined", "Declined", "Declined402", "Error404"],
-  );
-  class Http404 extends Error {
-    override name = "Http";
+  class Ban extends TypeError {}
+  for (const Class of [_Declined, OAuth2, Ban]) {
+    assert.equal(typeNameOf(new Class()), Class.name);
   }
-  class Declined51 extends _Declined {}
-  assert.deepEqual([new Http404(), new Declined51()].map(typeNameOf), ["Http404", "Declined51"]);
 });
 
 it("the compiler reports a wrong payload as that", (test) => {

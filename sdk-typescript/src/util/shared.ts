@@ -9,6 +9,8 @@ export function shared<T>(name: string, make: () => T): T {
 /** Makes `instanceof` accept the instances of the same class in the package's other build. */
 export function brand(classes: Record<string, { readonly prototype: object }>): void {
   for (const [name, branded] of Object.entries(classes)) {
+    // A bundler may have renamed the class, whose name is a failed step's `errorType`.
+    Object.defineProperty(branded, "name", { value: name });
     const mark = Symbol.for(`cronoq.${name}`);
     Object.defineProperty(branded.prototype, mark, { value: true });
     Object.defineProperty(branded, Symbol.hasInstance, {

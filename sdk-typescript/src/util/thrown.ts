@@ -3,7 +3,6 @@
 import { inspect, types } from "node:util";
 
 const CAUSES_MAX = 8;
-const MINIFIED_NAME_MAX = 3;
 const TYPE_NAME_MAX = 128;
 
 /** Returns the message of an error, or any other value as text. */
@@ -52,32 +51,12 @@ export function typeNameOf(thrown: unknown): string {
       return typeof thrown;
     }
     const { name } = thrown.constructor;
-    // A minifier shortens the names of classes, but not a `name` that the class sets.
-    const isMinified = name.length <= MINIFIED_NAME_MAX && thrown.name !== "Error";
-    const isGeneral = isMinified || ["", "Error", "DOMException"].includes(name);
-    const specific = isGeneral || isRenamed(thrown) ? textOf(thrown.name) : name;
+    const specific = ["", "Error", "DOMException"].includes(name) ? textOf(thrown.name) : name;
     return specific
       .slice(0, TYPE_NAME_MAX)
       .replace(/\p{Cc}/gu, "")
       .toWellFormed();
   });
-}
-
-/** Whether the class is its `name` with a bundler's affix, as in `_Declined` or `Declined2`. */
-function isRenamed(error: Error): boolean {
-  const matches = ({ name }: { name: string }): boolean => {
-    const bare = name.replace(/^_/, "");
-    // A longer number is a status code, not a bundler's counter.
-    return bare.startsWith(error.name) && /^\d{0,2}$/.test(bare.slice(error.name.length));
-  };
-  // A subclass such as `Declined51` only inherits the `name`.
-  let base: unknown = Object.getPrototypeOf(error.constructor);
-  for (; typeof base === "function"; base = Object.getPrototypeOf(base)) {
-    if (matches(base)) {
-      return false;
-    }
-  }
-  return matches(error.constructor);
 }
 
 function headline(thrown: unknown): string {
