@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { once } from "node:events";
 import { describe, it } from "node:test";
 import { setImmediate } from "node:timers/promises";
 
@@ -176,4 +177,23 @@ describe("an interceptor ends the attempt before its handler", () => {
       assert.throws(() => outcome.value(), /too slow/);
     });
   }
+});
+
+it("an attempt ends with its interceptor, and survives the handler's later error", async () => {
+  let hasEnded = false;
+  const released = new AbortController();
+  const handler = async (): Promise<never> => {
+    await once(released.signal, "abort");
+    hasEnded = true;
+    throw new Error("offline");
+  };
+  const detach: Interceptor = (_, next) => {
+    void next();
+    return Promise.resolve("accepted");
+  };
+  const outcome = await soon(runHandler(handler, null, { interceptors: [detach] }));
+  assert.equal(outcome.value(), "accepted");
+  released.abort();
+  await setImmediate();
+  assert.ok(hasEnded);
 });

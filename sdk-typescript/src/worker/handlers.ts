@@ -72,13 +72,17 @@ export const RUNS_ELSEWHERE = Symbol.for("cronoq.elsewhere");
 class NextPromise extends Promise<unknown> {
   static override readonly [Symbol.species] = Promise;
   isAwaited = false;
+  isSettled = false;
 
   static of(result: Promise<unknown>): NextPromise {
     const promise = new NextPromise((resolve) => {
       resolve(result);
     });
     // It may reject before it is awaited, which would end the process.
-    promise.catch(() => undefined);
+    const settle = (): void => {
+      promise.isSettled = true;
+    };
+    promise.then(settle, settle);
     promise.isAwaited = false;
     return promise;
   }
@@ -92,21 +96,6 @@ class NextPromise extends Promise<unknown> {
   }
 }
 
-/** Calls an interceptor, then awaits the handler if the interceptor has only started it. */
-async function intercept(
-  interceptor: Interceptor,
-  attempt: Attempt,
-  next: () => Promise<unknown>,
-): Promise<unknown> {
-  let started: NextPromise | undefined;
-  // An interceptor that throws ends the attempt at once, with its own error.
-  const output = await interceptor(attempt, () => (started = NextPromise.of(next())));
-  if (started?.isAwaited === false) {
-    await started;
-  }
-  return output;
-}
-
 /** A function of the user, and how to call it. */
 export class Handler {
   readonly #wanted: Schema | undefined;
@@ -115,6 +104,7 @@ export class Handler {
   readonly #interceptors: readonly Interceptor[];
   readonly #logger: Logger;
   #hasWarned = false;
+  #hasWarnedOfDetaching = false;
   /** The schema whose defaults are added to the result. */
   resultSchema: Schema | undefined;
 
@@ -253,7 +243,7 @@ export class Handler {
       return this.#function(payload as never, attempt);
     }
     // Its own promise: what the handler throws at once must reach the interceptor's await.
-    return intercept(interceptor, attempt, async () => {
+    return this.#intercept(interceptor, attempt, async () => {
       let own: unknown;
       try {
         return await this.#call(depth + 1, payload, attempt, run);
@@ -264,6 +254,36 @@ export class Handler {
         usedJournal(run)?.throwVerdictOver(own);
       }
     });
+  }
+
+  /** Calls an interceptor, and reports the error of a handler that it has only started. */
+  async #intercept(
+    interceptor: Interceptor,
+    attempt: Attempt,
+    next: () => Promise<unknown>,
+  ): Promise<unknown> {
+    let started: NextPromise | undefined;
+    // An interceptor that throws ends the attempt at once, with its own error.
+    const output = await interceptor(attempt, () => (started = NextPromise.of(next())));
+    if (started === undefined || started.isAwaited) {
+      return output;
+    }
+    if (started.isSettled) {
+      await started;
+      return output;
+    }
+    if (!this.#hasWarnedOfDetaching) {
+      this.#hasWarnedOfDetaching = true;
+      this.#logger.warn(
+        `an attempt of '${attempt.kind}' ends before its handler, because an interceptor does not await next()`,
+      );
+    }
+    started.catch((error: unknown) => {
+      this.#logger.error(
+        `the handler of task ${String(attempt.taskId)} failed after its interceptor had returned: ${describe(error)}`,
+      );
+    });
+    return output;
   }
 
   #completed(value: unknown, unsent?: readonly Path[]): Outcome {
