@@ -37,6 +37,7 @@ class Canvas:
         self.app, self.patch = other_app(result_backend=backend), monkeypatch
         self.runs, self.errors, self.successes = [], [], []
         self.meanwhile = lambda: None
+        self.values = {}
         self.kind = uuid.uuid4().hex
         successes = self.successes
 
@@ -57,7 +58,7 @@ class Canvas:
                     task.retry(args=["a"], countdown=3600)
                 if shape == "replace":
                     task.replace(chord([a, b], c, app=self.app))
-            return name
+            return self.values.get(name, name)
 
         parent, a, b, c = (step.si(name).set(countdown=3600) for name in ("parent", *"abc"))
         self.id = parent.on_error(errback.s()).freeze().id
@@ -328,4 +329,17 @@ def test_a_redrive_repeats_no_callbacks_after_a_backend_outage(monkeypatch, shap
             canvas.run(canvas.parent)
     canvas.run(canvas.parent, 2)
     assert canvas.run_the_rest()[0] == ["parent", "a", "b"]
+    assert canvas.app.AsyncResult(canvas.id).result == "parent"
+
+
+@pytest.mark.parametrize("shape", ["link", "chain"])
+def test_a_redrive_repeats_no_callbacks_after_an_unserializable_result(monkeypatch, shape):
+    """Only the function runs again, until it returns a value that can be stored."""
+    canvas = Canvas(monkeypatch, shape)
+    canvas.values["parent"] = object()
+    canvas.run(canvas.parent)
+    canvas.run(canvas.parent, 2)
+    canvas.values.clear()
+    canvas.run(canvas.parent, 3)
+    assert canvas.run_the_rest() == (["parent"] * 3 + ["a", "b"], ["EncodeError"] * 2)
     assert canvas.app.AsyncResult(canvas.id).result == "parent"

@@ -31,7 +31,7 @@ from ._broker import Broker, broker_of
 from ._messages import Publish, encode_publishes, warn_once
 from ._notes import forget_note, write_note
 from ._outages import OUTAGES
-from ._outcomes import Outcome, outcomes_of
+from ._outcomes import Outcome, Outcomes, outcomes_of
 from ._publishing import operational_errors, submit
 
 logger = logging.getLogger("cronoq.celery")
@@ -169,12 +169,21 @@ class Outbox:
                 if not has_failed:
                     outcomes.complete(outcome)
                 elif self._has_sent_callbacks:
-                    # A redrive must not repeat them, and the first claim may have failed too.
-                    outcomes.claim(msgspec.structs.replace(outcome, publishes=[]))
+                    _keep_for_redrive(outcomes, outcome)
                 else:
                     outcomes.withdraw(outcome)
             except Exception as error:  # noqa: BLE001 - it would repeat a task that has ended
                 logger.warning("cannot update the outcome of %s: %r", self._request.id, error)
+
+
+def _keep_for_redrive(outcomes: Outcomes, outcome: Outcome) -> None:
+    """A redrive must not repeat the callbacks, nor the function if its value can be stored."""
+    try:
+        # The first claim may have failed too.
+        outcomes.claim(msgspec.structs.replace(outcome, publishes=[]))
+    except Exception:
+        outcomes.note_callbacks_sent()
+        raise
 
 
 def _storable(request: Any, result: Any) -> Any:

@@ -92,6 +92,12 @@ class _InBackend:
     def withdraw(self, outcome: Outcome) -> None:
         write_note(self._backend, f"{self._name}-{outcome.attempt}", None)
 
+    def note_callbacks_sent(self) -> None:
+        write_note(self._backend, f"{self._name}-sent", value=True)
+
+    def has_sent_callbacks(self) -> bool:
+        return bool(read_note(self._backend, f"{self._name}-sent"))
+
     def _fence(self) -> list[int]:
         return [int(each) for each in read_note(self._backend, self._name) or (0, 0)]
 
@@ -150,6 +156,12 @@ class _InJournal:
     def withdraw(self, outcome: Outcome) -> None:
         with contextlib.suppress(TaskEndedError, MailboxFullError):
             self._add(_WITHDRAWN, outcome.attempt)
+
+    def note_callbacks_sent(self) -> None:
+        """Does nothing: without a backend, no task fails for its result."""
+
+    def has_sent_callbacks(self) -> bool:
+        return False
 
     def _require_access(self) -> None:
         """Raises `PermissionDeniedError` if the task may be hidden from the token."""

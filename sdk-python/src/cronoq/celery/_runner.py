@@ -29,6 +29,7 @@ from ._counting import count_members_once
 from ._messages import read_message, read_request, warn_once
 from ._outages import while_leased
 from ._outbox import OUTBOX, AttemptClosed, CallbackRefusedError, Outbox, stores_result
+from ._outcomes import outcomes_of
 from ._publishing import is_known_id
 from ._repeats import cut_off_attempt, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
@@ -94,6 +95,8 @@ class Runner:
             raise self._discard(attempt, request, "revoked")
         if request.maybe_expire():
             raise self._discard(attempt, request, "expired")
+        if attempt.number > 1:
+            _drop_sent_callbacks(request, attempt)
         try:
             traced = self._trace(request, attempt)
         except exceptions.Reject as error:
@@ -273,6 +276,14 @@ class Runner:
                 record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
         send_body_if_uncounted(request)
+
+
+def _drop_sent_callbacks(request: Any, attempt: Attempt) -> None:
+    """An earlier attempt may have published them, and then failed to store its result."""
+    canvas = request._payload[2] or {}
+    has_callbacks = canvas.get("chain") or canvas.get("callbacks")
+    if has_callbacks and outcomes_of(request, attempt).has_sent_callbacks():
+        canvas.update(chain=None, callbacks=None)
 
 
 def _is_handed_on(info: Any) -> bool:
