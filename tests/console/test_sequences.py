@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from playwright.async_api import expect
+from playwright.async_api import Route, expect
 
-from cronoq import Attempt, Client, Permanent, TaskSpec, Worker
+from cronoq import Attempt, Client, Dep, EdgeCond, Permanent, TaskSpec, Worker
 from tests.console.test_stories import DEVICES, Operator
 
 
@@ -191,3 +191,32 @@ async def test_stop_waiting_does_not_cancel_a_head_that_was_redriven_meanwhile(v
 
         await expect(page.get_by_role("alert")).to_contain_text("was redriven")
         assert (await client.get(head)).status.name == "BLOCKED"
+
+
+async def test_selected_tasks_are_cancelled_before_those_that_they_wait_for(visit):
+    """Older tasks wait for a newer one's slot and sequence, and its cancel must not start them."""
+    tab = await visit()
+    page, edge, dialog = tab.page, tab.edge, tab.page.get_by_role("dialog")
+    cancelled: list[int] = []
+
+    async def record(route: Route) -> None:
+        cancelled.append(int(route.request.url.split("/")[-2]))
+        await route.continue_()
+
+    await page.route("**/v1/tasks/*/cancel", record)
+    async with Client(str(edge.server.address)) as client:
+        ready, behind, head = [await edge.submit(sequence=name) for name in ("other", "s", "s")]
+        await client.cancel(behind)
+        await client.redrive(behind)
+        child = await client.submit("job", deps=[Dep(behind, EdgeCond.ON_COMPLETE)])
+        await tab.go("tasks", "Tasks")
+        await page.get_by_label("Select all").check()
+        # The list stands still, and does not show that the head starts.
+        await client.cancel(ready)
+        worker = await edge.worker(slots=1)
+        await worker.leases(1)
+        await client.redrive(ready)
+        await page.get_by_role("button", name="Cancel 4", exact=True).click()
+        await dialog.get_by_role("button", name="Cancel 4 tasks").click()
+        await expect(dialog).to_contain_text("4 of 4 tasks cancelled")
+    assert cancelled == [ready, child.id, behind, head]

@@ -9,13 +9,31 @@ import { redriveTask } from "./redrive.js";
 import { Outages, SKIPS_NOTHING, waitsForTime } from "./reschedule.js";
 
 // Tasks are started oldest first, so that sequences keep their order and children follow their parents.
-// They are ended as listed, newest first, so that the end of one does not start the next.
+const oldestFirst = (tasks) => tasks.toReversed();
+
+// The end of one task must not start another, and after a redrive an older task may wait for a newer one.
+// So a task is cancelled before its parents and its sequence's head, and ready ones before a slot is freed.
+async function waitingFirst(tasks) {
+  if (tasks.length === 1) return tasks;
+  const states = await Promise.all(tasks.map(async (shown) => {
+    // A task that cannot be read is still cancelled, in the place that its row suggests.
+    const { task, parents } = await call(`/v1/tasks/${shown.id}/detail`).catch(() => ({ task: shown, parents: [] }));
+    return { task, waitsFor: [task.sequence_head, ...parents.map((parent) => parent.id)], shown };
+  }));
+  const unvisited = new Set(states);
+  function withWaiters(state) {
+    if (!unvisited.delete(state)) return [];
+    return [...states.filter((other) => other.waitsFor.includes(state.task.id)).flatMap(withWaiters), state.shown];
+  }
+  return [...states.filter(({ task }) => task.status === "ready"), ...states].flatMap(withWaiters);
+}
+
 const ACTIONS = [
-  { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, isOldestFirst: true, effect: SKIPS_NOTHING },
-  { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, isOldestFirst: true,
+  { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, order: oldestFirst, effect: SKIPS_NOTHING },
+  { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, order: oldestFirst,
     effect: "They run again. A task with steps continues where it stopped." },
   { verb: "Cancel", past: "cancelled", kind: "danger", method: "POST", suffix: "/cancel", flag: "cancelled", appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
-    effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
+    order: waitingFirst, effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
   { verb: "Delete", past: "deleted", kind: "danger", method: "DELETE", suffix: "", flag: "deleted", appliesTo: (task) => ENDED.includes(task.status),
     effect: "They are deleted with their outputs, and any sequences that they hold are released. This cannot be undone." },
 ];
@@ -73,7 +91,8 @@ export function SelectionActions({ selection, done }) {
     const { action, tasks } = job;
     const result = { changed: 0, problems: [], warnings: [], isBusy: true };
     const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
-    for (const task of action.isOldestFirst ? tasks.toReversed() : tasks) {
+    show();
+    for (const task of await action.order?.(tasks) ?? tasks) {
       if (openTasks.current !== tasks) break;
       show();
       try {
