@@ -365,3 +365,22 @@ def test_an_optional_field_that_is_only_null_can_be_sent(language, text):
     """As for zod's `null().optional()`."""
     schema = {"properties": {"a": {"type": "null"}}}
     assert text in generate([KindSchemas("p", "job", "", schema)], language).source
+
+
+U8 = {"type": "integer", "format": "uint8", "minimum": 0, "maximum": 255}
+
+
+@pytest.mark.parametrize(
+    ("keywords", "hint"),
+    [
+        ({"items": U8}, "bytes"),
+        ({"items": {"$ref": "#/$defs/Age"}}, "list[int]"),
+        ({"items": U8, "uniqueItems": True}, "list[int]"),
+        ({"items": {**U8, "minimum": 1}}, "list[int]"),
+        ({"items": {**U8, "maximum": 17}}, "list[int]"),
+    ],
+)
+def test_only_a_list_of_plain_u8_is_bytes(keywords, hint):
+    """Rust refuses bytes for a list of newtypes, and for a set in an internally tagged enum."""
+    schema = {"properties": {"ages": {"type": "array", **keywords}}, "$defs": {"Age": U8}}
+    assert f"ages: {hint}" in generate([KindSchemas("p", "book", "", schema)], "python").source

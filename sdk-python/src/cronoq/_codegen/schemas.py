@@ -426,12 +426,19 @@ class _Reader:
         item = self._type(items, at.item("[]", "Item"))
         # Rust's Vec<u8>, which reads bytes in the form of every SDK.
         byte = Integer(8, is_signed=False, is_safe=True)
-        if item == byte and "maxItems" not in schema:
+        if item == byte and _holds_any_bytes(schema):
             return Scalar.BYTES
         # Go's [4]byte is binary in MessagePack, which Rust reads only into `u8`.
         if items == {"type": "integer", "minimum": 0, "maximum": 255} and "maxItems" in schema:
             return ListOf(byte)
         return ListOf(item)
+
+
+def _holds_any_bytes(schema: Schema) -> bool:
+    """Whether an array of `u8` is plain. A set, or a list of newtypes, may read only numbers."""
+    plain = {"type": "integer", "format": "uint8", "minimum": 0, "maximum": 255}
+    is_restricted = "maxItems" in schema or schema.get("uniqueItems")
+    return not is_restricted and dict_of(schema, "items").items() <= plain.items()
 
 
 def _checked(found: Type, unread: Schema, known: Schema, at: _At) -> Type:
