@@ -1,5 +1,8 @@
 """A declared schedule returns to what the connected workers declare."""
 
+import time
+from datetime import timedelta
+
 import pytest
 
 from cronoq import App
@@ -55,6 +58,21 @@ async def test_an_old_worker_of_another_shard_has_no_lasting_effect(monkeypatch)
     )
     async with sharded() as cluster:
         await roll_out(cluster.edges["cpu"], cluster.edges["gpu"], "llm")
+
+
+async def test_a_starting_worker_gets_its_intervals_anchor_back(edge):
+    """Otherwise two versions that restart in turn would postpone each other for ever."""
+
+    async def next_after_start(days):
+        async with release(edge, timedelta(days=days)) as app:
+            await app.prepare_workers()
+            return await app.client.preview_schedule("report", count=1)
+
+    first = await next_after_start(5)
+    second = int(time.time())
+    await next_after_start(7)
+    await eventually(lambda: int(time.time()) > second)  # Anchors are whole seconds.
+    assert await next_after_start(5) == first
 
 
 async def test_an_edit_of_what_was_read_is_a_clients(edge):

@@ -447,7 +447,7 @@ class App:
     async def _declare_schedule(
         self, spec: ScheduleSpec, served: Sequence[str], pool: str | None = None
     ) -> bool:
-        is_saved = await put_if_new(self.client, spec, pool=pool)
+        is_saved = await put_if_new(self.client, spec, pool=pool, is_from_worker=True)
         try:
             await self.client._mark_declared(
                 spec.name, [one or DEFAULT_POOL for one in served], is_saved=is_saved

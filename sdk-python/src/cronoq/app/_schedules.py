@@ -186,10 +186,13 @@ async def finish_sync(connect: Callable[[], Client], sync: Callable[[], Awaitabl
         logger.exception("the schedules are not saved")
 
 
-async def put_if_new(client: Client, spec: ScheduleSpec, *, pool: str | None = None) -> bool:
+async def put_if_new(
+    client: Client, spec: ScheduleSpec, *, pool: str | None = None, is_from_worker: bool = False
+) -> bool:
     """Saves a schedule unless the server has an identical one.
 
-    With `pool`, it is only looked for there, so that no other shard has to answer.
+    With `pool`, it is only looked for there, so that no other shard has to answer. With
+    `is_from_worker`, an interval that the schedule had before gets its anchor back.
 
     Returns:
         Whether it was saved.
@@ -209,7 +212,7 @@ async def put_if_new(client: Client, spec: ScheduleSpec, *, pool: str | None = N
         and await _has_same_pool(client, spec, there)
         and await _gets_same_defaults(client, spec.template, there.template)
     ):
-        await client.put_schedule(spec)
+        await client._put_schedule(spec, client._ends_at(None), is_from_worker=is_from_worker)
     elif is_chain and not says_the_same(spec, there, codec):
         # A restart alone reorders a set and encrypts anew, which must not resume a stopped chain.
         # The payload is still saved, since a list's order or the key may really have changed.

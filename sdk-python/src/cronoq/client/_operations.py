@@ -158,16 +158,24 @@ class Operations:
             await self.put_schedule(spec)
 
     async def _put_schedule(
-        self, spec: ScheduleSpec, ends_at: float, *, keep_broken_chain: bool = False
+        self,
+        spec: ScheduleSpec,
+        ends_at: float,
+        *,
+        keep_broken_chain: bool = False,
+        is_from_worker: bool = False,
     ) -> None:
         request = self._schedule_request(spec)
         request.keep_broken_chain = keep_broken_chain
-        if not spec.template.skip_kind_defaults:
-            # A server that refuses the flag has no kinds, and so no defaults.
+        if is_from_worker:
+            request.paused_in_code = False  # Its presence marks the put; a `Cron` has no pause.
+        if is_from_worker or not spec.template.skip_kind_defaults:
+            # A server that refuses the flag has no defaults, and would refuse the mark too.
             with contextlib.suppress(UnsupportedError):
-                request.kind_defaults = True
+                request.kind_defaults = not spec.template.skip_kind_defaults
                 return await self._save_schedule(request, ends_at)
             request.ClearField("kind_defaults")
+            request.ClearField("paused_in_code")
         return await self._save_schedule(request, ends_at)
 
     def _schedule_declaration(self, spec: ScheduleSpec) -> admin_pb2.RecurringRequest:
