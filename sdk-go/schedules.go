@@ -38,12 +38,13 @@ func (c *Client) declareSchedule(ctx context.Context, schedule declaredSchedule,
 func (c *Client) putSchedule(ctx context.Context, request *pb.RecurringRequest, skipKindDefaults bool) error {
 	ctx, cancel := c.caller.within(ctx)
 	defer cancel()
-	if !skipKindDefaults {
-		request.KindDefaults = new(true)
+	if !skipKindDefaults || request.Declared != nil {
+		request.KindDefaults = new(!skipKindDefaults)
 		if err := c.saveSchedule(ctx, request); !errors.Is(err, ErrUnsupported) {
 			return err
 		}
-		request.KindDefaults = nil // A server that refuses the flag has no kinds, and so no defaults.
+		// A server that refuses the flag has no defaults, and would refuse a worker's marks too.
+		request.KindDefaults, request.Declared, request.PausedInCode = nil, nil, nil
 	}
 	return c.saveSchedule(ctx, request)
 }

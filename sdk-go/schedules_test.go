@@ -200,9 +200,8 @@ func TestAWorkerRegistersWithTheSchedulesThatItPuts(t *testing.T) {
 	var register pb.Register
 	newWorkerRun(worker.options, worker.connection, worker.handlers).connection.declarations.fill(&register)
 	want := register.GetScheduleDeclarations()[0]
-	want.Declared, want.PausedInCode = new(true), new(true)
 	got := <-admin.saved
-	got.KindDefaults = new(true) // This server is too old for the flag.
+	got.KindDefaults = new(true) // This server is too old for the flag, and for a worker's marks.
 	if !proto.Equal(got, want) {
 		t.Errorf("saved %v, want %v", got, want)
 	}

@@ -282,3 +282,22 @@ it("a missing shard holds up only its own schedules", async (test) => {
   assert.deepEqual(saved, ["near", "own"]);
   await soon(late);
 });
+
+it("an older server gets a declared schedule without the fields that it would refuse", async (test) => {
+  const server = await new ScriptedServer().start();
+  const worker = new Worker({ endpoint: server.endpoint, logger });
+  test.after(async () => {
+    server.stop();
+    await worker.stop({ drainTimeoutMs: 0 });
+  });
+  const marks: unknown[] = [];
+  server.on<{ declared?: boolean; pausedInCode?: boolean }>("saveRecurring", (put) => {
+    marks.push(put.declared, put.pausedInCode);
+    return { warnings: [] };
+  });
+  worker.handler("own", () => null, { schedule: "@daily" });
+  worker.start();
+  (await server.stream()).accept();
+  await soon(worker.waitReady());
+  assert.deepEqual(marks, [undefined, undefined]);
+});

@@ -77,12 +77,16 @@ impl Client {
     ) -> Result<Vec<String>> {
         let mut request = write_schedule(schedule, self.caller.options.codec.as_ref())?;
         request.keep_broken_chain = keep_broken_chain;
-        request.declared = declared;
-        request.paused_in_code = declared.map(|_| schedule.paused);
-        if schedule.task.spec.asks_for_kind_defaults() {
-            let asking = proto::RecurringRequest { kind_defaults: Some(true), ..request.clone() };
+        let kind_defaults = schedule.task.spec.asks_for_kind_defaults();
+        if kind_defaults || declared.is_some() {
+            let asking = proto::RecurringRequest {
+                kind_defaults: Some(kind_defaults),
+                declared,
+                paused_in_code: declared.map(|_| schedule.paused),
+                ..request.clone()
+            };
             match self.send_request(asking).await {
-                // A server that refuses the flag has no kinds, and so no defaults.
+                // A server that refuses the flag has no defaults, and would refuse a worker's marks too.
                 Err(error) if error.is_unsupported() => {}
                 answer => return answer,
             }

@@ -207,18 +207,19 @@ export class AdminCalls {
         : spec,
     );
     Object.assign(request, flags);
-    if (spec.template.skipKindDefaults !== true) {
+    const kindDefaults = spec.template.skipKindDefaults !== true;
+    if (kindDefaults || request.declared !== undefined) {
       try {
-        await this.#saveSchedule({ ...request, kindDefaults: true }, options);
+        await this.#saveSchedule({ ...request, kindDefaults }, options);
         return;
       } catch (error) {
-        // A server that refuses the flag has no kinds, and so no defaults.
+        // A server that refuses the flag has no defaults, and would refuse a worker's marks too.
         if (!(error instanceof UnsupportedError)) {
           throw error;
         }
       }
     }
-    await this.#saveSchedule(request, options);
+    await this.#saveSchedule({ ...request, declared: undefined, pausedInCode: undefined }, options);
   }
 
   async #saveSchedule(request: RecurringRequest, options: CallOptions): Promise<void> {

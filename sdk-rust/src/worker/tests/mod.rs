@@ -809,10 +809,9 @@ async fn a_missing_shard_holds_up_only_its_own_schedules() {
         while names.len() < 3 {
             let puts = server.requests::<proto::RecurringRequest>("save_recurring");
             for put in &puts {
-                assert_eq!(put.paused_in_code, Some(false));
+                // A server of this age refuses fields that it does not know.
+                assert_eq!((put.declared, put.paused_in_code), (None, None));
                 let plain = proto::RecurringRequest {
-                    declared: None,
-                    paused_in_code: None,
                     kind_defaults: Some(true), // This server is too old for the flag.
                     ..put.clone()
                 };
