@@ -221,7 +221,9 @@ async def test_proxy_settings_for_other_hosts_do_no_harm(
         assert (await receiver.next()).task["desired"] == 1
 
 
-@pytest.mark.parametrize(("user", "sent"), [("", "Bearer tiger"), ("a:b@", "Basic YTpi")])
+@pytest.mark.parametrize(
+    ("user", "sent"), [("", "Bearer tiger"), ("a:b@", "Basic YTpi"), ("a:%E9@", "Basic YTrp")]
+)
 async def test_a_token_is_trimmed_and_never_dropped_in_silence(
     receiver: Receiver, caplog: pytest.LogCaptureFixture, user: str, sent: str
 ) -> None:

@@ -362,3 +362,23 @@ async def test_a_repeated_content_type_counts_once() -> None:
     ):
         response = await connections.post({}, b"{}", 1000, Transmission())
     assert response.headers["content-type"] == "application/json"
+
+
+async def test_credentials_and_the_content_type_keep_their_bytes() -> None:
+    """A password need not be UTF-8, and a media type's parameters need not be ASCII."""
+    heads: asyncio.Queue[bytes] = asyncio.Queue()
+
+    async def record(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        heads.put_nowait(await reader.readuntil(b"tiger"))
+        writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+    async with asyncio.timeout(60), listening(record) as proxy:
+        options = f"body = 'payload'\nproxy = '{proxy.replace('://', '://b:%E9@')}'"
+        async with served(pool(f"http://a:%E9@{BEHIND_PROXY}", options)) as server:
+            await server.submit(payload_text="tiger", content_type='text/csv; name="€" ')
+            lines = (await heads.get()).decode().splitlines()
+    assert set(lines) >= {
+        "authorization: Basic YTrp",
+        "proxy-authorization: Basic Yjrp",
+        'content-type: text/csv; name="€"',
+    }

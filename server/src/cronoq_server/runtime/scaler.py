@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 
 import msgspec
 
@@ -189,8 +189,11 @@ class _Line:
         headers = {"authorization": f"Bearer {hook.token.strip()}"} if hook.token else {}
         body = {"pool": hook.pool, "desired": desired, "number": self._number}
         try:
+            parts = urlsplit(hook.url)  # httpx would decode its user and password as UTF-8
+            user = unquote_to_bytes(parts.username or ""), unquote_to_bytes(parts.password or "")
+            auth = user if any(user) else httpx.USE_CLIENT_DEFAULT
             answer = await self._client_for(hook.url).post(
-                hook.url, json=body, headers=headers, timeout=REQUEST_TIMEOUT_S
+                hook.url, json=body, headers=headers, auth=auth, timeout=REQUEST_TIMEOUT_S
             )
         except (
             httpx.HTTPError,

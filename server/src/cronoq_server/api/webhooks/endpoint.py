@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
 from cronoq_server.config import WebhookConfig, client_context, read_pem, signing_keys
 from cronoq_server.runtime.scaler import import_http_client
@@ -152,7 +152,9 @@ class Endpoint:
             secrets.update((urlsplit(self.proxy).password or "", _credentials(self.proxy)))
         secrets.update(token for token in tokens if len(token) >= SECRET_PART_MIN)
         secrets.update(base64.b64encode(key).decode().rstrip("=") for key in self.keys)
-        secrets.update([unquote(secret) for secret in secrets])
+        for secret in list(secrets):
+            secrets.add(unquote(secret, errors="surrogateescape"))
+            secrets.update((unquote(secret), unquote(secret, "latin-1")))
         for secret in sorted(secrets, key=len, reverse=True):
             if len(secret) > 1:
                 text = text.replace(secret, "[redacted]")
@@ -164,8 +166,8 @@ def _credentials(url: str) -> str:
     parts = urlsplit(url)
     if parts.username is None:
         return ""
-    pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-    return base64.b64encode(pair.encode()).decode()
+    pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+    return base64.b64encode(pair).decode()
 
 
 class Connections:
@@ -210,7 +212,7 @@ class Connections:
         request = httpx.Request(
             "POST",
             self._url,
-            headers=self._headers | headers,
+            headers=httpx.Headers(self._headers | headers, encoding="utf-8"),
             content=body,
             extensions=self._extensions(transmission),
         )
@@ -283,7 +285,12 @@ class Connections:
         limits = httpx.Limits(max_connections=1, keepalive_expiry=KEEPALIVE_S)
         proxy = None
         if self.endpoint.proxy is not None:
-            proxy = httpx.Proxy(self.endpoint.proxy, ssl_context=self.endpoint.proxy_tls)
+            credentials = _credentials(self.endpoint.proxy)  # httpx would decode them as UTF-8
+            proxy = httpx.Proxy(
+                httpx.URL(self.endpoint.proxy).copy_with(userinfo=b""),
+                ssl_context=self.endpoint.proxy_tls,
+                headers={"proxy-authorization": f"Basic {credentials}"} if credentials else None,
+            )
         return httpx.AsyncHTTPTransport(self.endpoint.tls, limits=limits, proxy=proxy)
 
     async def aclose(self) -> None:

@@ -68,8 +68,8 @@ def trace_headers(spec: TaskSpec) -> dict[str, str]:
 
 def payload_type(spec: TaskSpec) -> str:
     """The content type of a request whose body is the payload."""
-    if spec.content_type:
-        return spec.content_type if _fits_header(spec.content_type) else BYTES_TYPE
+    if content_type := spec.content_type.strip():
+        return content_type  # a submit refuses control characters
     form = payload.guess(spec.payload)
     if form.value is not msgspec.UNSET:
         return payload.JSON_TYPE
