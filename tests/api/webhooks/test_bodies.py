@@ -9,8 +9,9 @@ import zlib
 import pytest
 
 from cronoq_server.api.webhooks.bodies import MEMBERS_MAX, CutOff, output_of
-from cronoq_server.api.webhooks.endpoint import Response
+from cronoq_server.api.webhooks.endpoint import Endpoint, Response
 from cronoq_server.api.webhooks.responses import judge
+from cronoq_server.config import WebhookConfig
 from cronoq_server.engine import Failed
 
 JSON = "application/json"
@@ -101,3 +102,23 @@ def test_an_error_is_quoted_unless_it_is_compressed(encoding: str) -> None:
     report = judge(1, response, BYTES_MAX, 0, str).report
     assert isinstance(report, Failed)
     assert ("tiger" in report.message) is (encoding != "gzip")
+
+
+@pytest.mark.parametrize(
+    ("charset", "body"),
+    [
+        ('"ISO-8859-1"', b"caf\xe9 hush\xe9"),
+        ("ISO-8859-1", "café hushé".encode()),
+        ("utf-16le", "café hushé".encode("utf-16le")),
+        ("cp850", b"caf\x82 hush\xe9"),
+        ("unknown", b"caf\xc3\xa9 hush\xe9"),
+        ("idna", b"caf\xc3\xa9 hush\xe9"),
+    ],
+)
+def test_an_error_is_quoted_in_its_charset(charset: str, body: bytes) -> None:
+    """A wrong charset does no harm, and the password is redacted in any."""
+    endpoint = Endpoint.of(WebhookConfig(url="http://a:hush%E9@127.0.0.1", body="payload"))
+    response = Response(400, {"content-type": f"text/plain; charset={charset}"}, body)
+    report = judge(1, response, BYTES_MAX, 0, endpoint.redact).report
+    assert isinstance(report, Failed)
+    assert report.message.endswith("\ncafé [redacted]")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from enum import StrEnum
@@ -24,6 +26,7 @@ RETRY_AFTER_MIN_S: Final = 1.0
 UNIX_TIME_MIN: Final = 10**9
 """A `Retry-After` of over 31 years is a Unix time, which some rate limiters send."""
 
+_CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
 _NUMBER: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
 
 
@@ -81,7 +84,7 @@ def judge(
     if 300 <= status < 400:
         message += ", and redirects are not followed"
     elif not codings_of(response):
-        text = " ".join(redact(response.body.decode(errors="replace")).split())
+        text = " ".join(_error_text(response, redact).split())
         if text:
             message += f"\n{validators.clean(text[:EXCERPT_MAX])}"
     failure = FailureInfo(f"http_{status}")
@@ -94,6 +97,25 @@ def judge(
         lease, message, retry_after=wait, keeps_backoff=True, still_running=runs_on, failure=failure
     )
     return Verdict(result, report)
+
+
+def _error_text(response: Response, redact: Callable[[str], str]) -> str:
+    """An error's body without secrets. Many servers mislabel UTF-8, so that comes first."""
+    # A page in any charset may repeat the request's own bytes.
+    body = redact(response.body.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+    charset = _CHARSET.search(response.headers.get("content-type", ""))
+    if charset and not _looks_like_utf8(body):
+        with suppress(LookupError, ValueError):
+            return redact(body.decode(charset[1], errors="replace"))
+    return body.decode(errors="replace")
+
+
+def _looks_like_utf8(body: bytes) -> bool:
+    try:
+        text = codecs.getincrementaldecoder("utf-8")().decode(body)  # its end may be cut off
+    except UnicodeDecodeError:
+        return False
+    return not text.isascii() and "\0" not in text
 
 
 def _success(lease: int, response: Response, bytes_max: int) -> Verdict:
