@@ -670,3 +670,11 @@ async def test_an_idempotency_key_may_be_in_latin_1(web):
         headers = {b"idempotency-key": key.encode("latin-1")}
         answer = await web.post("/v1/tasks", json={}, headers=headers)
         assert (await web.get(answer.headers["location"])).json()["key"] == key
+
+
+async def test_a_batch_warns_of_an_idempotency_key_header(web: httpx.AsyncClient) -> None:
+    """Only its tasks' own keys make a batch safe to repeat."""
+    for headers in ({}, {"idempotency-key": "k"}):
+        answer = await web.post("/v1/batches", json={"tasks": [{}]}, headers=headers)
+        assert answer.status_code == 200
+        assert ("cronoq-warning" in answer.headers) is bool(headers)

@@ -199,7 +199,10 @@ async def _submit_batch(call: HttpCall) -> Response:
     call.backend.reader.check_count(len(batch.tasks))
     _bound_parking(call, query.timeout_s)
     submit = _submit_atomically if batch.atomic else _submit_each
-    return answers.json(responses.SubmittedBatch(tasks=await submit(call, batch.tasks)))
+    reply = answers.json(responses.SubmittedBatch(tasks=await submit(call, batch.tasks)))
+    if call.headers.get("idempotency-key"):
+        reply.add(b"cronoq-warning", b"a batch ignores Idempotency-Key; give each task a key")
+    return reply
 
 
 async def _submit_atomically(call: HttpCall, tasks: list[msgspec.Raw]) -> list[responses.Outcome]:
