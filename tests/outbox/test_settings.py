@@ -1,4 +1,4 @@
-"""Databases with another isolation level, or with asynchronous commits."""
+"""Databases with another isolation level, asynchronous commits or row-level security."""
 
 import asyncio
 from contextlib import closing
@@ -6,7 +6,7 @@ from contextlib import closing
 import asyncpg
 import pytest
 
-from cronoq_server.outbox.database import Database
+from cronoq_server.outbox.database import Database, OutboxError
 from cronoq_server.outbox.schema import remove_sql
 from tests.outbox.rig import eventually
 
@@ -107,3 +107,41 @@ async def test_removal_sees_a_row_that_is_committed_while_it_waits(shop):
     with pytest.raises(asyncpg.ObjectInUseError):
         await removal
     assert await shop.count() == 1
+
+
+@pytest.mark.parametrize(
+    ("table", "policy"),
+    [
+        ("tasks", "TO app USING (true)"),
+        ("tasks", "FOR SELECT USING (true)"),
+        ("tasks", "AS RESTRICTIVE USING (true)"),
+        ("refused", "WITH CHECK (true)"),
+    ],
+)
+async def test_row_security_needs_a_policy_for_the_relay(shop, table, policy):
+    """Without one, PostgreSQL finds and deletes no row, and reports no error."""
+    await shop.submit(tenant="acme")
+    await shop.admin.execute(
+        "INSERT INTO cronoq_outbox.refused SELECT *, 'invalid_field', '' FROM cronoq_outbox.tasks;"
+        f"ALTER TABLE cronoq_outbox.{table} ENABLE ROW LEVEL SECURITY;"
+        f"CREATE POLICY other ON cronoq_outbox.{table} {policy}"
+    )
+    with relay_with(shop, "row_security=on") as database:
+        with pytest.raises(OutboxError, match="row-level security") as caught:
+            await database.erase("acme", "", {}, dry_run=False)
+        await shop.admin.execute(str(caught.value).split("`")[1])
+        assert await database.erase("acme", "", {}, dry_run=False) == 2
+
+
+async def test_row_security_that_hides_nothing_is_accepted(shop):
+    """A policy may be public, and a table that was never written needs none."""
+    await shop.submit()
+    await shop.admin.execute(
+        "ALTER TABLE cronoq_outbox.tasks ENABLE ROW LEVEL SECURITY;"
+        "ALTER TABLE cronoq_outbox.refused ENABLE ROW LEVEL SECURITY;"
+        "CREATE POLICY reads ON cronoq_outbox.tasks FOR SELECT USING (true);"
+        "CREATE POLICY deletes ON cronoq_outbox.tasks FOR DELETE USING (true)"
+    )
+    with relay_with(shop, "row_security=on") as database:
+        await database.delete(await database.rows([""], (0, 0), 10))
+    assert await shop.count() == 0

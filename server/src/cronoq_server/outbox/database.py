@@ -68,6 +68,18 @@ SELECT cronoq_outbox.version(), current_setting('transaction_read_only')::boolea
   (SELECT bool_and(has_table_privilege('cronoq_outbox.' || name, privilege))
    FROM unnest('{tasks,refused}'::text[]) name, unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)
 """
+# With row-level security, a SELECT (r) or DELETE (d) without a policy skips all rows and succeeds.
+# Rows can be relayed without a policy on `refused` as long as that has none to hide.
+_MISSING_POLICY: Final = """
+SELECT format('CREATE POLICY %I ON %s TO %I USING (true)', 'cronoq_' || role, name, role)
+FROM unnest('{cronoq_outbox.tasks,cronoq_outbox.refused}'::text[]) name,
+  unnest('{r,d}'::text[]) command, current_user role
+WHERE CASE WHEN row_security_active(name) THEN NOT EXISTS (
+  SELECT FROM pg_policy, unnest(polroles) grantee
+  WHERE polrelid = name::regclass AND polcmd::text IN ('*', command)
+    AND polpermissive AND polqual IS NOT NULL AND (grantee = 0 OR pg_has_role(grantee, 'USAGE'))
+) AND (name = 'cronoq_outbox.tasks' OR pg_relation_size(name::regclass) > 0) END
+"""
 # Before PostgreSQL 14, ordinary roles may not read the `oid` of a subscription.
 _IS_SUBSCRIBED: Final = """
 SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'cronoq_outbox.tasks'::regclass
@@ -714,6 +726,9 @@ async def _check(connection: Connection) -> None:
         raise OutboxError("the database is read-only or a replica")
     if not has_rights:
         raise OutboxError("the role lacks grants: see `cronoq-server outbox-sql --relay ROLE`")
+    with suppress(*WITHHELD):
+        if statement := await connection.fetchval(_MISSING_POLICY):
+            raise OutboxError(f"row-level security withholds its rows: run `{statement}`")
     with suppress(*WITHHELD):
         if await connection.fetchval(_IS_SUBSCRIBED):
             raise OutboxError("a subscription copies its rows: relay the publisher, or disable it")
