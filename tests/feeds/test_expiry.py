@@ -196,3 +196,24 @@ async def test_a_shorter_time_applies_to_earlier_and_new_lines(store):
         kept |= dict.fromkeys(await archive.tasks_after(0, 10), hours)
     await volumes.close()
     assert kept == {1: 7, 2: 10}
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+async def test_an_empty_volume_that_a_dump_holds_is_dropped_later(store):
+    """An error would make an erasure report that logs are left."""
+    async with serving(store):
+        pass  # creates the schema
+    settings = config.parse(store)
+    volumes = volumes_of(store_settings(config.localized(settings)), high_water=99)
+    archive, dump = Archive(volumes, settings.feeds), await asyncpg.connect(settings.store.url)
+    try:
+        for volume in (1, 2):
+            await volumes.insert(volume, [])
+        async with dump.transaction():
+            await dump.execute(f"LOCK {settings.store.schema}.cronoq_logs_1 IN ACCESS SHARE MODE")
+            await archive.drop_empty()
+        await archive.drop_empty()
+        assert list(await volumes.sizes()) == [2]
+    finally:
+        await dump.close()
+        await volumes.close()

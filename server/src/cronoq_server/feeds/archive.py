@@ -198,13 +198,17 @@ class Archive:
 
     async def _drop_oldest(self) -> None:
         while len(self._sizes) > 1 and self.size > self._config.total_bytes:
-            oldest = min(self._sizes)
-            try:
-                await self._volumes.drop(oldest)
-            except StoreError as error:  # a backup may hold it; the next write tries again
-                log.debug("a log volume stays: %s", error, extra={"action": "feed_volume_kept"})
+            if not await self._try_drop(min(self._sizes)):
                 return
-            del self._sizes[oldest]
+
+    async def _try_drop(self, volume: int) -> bool:
+        try:
+            await self._volumes.drop(volume)
+        except StoreError as error:  # a backup may hold it; the next write or sweep tries again
+            log.debug("a log volume stays: %s", error, extra={"action": "feed_volume_kept"})
+            return False
+        del self._sizes[volume]
+        return True
 
     def _grown(self, blocks: Sequence[tuple[Key, Block]]) -> list[tuple[Key, int]]:
         """The attempts that have written a quarter of `feed_bytes` since they were trimmed."""
@@ -268,14 +272,13 @@ class Archive:
         return sorted({task - stored_id(0) for (task,) in rows})[:limit]
 
     async def drop_empty(self) -> None:
-        """Drops full volumes whose rows have all been erased."""
+        """Drops full volumes whose rows have all been erased, unless they are in use."""
         async with self._operation():
             for volume in sorted(self._sizes)[:-1]:
                 if volume == self._first_dated() and min(self._sizes) < DATED_FROM:
                     continue  # it dates those before it
                 if not await self._volumes.query([volume], _TASKS, stored_id(0), 1):
-                    await self._volumes.drop(volume)
-                    del self._sizes[volume]
+                    await self._try_drop(volume)
 
     async def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
         """The next consecutive entries after a position, if there are any."""
