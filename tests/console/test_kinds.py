@@ -168,3 +168,27 @@ async def test_a_tenant_is_not_told_that_no_task_is_ready(visit):
     assert await ready.inner_text() == "Show"
     await ready.get_by_role("link").click()
     await expect(page.locator("td[data-label=Task] b")).to_have_text(["label"])
+
+
+async def test_entries_outlast_a_change_of_the_schema(visit):
+    """An emptied form would submit the handler's defaults in their place."""
+    tab = await visit()
+    page = tab.page
+    async with Client(str(tab.edge.server.address)) as client:
+
+        async def declare(*names: str) -> None:
+            schema = {"type": "object", "properties": {one: {"type": "string"} for one in names}}
+            await client.declare_kinds("", [KindSpec("water", f"Has {names[-1]}.", None, schema)])
+
+        await declare("bed")
+        await tab.go("kind?pool=default&name=water", "water")
+        await page.get_by_label("bed").fill("b7")
+        await declare("bed", "feed")
+        await page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+        await page.get_by_text("Has feed.").wait_for()
+        await page.get_by_role("button", name="Submit").click()
+        task = await page.get_by_role("status").get_by_role("link").inner_text()
+        assert json.loads((await client.detail(int(task))).spec.payload) == {"bed": "b7"}
+        await page.get_by_role("button", name="Start a new form").click()
+        await expect(page.get_by_label("feed")).to_be_visible()
+        await expect(page.get_by_label("bed")).to_be_empty()

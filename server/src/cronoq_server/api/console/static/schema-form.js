@@ -145,15 +145,16 @@ function Group({ shape, label, draft, set }) {
 
 // `onSubmit(read, form)` gets a function that returns the payload's JSON text, or undefined for no
 // payload, and throws if a field is wrong.
-export function PayloadForm({ schema, onSubmit, children }) {
-  const version = JSON.stringify(schema);
-  const [state, setState] = useState({ version });
-  // A draft means nothing under another schema, as after a deploy; JSON text stays.
-  const { draft, json } = state.version === version ? state : { json: state.json };
+export function PayloadForm({ schema: latest, onSubmit, children }) {
+  const [state, setState] = useState({});
+  const { draft, json } = state;
+  // A draft means nothing under another schema, so it keeps its own through a deploy.
+  const schema = draft === undefined ? latest : state.schema;
+  const isOutdated = JSON.stringify(schema) !== JSON.stringify(latest);
   const shape = { ...shapeOf(schema ?? {}, schema, 0), isRequired: true, description: undefined };
   const hasForm = shape.control !== "json" && isSmall(shape);
   const isJson = !hasForm || json !== undefined;
-  const change = (values) => setState({ version, draft, json, ...values });
+  const change = (values) => setState({ schema, draft, json, ...values });
   const read = () => (isJson ? written({ control: "json" }, json, "") : shape.control === "none" ? undefined : written(shape, draft, ""));
   function toggle() {
     let text = "";
@@ -170,6 +171,8 @@ export function PayloadForm({ schema, onSubmit, children }) {
       ? html`<${Control} shape=${{ control: "json", hint: "JSON" }} label="Payload" draft=${json} set=${(value) => change({ json: value })}/>`
       : html`<${shape.control === "object" && isNeeded(shape) ? Members : Control} ...${members}/>`}
     ${hasForm && html`<button type="button" class="quiet" onClick=${toggle}>${isJson ? "Use the form" : "Edit as JSON"}</button>`}
+    ${isOutdated && html`<p class="note warn" role="alert">The payload's schema has changed since you began, so your entries may no longer fit.${" "}
+      <button type="button" onClick=${() => setState({})}>Start a new form</button></p>`}
     ${children}
   </form>`;
 }
