@@ -36,3 +36,19 @@ async def test_a_resource_and_its_value_may_contain_colons(visit):
     await dialog.get_by_role("button", name="Resize").click()
     await expect(page.get_by_role("row", name="api:eu:a:8443")).to_contain_text("0 of 5 permits")
     await expect(page.get_by_role("row", name="per value")).to_contain_text("2 each")
+
+
+async def test_the_dialog_outlasts_its_row(visit):
+    """The rows of values move and leave with the load."""
+    tab = await visit("[[resources]]\nname = 'valve'\npermits = 1\nper_value = true\n")
+    page, admin, dialog = tab.page, tab.edge.admin, tab.page.locator("dialog:modal")
+    await admin.SetResource(admin_pb2.SetResourceRequest(name="valve:oak", permits=2))
+    await tab.go("resources", "Resources")
+    await page.get_by_role("button", name="Resize valve:oak").click()
+    await dialog.get_by_label("permits").fill("5")
+    await admin.SetResource(admin_pb2.SetResourceRequest(name="valve:oak", restore=True))
+    await page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+    await expect(page.locator("tbody tr")).to_have_count(1)
+    assert await dialog.count() == 1
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("row", name="valve:oak")).to_contain_text("0 of 5 permits")

@@ -1,5 +1,5 @@
 // Resources that tasks share, and resizing them: whole, or one value at a time.
-import { useRef, useState } from "../lib/preact.js";
+import { useLayoutEffect, useRef, useState } from "../lib/preact.js";
 import { html, visible } from "../markup.js";
 import { call, query } from "../api.js";
 import { count } from "../format.js";
@@ -26,6 +26,8 @@ export function Resources({ who, values }) {
   const [view, error, again] = usePoll(`/v1/load${query({ text, limit: VALUES_SHOWN })}`, 2000);
   const rows = view?.resources.map((one) => ({ ...one, isSum: isSum(one, view.resources) }))
     .filter((one) => one.name.toLowerCase().includes(text.toLowerCase()) || text.startsWith(`${one.name}:`));
+  // The dialog is outside the table, whose rows move and leave with the load. Each choice is a new key.
+  const [chosen, setChosen] = useState(null);
   useTitle(text, "Resources");
   return html`
     <h1>Resources</h1>
@@ -38,10 +40,11 @@ export function Resources({ who, values }) {
         ["In use", use, "whole"],
         ["Size", (one) => `${one.kind === "semaphore" ? count(one.permits) : `${one.rate}/s, burst ${one.burst}`}${one.isSum ? " each" : ""}`, "number"],
         ["Waiting", (one) => html`<${Counted} value=${one.waiting} what=${`waiting for ${one.name}`} filter=${{ resource: one.name, status: "ready" }}/>`, "number"],
-        who.role === "admin" && !who.pools && ["Actions", (one) => html`<${Resize} of=${one} done=${again}/>`, "bare actions"],
+        who.role === "admin" && !who.pools && ["Actions", (one) => html`<button aria-label=${`Resize ${one.name}`} onClick=${() => setChosen({ ...one })}>Resize</button>`, "bare actions"],
       ]}/>
       ${rows?.length >= VALUES_SHOWN && html`<p class="dim">Only the ${VALUES_SHOWN} busiest values are listed; search for others.</p>`}
-    </section>`;
+    </section>
+    ${chosen && html`<${Resize} key=${chosen} of=${rows?.find((one) => one.name === chosen.name) ?? chosen} done=${again}/>`}`;
 }
 
 function Resize({ of, done }) {
@@ -51,12 +54,7 @@ function Resize({ of, done }) {
   const fields = of.kind === "semaphore" ? ["permits"] : ["rate", "burst"];
   // Only these are sent, since someone else may have just changed the others.
   const edited = useRef(new Set()).current;
-  function open() {
-    box.current.querySelector("form").reset();
-    edited.clear();
-    setError(null);
-    box.current.showModal();
-  }
+  useLayoutEffect(() => box.current.showModal(), []);
   async function resize(event) {
     event.preventDefault();
     const form = new FormData(event.target);
@@ -74,7 +72,7 @@ function Resize({ of, done }) {
     }
     setBusy(false);
   }
-  return html`<button aria-label=${`Resize ${of.name}`} onClick=${open}>Resize</button>
+  return html`
     <dialog ref=${box} aria-label=${`Resize ${of.name}`} ...${openWhile(busy)}><form onSubmit=${resize}>
       <h2>${of.name}</h2>
       <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
