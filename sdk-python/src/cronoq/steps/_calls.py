@@ -283,8 +283,8 @@ class JournalCalls:
     async def restart(self, payload: Any = NO_PAYLOAD) -> NoReturn:
         """Continues this task from the top with a new payload, an empty journal and a fresh budget.
 
-        It keeps its id, key and unread signals, and drops its compensations. Running steps end
-        first.
+        It keeps its id, key, options and unread signals, and drops its compensations. Running steps
+        end first.
 
         Args:
             payload: Value for the handler; for a task function, `function.spec(...)`.
@@ -311,6 +311,9 @@ class JournalCalls:
             spec = payload if isinstance(payload, TaskSpec) else TaskSpec(payload=payload)
             if spec.kind not in ("", self._run.kind):
                 return journal.fail(f"restart: a {self._run.kind!r} cannot become a {spec.kind!r}")
+            for option in ("delay", "not_before", "start_in", "start_at"):
+                if getattr(spec, option):
+                    _warn_of_immediate_restart(option, self._run.kind)
             content, media, given = b"", "", spec.content_type
             if given_payload(spec) is not NO_PAYLOAD:
                 content, media = journal.encode("restart: payload", spec.payload, given)
@@ -627,4 +630,11 @@ def _warn_of_no_debounce(kind: str) -> None:
     logging.getLogger("cronoq.worker").warning(
         'supersede="waiting" has no effect on the subtask %r; to debounce it, submit it in a step',
         kind,
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_immediate_restart(option: str, kind: str) -> None:
+    logging.getLogger("cronoq.worker").warning(
+        "%s has no effect on a restart of %r; to pause, call attempt.sleep before it", option, kind
     )
