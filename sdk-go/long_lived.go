@@ -17,6 +17,17 @@ func Restart(ctx context.Context, payload any) error {
 	return j.raise(ctx, j.restart(ctx, payload))
 }
 
+// isSpecOf reports whether a value is a spec of this kind. One of another kind may be a handler's data.
+func isSpecOf(kind string, value any) bool {
+	switch spec := value.(type) {
+	case TaskSpec:
+		return spec.Kind == kind
+	case *TaskSpec:
+		return spec != nil && spec.Kind == kind
+	}
+	return false
+}
+
 func (j *journal) restart(ctx context.Context, payload any) (err error) {
 	defer j.failOnPanic(&err, j.decide)
 	var next restarted
@@ -30,6 +41,8 @@ func (j *journal) restart(ctx context.Context, payload any) (err error) {
 	switch err := j.admit(ctx, "a restart", limits, workflowsSince); {
 	case err != nil:
 		return err
+	case isSpecOf(j.attempt.Kind(), payload):
+		return j.decideLocked(Permanent("restart: pass the payload itself, not a TaskSpec"))
 	case invalid != nil:
 		return j.decideLocked(Permanent("restart: payload not encodable: %w", invalid))
 	case len(next.payload) > limits.maxBytes:

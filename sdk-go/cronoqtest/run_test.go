@@ -172,6 +172,18 @@ func TestRunTask_RestartsWithUnreadSignalsAndNewKeys(t *testing.T) {
 	expectError(t, err, "Script.Restarts")
 }
 
+// Encoded as a payload, the spec would be read as a zero value.
+func TestRunKind_RefusesARestartWithItsOwnSpec(t *testing.T) {
+	type account struct{ Balance int }
+	kind := cronoq.NewKind[account, int]("account")
+	spec := kind.Spec(account{2})
+	for _, next := range []any{spec, &spec} {
+		restart := func(ctx context.Context, _ account) (int, error) { return 0, cronoq.Restart(ctx, next) }
+		run, err := RunKind(t.Context(), kind, restart, account{1}, Script{Restarts: 1})
+		expect(t, err, "failed 0", run.Status, len(run.Restarts))
+	}
+}
+
 func TestRunTask_EnforcesTheServersLimits(t *testing.T) {
 	steps := func(count, size int) func(context.Context) (any, error) {
 		return func(ctx context.Context) (any, error) {

@@ -132,14 +132,19 @@ export function defineTask(
     description: description ?? undefined,
     defaults,
     schemas,
-    spec: (value, own = {}) => ({
-      ...skip,
-      ...merged(defaults, own),
-      kind,
-      payload: value,
-      ...validation,
-    }),
+    spec: (value, own = {}) => {
+      const spec = { ...skip, ...merged(defaults, own), kind, payload: value, ...validation };
+      specKinds.set(spec, kind);
+      return spec;
+    },
   };
+}
+
+const specKinds = new WeakMap<object, string>();
+
+/** Returns whether a definition of this kind made the value. Other specs may be a handler's data. */
+export function isSpecOf(kind: string, value: unknown): boolean {
+  return specKinds.get(value as object) === kind;
 }
 
 /** Returns the options that a kind can declare, or undefined if none of them is set. */

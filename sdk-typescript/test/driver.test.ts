@@ -207,6 +207,19 @@ describe("runTask", () => {
     );
   });
 
+  it("refuses a restart with its own spec, but not with data of that shape", async () => {
+    const account = defineTask("account");
+    for (const [next, status] of [
+      [account.spec(2), "failed"],
+      [{ kind: "account", payload: 2 }, "ready"],
+    ] as const) {
+      const run = await runTask(account, (_, attempt) => attempt.restart(next), 1, {
+        maxRestarts: 1,
+      });
+      assert.equal(run.status, status);
+    }
+  });
+
   it("follows restarts, which drop compensations and change idempotency keys", async () => {
     const keys = new Set<string>();
     const handler = async (n: number, attempt: Attempt): Promise<void> => {

@@ -7,6 +7,7 @@
 
 import {
   isDefinition,
+  isSpecOf,
   type PayloadArguments,
   type TaskDefinition,
   type TaskTypes,
@@ -267,6 +268,9 @@ export class JournalCalls {
     return this.#call<never>((journal: Journal) => {
       journal.begin("restart", WORKFLOWS_SINCE);
       journal.checkAwaited("the restart", true);
+      if (isSpecOf(this.#run.message.kind, payload)) {
+        journal.fail("restart: pass the payload itself, not a spec");
+      }
       const encoded = journal.orFail("restart: payload not encodable", () =>
         payload === undefined ? NO_PAYLOAD : encodeOutput(this.#host.codec, payload),
       );
