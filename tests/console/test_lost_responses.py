@@ -21,8 +21,7 @@ async def test_a_count_is_only_a_lower_bound(visit):
             await route.fetch()
             await route.fulfill(body="{")
 
-    for path in ("**/v1/bulk", "**/v1/tasks/*/cancel"):
-        await page.route(path, lose)
+    await page.route("**/v1/bulk", lose)
     await tab.edge.submit()
     await tab.go("tasks", "Tasks")
     await page.get_by_label("Select task").check()
@@ -70,14 +69,14 @@ async def test_a_stopped_action_stays_stopped_when_another_dialog_opens(visit):
     tab = await visit()
     page, dialog = tab.page, tab.page.get_by_role("dialog")
     held: asyncio.Queue[Route] = asyncio.Queue()
-    await page.route("**/v1/tasks/*/cancel", held.put, times=1)
+    await page.route("**/v1/tasks/*/reschedule", held.put, times=1)
     for _ in range(2):
-        await tab.edge.submit()
+        await tab.edge.submit(delay_s=3600)
     await tab.go("tasks", "Tasks")
     await page.get_by_label("Select all").check()
-    opener = page.get_by_role("button", name="Cancel 2", exact=True)
+    opener = page.get_by_role("button", name="Run 2 now", exact=True)
     await opener.click()
-    await dialog.get_by_role("button", name="Cancel 2 tasks").click()
+    await dialog.get_by_role("button", name="Run 2 tasks now").click()
     first = await held.get()
     await page.keyboard.press("Escape")
     await expect(page.locator("#selection-title")).to_have_count(0)
@@ -85,7 +84,7 @@ async def test_a_stopped_action_stays_stopped_when_another_dialog_opens(visit):
     await expect(dialog).to_be_visible()
     await first.continue_()
     await expect(page.locator(".selection")).to_have_count(0)
-    await expect(page.locator("tbody .status")).to_have_text(["cancelled", "ready"])
+    await expect(page.locator("tbody .status")).to_have_text(["scheduled", "ready"])
 
 
 async def test_a_payload_that_is_edited_after_a_lost_response_is_reported_as_ignored(visit):
@@ -146,13 +145,13 @@ async def test_stopping_an_action_on_selected_tasks_shows_its_outcome(visit):
     tab = await visit()
     page, dialog = tab.page, tab.page.get_by_role("dialog")
     held: asyncio.Queue[Route] = asyncio.Queue()
-    await page.route("**/v1/tasks/*/cancel", held.put)
+    await page.route("**/v1/tasks/*/reschedule", held.put)
     for _ in range(2):
-        await tab.edge.submit()
+        await tab.edge.submit(delay_s=3600)
     await tab.go("tasks", "Tasks")
     await page.get_by_label("Select all").check()
-    await page.get_by_role("button", name="Cancel 2", exact=True).click()
-    await dialog.get_by_role("button", name="Cancel 2 tasks").click()
+    await page.get_by_role("button", name="Run 2 now", exact=True).click()
+    await dialog.get_by_role("button", name="Run 2 tasks now").click()
     request = await held.get()
     await dialog.get_by_role("button", name="Stop").click()
     await request.abort()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
-from playwright.async_api import Route, expect
+from playwright.async_api import expect
 
-from cronoq import Attempt, Client, Dep, EdgeCond, Permanent, TaskSpec, Worker
+from cronoq import Attempt, Client, Permanent, SubtaskFailedError, TaskSpec, Worker
 from tests.console.test_stories import DEVICES, Operator
 
 
@@ -193,30 +194,29 @@ async def test_stop_waiting_does_not_cancel_a_head_that_was_redriven_meanwhile(v
         assert (await client.get(head)).status.name == "BLOCKED"
 
 
-async def test_selected_tasks_are_cancelled_before_those_that_they_wait_for(visit):
-    """Older tasks wait for a newer one's slot and sequence, and its cancel must not start them."""
+async def test_cancelling_selected_tasks_starts_none_of_them(visit):
+    """A starter waits for its subtask, and a redriven task for the newer head of its sequence."""
     tab = await visit()
     page, edge, dialog = tab.page, tab.edge, tab.page.get_by_role("dialog")
-    cancelled: list[int] = []
+    address = str(edge.server.address)
+    worker = Worker(endpoint=address, slots=2)
 
-    async def record(route: Route) -> None:
-        cancelled.append(int(route.request.url.split("/")[-2]))
-        await route.continue_()
+    @worker.handler("checkout")
+    async def checkout(attempt: Attempt) -> None:
+        with suppress(SubtaskFailedError):
+            await attempt.subtask(TaskSpec("unserved"))
 
-    await page.route("**/v1/tasks/*/cancel", record)
-    async with Client(str(edge.server.address)) as client:
-        ready, behind, head = [await edge.submit(sequence=name) for name in ("other", "s", "s")]
+    async with Client(address) as client:
+        behind = await edge.submit(kind="checkout", sequence="s")
+        await edge.submit(kind="unserved", sequence="s")
         await client.cancel(behind)
         await client.redrive(behind)
-        child = await client.submit("job", deps=[Dep(behind, EdgeCond.ON_COMPLETE)])
-        await tab.go("tasks", "Tasks")
-        await page.get_by_label("Select all").check()
-        # The list stands still, and does not show that the head starts.
-        await client.cancel(ready)
-        worker = await edge.worker(slots=1)
-        await worker.leases(1)
-        await client.redrive(ready)
-        await page.get_by_role("button", name="Cancel 4", exact=True).click()
-        await dialog.get_by_role("button", name="Cancel 4 tasks").click()
-        await expect(dialog).to_contain_text("4 of 4 tasks cancelled")
-    assert cancelled == [ready, child.id, behind, head]
+        async with worker:
+            starter = await client.submit("checkout")
+            await tab.go("tasks", "Tasks")
+            await expect(page.locator("tbody tr")).to_have_count(4)
+            await page.get_by_label("Select all").check()
+            await page.get_by_role("button", name="Cancel 4", exact=True).click()
+            await dialog.get_by_role("button", name="Cancel 4 tasks").click()
+            await expect(dialog).to_contain_text("4 of 4 tasks cancelled")
+        assert [(await client.get(each)).attempt for each in (behind, starter.id)] == [0, 1]

@@ -396,3 +396,47 @@ def test_key_that_a_filter_repeats_selects_its_task_once(dry_run):
 
     assert (done.matched, done.next_after) == (2, 0)
     assert len(world.running()) == (2 if dry_run else 0)
+
+
+def cancel_ids(world, *ids, wanted=None, scope=None):
+    """Cancels tasks by id; returns the answer."""
+    wanted = wanted or TaskFilter()
+    return world.ask(events.Bulk(world.call(), wanted, BulkAction.CANCEL, 1, scope=scope, ids=ids))
+
+
+def test_tasks_that_are_cancelled_by_id_neither_start_nor_skip_each_other():
+    """EN-240: they end in one step, whatever the size of a page."""
+    world = Trees()
+    starter, behind, spared = world.add(member(), member(), member())
+    subtask = world.starts(starter)
+    children = world.add(follower(subtask), spec(dependencies=after(starter)))
+    ids = (starter, behind, subtask, *children)
+
+    assert cancel_ids(world, subtask, *ids).cancelled_ids == ids
+    assert {world.status(each) for each in ids} == {Status.CANCELLED}
+    assert [world.view(each).attempt for each in ids] == [1, 0, 1, 0, 0]
+    assert world.status(spared) != Status.CANCELLED
+
+
+def test_a_cancel_by_id_reaches_only_the_callers_live_tasks():
+    """No ids select nothing."""
+    world = Trees()
+    own, other = world.add(spec(tenant="a"), spec(tenant="b"))
+
+    assert not cancel_ids(world).matched
+    assert not cancel_ids(world, own, scope=frozenset({"elsewhere"})).matched
+    assert cancel_ids(world, own, other, wanted=TaskFilter(tenants=("a",))).cancelled_ids == (own,)
+    assert not cancel_ids(world, own, other + 1).matched
+    assert world.running() == [other]
+
+
+def test_a_compensation_is_cancelled_by_its_own_id_only():
+    """As with the cancel of a single task."""
+    world = Trees()
+    task = world.add(spec())
+    world.registers(task)
+    world.starts(task, delay=60 * SECOND)
+    assert cancel_ids(world, task).cancelled_ids == (task,)
+    compensation = world.compensation()
+
+    assert cancel_ids(world, compensation).cancelled_ids == (compensation,)

@@ -1,7 +1,10 @@
 """A bulk cancel that crosses shards starts none of the tasks that it selects."""
 
-from cronoq_server._proto import task_pb2, tasks_pb2
+import logging
+
+from cronoq_server._proto import needs, task_pb2, tasks_pb2
 from tests.sharding.conftest import by_id, get
+from tests.sharding.test_http import submit, web
 
 THEIRS = {"customer": "acme"}
 
@@ -31,3 +34,36 @@ async def test_no_selected_task_starts_on_any_shard(shards) -> None:
         assert (info.status, info.attempt) == (task_pb2.TASK_STATUS_CANCELLED, 0)
     for unselected, worker in workers.items():
         assert [lease.task_id for lease in await worker.leases(1)] == [unselected]
+
+
+async def test_a_cancel_by_ids_changes_only_those_tasks(cluster, caplog) -> None:
+    """Their shard cancels and audits them; an empty or invalid selection changes nothing."""
+    caplog.set_level(logging.INFO, "cronoq_server.api.audit")
+    async with web(cluster, "web") as client:
+        ids = [await submit(client, pool=pool) for pool in ("llm", "llm", "default")]
+        order = {"action": "cancel", "ids": [str(ids[0])]}
+        for wrong in (
+            {"ids": None},
+            {"ids": list(map(str, ids))},
+            {"ids": [str(ids[0])] * 101},
+            {"action": "delete"},
+            {"filter": {"kinds": ["other"]}},
+            {"dry_run": True},
+            {"force": True},
+            {"limit": 1},
+            {"after": "1"},
+        ):
+            assert (await client.post("/v1/bulk", json=order | wrong)).status_code == 400, wrong
+        assert (await client.post("/v1/bulk", json=order | {"ids": []})).json()["matched"] == 0
+
+        done = (await client.post("/v1/bulk", json=order)).json()
+        assert (done["cancelled_ids"], done["next_after"]) == (order["ids"], None)
+        statuses = [(await client.get(f"/v1/tasks/{each}")).json()["status"] for each in ids]
+    assert statuses == ["cancelled", "ready", "ready"]
+    assert [line.on_ids for line in caplog.records if hasattr(line, "on_ids")] == [[], ids[:1]]
+
+
+def test_even_an_empty_selection_is_kept_from_older_servers() -> None:
+    """They would cancel every task."""
+    request = tasks_pb2.BulkRequest(selection=tasks_pb2.TaskSelection())
+    assert needs.of_bulk_request(request) == needs.Need(8, "selection")

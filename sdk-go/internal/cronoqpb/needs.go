@@ -270,6 +270,9 @@ func (x *BulkRequest) Need() (need Need) {
 		return need
 	}
 	need = need.Or(x.GetFilter().Need())
+	if x.Selection != nil {
+		need = need.Or(Need{8, "selection"})
+	}
 	return need
 }
 

@@ -1061,7 +1061,10 @@ type BulkRequest struct {
 	// those fields, and change too many tasks, then refuses the call.
 	SearchAction BulkAction `protobuf:"varint,6,opt,name=search_action,json=searchAction,proto3,enum=cronoq.v1.BulkAction" json:"search_action,omitempty"`
 	// Whether a cancel skips compensations. Without it, running compensations are left alone.
-	Force         bool `protobuf:"varint,7,opt,name=force,proto3" json:"force,omitempty"`
+	Force bool `protobuf:"varint,7,opt,name=force,proto3" json:"force,omitempty"`
+	// Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
+	// be CANCEL, and the other fields empty. Absent: `filter` selects.
+	Selection     *TaskSelection `protobuf:"bytes,8,opt,name=selection,proto3" json:"selection,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1145,6 +1148,59 @@ func (x *BulkRequest) GetForce() bool {
 	return false
 }
 
+func (x *BulkRequest) GetSelection() *TaskSelection {
+	if x != nil {
+		return x.Selection
+	}
+	return nil
+}
+
+// Tasks that are chosen by id.
+type TaskSelection struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 100, all of one shard. Ended and unknown ones do not match. Empty: no task.
+	Ids           []uint64 `protobuf:"varint,1,rep,packed,name=ids,proto3" json:"ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TaskSelection) Reset() {
+	*x = TaskSelection{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TaskSelection) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TaskSelection) ProtoMessage() {}
+
+func (x *TaskSelection) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TaskSelection.ProtoReflect.Descriptor instead.
+func (*TaskSelection) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *TaskSelection) GetIds() []uint64 {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
 // The outcome of one page of a bulk action.
 type BulkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1172,13 +1228,15 @@ type BulkResponse struct {
 	// Of a redrive or a deletion with `last_ids`: the latest end of the tasks that it found, in Unix
 	// nanoseconds. As a bound after a dry run, it spares tasks that end later. 0: none.
 	LastEndUnixNs int64 `protobuf:"varint,11,opt,name=last_end_unix_ns,json=lastEndUnixNs,proto3" json:"last_end_unix_ns,omitempty"`
+	// Of a `selection`: the tasks that have ended by this call, or will after their compensations.
+	CancelledIds  []uint64 `protobuf:"varint,12,rep,packed,name=cancelled_ids,json=cancelledIds,proto3" json:"cancelled_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BulkResponse) Reset() {
 	*x = BulkResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1248,7 @@ func (x *BulkResponse) String() string {
 func (*BulkResponse) ProtoMessage() {}
 
 func (x *BulkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[14]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1261,7 @@ func (x *BulkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BulkResponse.ProtoReflect.Descriptor instead.
 func (*BulkResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{14}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BulkResponse) GetMatched() uint64 {
@@ -1283,6 +1341,13 @@ func (x *BulkResponse) GetLastEndUnixNs() int64 {
 	return 0
 }
 
+func (x *BulkResponse) GetCancelledIds() []uint64 {
+	if x != nil {
+		return x.CancelledIds
+	}
+	return nil
+}
+
 // One finished task to delete.
 type DeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1294,7 +1359,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1306,7 +1371,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[15]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1319,7 +1384,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{15}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteRequest) GetTask() *TaskRef {
@@ -1340,7 +1405,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1352,7 +1417,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[16]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1365,7 +1430,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{16}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteResponse) GetDeleted() bool {
@@ -1386,7 +1451,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1398,7 +1463,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[17]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,7 +1476,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{17}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetRequest) GetTask() *TaskRef {
@@ -1474,7 +1539,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1486,7 +1551,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[18]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1499,7 +1564,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{18}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListTasksRequest) GetPools() []string {
@@ -1661,7 +1726,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1738,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[19]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1751,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{19}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListTasksResponse) GetTasks() []*TaskInfo {
@@ -1737,7 +1802,7 @@ type WaitRequest struct {
 
 func (x *WaitRequest) Reset() {
 	*x = WaitRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +1814,7 @@ func (x *WaitRequest) String() string {
 func (*WaitRequest) ProtoMessage() {}
 
 func (x *WaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[20]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +1827,7 @@ func (x *WaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitRequest.ProtoReflect.Descriptor instead.
 func (*WaitRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{20}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WaitRequest) GetTask() *TaskRef {
@@ -1799,7 +1864,7 @@ type WaitManyRequest struct {
 
 func (x *WaitManyRequest) Reset() {
 	*x = WaitManyRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1811,7 +1876,7 @@ func (x *WaitManyRequest) String() string {
 func (*WaitManyRequest) ProtoMessage() {}
 
 func (x *WaitManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[21]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1824,7 +1889,7 @@ func (x *WaitManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitManyRequest.ProtoReflect.Descriptor instead.
 func (*WaitManyRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{21}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *WaitManyRequest) GetIds() []uint64 {
@@ -1877,7 +1942,7 @@ type TaskResults struct {
 
 func (x *TaskResults) Reset() {
 	*x = TaskResults{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1889,7 +1954,7 @@ func (x *TaskResults) String() string {
 func (*TaskResults) ProtoMessage() {}
 
 func (x *TaskResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[22]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1902,7 +1967,7 @@ func (x *TaskResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskResults.ProtoReflect.Descriptor instead.
 func (*TaskResults) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{22}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TaskResults) GetResults() []*TaskResult {
@@ -1939,7 +2004,7 @@ type WaitError struct {
 
 func (x *WaitError) Reset() {
 	*x = WaitError{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1951,7 +2016,7 @@ func (x *WaitError) String() string {
 func (*WaitError) ProtoMessage() {}
 
 func (x *WaitError) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[23]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1964,7 +2029,7 @@ func (x *WaitError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitError.ProtoReflect.Descriptor instead.
 func (*WaitError) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{23}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *WaitError) GetTask() *TaskRef {
@@ -2014,7 +2079,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2026,7 +2091,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[24]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2039,7 +2104,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{24}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *WatchRequest) GetPools() []string {
@@ -2113,7 +2178,7 @@ type StatusEvents struct {
 
 func (x *StatusEvents) Reset() {
 	*x = StatusEvents{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2125,7 +2190,7 @@ func (x *StatusEvents) String() string {
 func (*StatusEvents) ProtoMessage() {}
 
 func (x *StatusEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[25]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2138,7 +2203,7 @@ func (x *StatusEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusEvents.ProtoReflect.Descriptor instead.
 func (*StatusEvents) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{25}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StatusEvents) GetEvents() []*StatusEvent {
@@ -2174,7 +2239,7 @@ type SubmitColumnsRequest struct {
 
 func (x *SubmitColumnsRequest) Reset() {
 	*x = SubmitColumnsRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2251,7 @@ func (x *SubmitColumnsRequest) String() string {
 func (*SubmitColumnsRequest) ProtoMessage() {}
 
 func (x *SubmitColumnsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[26]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2264,7 @@ func (x *SubmitColumnsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitColumnsRequest.ProtoReflect.Descriptor instead.
 func (*SubmitColumnsRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{26}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SubmitColumnsRequest) GetSpecs() []*TaskSpec {
@@ -2277,7 +2342,7 @@ type SubmitTasksRequest struct {
 
 func (x *SubmitTasksRequest) Reset() {
 	*x = SubmitTasksRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2289,7 +2354,7 @@ func (x *SubmitTasksRequest) String() string {
 func (*SubmitTasksRequest) ProtoMessage() {}
 
 func (x *SubmitTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[27]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2302,7 +2367,7 @@ func (x *SubmitTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitTasksRequest.ProtoReflect.Descriptor instead.
 func (*SubmitTasksRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{27}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SubmitTasksRequest) GetTemplates() []*TaskSpec {
@@ -2418,7 +2483,7 @@ type SubmitColumnsResponse struct {
 
 func (x *SubmitColumnsResponse) Reset() {
 	*x = SubmitColumnsResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2495,7 @@ func (x *SubmitColumnsResponse) String() string {
 func (*SubmitColumnsResponse) ProtoMessage() {}
 
 func (x *SubmitColumnsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[28]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2508,7 @@ func (x *SubmitColumnsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitColumnsResponse.ProtoReflect.Descriptor instead.
 func (*SubmitColumnsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{28}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SubmitColumnsResponse) GetIds() []uint64 {
@@ -2480,7 +2545,7 @@ type SubmitError struct {
 
 func (x *SubmitError) Reset() {
 	*x = SubmitError{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2492,7 +2557,7 @@ func (x *SubmitError) String() string {
 func (*SubmitError) ProtoMessage() {}
 
 func (x *SubmitError) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[29]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2505,7 +2570,7 @@ func (x *SubmitError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitError.ProtoReflect.Descriptor instead.
 func (*SubmitError) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{29}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SubmitError) GetIndex() uint32 {
@@ -2537,7 +2602,7 @@ type ResultColumns struct {
 
 func (x *ResultColumns) Reset() {
 	*x = ResultColumns{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2549,7 +2614,7 @@ func (x *ResultColumns) String() string {
 func (*ResultColumns) ProtoMessage() {}
 
 func (x *ResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[30]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2562,7 +2627,7 @@ func (x *ResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultColumns.ProtoReflect.Descriptor instead.
 func (*ResultColumns) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{30}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ResultColumns) GetIds() []uint64 {
@@ -2606,7 +2671,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2618,7 +2683,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[31]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2631,7 +2696,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{31}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SignalRequest) GetTask() *TaskRef {
@@ -2680,7 +2745,7 @@ type SignalResponse struct {
 
 func (x *SignalResponse) Reset() {
 	*x = SignalResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2692,7 +2757,7 @@ func (x *SignalResponse) String() string {
 func (*SignalResponse) ProtoMessage() {}
 
 func (x *SignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[32]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2705,7 +2770,7 @@ func (x *SignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalResponse.ProtoReflect.Descriptor instead.
 func (*SignalResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{32}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SignalResponse) GetDuplicate() bool {
@@ -2738,7 +2803,7 @@ type ReadFeedRequest struct {
 
 func (x *ReadFeedRequest) Reset() {
 	*x = ReadFeedRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2750,7 +2815,7 @@ func (x *ReadFeedRequest) String() string {
 func (*ReadFeedRequest) ProtoMessage() {}
 
 func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2763,7 +2828,7 @@ func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFeedRequest.ProtoReflect.Descriptor instead.
 func (*ReadFeedRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ReadFeedRequest) GetTask() *TaskRef {
@@ -2843,7 +2908,7 @@ type FeedPart struct {
 
 func (x *FeedPart) Reset() {
 	*x = FeedPart{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2855,7 +2920,7 @@ func (x *FeedPart) String() string {
 func (*FeedPart) ProtoMessage() {}
 
 func (x *FeedPart) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2868,7 +2933,7 @@ func (x *FeedPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeedPart.ProtoReflect.Descriptor instead.
 func (*FeedPart) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FeedPart) GetAttempt() uint32 {
@@ -2949,7 +3014,7 @@ type PollLiveRequest struct {
 
 func (x *PollLiveRequest) Reset() {
 	*x = PollLiveRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2961,7 +3026,7 @@ func (x *PollLiveRequest) String() string {
 func (*PollLiveRequest) ProtoMessage() {}
 
 func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2974,7 +3039,7 @@ func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveRequest.ProtoReflect.Descriptor instead.
 func (*PollLiveRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PollLiveRequest) GetTaskIds() []uint64 {
@@ -3021,7 +3086,7 @@ type PollLiveResponse struct {
 
 func (x *PollLiveResponse) Reset() {
 	*x = PollLiveResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3033,7 +3098,7 @@ func (x *PollLiveResponse) String() string {
 func (*PollLiveResponse) ProtoMessage() {}
 
 func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3046,7 +3111,7 @@ func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveResponse.ProtoReflect.Descriptor instead.
 func (*PollLiveResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PollLiveResponse) GetIndexes() []uint32 {
@@ -3114,7 +3179,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3126,7 +3191,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3139,7 +3204,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{37}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *FailureGroup) GetKind() string {
@@ -3210,7 +3275,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3222,7 +3287,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3235,7 +3300,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -3295,7 +3360,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3307,7 +3372,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3320,7 +3385,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RedriveRequest) GetTask() *TaskRef {
@@ -3390,7 +3455,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3402,7 +3467,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3415,7 +3480,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RedriveResponse) GetRedriven() bool {
@@ -3518,7 +3583,7 @@ type RedriveManyRequest struct {
 
 func (x *RedriveManyRequest) Reset() {
 	*x = RedriveManyRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3530,7 +3595,7 @@ func (x *RedriveManyRequest) String() string {
 func (*RedriveManyRequest) ProtoMessage() {}
 
 func (x *RedriveManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3543,7 +3608,7 @@ func (x *RedriveManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveManyRequest.ProtoReflect.Descriptor instead.
 func (*RedriveManyRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{41}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RedriveManyRequest) GetFilter() *TaskFilter {
@@ -3612,7 +3677,7 @@ type Rescheduling struct {
 
 func (x *Rescheduling) Reset() {
 	*x = Rescheduling{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3624,7 +3689,7 @@ func (x *Rescheduling) String() string {
 func (*Rescheduling) ProtoMessage() {}
 
 func (x *Rescheduling) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3637,7 +3702,7 @@ func (x *Rescheduling) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rescheduling.ProtoReflect.Descriptor instead.
 func (*Rescheduling) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{42}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Rescheduling) GetDelayS() float64 {
@@ -3676,7 +3741,7 @@ type RescheduleRequest struct {
 
 func (x *RescheduleRequest) Reset() {
 	*x = RescheduleRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3688,7 +3753,7 @@ func (x *RescheduleRequest) String() string {
 func (*RescheduleRequest) ProtoMessage() {}
 
 func (x *RescheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3701,7 +3766,7 @@ func (x *RescheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RescheduleRequest.ProtoReflect.Descriptor instead.
 func (*RescheduleRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{43}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RescheduleRequest) GetTask() *TaskRef {
@@ -3739,7 +3804,7 @@ type RescheduleResponse struct {
 
 func (x *RescheduleResponse) Reset() {
 	*x = RescheduleResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3751,7 +3816,7 @@ func (x *RescheduleResponse) String() string {
 func (*RescheduleResponse) ProtoMessage() {}
 
 func (x *RescheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3764,7 +3829,7 @@ func (x *RescheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RescheduleResponse.ProtoReflect.Descriptor instead.
 func (*RescheduleResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{44}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RescheduleResponse) GetChanged() bool {
@@ -3801,7 +3866,7 @@ type RescheduleManyRequest struct {
 
 func (x *RescheduleManyRequest) Reset() {
 	*x = RescheduleManyRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3813,7 +3878,7 @@ func (x *RescheduleManyRequest) String() string {
 func (*RescheduleManyRequest) ProtoMessage() {}
 
 func (x *RescheduleManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3826,7 +3891,7 @@ func (x *RescheduleManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RescheduleManyRequest.ProtoReflect.Descriptor instead.
 func (*RescheduleManyRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{45}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RescheduleManyRequest) GetFilter() *TaskFilter {
@@ -3875,7 +3940,7 @@ type SequenceDefaultsRequest struct {
 
 func (x *SequenceDefaultsRequest) Reset() {
 	*x = SequenceDefaultsRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3887,7 +3952,7 @@ func (x *SequenceDefaultsRequest) String() string {
 func (*SequenceDefaultsRequest) ProtoMessage() {}
 
 func (x *SequenceDefaultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3900,7 +3965,7 @@ func (x *SequenceDefaultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequenceDefaultsRequest.ProtoReflect.Descriptor instead.
 func (*SequenceDefaultsRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{46}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SequenceDefaultsRequest) GetPool() string {
@@ -3921,7 +3986,7 @@ type SequenceDefaultsResponse struct {
 
 func (x *SequenceDefaultsResponse) Reset() {
 	*x = SequenceDefaultsResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3933,7 +3998,7 @@ func (x *SequenceDefaultsResponse) String() string {
 func (*SequenceDefaultsResponse) ProtoMessage() {}
 
 func (x *SequenceDefaultsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3946,7 +4011,7 @@ func (x *SequenceDefaultsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequenceDefaultsResponse.ProtoReflect.Descriptor instead.
 func (*SequenceDefaultsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{47}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SequenceDefaultsResponse) GetKinds() []*SequenceDefaults {
@@ -3971,7 +4036,7 @@ type SequenceDefaults struct {
 
 func (x *SequenceDefaults) Reset() {
 	*x = SequenceDefaults{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3983,7 +4048,7 @@ func (x *SequenceDefaults) String() string {
 func (*SequenceDefaults) ProtoMessage() {}
 
 func (x *SequenceDefaults) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3996,7 +4061,7 @@ func (x *SequenceDefaults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequenceDefaults.ProtoReflect.Descriptor instead.
 func (*SequenceDefaults) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{48}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SequenceDefaults) GetKind() string {
@@ -4087,7 +4152,7 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x16\n" +
 	"\x14_ended_since_unix_nsB\x17\n" +
-	"\x15_ended_before_unix_ns\"\x82\x02\n" +
+	"\x15_ended_before_unix_ns\"\xc0\x02\n" +
 	"\vBulkRequest\x12-\n" +
 	"\x06filter\x18\x01 \x01(\v2\x15.cronoq.v1.TaskFilterR\x06filter\x12-\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x15.cronoq.v1.BulkActionR\x06action\x12\x14\n" +
@@ -4095,7 +4160,10 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x05after\x18\x04 \x01(\x04R\x05after\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12:\n" +
 	"\rsearch_action\x18\x06 \x01(\x0e2\x15.cronoq.v1.BulkActionR\fsearchAction\x12\x14\n" +
-	"\x05force\x18\a \x01(\bR\x05force\"\x97\x04\n" +
+	"\x05force\x18\a \x01(\bR\x05force\x12<\n" +
+	"\tselection\x18\b \x01(\v2\x18.cronoq.v1.TaskSelectionB\x04\xa0\x9f\x19\bR\tselection\"!\n" +
+	"\rTaskSelection\x12\x10\n" +
+	"\x03ids\x18\x01 \x03(\x04R\x03ids\"\xc2\x04\n" +
 	"\fBulkResponse\x12\x18\n" +
 	"\amatched\x18\x01 \x01(\x04R\amatched\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\x04R\achanged\x12\x1d\n" +
@@ -4109,7 +4177,8 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x0erepeated_steps\x18\t \x01(\x04B\x04\xa0\x9f\x19\bR\rrepeatedSteps\x12 \n" +
 	"\bwarnings\x18\n" +
 	" \x03(\tB\x04\xa0\x9f\x19\bR\bwarnings\x12-\n" +
-	"\x10last_end_unix_ns\x18\v \x01(\x03B\x04\xa0\x9f\x19\bR\rlastEndUnixNs\x1aA\n" +
+	"\x10last_end_unix_ns\x18\v \x01(\x03B\x04\xa0\x9f\x19\bR\rlastEndUnixNs\x12)\n" +
+	"\rcancelled_ids\x18\f \x03(\x04B\x04\xa0\x9f\x19\bR\fcancelledIds\x1aA\n" +
 	"\x13RefusedByCauseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"7\n" +
@@ -4399,7 +4468,7 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(BulkAction)(0),                  // 0: cronoq.v1.BulkAction
 	(SubmitMode)(0),                  // 1: cronoq.v1.SubmitMode
@@ -4417,171 +4486,173 @@ var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(*RetryResponse)(nil),            // 13: cronoq.v1.RetryResponse
 	(*TaskFilter)(nil),               // 14: cronoq.v1.TaskFilter
 	(*BulkRequest)(nil),              // 15: cronoq.v1.BulkRequest
-	(*BulkResponse)(nil),             // 16: cronoq.v1.BulkResponse
-	(*DeleteRequest)(nil),            // 17: cronoq.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 18: cronoq.v1.DeleteResponse
-	(*GetRequest)(nil),               // 19: cronoq.v1.GetRequest
-	(*ListTasksRequest)(nil),         // 20: cronoq.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),        // 21: cronoq.v1.ListTasksResponse
-	(*WaitRequest)(nil),              // 22: cronoq.v1.WaitRequest
-	(*WaitManyRequest)(nil),          // 23: cronoq.v1.WaitManyRequest
-	(*TaskResults)(nil),              // 24: cronoq.v1.TaskResults
-	(*WaitError)(nil),                // 25: cronoq.v1.WaitError
-	(*WatchRequest)(nil),             // 26: cronoq.v1.WatchRequest
-	(*StatusEvents)(nil),             // 27: cronoq.v1.StatusEvents
-	(*SubmitColumnsRequest)(nil),     // 28: cronoq.v1.SubmitColumnsRequest
-	(*SubmitTasksRequest)(nil),       // 29: cronoq.v1.SubmitTasksRequest
-	(*SubmitColumnsResponse)(nil),    // 30: cronoq.v1.SubmitColumnsResponse
-	(*SubmitError)(nil),              // 31: cronoq.v1.SubmitError
-	(*ResultColumns)(nil),            // 32: cronoq.v1.ResultColumns
-	(*SignalRequest)(nil),            // 33: cronoq.v1.SignalRequest
-	(*SignalResponse)(nil),           // 34: cronoq.v1.SignalResponse
-	(*ReadFeedRequest)(nil),          // 35: cronoq.v1.ReadFeedRequest
-	(*FeedPart)(nil),                 // 36: cronoq.v1.FeedPart
-	(*PollLiveRequest)(nil),          // 37: cronoq.v1.PollLiveRequest
-	(*PollLiveResponse)(nil),         // 38: cronoq.v1.PollLiveResponse
-	(*FailureGroup)(nil),             // 39: cronoq.v1.FailureGroup
-	(*ListFailuresResponse)(nil),     // 40: cronoq.v1.ListFailuresResponse
-	(*RedriveRequest)(nil),           // 41: cronoq.v1.RedriveRequest
-	(*RedriveResponse)(nil),          // 42: cronoq.v1.RedriveResponse
-	(*RedriveManyRequest)(nil),       // 43: cronoq.v1.RedriveManyRequest
-	(*Rescheduling)(nil),             // 44: cronoq.v1.Rescheduling
-	(*RescheduleRequest)(nil),        // 45: cronoq.v1.RescheduleRequest
-	(*RescheduleResponse)(nil),       // 46: cronoq.v1.RescheduleResponse
-	(*RescheduleManyRequest)(nil),    // 47: cronoq.v1.RescheduleManyRequest
-	(*SequenceDefaultsRequest)(nil),  // 48: cronoq.v1.SequenceDefaultsRequest
-	(*SequenceDefaultsResponse)(nil), // 49: cronoq.v1.SequenceDefaultsResponse
-	(*SequenceDefaults)(nil),         // 50: cronoq.v1.SequenceDefaults
-	nil,                              // 51: cronoq.v1.TaskFilter.TagsEntry
-	nil,                              // 52: cronoq.v1.BulkResponse.RefusedByCauseEntry
-	nil,                              // 53: cronoq.v1.ListTasksRequest.TagsEntry
-	nil,                              // 54: cronoq.v1.FailureGroup.TenantsEntry
-	(*TaskSpec)(nil),                 // 55: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),               // 56: cronoq.v1.TaskResult
-	(*status.Status)(nil),            // 57: google.rpc.Status
-	(*TaskRef)(nil),                  // 58: cronoq.v1.TaskRef
-	(TaskStatus)(0),                  // 59: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),                 // 60: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),              // 61: cronoq.v1.StatusEvent
-	(Priority)(0),                    // 62: cronoq.v1.Priority
-	(*MapColumn)(nil),                // 63: cronoq.v1.MapColumn
-	(*AmountColumn)(nil),             // 64: cronoq.v1.AmountColumn
-	(Feed)(0),                        // 65: cronoq.v1.Feed
-	(*JournalEntry)(nil),             // 66: cronoq.v1.JournalEntry
-	(*TaskDetail)(nil),               // 67: cronoq.v1.TaskDetail
+	(*TaskSelection)(nil),            // 16: cronoq.v1.TaskSelection
+	(*BulkResponse)(nil),             // 17: cronoq.v1.BulkResponse
+	(*DeleteRequest)(nil),            // 18: cronoq.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 19: cronoq.v1.DeleteResponse
+	(*GetRequest)(nil),               // 20: cronoq.v1.GetRequest
+	(*ListTasksRequest)(nil),         // 21: cronoq.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),        // 22: cronoq.v1.ListTasksResponse
+	(*WaitRequest)(nil),              // 23: cronoq.v1.WaitRequest
+	(*WaitManyRequest)(nil),          // 24: cronoq.v1.WaitManyRequest
+	(*TaskResults)(nil),              // 25: cronoq.v1.TaskResults
+	(*WaitError)(nil),                // 26: cronoq.v1.WaitError
+	(*WatchRequest)(nil),             // 27: cronoq.v1.WatchRequest
+	(*StatusEvents)(nil),             // 28: cronoq.v1.StatusEvents
+	(*SubmitColumnsRequest)(nil),     // 29: cronoq.v1.SubmitColumnsRequest
+	(*SubmitTasksRequest)(nil),       // 30: cronoq.v1.SubmitTasksRequest
+	(*SubmitColumnsResponse)(nil),    // 31: cronoq.v1.SubmitColumnsResponse
+	(*SubmitError)(nil),              // 32: cronoq.v1.SubmitError
+	(*ResultColumns)(nil),            // 33: cronoq.v1.ResultColumns
+	(*SignalRequest)(nil),            // 34: cronoq.v1.SignalRequest
+	(*SignalResponse)(nil),           // 35: cronoq.v1.SignalResponse
+	(*ReadFeedRequest)(nil),          // 36: cronoq.v1.ReadFeedRequest
+	(*FeedPart)(nil),                 // 37: cronoq.v1.FeedPart
+	(*PollLiveRequest)(nil),          // 38: cronoq.v1.PollLiveRequest
+	(*PollLiveResponse)(nil),         // 39: cronoq.v1.PollLiveResponse
+	(*FailureGroup)(nil),             // 40: cronoq.v1.FailureGroup
+	(*ListFailuresResponse)(nil),     // 41: cronoq.v1.ListFailuresResponse
+	(*RedriveRequest)(nil),           // 42: cronoq.v1.RedriveRequest
+	(*RedriveResponse)(nil),          // 43: cronoq.v1.RedriveResponse
+	(*RedriveManyRequest)(nil),       // 44: cronoq.v1.RedriveManyRequest
+	(*Rescheduling)(nil),             // 45: cronoq.v1.Rescheduling
+	(*RescheduleRequest)(nil),        // 46: cronoq.v1.RescheduleRequest
+	(*RescheduleResponse)(nil),       // 47: cronoq.v1.RescheduleResponse
+	(*RescheduleManyRequest)(nil),    // 48: cronoq.v1.RescheduleManyRequest
+	(*SequenceDefaultsRequest)(nil),  // 49: cronoq.v1.SequenceDefaultsRequest
+	(*SequenceDefaultsResponse)(nil), // 50: cronoq.v1.SequenceDefaultsResponse
+	(*SequenceDefaults)(nil),         // 51: cronoq.v1.SequenceDefaults
+	nil,                              // 52: cronoq.v1.TaskFilter.TagsEntry
+	nil,                              // 53: cronoq.v1.BulkResponse.RefusedByCauseEntry
+	nil,                              // 54: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                              // 55: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),                 // 56: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),               // 57: cronoq.v1.TaskResult
+	(*status.Status)(nil),            // 58: google.rpc.Status
+	(*TaskRef)(nil),                  // 59: cronoq.v1.TaskRef
+	(TaskStatus)(0),                  // 60: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),                 // 61: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),              // 62: cronoq.v1.StatusEvent
+	(Priority)(0),                    // 63: cronoq.v1.Priority
+	(*MapColumn)(nil),                // 64: cronoq.v1.MapColumn
+	(*AmountColumn)(nil),             // 65: cronoq.v1.AmountColumn
+	(Feed)(0),                        // 66: cronoq.v1.Feed
+	(*JournalEntry)(nil),             // 67: cronoq.v1.JournalEntry
+	(*TaskDetail)(nil),               // 68: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	55, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	56, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	55, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	56, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	57, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	56, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	3,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	55, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	55, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	56, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	56, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	9,  // 6: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
 	3,  // 7: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	57, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	58, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	58, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	59, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	51, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	58, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	59, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	59, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	60, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	52, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
 	14, // 13: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 14: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
 	0,  // 15: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
-	52, // 16: cronoq.v1.BulkResponse.refused_by_cause:type_name -> cronoq.v1.BulkResponse.RefusedByCauseEntry
-	58, // 17: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	58, // 18: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	59, // 19: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	53, // 20: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	60, // 21: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	58, // 22: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	56, // 23: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
-	25, // 24: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
-	32, // 25: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	58, // 26: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	57, // 27: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	61, // 28: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	55, // 29: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
-	55, // 30: cronoq.v1.SubmitTasksRequest.templates:type_name -> cronoq.v1.TaskSpec
-	1,  // 31: cronoq.v1.SubmitTasksRequest.mode:type_name -> cronoq.v1.SubmitMode
-	62, // 32: cronoq.v1.SubmitTasksRequest.priorities:type_name -> cronoq.v1.Priority
-	63, // 33: cronoq.v1.SubmitTasksRequest.tags:type_name -> cronoq.v1.MapColumn
-	64, // 34: cronoq.v1.SubmitTasksRequest.resources:type_name -> cronoq.v1.AmountColumn
-	63, // 35: cronoq.v1.SubmitTasksRequest.trace_contexts:type_name -> cronoq.v1.MapColumn
-	31, // 36: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	57, // 37: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	58, // 38: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	58, // 39: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	65, // 40: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	59, // 41: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	59, // 42: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
-	54, // 43: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
-	39, // 44: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
-	58, // 45: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
-	66, // 46: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
-	14, // 47: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
-	62, // 48: cronoq.v1.Rescheduling.priority:type_name -> cronoq.v1.Priority
-	58, // 49: cronoq.v1.RescheduleRequest.task:type_name -> cronoq.v1.TaskRef
-	44, // 50: cronoq.v1.RescheduleRequest.change:type_name -> cronoq.v1.Rescheduling
-	14, // 51: cronoq.v1.RescheduleManyRequest.filter:type_name -> cronoq.v1.TaskFilter
-	44, // 52: cronoq.v1.RescheduleManyRequest.change:type_name -> cronoq.v1.Rescheduling
-	50, // 53: cronoq.v1.SequenceDefaultsResponse.kinds:type_name -> cronoq.v1.SequenceDefaults
-	2,  // 54: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	6,  // 55: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	4,  // 56: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	29, // 57: cronoq.v1.Tasks.SubmitTasks:input_type -> cronoq.v1.SubmitTasksRequest
-	10, // 58: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	19, // 59: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	20, // 60: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	22, // 61: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	23, // 62: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	26, // 63: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	12, // 64: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	15, // 65: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	19, // 66: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	17, // 67: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	33, // 68: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	35, // 69: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	37, // 70: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
-	20, // 71: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	41, // 72: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
-	43, // 73: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
-	45, // 74: cronoq.v1.Tasks.Reschedule:input_type -> cronoq.v1.RescheduleRequest
-	47, // 75: cronoq.v1.Tasks.RescheduleMany:input_type -> cronoq.v1.RescheduleManyRequest
-	48, // 76: cronoq.v1.Tasks.GetSequenceDefaults:input_type -> cronoq.v1.SequenceDefaultsRequest
-	26, // 77: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	28, // 78: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	7,  // 79: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
-	3,  // 80: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	8,  // 81: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	5,  // 82: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	30, // 83: cronoq.v1.Tasks.SubmitTasks:output_type -> cronoq.v1.SubmitColumnsResponse
-	11, // 84: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	60, // 85: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	21, // 86: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	56, // 87: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	24, // 88: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	27, // 89: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	13, // 90: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	16, // 91: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	67, // 92: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	18, // 93: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	34, // 94: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	36, // 95: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	38, // 96: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
-	40, // 97: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	42, // 98: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
-	16, // 99: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
-	46, // 100: cronoq.v1.Tasks.Reschedule:output_type -> cronoq.v1.RescheduleResponse
-	16, // 101: cronoq.v1.Tasks.RescheduleMany:output_type -> cronoq.v1.BulkResponse
-	49, // 102: cronoq.v1.Tasks.GetSequenceDefaults:output_type -> cronoq.v1.SequenceDefaultsResponse
-	61, // 103: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	30, // 104: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	8,  // 105: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
-	80, // [80:106] is the sub-list for method output_type
-	54, // [54:80] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	16, // 16: cronoq.v1.BulkRequest.selection:type_name -> cronoq.v1.TaskSelection
+	53, // 17: cronoq.v1.BulkResponse.refused_by_cause:type_name -> cronoq.v1.BulkResponse.RefusedByCauseEntry
+	59, // 18: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	59, // 19: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	60, // 20: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	54, // 21: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	61, // 22: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	59, // 23: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	57, // 24: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	26, // 25: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
+	33, // 26: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
+	59, // 27: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	58, // 28: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	62, // 29: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	56, // 30: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	56, // 31: cronoq.v1.SubmitTasksRequest.templates:type_name -> cronoq.v1.TaskSpec
+	1,  // 32: cronoq.v1.SubmitTasksRequest.mode:type_name -> cronoq.v1.SubmitMode
+	63, // 33: cronoq.v1.SubmitTasksRequest.priorities:type_name -> cronoq.v1.Priority
+	64, // 34: cronoq.v1.SubmitTasksRequest.tags:type_name -> cronoq.v1.MapColumn
+	65, // 35: cronoq.v1.SubmitTasksRequest.resources:type_name -> cronoq.v1.AmountColumn
+	64, // 36: cronoq.v1.SubmitTasksRequest.trace_contexts:type_name -> cronoq.v1.MapColumn
+	32, // 37: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
+	58, // 38: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	59, // 39: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	59, // 40: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	66, // 41: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	60, // 42: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	60, // 43: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
+	55, // 44: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	40, // 45: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
+	59, // 46: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
+	67, // 47: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
+	14, // 48: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
+	63, // 49: cronoq.v1.Rescheduling.priority:type_name -> cronoq.v1.Priority
+	59, // 50: cronoq.v1.RescheduleRequest.task:type_name -> cronoq.v1.TaskRef
+	45, // 51: cronoq.v1.RescheduleRequest.change:type_name -> cronoq.v1.Rescheduling
+	14, // 52: cronoq.v1.RescheduleManyRequest.filter:type_name -> cronoq.v1.TaskFilter
+	45, // 53: cronoq.v1.RescheduleManyRequest.change:type_name -> cronoq.v1.Rescheduling
+	51, // 54: cronoq.v1.SequenceDefaultsResponse.kinds:type_name -> cronoq.v1.SequenceDefaults
+	2,  // 55: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	6,  // 56: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	4,  // 57: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	30, // 58: cronoq.v1.Tasks.SubmitTasks:input_type -> cronoq.v1.SubmitTasksRequest
+	10, // 59: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	20, // 60: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	21, // 61: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	23, // 62: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	24, // 63: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	27, // 64: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	12, // 65: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	15, // 66: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	20, // 67: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	18, // 68: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	34, // 69: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	36, // 70: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	38, // 71: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	21, // 72: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	42, // 73: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
+	44, // 74: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
+	46, // 75: cronoq.v1.Tasks.Reschedule:input_type -> cronoq.v1.RescheduleRequest
+	48, // 76: cronoq.v1.Tasks.RescheduleMany:input_type -> cronoq.v1.RescheduleManyRequest
+	49, // 77: cronoq.v1.Tasks.GetSequenceDefaults:input_type -> cronoq.v1.SequenceDefaultsRequest
+	27, // 78: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	29, // 79: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	7,  // 80: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
+	3,  // 81: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	8,  // 82: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	5,  // 83: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	31, // 84: cronoq.v1.Tasks.SubmitTasks:output_type -> cronoq.v1.SubmitColumnsResponse
+	11, // 85: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	61, // 86: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	22, // 87: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	57, // 88: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	25, // 89: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	28, // 90: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	13, // 91: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	17, // 92: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	68, // 93: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	19, // 94: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	35, // 95: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	37, // 96: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	39, // 97: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	41, // 98: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	43, // 99: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
+	17, // 100: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
+	47, // 101: cronoq.v1.Tasks.Reschedule:output_type -> cronoq.v1.RescheduleResponse
+	17, // 102: cronoq.v1.Tasks.RescheduleMany:output_type -> cronoq.v1.BulkResponse
+	50, // 103: cronoq.v1.Tasks.GetSequenceDefaults:output_type -> cronoq.v1.SequenceDefaultsResponse
+	62, // 104: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	31, // 105: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	8,  // 106: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
+	81, // [81:107] is the sub-list for method output_type
+	55, // [55:81] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -4597,18 +4668,18 @@ func file_cronoq_v1_tasks_proto_init() {
 		(*SubmitOutcome_Error)(nil),
 	}
 	file_cronoq_v1_tasks_proto_msgTypes[12].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[18].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[20].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[19].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[21].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[33].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[42].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[22].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[34].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[43].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   53,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -190,8 +190,16 @@ impl Client {
         let BulkOptions { limit, dry_run, .. } = options;
         all_pages(options, |after| {
             let filter = Some(wanted.filter.clone());
-            let request =
-                proto::BulkRequest { filter, action, limit, after, dry_run, search_action, force };
+            let request = proto::BulkRequest {
+                filter,
+                action,
+                limit,
+                after,
+                dry_run,
+                search_action,
+                force,
+                selection: None,
+            };
             self.ask("bulk", rpc!(tasks, bulk), request, dry_run)
         })
         .await

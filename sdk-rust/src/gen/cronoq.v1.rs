@@ -3277,6 +3277,17 @@ pub struct BulkRequest {
     /// Whether a cancel skips compensations. Without it, running compensations are left alone.
     #[prost(bool, tag="7")]
     pub force: bool,
+    /// Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
+    /// be CANCEL, and the other fields empty. Absent: `filter` selects.
+    #[prost(message, optional, tag="8")]
+    pub selection: ::core::option::Option<TaskSelection>,
+}
+/// Tasks that are chosen by id.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TaskSelection {
+    /// At most 100, all of one shard. Ended and unknown ones do not match. Empty: no task.
+    #[prost(uint64, repeated, tag="1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
 }
 /// The outcome of one page of a bulk action.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3316,6 +3327,9 @@ pub struct BulkResponse {
     /// nanoseconds. As a bound after a dry run, it spares tasks that end later. 0: none.
     #[prost(int64, tag="11")]
     pub last_end_unix_ns: i64,
+    /// Of a `selection`: the tasks that have ended by this call, or will after their compensations.
+    #[prost(uint64, repeated, packed="false", tag="12")]
+    pub cancelled_ids: ::prost::alloc::vec::Vec<u64>,
 }
 /// One finished task to delete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -174,6 +174,7 @@ impl BulkRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
         if let Some(one) = &self.r#filter { need = need.or(one.need()); }
+        if let Some(_) = &self.r#selection { need = need.or(Need { version: 8, field: "selection" }); }
         need
     }
 }

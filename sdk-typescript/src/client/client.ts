@@ -797,6 +797,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       // An older server would ignore the search and change too much. Without `action` it refuses.
       action: isSearch(filter) ? WireAction.UNSPECIFIED : number,
       searchAction: isSearch(filter) ? number : WireAction.UNSPECIFIED,
+      selection: undefined,
       force: options.force ?? false,
       dryRun,
     };

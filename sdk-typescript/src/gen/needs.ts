@@ -156,6 +156,7 @@ export function needOfBulkRequest(message: tasks.BulkRequest | undefined): Need 
   let need = NOTHING;
   if (message === undefined) return need;
   need = higher(need, needOfTaskFilter(message.filter));
+  if (message.selection !== undefined) need = higher(need, { version: 8, field: "selection" });
   return need;
 }
 

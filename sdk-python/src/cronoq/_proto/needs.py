@@ -209,6 +209,8 @@ def of_bulk_request(message: tasks_pb2.BulkRequest) -> Need:
     if message.HasField("filter"):
         found = of_task_filter(message.filter)
         need = found if found.version > need.version else need
+    if message.HasField("selection") and need.version < 8:
+        need = Need(8, "selection")
     return need
 
 

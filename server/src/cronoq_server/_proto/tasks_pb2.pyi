@@ -590,6 +590,7 @@ class BulkRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     SEARCH_ACTION_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    SELECTION_FIELD_NUMBER: _builtins.int
     action: Global___BulkAction.ValueType
     """What to do to each. Required."""
     limit: _builtins.int
@@ -610,6 +611,12 @@ class BulkRequest(_message.Message):
     def filter(self) -> Global___TaskFilter:
         """Which tasks. Absent: all that the caller may use."""
 
+    @_builtins.property
+    def selection(self) -> Global___TaskSelection:
+        """Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
+        be CANCEL, and the other fields empty. Absent: `filter` selects.
+        """
+
     def __init__(
         self,
         *,
@@ -620,14 +627,39 @@ class BulkRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         search_action: Global___BulkAction.ValueType = ...,
         force: _builtins.bool = ...,
+        selection: Global___TaskSelection | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "selection", b"selection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "dry_run", b"dry_run", "filter", b"filter", "force", b"force", "limit", b"limit", "search_action", b"search_action"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "dry_run", b"dry_run", "filter", b"filter", "force", b"force", "limit", b"limit", "search_action", b"search_action", "selection", b"selection"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BulkRequest: _TypeAlias = BulkRequest  # noqa: Y015
+
+@_typing.final
+class TaskSelection(_message.Message):
+    """Tasks that are chosen by id."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """At most 100, all of one shard. Ended and unknown ones do not match. Empty: no task."""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskSelection: _TypeAlias = TaskSelection  # noqa: Y015
 
 @_typing.final
 class BulkResponse(_message.Message):
@@ -666,6 +698,7 @@ class BulkResponse(_message.Message):
     REPEATED_STEPS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     LAST_END_UNIX_NS_FIELD_NUMBER: _builtins.int
+    CANCELLED_IDS_FIELD_NUMBER: _builtins.int
     matched: _builtins.int
     """Tasks found that matched."""
     changed: _builtins.int
@@ -698,6 +731,10 @@ class BulkResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each warning about any task or waiting outbox row, for people. Pages may repeat one."""
 
+    @_builtins.property
+    def cancelled_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of a `selection`: the tasks that have ended by this call, or will after their compensations."""
+
     def __init__(
         self,
         *,
@@ -712,10 +749,11 @@ class BulkResponse(_message.Message):
         repeated_steps: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         last_end_unix_ns: _builtins.int = ...,
+        cancelled_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "last_end_unix_ns", b"last_end_unix_ns", "matched", b"matched", "next_after", b"next_after", "refused", b"refused", "refused_by_cause", b"refused_by_cause", "repeated_steps", b"repeated_steps", "skipped_subtasks", b"skipped_subtasks", "unavailable_shards", b"unavailable_shards", "unchanged", b"unchanged", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_ids", b"cancelled_ids", "changed", b"changed", "last_end_unix_ns", b"last_end_unix_ns", "matched", b"matched", "next_after", b"next_after", "refused", b"refused", "refused_by_cause", b"refused_by_cause", "repeated_steps", b"repeated_steps", "skipped_subtasks", b"skipped_subtasks", "unavailable_shards", b"unavailable_shards", "unchanged", b"unchanged", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

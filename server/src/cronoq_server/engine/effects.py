@@ -185,6 +185,7 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     of its tasks that may be skipped; some are only in the store. `revived` answers `Bulk.revived`
     with the tasks that this page adds. `specs` has the tasks that the dry run of a deletion
     matched, by id. `last_end` is the latest end that a redrive or deletion with `last_id` found.
+    `cancelled_ids` answers `Bulk.ids` with the tasks that count as changed.
     """
 
     matched: int
@@ -200,6 +201,7 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     revived: tuple[int, ...] = ()
     specs: tuple[tuple[int, TaskSpec], ...] = ()
     last_end: Instant = 0
+    cancelled_ids: tuple[int, ...] = ()
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):

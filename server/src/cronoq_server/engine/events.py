@@ -236,6 +236,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
             a cancel's page that reaches it counts as the last.
         lacks_parents: For `RETRY`: whether `found` had no room for a selected later parent.
         last_id: Tasks with higher ids do not match; None = no bound.
+        ids: For `CANCEL`: if given, only these tasks match, and all of them make one page.
     """
 
     call: int
@@ -259,6 +260,7 @@ class Bulk(msgspec.Struct, frozen=True, gc=False):
     caller_limit: int = 0
     lacks_parents: bool = False
     last_id: int | None = None
+    ids: tuple[int, ...] | None = None
 
     def covers(self, task_id: int) -> bool:
         """Whether a task is within `last_id`."""

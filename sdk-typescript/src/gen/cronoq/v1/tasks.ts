@@ -280,6 +280,17 @@ export interface BulkRequest {
   searchAction: BulkAction;
   /** Whether a cancel skips compensations. Without it, running compensations are left alone. */
   force: boolean;
+  /**
+   * Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
+   * be CANCEL, and the other fields empty. Absent: `filter` selects.
+   */
+  selection: TaskSelection | undefined;
+}
+
+/** Tasks that are chosen by id. */
+export interface TaskSelection {
+  /** At most 100, all of one shard. Ended and unknown ones do not match. Empty: no task. */
+  ids: bigint[];
 }
 
 /** The outcome of one page of a bulk action. */
@@ -312,6 +323,8 @@ export interface BulkResponse {
    * nanoseconds. As a bound after a dry run, it spares tasks that end later. 0: none.
    */
   lastEndUnixNs: bigint;
+  /** Of a `selection`: the tasks that have ended by this call, or will after their compensations. */
+  cancelledIds: bigint[];
 }
 
 export interface BulkResponse_RefusedByCauseEntry {
@@ -2142,7 +2155,16 @@ export const TaskFilter_TagsEntry: MessageFns<TaskFilter_TagsEntry> = {
 };
 
 function createBaseBulkRequest(): BulkRequest {
-  return { filter: undefined, action: 0, limit: 0, after: 0n, dryRun: false, searchAction: 0, force: false };
+  return {
+    filter: undefined,
+    action: 0,
+    limit: 0,
+    after: 0n,
+    dryRun: false,
+    searchAction: 0,
+    force: false,
+    selection: undefined,
+  };
 }
 
 export const BulkRequest: MessageFns<BulkRequest> = {
@@ -2170,6 +2192,9 @@ export const BulkRequest: MessageFns<BulkRequest> = {
     }
     if (message.force !== false) {
       writer.uint32(56).bool(message.force);
+    }
+    if (message.selection !== undefined) {
+      TaskSelection.encode(message.selection, writer.uint32(66).fork()).join();
     }
     return writer;
   },
@@ -2243,6 +2268,14 @@ export const BulkRequest: MessageFns<BulkRequest> = {
             message.force = reader.bool();
             continue;
           }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.selection = TaskSelection.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2269,6 +2302,81 @@ export const BulkRequest: MessageFns<BulkRequest> = {
     message.dryRun = object.dryRun ?? false;
     message.searchAction = object.searchAction ?? 0;
     message.force = object.force ?? false;
+    message.selection = (object.selection !== undefined && object.selection !== null)
+      ? TaskSelection.fromPartial(object.selection)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseTaskSelection(): TaskSelection {
+  return { ids: [] };
+}
+
+export const TaskSelection: MessageFns<TaskSelection> = {
+  encode(message: TaskSelection, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.ids.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.ids) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field ids of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TaskSelection {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTaskSelection();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.ids.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.ids.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TaskSelection>): TaskSelection {
+    return TaskSelection.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TaskSelection>): TaskSelection {
+    const message = createBaseTaskSelection();
+    message.ids = object.ids?.map((e) => BigInt(e)) || [];
     return message;
   },
 };
@@ -2286,6 +2394,7 @@ function createBaseBulkResponse(): BulkResponse {
     repeatedSteps: 0n,
     warnings: [],
     lastEndUnixNs: 0n,
+    cancelledIds: [],
   };
 }
 
@@ -2347,6 +2456,12 @@ export const BulkResponse: MessageFns<BulkResponse> = {
         throw new globalThis.Error("value provided for field message.lastEndUnixNs of type int64 too large");
       }
       writer.uint32(88).int64(message.lastEndUnixNs);
+    }
+    for (const v of message.cancelledIds) {
+      if (BigInt.asUintN(64, v!) !== v!) {
+        throw new globalThis.Error("value provided for field v! of type uint64 too large");
+      }
+      writer.uint32(96).uint64(v!);
     }
     return writer;
   },
@@ -2455,6 +2570,24 @@ export const BulkResponse: MessageFns<BulkResponse> = {
             message.lastEndUnixNs = reader.int64() as bigint;
             continue;
           }
+          case 12: {
+            if (tag === 96) {
+              message.cancelledIds.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 98) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.cancelledIds.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2497,6 +2630,7 @@ export const BulkResponse: MessageFns<BulkResponse> = {
     message.lastEndUnixNs = (object.lastEndUnixNs !== undefined && object.lastEndUnixNs !== null)
       ? BigInt(object.lastEndUnixNs)
       : 0n;
+    message.cancelledIds = object.cancelledIds?.map((e) => BigInt(e)) || [];
     return message;
   },
 };

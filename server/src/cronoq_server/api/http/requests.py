@@ -201,6 +201,13 @@ class BulkOrder(Request, kw_only=True):
     after: Annotated[Whole, Meta(description="`next_after` of the call before.")] = 0
     dry_run: Annotated[bool, Meta(description="Count only.")] = False
     force: Annotated[bool, Meta(description="A cancel skips compensations.")] = False
+    ids: Annotated[
+        list[Whole] | UnsetType,
+        Meta(
+            description="Cancel exactly these tasks, in one step: at most 100, all of one shard. "
+            "Give no other field but `action`. Empty: no task."
+        ),
+    ] = UNSET
 
 
 class WaitOrder(Request, kw_only=True):

@@ -212,6 +212,7 @@ class Bulked(Answer, kw_only=True):
         Digits | None,
         Meta(description="Of a redrive or deletion with `last_ids`: the latest end that it found."),
     ] = None
+    cancelled_ids: Annotated[list[Digits], Meta(description="Of `ids`: those in `changed`.")] = []
     refused_by_cause: Annotated[
         dict[str, Counted], Meta(description="Of a reschedule or cancel: refused tasks by cause.")
     ] = msgspec.field(default_factory=dict)

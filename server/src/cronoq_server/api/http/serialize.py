@@ -154,7 +154,9 @@ event: Final = converter(
     status=_status,
     progress=_progress,
 )
-bulked: Final = converter(tasks_pb2.BulkResponse, responses.Bulked, next_after=digits)
+bulked: Final = converter(
+    tasks_pb2.BulkResponse, responses.Bulked, next_after=digits, cancelled_ids=each(str)
+)
 _entry_fields: Final = converter(
     task_pb2.JournalEntry,
     responses.JournalEntry,

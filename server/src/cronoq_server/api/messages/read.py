@@ -39,6 +39,9 @@ DEFAULT_POOL = "default"
 NAMES_MAX = 1000
 """Most entries of one list in a filter."""
 
+SELECTION_MAX = 100
+"""Tasks of a cancel by ids, which takes one step however large they are."""
+
 REFERENCES_MAX = 100_000
 """Most tasks that a wait or a watch may name."""
 
@@ -274,6 +277,23 @@ class SpecReader:
 
 def _at(defaults: EachDefaults, index: int) -> KindDefaults | None:
     return defaults[index] if defaults else None
+
+
+def read_selection(request: tasks_pb2.BulkRequest) -> tuple[int, ...]:
+    """The ids that a bulk cancel selects.
+
+    Raises:
+        Refused: There are too many, or the request asks for more than their cancel.
+    """
+    if request.action != tasks_pb2.BULK_ACTION_CANCEL:
+        raise validators.invalid("action", "only a cancel takes ids")
+    for field, value in request.ListFields():
+        if field.name not in ("action", "selection") and value != tasks_pb2.TaskFilter():
+            raise validators.invalid(field.name, "cannot be combined with ids")
+    if (count := len(request.selection.ids)) > SELECTION_MAX:
+        text = f"names {count} tasks, the limit is {SELECTION_MAX}"
+        raise validators.invalid("ids", text, SELECTION_MAX)
+    return tuple(request.selection.ids)
 
 
 def is_search(request: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter) -> bool:

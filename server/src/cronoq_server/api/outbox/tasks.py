@@ -257,9 +257,9 @@ def _names_a_task(method: str) -> bool:
 
 
 def _begins_change_of_live_tasks(method: Rpc, request: Any) -> bool:
-    """Whether this is the first page of a bulk cancel or reschedule."""
+    """Whether this is the first page of a bulk cancel or reschedule by filter."""
     action = method is calls.BULK and (request.action or request.search_action)
-    is_cancel = action == tasks_pb2.BULK_ACTION_CANCEL
+    is_cancel = action == tasks_pb2.BULK_ACTION_CANCEL and not request.HasField("selection")
     return (is_cancel or method is calls.RESCHEDULE_MANY) and not request.after
 
 

@@ -15,7 +15,7 @@ from cronoq_server.api.access.auth import Operation, Principal, require_pools
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
-from cronoq_server.api.messages.read import SpecReader, is_search
+from cronoq_server.api.messages.read import SpecReader, is_search, read_selection
 from cronoq_server.api.services import Messages, previews, tenancy
 from cronoq_server.api.services.redrive_runs import DryRedrives
 from cronoq_server.api.services.redrive_warnings import (
@@ -266,10 +266,27 @@ class TaskCalls:
 
     async def bulk(self, request: tasks_pb2.BulkRequest) -> tasks_pb2.BulkResponse:
         """Cancels, redrives or deletes one page of tasks."""
+        if request.HasField("selection"):
+            return await self._cancel_ids(read_selection(request))
         action = BulkAction(
             validators.choice(request.action or request.search_action, _BULK_ACTIONS, "action")
         )
         return await self._bulk(request, action, force=request.force)
+
+    async def _cancel_ids(self, ids: tuple[int, ...]) -> tasks_pb2.BulkResponse:
+        who, own = self._own_filter(tasks_pb2.TaskFilter())
+        with audit.change(who, Operation.BULK, action="cancel", ids=list(ids)) as record:
+            done = await self._engine.ask(
+                BulkResult,
+                lambda call: Bulk(call, own, BulkAction.CANCEL, len(ids), scope=who.pools, ids=ids),
+            )
+        record(changed=done.changed)
+        return tasks_pb2.BulkResponse(
+            matched=done.matched,
+            changed=done.changed,
+            refused=done.refused,
+            cancelled_ids=done.cancelled_ids,
+        )
 
     async def redrive_many(self, request: tasks_pb2.RedriveManyRequest) -> tasks_pb2.BulkResponse:
         """Redrives one page of tasks from where the caller says."""

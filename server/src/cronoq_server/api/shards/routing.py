@@ -16,7 +16,7 @@ from cronoq_server._proto import admin_pb2, kinds_pb2, needs, task_pb2, tasks_pb
 from cronoq_server.api.call_context import call_context, caller, missing_shards
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.listings import Listing
-from cronoq_server.api.messages.read import is_search
+from cronoq_server.api.messages.read import is_search, read_selection
 from cronoq_server.api.services.feeds import feed_wait_s
 from cronoq_server.api.services.operators import ScheduleRequest
 from cronoq_server.api.shards.client import ShardClient
@@ -440,7 +440,15 @@ async def bulk(
     method: Unary[tasks_pb2.BulkRequest, tasks_pb2.BulkResponse],
     request: tasks_pb2.BulkRequest,
 ) -> tasks_pb2.BulkResponse:
-    """`by_cursor`, with a search in a form that an older server cannot misread."""
+    """`by_cursor`, with a search in a form that an older server cannot misread.
+
+    A selection goes to the shard of its tasks.
+    """
+    if request.HasField("selection"):
+        owners = [shards.owner(OnTask(task_id)) for task_id in read_selection(request)]
+        if len({owner.name for owner in owners}) > 1:
+            raise validators.invalid("ids", "must be of one shard; make a call for each")
+        return await shards.ask(owners[0] if owners else shards.own, method, request)
     if request.action and is_search(request.filter):
         # An older server must refuse this, not ignore the search and change every task.
         request.search_action = request.action

@@ -41,7 +41,9 @@ from cronoq_server.engine.workers.withholding import withhold, withhold_reserved
 
 def bulk(unit: UnitOfWork, event: Bulk) -> None:
     """Applies an action to one page."""
-    if event.action == BulkAction.CANCEL:
+    if event.ids is not None:
+        unit.reply(event.call, _cancel_ids(unit, event.ids, within(event.filter, event.scope)))
+    elif event.action == BulkAction.CANCEL:
         answer_after(unit, event, *_cancel_page(unit, event))
     elif event.action == BulkAction.DELETE:
         unit.reply(event.call, _delete_page(unit, event))
@@ -77,6 +79,30 @@ def _reschedule(unit: UnitOfWork, event: Bulk) -> None:
     later = {task.id: task for task in tasks if must_come_back(unit, event, task)}
     now = [task for task in tasks if task.id not in later]
     answer_after(unit, event, reschedule_page(unit, event, now, following), later.values())
+
+
+def _cancel_ids(unit: UnitOfWork, ids: tuple[int, ...], allowed: TaskFilter) -> BulkResult:
+    """Needs no fence, since nothing is dispatched before the step ends."""
+    state = unit.state
+    live = [state.tasks.live[task_id] for task_id in sorted({*ids}) if task_id in state.tasks.live]
+    found = [task for task in live if passes(task.spec, task.status, allowed)]
+    cancelled = tuple(task.id for task in found if not _is_failing(state, task))
+    # Starters go first, or they would record a subtask's failure. So do children, or they would
+    # be skipped.
+    for task in sorted(found, key=lambda task: (_depth(state, task), -task.id)):
+        if task.status < FIRST_TERMINAL:
+            cancel_task(unit, task)
+    cancel_abandoned(unit)
+    refused = len(found) - len(cancelled)
+    return BulkResult(len(found), len(cancelled), 0, refused=refused, cancelled_ids=cancelled)
+
+
+def _depth(state: State, task: Task) -> int:
+    """The number of starters that wait above a task."""
+    depth = 0
+    while (link := state.steps.subtasks.get(task.id)) is not None:
+        task, depth = link[0], depth + 1
+    return depth
 
 
 def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]:

@@ -8,32 +8,34 @@ import { ENDED, isRedrivable } from "./links.js";
 import { redriveTask } from "./redrive.js";
 import { Outages, SKIPS_NOTHING, waitsForTime } from "./reschedule.js";
 
-// Tasks are started oldest first, so that sequences keep their order and children follow their parents.
-const oldestFirst = (tasks) => tasks.toReversed();
+const singly = (tasks) => tasks.map((task) => [task]);
 
-// The end of one task must not start another, and after a redrive an older task may wait for a newer one.
-// So a task is cancelled before its parents and its sequence's head, and ready ones before a slot is freed.
-async function waitingFirst(tasks) {
-  if (tasks.length === 1) return tasks;
-  const states = await Promise.all(tasks.map(async (shown) => {
-    // A task that cannot be read is still cancelled, in the place that its row suggests.
-    const { task, parents } = await call(`/v1/tasks/${shown.id}/detail`).catch(() => ({ task: shown, parents: [] }));
-    return { task, waitsFor: [task.sequence_head, ...parents.map((parent) => parent.id)], shown };
-  }));
-  const unvisited = new Set(states);
-  function withWaiters(state) {
-    if (!unvisited.delete(state)) return [];
-    return [...states.filter((other) => other.waitsFor.includes(state.task.id)).flatMap(withWaiters), state.shown];
-  }
-  return [...states.filter(({ task }) => task.status === "ready"), ...states].flatMap(withWaiters);
+// Tasks are started oldest first, so that sequences keep their order and children follow their parents.
+const oldestFirst = (tasks) => singly(tasks.toReversed());
+
+// A shard's tasks are cancelled in one call, so that the end of one does not start another.
+function byShard(tasks) {
+  const shardOf = (task) => BigInt(task.id) >> 56n;
+  return [...new Set(tasks.map(shardOf))].map((shard) => tasks.filter((task) => shardOf(task) === shard));
+}
+
+async function cancelTogether(tasks) {
+  const response = await call("/v1/bulk", { method: "POST", body: { action: "cancel", ids: tasks.map((task) => task.id) } });
+  return { changed: tasks.filter((task) => response.cancelled_ids?.includes(task.id)) };
+}
+
+async function changeOne([task], action) {
+  if (ENDED.includes(task.status)) await requireSameOutcome(task);
+  const response = await (action.send?.(task.id) ?? call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method }));
+  return { changed: response[action.flag] === false ? [] : [task], warnings: response.warnings };
 }
 
 const ACTIONS = [
-  { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, order: oldestFirst, effect: SKIPS_NOTHING },
-  { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, order: oldestFirst,
+  { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, batches: oldestFirst, effect: SKIPS_NOTHING },
+  { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, batches: oldestFirst,
     effect: "They run again. A task with steps continues where it stopped." },
-  { verb: "Cancel", past: "cancelled", kind: "danger", method: "POST", suffix: "/cancel", flag: "cancelled", appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
-    order: waitingFirst, effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
+  { verb: "Cancel", past: "cancelled", kind: "danger", batches: byShard, change: cancelTogether, appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
+    effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
   { verb: "Delete", past: "deleted", kind: "danger", method: "DELETE", suffix: "", flag: "deleted", appliesTo: (task) => ENDED.includes(task.status),
     effect: "They are deleted with their outputs, and any sequences that they hold are released. This cannot be undone." },
 ];
@@ -91,18 +93,17 @@ export function SelectionActions({ selection, done }) {
     const { action, tasks } = job;
     const result = { changed: 0, problems: [], warnings: [], isBusy: true };
     const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
-    show();
-    for (const task of await action.order?.(tasks) ?? tasks) {
+    const { batches = singly, change = changeOne } = action;
+    for (const batch of batches(tasks)) {
       if (openTasks.current !== tasks) break;
       show();
       try {
-        if (ENDED.includes(task.status)) await requireSameOutcome(task);
-        const response = await (action.send?.(task.id) ?? call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method }));
-        if (response[action.flag] === false) result.problems.push([task, CHANGED]);
-        else result.changed += 1;
-        for (const text of response.warnings ?? []) result.warnings.push([task, `${text}.`]);
+        const { changed, warnings = [] } = await change(batch, action);
+        result.changed += changed.length;
+        for (const task of batch) if (!changed.includes(task)) result.problems.push([task, CHANGED]);
+        for (const text of warnings) result.warnings.push([batch[0], `${text}.`]);
       } catch (error) {
-        result.problems.push([task, error.message]);
+        for (const task of batch) result.problems.push([task, error.message]);
         result.isUnknown ||= error.isOutcomeUnknown;
       }
     }
