@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -204,5 +205,36 @@ func TestAWorkerRegistersWithTheSchedulesThatItPuts(t *testing.T) {
 	got.KindDefaults = new(true) // This server is too old for the flag, and for a worker's marks.
 	if !proto.Equal(got, want) {
 		t.Errorf("saved %v, want %v", got, want)
+	}
+}
+
+// Without them, the server takes a worker's put for an operator's edit.
+func TestACurrentServerGetsTheMarksOfADeclaredSchedule(t *testing.T) {
+	saved := make(chan *pb.RecurringRequest, 1)
+	server := newScriptedServer(t, grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(stream); method != pb.Admin_SaveRecurring_FullMethodName+"_v8" {
+			return fmt.Errorf("unexpected call %s", method)
+		}
+		var request pb.RecurringRequest
+		if err := stream.RecvMsg(&request); err != nil {
+			return err
+		}
+		saved <- &request
+		return stream.SendMsg(&pb.PutRecurringResponse{})
+	}))
+	for _, spec := range []ScheduleSpec{
+		{Cron: "@daily"},
+		{Cron: "@daily", Paused: true, Template: TaskSpec{SkipKindDefaults: true}},
+	} {
+		worker, _ := NewWorker(WorkerOptions{Endpoint: server.endpoint, Logger: quiet})
+		worker.Schedule(spec)
+		if err := worker.putSchedules(within(t), func() {}); err != nil {
+			t.Fatal(err)
+		}
+		got := <-saved
+		if !got.GetDeclared() || got.PausedInCode == nil || got.GetPausedInCode() != spec.Paused ||
+			got.GetKindDefaults() == spec.Template.SkipKindDefaults {
+			t.Errorf("saved %v for %+v", got, spec)
+		}
 	}
 }

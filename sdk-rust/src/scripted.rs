@@ -16,11 +16,14 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::codegen::http;
 use tonic::metadata::MetadataMap;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Identity, Server, ServerTlsConfig};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::pb;
+use tower::util::MapRequestLayer;
 
 use crate::proto;
 use crate::proto::server_message::Message as FromServer;
@@ -191,6 +194,7 @@ struct Script {
     replies: HashMap<&'static str, Replies>,
     requests: HashMap<&'static str, Vec<Box<dyn Any + Send>>>,
     refusals: VecDeque<Status>,
+    serves_versioned: bool,
 }
 
 /// What a test and the services of its server share.
@@ -203,6 +207,15 @@ pub(crate) struct ScriptedService {
 impl ScriptedService {
     fn script(&self) -> std::sync::MutexGuard<'_, Script> {
         self.script.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives a call of protocol 8 its plain path, if such calls are served.
+    fn route(&self, mut request: http::Request<Body>) -> http::Request<Body> {
+        let plain = request.uri().path().strip_suffix("_v8");
+        if let Some(path) = plain.filter(|_| self.script().serves_versioned) {
+            *request.uri_mut() = path.parse().unwrap();
+        }
+        request
     }
 
     fn answer<Q: Send + 'static, A: 'static>(
@@ -270,7 +283,9 @@ impl ScriptedServer {
         let tasks = proto::tasks_server::TasksServer::new(service.clone());
         let workers = proto::workers_server::WorkersServer::new(service.clone());
         let admin = proto::admin_server::AdminServer::new(service.clone());
+        let router = service.clone();
         let serving = builder
+            .layer(MapRequestLayer::new(move |request| router.route(request)))
             .add_service(tasks.max_decoding_message_size(most))
             .add_service(workers.max_decoding_message_size(most))
             .add_service(admin)
@@ -278,6 +293,11 @@ impl ScriptedServer {
         let end = stopped.clone();
         tokio::spawn(async move { end.run_until_cancelled(serving).await });
         Self { address, service, streams, stopped }
+    }
+
+    /// Also serves each call under its path of protocol 8.
+    pub(crate) fn serve_versioned(&self) {
+        self.service.script().serves_versioned = true;
     }
 
     pub(crate) fn endpoint(&self) -> String {

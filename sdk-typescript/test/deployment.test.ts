@@ -11,7 +11,7 @@ import { fileURLToPath } from "node:url";
 
 import { buildSync } from "esbuild";
 
-import { ListPoolsResponse } from "../src/gen/cronoq/v1/admin.js";
+import { ListPoolsResponse, type RecurringRequest } from "../src/gen/cronoq/v1/admin.js";
 import * as sdk from "../src/index.js";
 import { Client, defineTask, GaveUpError, JsonCodec, jsonReplacer, Worker } from "../src/index.js";
 import { clientSettings, workerSettings } from "../src/options.js";
@@ -300,4 +300,35 @@ it("an older server gets a declared schedule without the fields that it would re
   (await server.stream()).accept();
   await soon(worker.waitReady());
   assert.deepEqual(marks, [undefined, undefined]);
+});
+
+it("a current server gets the marks of a declared schedule", async (test) => {
+  const server = await new ScriptedServer().start();
+  const worker = new Worker({ endpoint: server.endpoint, logger });
+  test.after(async () => {
+    server.stop();
+    await worker.stop({ drainTimeoutMs: 0 });
+  });
+  server.serveVersioned("saveRecurring");
+  server.on("saveRecurring", () => ({ warnings: [] }));
+  worker.handler("plain", () => null, { schedule: "@daily" });
+  worker.handler("paused", () => null, {
+    schedule: { cron: "@daily", paused: true },
+  });
+  worker.start();
+  (await server.stream()).accept();
+  await soon(worker.waitReady());
+  assert.deepEqual(
+    server
+      .requests<RecurringRequest>("saveRecurring")
+      .map(({ declared, pausedInCode, kindDefaults }) => ({
+        declared,
+        pausedInCode,
+        kindDefaults,
+      })),
+    [
+      { declared: true, pausedInCode: false, kindDefaults: true },
+      { declared: true, pausedInCode: true, kindDefaults: true },
+    ],
+  );
 });

@@ -406,6 +406,13 @@ export class ScriptedServer {
     this.answers.set(method, answer);
   }
 
+  /** Also serves a unary method under its path of protocol 8. Call it after `start`. */
+  serveVersioned(method: keyof typeof AdminService): void {
+    const definition = AdminService[method];
+    const service = { [method]: { ...definition, path: `${definition.path}_v8` } };
+    this.#server?.addService(service, this.#implementation(service));
+  }
+
   /** The requests of one method so far. */
 
   requests<Request>(method: string): Request[] {

@@ -825,3 +825,27 @@ async fn a_missing_shard_holds_up_only_its_own_schedules() {
     assert_eq!(names, ["near", "echo", "far"]);
     soon(worker.wait_ready()).await.unwrap();
 }
+
+/// Without them, the server takes a worker's put for an operator's edit.
+#[tokio::test]
+async fn a_current_server_gets_the_marks_of_a_declared_schedule() {
+    for (paused, kind_defaults) in [(false, true), (true, false)] {
+        let mut server = ScriptedServer::start().await;
+        server.serve_versioned();
+        server.reply("save_recurring", Ok(proto::PutRecurringResponse::default()));
+        let task = crate::TaskSpec::new("echo", ()).skip_kind_defaults(!kind_defaults);
+        let mut schedule = NewSchedule::cron("daily", "@daily", task);
+        schedule.paused = paused;
+        let mut worker = echoing(&server);
+        worker.schedule(schedule).unwrap();
+        worker.start().unwrap();
+        let stream = server.stream().await;
+        stream.accept();
+        soon(worker.wait_ready()).await.unwrap();
+        let put = server.requests::<proto::RecurringRequest>("save_recurring").remove(0);
+        assert_eq!(
+            (put.declared, put.paused_in_code, put.kind_defaults),
+            (Some(true), Some(paused), Some(kind_defaults))
+        );
+    }
+}
