@@ -61,10 +61,10 @@ class Requests:
         self._rng = rng
         self._corrupts = corrupts
 
-    def next(self) -> tuple[Method, Sequence[bytes]]:
+    def next(self, methods: Sequence[Method] = METHODS) -> tuple[Method, Sequence[bytes]]:
         """The next method, and the messages that it is called with."""
         rng = self._rng
-        method = rng.choice(METHODS)
+        method = rng.choice(methods)
         count = rng.randrange(1, 6) if method.streams[0] else 1
         contents = []
         for at in range(count):

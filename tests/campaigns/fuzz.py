@@ -6,7 +6,8 @@ well-behaved client is slowed down, or a new server cannot start on what was sto
 the payload budget, so large payloads are evicted.
 
 Load alone slows that client, so each part first runs with valid requests as a control. The client's
-p99 may be at most twice as high during the fuzzing.
+p99 may be at most twice as high during the fuzzing. Scrubs are not timed: they rewrite a SQLite
+file, which pauses all writes by design.
 """
 
 from __future__ import annotations
@@ -88,6 +89,9 @@ SLOWED_FLOOR_S = 0.25
 
 FORBIDDEN = (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
 
+SCRUB = next(method for method in METHODS if method.path.endswith("/Scrub"))
+TIMED_METHODS = tuple(method for method in METHODS if method is not SCRUB)
+
 
 @dataclass
 class Server:
@@ -145,7 +149,13 @@ class Report:
 
 
 async def attack_calls(
-    address: str, cases: int, seed: int, report: Report, *, corrupts: bool = True
+    address: str,
+    cases: int,
+    seed: int,
+    report: Report,
+    *,
+    corrupts: bool = True,
+    methods: Sequence[Method] = METHODS,
 ) -> None:
     """Calls methods concurrently with valid messages and, if `corrupts`, with damaged ones."""
     requests = Requests(random.Random(seed), corrupts=corrupts)
@@ -155,7 +165,7 @@ async def attack_calls(
 
         async def caller() -> None:
             for _ in left:
-                method, contents = requests.next()
+                method, contents = requests.next(methods)
                 code, text = await called(channel, method, contents)
                 report.count(method, code, b"".join(contents), text)
 
@@ -285,7 +295,7 @@ Part = Callable[[Server, int, int, Report, bool], Awaitable[None]]
 
 
 async def _calls(server: Server, cases: int, seed: int, report: Report, corrupts: bool) -> None:
-    await attack_calls(server.grpc, cases, seed, report, corrupts=corrupts)
+    await attack_calls(server.grpc, cases, seed, report, corrupts=corrupts, methods=TIMED_METHODS)
 
 
 async def _connections(
@@ -356,6 +366,9 @@ async def run(
                     seen = await beside(server, part, some // CONTROL_SHARE, own, control, False)
                     slowed = await beside(server, part, some, own + 1, report, True)
                     check_neighbour(report, part, seen, slowed)
+                    if part == "calls":
+                        scrubs = some // len(METHODS)
+                        await attack_calls(server.grpc, scrubs, own, report, methods=[SCRUB])
                 memory.append(server.memory())
         check_memory(report, memory)
         report.faults += server.logged_errors()
