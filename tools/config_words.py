@@ -62,7 +62,7 @@ WORDS = {
     "store.busy_timeout_s": "SQLite: how long a lock of another process is waited for",
     "store.full_sync": "SQLite: every commit waits for the disk",
     "store.prune_interval_s": "how often tasks older than `keep_finished_s` are deleted",
-    "store.prune_batch": "how many of them are deleted at a time",
+    "store.prune_batch": "how many of them are deleted at a time; fewer if they are large",
     "limits.max_tasks_per_batch": "tasks in one request",
     "limits.max_pending_total": "maximum pending tasks across all pools",
     "limits.max_memory_bytes": "memory for tasks, beyond which submits are refused; by default "

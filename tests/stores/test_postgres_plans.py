@@ -15,7 +15,7 @@ import pytest
 from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import TaskDeleted, TasksPruned, Tombstone
 from cronoq_server.stores.base import LATEST, FinishedQuery
-from cronoq_server.stores.postgres import PostgresStore, reads, tombstones
+from cronoq_server.stores.postgres import PostgresStore, reads, sizes, tombstones
 from cronoq_server.stores.postgres.ledger import Segments
 from cronoq_server.stores.postgres.pruning import HIDDEN, OLDEST, WITH_VISIBLE_ENDS
 from cronoq_server.stores.postgres.removal import delete_ends
@@ -122,6 +122,7 @@ LOOKS: dict[str, Look] = {
     "the latest failures": lambda db, at: reads.page(
         db, at, FinishedQuery(filter=FAILED, ended_until=LATEST)
     ),
+    "sizes": lambda db, at: sizes.of_tasks(db, at, NAMES),
     "the oldest ends": lambda db, _: db.fetch(OLDEST, 3, 700, 20),
     "hidden ends": lambda db, _: db.fetch(HIDDEN, 3, 700, 9, 2500, 20),
 }

@@ -277,8 +277,11 @@ class Lookups:
             views = await complete_matches(self._store, views, event.filter.text)
             return replace(event, selected=tuple(v.task_id for v in views), found_next=following)
         if event.action is BulkAction.DELETE:
-            wanted = within(event.filter, event.scope)
-            query = FinishedQuery(filter=wanted, after=event.after, limit=event.limit)
+            if event.selected:
+                query = FinishedQuery(ids=event.selected)
+            else:
+                wanted = within(event.filter, event.scope)
+                query = FinishedQuery(filter=wanted, after=event.after, limit=event.limit)
             page = await self._store.find_finished(query)
             return replace(event, found=tuple(page.tasks), found_next=page.next_after)
         return await RedrivePage(self._engine, self._store, self._history_loader(), event).read()

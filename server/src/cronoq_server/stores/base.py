@@ -442,10 +442,17 @@ class PayloadStore(Protocol):
 
 @runtime_checkable
 class MeasuringStore(Protocol):
-    """A store whose look-ups by name can be bounded by bytes; others' are bounded by count."""
+    """A store whose look-ups and deletions can be bounded by bytes, and not only by count."""
 
     async def measure_finished(self, query: FinishedQuery) -> dict[TaskRef, int]:
         """About how many bytes `find_finished` would read for each id and key that it finds.
+
+        Raises:
+            Unavailable: The store can't be reached.
+        """
+
+    async def measure_stored(self, ids: Sequence[int]) -> dict[int, int]:
+        """About how many bytes deleting each of these finished tasks would remove.
 
         Raises:
             Unavailable: The store can't be reached.

@@ -17,6 +17,7 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search, read_selection
 from cronoq_server.api.services import Messages, previews, tenancy
+from cronoq_server.api.services.bulk_deletion import delete_page
 from cronoq_server.api.services.redrive_runs import DryRedrives
 from cronoq_server.api.services.redrive_warnings import (
     bulk_warnings,
@@ -322,25 +323,26 @@ class TaskCalls:
         # Routing has left only this shard's.
         if (last_id := max(request.filter.last_ids, default=None)) is not None:
             how["last_id"] = last_id
+        event = Bulk(
+            0,
+            wanted,
+            action,
+            size,
+            after,
+            dry_run,
+            who.pools,
+            rewind=rewind,
+            force=force,
+            change=change,
+            revived=revived,
+            caller_limit=request.limit,
+            last_id=last_id,
+        )
         with audit.change(who, Operation.BULK, is_audited=not dry_run, **facts, **how) as record:
-            done = await self._ask_bulk(
-                action,
-                lambda call: Bulk(
-                    call,
-                    wanted,
-                    action,
-                    size,
-                    after,
-                    dry_run,
-                    who.pools,
-                    rewind=rewind,
-                    force=force,
-                    change=change,
-                    revived=revived,
-                    caller_limit=request.limit,
-                    last_id=last_id,
-                ),
-            )
+            if action is BulkAction.DELETE:
+                done = await delete_page(self._engine, self._outboxes, event, record)
+            else:
+                done = await self._engine.ask(BulkResult, lambda call: replace(event, call=call))
         if revived is not None and done.next_after:
             revived.update(done.revived)
             self._dry_redrives.keep(run, done.next_after, revived)
@@ -357,20 +359,6 @@ class TaskCalls:
             warnings=await bulk_warnings(self._engine, who, wanted, done),
             last_end_unix_ns=done.last_end,
         )
-
-    async def _ask_bulk(self, action: BulkAction, event: Callable[[int], Bulk]) -> BulkResult:
-        """With outboxes, a deletion covers only the tasks whose rows it has looked for."""
-        if action is not BulkAction.DELETE or not self._outboxes.are_configured:
-            return await self._engine.ask(BulkResult, event)
-        page = await self._engine.ask(BulkResult, lambda call: replace(event(call), dry_run=True))
-        specs = dict(page.specs)
-        kept = await kept_by_rows(self._outboxes, specs)
-        done = await self._engine.ask(
-            BulkResult, lambda call: replace(event(call), selected=tuple(specs), kept=kept)
-        )
-        # Tasks that ended or were deleted in between have moved the page's end.
-        following = min(filter(None, (page.next_after, done.next_after)), default=0)
-        return replace(done, next_after=following)
 
     def _own_filter(
         self, message: tasks_pb2.ListTasksRequest | tasks_pb2.TaskFilter

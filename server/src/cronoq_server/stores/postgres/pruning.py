@@ -13,7 +13,7 @@ depends on them.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from itertools import takewhile
 from typing import Any
@@ -21,7 +21,9 @@ from typing import Any
 from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import KeysReplaced, TasksPruned
 from cronoq_server.stores.codec import signed, signed_list, unsigned
+from cronoq_server.stores.deletion_budget import count_within_budget
 from cronoq_server.stores.groups import BLOCK_MASK
+from cronoq_server.stores.postgres import sizes
 from cronoq_server.stores.postgres.ledger import STRAGGLERS, Ledger
 from cronoq_server.stores.postgres.partitions import drop_segment
 from cronoq_server.stores.postgres.removal import (
@@ -125,11 +127,17 @@ class Pruning:
         overdue = await self._overdue(reached - step.grace, step.limit)
         if await self._retire_segment({end["segment"] for end in overdue}, step):
             return True
-        for segment, numbers in _by_segment(overdue).items():
+        ids = [end["id"] for end in overdue]
+        due = overdue[: count_within_budget(ids, await self._row_sizes(overdue), step.limit)]
+        for segment, numbers in _by_segment(due).items():
             await self._delete(segment, numbers)
-        if overdue:
-            self._swept = (overdue[-1]["position"], overdue[-1]["id"])
-        return len(overdue) == step.limit
+        if due:
+            self._swept = (due[-1]["position"], due[-1]["id"])
+        return len(due) == step.limit or len(due) < len(overdue)
+
+    async def _row_sizes(self, ends: list[Any]) -> Counter[int]:
+        segments = [end["segment"] for end in ends]
+        return await sizes.of_rows(self._db, segments, [end["id"] for end in ends])
 
     async def _advance_mark(self, step: TasksPruned) -> Instant:
         """Hides at most `limit` old ends; returns the instant up to which all are hidden."""
@@ -138,6 +146,11 @@ class Pruning:
         expired = list(takewhile(lambda end: end["at"] < step.before, oldest))
         if not expired:
             return step.before
+        # Hiding a task deletes its journal, and keeping one copies its rows.
+        ids = [end["id"] for end in expired]
+        costs = await sizes.of_journals(self._db, ids)
+        costs += await self._row_sizes([end for end in expired if end["id"] in keep])
+        del expired[count_within_budget(ids, costs, step.limit) :]
         self._mark = (expired[-1]["position"], expired[-1]["id"])
         await self._db.execute(
             "UPDATE cronoq_leader SET pruned_position = $1, pruned_id = $2 WHERE one = 1",
@@ -147,7 +160,7 @@ class Pruning:
         for segment, numbers in _by_segment(end for end in expired if end["id"] in keep).items():
             if segment != STRAGGLERS:
                 await self._move(segment, numbers)
-        if len(expired) < step.limit:
+        if len(expired) == len(ids) < step.limit:
             return step.before
         self.is_behind = True
         return int(expired[-1]["at"]) + 1
@@ -157,7 +170,7 @@ class Pruning:
         # A longer retention or a slower clock puts `before` behind the mark, and `keep` need not
         # name what is younger than `before`.
         rows = await self._db.fetch(
-            f"SELECT id FROM cronoq_ends_{STRAGGLERS} WHERE (position, id) <= ($1, $2) "
+            f"SELECT segment, id FROM cronoq_ends_{STRAGGLERS} WHERE (position, id) <= ($1, $2) "
             "AND at < $3 AND id NOT IN (SELECT unnest($4::bigint[])) "
             "ORDER BY position, id LIMIT $5",
             *self._mark,
@@ -166,8 +179,11 @@ class Pruning:
             step.limit,
         )
         if rows:
-            self.gone += await self._delete(STRAGGLERS, [number for (number,) in rows])
-            self.is_behind |= len(rows) == step.limit
+            ids = [row["id"] for row in rows]
+            costs = await self._row_sizes(rows) + await sizes.of_journals(self._db, ids)
+            count = count_within_budget(ids, costs, step.limit)
+            self.gone += await self._delete(STRAGGLERS, ids[:count])
+            self.is_behind |= count == step.limit or count < len(ids)
 
     async def _overdue(self, before: Instant, limit: int) -> list[Any]:
         """The oldest hidden ends, as far as they are from before this instant."""
@@ -202,7 +218,10 @@ class Pruning:
                 segments.paused_until[segment] = retry_at
                 continue
             if staying:
-                await self._move(segment, _first_blocks(staying))
+                first_ids = staying[:MOVED_MAX]
+                costs = await sizes.of_rows(self._db, [segment] * len(first_ids), first_ids)
+                count = count_within_budget(first_ids, costs, step.limit)
+                await self._move(segment, _first_blocks(staying, count))
             # A drop ignores snapshots: readers must be able to see the moved rows first.
             if segment in self._moved_from:
                 return True
@@ -261,7 +280,7 @@ def _by_segment(ends: Iterable[Any]) -> dict[int, list[int]]:
     return found
 
 
-def _first_blocks(numbers: list[int]) -> list[int]:
-    """About `MOVED_MAX` of these sorted ids, without splitting a group."""
-    last = numbers[:MOVED_MAX][-1] | BLOCK_MASK
+def _first_blocks(numbers: list[int], count: int) -> list[int]:
+    """About `count` of these sorted ids, without splitting a group."""
+    last = numbers[count - 1] | BLOCK_MASK
     return list(takewhile(lambda number: number <= last, numbers))

@@ -56,12 +56,12 @@ from cronoq_server.stores.base import (
     Unavailable,
     Unusable,
 )
-from cronoq_server.stores.codec import signed, signed_list
+from cronoq_server.stores.codec import signed, signed_list, unsigned
 from cronoq_server.stores.forks import Fork, Lineage
 from cronoq_server.stores.migrations import MIGRATING
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.postgres import children, reads, single_statement, tombstones
+from cronoq_server.stores.postgres import children, reads, single_statement, sizes, tombstones
 from cronoq_server.stores.postgres.forks import (
     SeenTerm,
     Witness,
@@ -737,6 +737,11 @@ class PostgresStore:
         """See `MeasuringStore.measure_finished`."""
         await self._rebuild_filters(query)
         return await self._look_up(partial(reads.sizes, query=query), is_snapshot=False)
+
+    async def measure_stored(self, ids: Sequence[int]) -> dict[int, int]:
+        """See `MeasuringStore.measure_stored`."""
+        found = await self._look_up(partial(sizes.of_tasks, ids=ids), is_snapshot=False)
+        return {unsigned(number): size for number, size in found.items()}
 
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""

@@ -14,6 +14,7 @@ import msgspec
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import KeysReplaced, Mutation, TaskDeleted, TasksPruned
 from cronoq_server.stores.codec import signed_list, unsigned
+from cronoq_server.stores.deletion_budget import count_within_budget
 from cronoq_server.stores.groups import ERASED_COLUMNS, Group, in_parts
 from cronoq_server.stores.parent_keys import blob_with_ids
 from cronoq_server.stores.sqlite import children, live, tombstones
@@ -26,6 +27,16 @@ _GROUPS = (
     "json((SELECT json_group_array(e.id) FROM cronoq_ends e "
     f"WHERE e.id BETWEEN t.first_id AND t.id)))) FROM {IN_SPANS}"
 )
+
+# `length` reads no overflow pages. A group's row counts for its last member.
+_SIZES = """SELECT json_group_object(j.value, coalesce((
+    SELECT length(spec) + coalesce(length(payload), length(payloads), 0) FROM cronoq_tasks
+    WHERE id = j.value
+), 0) + coalesce((
+    SELECT length(change) + coalesce(length(output), 0) FROM cronoq_ends WHERE id = j.value
+), 0) + coalesce((
+    SELECT sum(length(entry)) FROM cronoq_journals WHERE id = j.value
+), 0)) FROM json_each(?) j"""
 
 _UPDATES_MAX = 250
 
@@ -72,13 +83,15 @@ class Pruning:
         ).fetchone()
         oldest = sorted(msgspec.json.decode(text), key=itemgetter(1, 0))
         expired = list(takewhile(lambda end: end[2] < before, oldest))
-        if expired:
+        numbers = [number for number, _, _ in expired]
+        count = count_within_budget(numbers, stored_sizes(self._db, numbers), limit)
+        if count:
             self._db.execute(
                 "UPDATE cronoq_leader SET forgotten = max(forgotten, ?) WHERE one = 1",
-                (expired[-1][1],),
+                (expired[count - 1][1],),
             )
-            self._delete([number for number, _, _ in expired])
-        self.is_behind = len(expired) == limit
+            self._delete(numbers[:count])
+        self.is_behind = count == limit or count < len(expired)
 
     def _check_old_groups(self, before: Instant, limit: int) -> None:
         """Checks the next rows that are old enough to have had a member pruned."""
@@ -112,6 +125,12 @@ class Pruning:
         tombstones.redact(db, numbers)
         live.trim_starts(db, numbers)
         self.gone += map(unsigned, numbers)
+
+
+def stored_sizes(db: sqlite3.Connection, numbers: list[int]) -> dict[int, int]:
+    """The bytes of each task's spec, payload, end, output and journal, by signed id."""
+    (text,) = db.execute(_SIZES, (id_list(numbers),)).fetchone()
+    return msgspec.json.decode(text, type=dict[int, int])
 
 
 def _replace_keys(db: sqlite3.Connection, replaced: KeysReplaced) -> None:

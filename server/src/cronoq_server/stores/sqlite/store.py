@@ -79,7 +79,7 @@ from cronoq_server.stores.sqlite.lease import (
     encode_holder,
 )
 from cronoq_server.stores.sqlite.planner import discard_statistics
-from cronoq_server.stores.sqlite.pruning import Pruning
+from cronoq_server.stores.sqlite.pruning import Pruning, stored_sizes
 from cronoq_server.stores.sqlite.rows import write_batch
 from cronoq_server.stores.sqlite.servers import report_server
 from cronoq_server.stores.sqlite.sql import SALVAGED
@@ -532,6 +532,11 @@ class SqliteStore:
     async def measure_finished(self, query: FinishedQuery) -> dict[TaskRef, int]:
         """See `MeasuringStore.measure_finished`."""
         return await self._reader.run(partial(reads.sizes, query=query))
+
+    async def measure_stored(self, ids: Sequence[int]) -> dict[int, int]:
+        """See `MeasuringStore.measure_stored`."""
+        found = await self._reader.run(partial(stored_sizes, numbers=signed_list(ids)))
+        return {unsigned(number): size for number, size in found.items()}
 
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""

@@ -1,0 +1,25 @@
+"""Bounds the bytes that one commit deletes.
+
+Deleting costs about as much as writing, and all other writes wait for the commit. A count alone is
+no bound: a thousand tasks can hold gigabytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+BYTES_PER_TASK: Final = 16 * 1024
+"""The budget grows with a step's limit, so that pruning can catch up with any load."""
+
+TASKS_MIN: Final = 1000
+
+
+def count_within_budget(ids: Sequence[int], sizes: Mapping[int, int], limit: int = 0) -> int:
+    """How many of the first ids a step with this limit takes; the last may exceed the budget."""
+    room = BYTES_PER_TASK * max(limit, TASKS_MIN)
+    for count, task_id in enumerate(ids, 1):
+        room -= sizes.get(task_id, 0)
+        if room <= 0:
+            return count
+    return len(ids)

@@ -1,0 +1,88 @@
+"""One commit deletes a bounded number of bytes, since all other writes wait for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq_server.engine.mutations import JournalAppended, JournalEntry, TaskDeleted, TasksPruned
+from cronoq_server.stores import deletion_budget
+from cronoq_server.testing.builders import EPOCH_START, changed, inserted, output
+from tests.api.conftest import serving
+from tests.api.web import browsing
+from tests.stores.raw import marker
+from tests.stores.test_retention import HOUR, Log
+from tests.stores.test_sqlite import SqlitePlace
+
+LARGE = 40_000
+TASKS = range(1, 9)
+
+
+@pytest.fixture(autouse=True)
+def small_budget(monkeypatch):
+    """The third large task exhausts it."""
+    monkeypatch.setattr(deletion_budget, "BYTES_PER_TASK", 100)
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+async def place(request, postgres, tmp_path):
+    """An empty store."""
+    sqlite = SqlitePlace(tmp_path / "cronoq.db")
+    yield sqlite if request.param == "sqlite" else postgres
+    await sqlite.close()
+
+
+def large_task(number, part):
+    """The rows of a finished task, of which only this part is large and marked."""
+    content = {"payload": b"", "output": b"", "journal": b""}
+    content[part] = marker(part, number).encode().ljust(LARGE)
+    step = JournalEntry(1, "step", 1, EPOCH_START, 1, content["journal"])
+    return [
+        inserted(number, payload=content["payload"]),
+        JournalAppended(number, 1, step),
+        changed(number, has_output=True),
+        output(number, content["output"]),
+    ]
+
+
+@pytest.mark.parametrize("was_needed", [False, True])
+@pytest.mark.parametrize("part", ["payload", "output", "journal"])
+async def test_a_step_of_pruning_ends_at_its_budget(place, part, was_needed):
+    """ST-63. On PostgreSQL, tasks that were needed have become stragglers."""
+    log = await Log(place, await place.open()).take_over()
+    await log.write(*(row for number in TASKS for row in large_task(number, part)))
+    if was_needed:
+        await log.prune(21, keep=tuple(TASKS))
+    for first_left in (4, 7, 9):
+        await log.write(TasksPruned(EPOCH_START + HOUR, 1000))
+        assert await log.stored() == set(range(first_left, 9))
+        assert log.store.has_more_to_prune() == (first_left < 9)
+
+
+async def test_the_budget_grows_with_the_limit(place):
+    """A pruner that is behind must delete more than one commit can add."""
+    log = await Log(place, await place.open()).take_over()
+    await log.write(*(row for number in TASKS for row in large_task(number, "payload")))
+    await log.write(TasksPruned(EPOCH_START + HOUR, 2000))
+    assert await log.stored() == {6, 7, 8}
+
+
+async def test_a_bulk_delete_takes_several_commits_for_one_page(place, monkeypatch):
+    """ST-76. The caller needs no further call."""
+    store = await place.open()
+    commit, deleted = store.commit, []
+
+    async def counting(term, batch):
+        if count := sum(isinstance(row, TaskDeleted) for row in batch.others):
+            deleted.append(count)
+        await commit(term, batch)
+
+    monkeypatch.setattr(store, "commit", counting)
+    async with serving(store=store) as edge, browsing(edge) as web:
+        tasks = [{"kind": "large", "payload": "x" * LARGE} for _ in TASKS]
+        (await web.post("/v1/batches", json={"tasks": tasks})).raise_for_status()
+        for action in ("cancel", "delete"):
+            body = {"action": action, "filter": {"kinds": ["large"]}}
+            done = (await web.post("/v1/bulk", json=body)).raise_for_status().json()
+            assert (done["matched"], done["changed"], done["next_after"]) == (8, 8, None)
+        assert (await web.get("/v1/tasks")).json()["tasks"] == []
+    assert deleted == [3, 3, 2]
