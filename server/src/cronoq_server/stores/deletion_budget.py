@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-BYTES_PER_TASK: Final = 16 * 1024
+BYTES_PER_TASK: Final = 4 * 1024
 """The budget grows with a step's limit, so that pruning can catch up with any load."""
 
 TASKS_MIN: Final = 1000
