@@ -115,7 +115,9 @@ def _check_clocks(state: State, held: list[Attempt]) -> None:
     assert state.workers.timed.keys() <= armed & ticking.keys()
     for attempt in ticking.values():
         session = state.workers.sessions[attempt.task.session]
-        if not session.is_recovered and attempt.lease not in session.waiting:
+        if not (
+            session.is_recovered or session.reports_requests or attempt.lease in session.waiting
+        ):
             assert (attempt.lease in state.workers.timed) == (attempt.task.spec.timeout is not None)
 
 

@@ -382,3 +382,57 @@ async def test_credentials_and_the_content_type_keep_their_bytes() -> None:
         "proxy-authorization: Basic Yjrp",
         'content-type: text/csv; name="€"',
     }
+
+
+OK = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
+OWN_408 = b"HTTP/1.1 408 Request Timeout\r\ncontent-length: 0\r\n\r\n"
+IDLE_408 = b"HTTP/1.1 408 Request Timeout\r\nConnection: Close\r\ncontent-length: 0\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("responses", "statuses"),
+    [
+        ([OK, IDLE_408, OK], [200, 200]),
+        ([OK, IDLE_408, IDLE_408], [200, 408]),
+        ([OK, OWN_408], [200, 408]),
+        ([IDLE_408, IDLE_408], [408, 408]),
+    ],
+    ids=["idle", "only once", "stays open", "new connections"],
+)
+async def test_a_408_that_closes_a_reused_connection_is_not_the_response(
+    responses: list[bytes], statuses: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The endpoint's idle timeout has crossed the request."""
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint.KEEPALIVE_S", 600)
+    left = iter(responses)
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(asyncio.IncompleteReadError):
+            while await reader.readuntil(b"{}"):
+                writer.write(next(left))
+
+    async with (
+        listening(handle) as url,
+        aclosing(Connections(Endpoint.of(WebhookConfig(url=url)))) as connections,
+    ):
+        for status in statuses:
+            assert (await connections.post({}, b"{}", 1000, Transmission())).status == status
+    assert not list(left)
+
+
+async def test_a_cancelled_task_is_not_sent_again_after_a_408(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its slot goes to the next task."""
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint.KEEPALIVE_S", 600)
+    async with receiving() as receiver, served(pool(receiver.url, "concurrency = 1")) as server:
+        _, cancelled, last = [await server.submit() for _ in range(3)]
+        (await receiver.next()).answer()
+        delivery = await receiver.next()
+        (await server.web.post(f"/v1/tasks/{cancelled}/cancel", json={})).raise_for_status()
+        delivery.answer(408, connection="close")
+        delivery = await receiver.next()
+        delivery.answer()
+        assert delivery.task["id"] == last
+        await server.reaches(cancelled, "cancelled")
+        await server.reaches(last, "succeeded")

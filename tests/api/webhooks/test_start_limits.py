@@ -92,3 +92,35 @@ async def test_a_task_that_expires_while_connecting_is_not_sent(
         delivery.answer()
         assert delivery.task["kind"] == "next"
         await server.reaches(task_id, "missed", 0)
+
+
+@pytest.mark.parametrize("expires_in_s", [4, 60])
+async def test_a_tasks_timeout_counts_from_its_request(
+    monkeypatch: pytest.MonkeyPatch, expires_in_s: int
+) -> None:
+    """Connecting takes longer than the timeout, which neither uses an attempt nor reconnects."""
+    connects: asyncio.Queue[None] = asyncio.Queue()
+    is_open = asyncio.Event()
+
+    async def connect(_: object) -> None:
+        connects.put_nowait(None)
+        await is_open.wait()
+
+    monkeypatch.setattr(sockets, "take_over", connect)
+    async with receiving() as receiver, served(pool(receiver.url)) as server:
+        once = {"max_attempts": 1}
+        task_id = await server.submit(timeout_s=2, expires_in_s=expires_in_s, retry=once)
+        await connects.get()
+        await server.clock.advance(seconds=5)
+        assert (await server.get(f"tasks/{task_id}"))["status"] == "running"
+        is_open.set()
+        if expires_in_s < 5:
+            await server.reaches(task_id, "missed", 0)
+        else:
+            await receiver.next()
+            await server.clock.advance(seconds=1)
+            await server.reaches(task_id, "running", 1)
+            await server.clock.advance(seconds=2)
+            await server.reaches(task_id, "dead_lettered", 1)
+        assert connects.empty()
+        assert not (await server.workers())[0].get("outage")

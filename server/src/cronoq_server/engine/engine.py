@@ -135,6 +135,7 @@ class Engine:
             events.AttemptsReported: reports.reported,
             events.HeartbeatsRead: attempts.heartbeats,
             events.Released: attempts.released,
+            events.RequestBegun: attempts.request_begun,
             events.Unsent: attempts.unsent,
             events.PayloadsMissing: payloads.payloads_missing,
             events.WorkerJoined: sessions.joined,

@@ -872,6 +872,13 @@ class Released(msgspec.Struct, frozen=True, gc=False):
     step: int
 
 
+class RequestBegun(msgspec.Struct, frozen=True, gc=False):
+    """A webhook has a connection for this lease: its task's timeout starts now."""
+
+    session: int
+    lease: int
+
+
 class Unsent(msgspec.Struct, frozen=True, gc=False):
     """These leases could not be handed over: the session was gone, or a payload was not read."""
 
@@ -990,6 +997,7 @@ Event: TypeAlias = (
     | SlotsSet
     | FeedsWritten
     | Released
+    | RequestBegun
     | Unsent
     | PayloadsMissing
     | Prune

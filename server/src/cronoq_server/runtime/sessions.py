@@ -44,6 +44,7 @@ from cronoq_server.engine.events import (
     HeartbeatsRead,
     PayloadsMissing,
     Report,
+    RequestBegun,
     SlotsSet,
     Unsent,
     WorkerJoined,
@@ -190,6 +191,11 @@ class StreamSession:
         if not self._over:
             self._slots = max(self._slots, slots)
             self._inbox.tell(SlotsSet(self.number, slots, outage))
+
+    def began_request(self, lease: int) -> None:
+        """Passes on that a webhook's request is being sent."""
+        if not self._over:
+            self._inbox.tell(RequestBegun(self.number, lease))
 
     def give_back(self, leases: Sequence[int]) -> None:
         """Returns leases taken from `outbound` that nobody has seen, to be offered again."""

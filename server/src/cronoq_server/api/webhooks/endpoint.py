@@ -73,12 +73,16 @@ class Transmission:
         has_begun: Whether the endpoint may have received any of it.
         is_abandoned: Whether it must not begin any more. A cancellation alone may come too late.
         is_late: Asked once it has a connection; if true, it is abandoned.
+        on_begin: Called when it begins to be sent.
+        has_connected: Whether it has opened a connection, rather than reused one.
     """
 
     awaits_tunnel: bool = False
     has_begun: bool = False
     is_abandoned: bool = False
     is_late: Callable[[], bool] = lambda: False
+    on_begin: Callable[[], None] = lambda: None
+    has_connected: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,6 +202,9 @@ class Connections:
     ) -> Response:
         """Sends one request; the caller bounds its time by cancelling it.
 
+        If it crosses the 408 that closes an idle connection, it is repeated once on a new one
+        (RFC 9110, 15.5.9).
+
         Args:
             headers: Headers beyond those of every request.
             body: The request's body.
@@ -207,6 +214,21 @@ class Connections:
         Raises:
             NoResponse: The connection could not be made, or broke.
         """
+        if self._idle:
+            response = await self._send(self._idle.pop(), headers, body, bytes_max, transmission)
+            if transmission.has_connected or not _is_idle_timeout(response):
+                return response
+            transmission.has_begun = False
+        return await self._send(self._new_transport(), headers, body, bytes_max, transmission)
+
+    async def _send(
+        self,
+        transport: httpx.AsyncHTTPTransport,
+        headers: dict[str, str],
+        body: bytes,
+        bytes_max: int,
+        transmission: Transmission,
+    ) -> Response:
         import httpx
 
         request = httpx.Request(
@@ -216,7 +238,6 @@ class Connections:
             content=body,
             extensions=self._extensions(transmission),
         )
-        transport = self._idle.pop() if self._idle else self._new_transport()
         is_reusable = has_head = False
         try:
             async with aclosing(await transport.handle_async_request(request)) as response:
@@ -270,8 +291,10 @@ class Connections:
                     raise asyncio.CancelledError
                 transmission.awaits_tunnel = False
                 transmission.has_begun = True
+                transmission.on_begin()
                 timeouts.pop("read", None)
             elif event == "connection.connect_tcp.complete":
+                transmission.has_connected = True
                 await take_over(details["return_value"])
                 opened.append(details["return_value"])
             elif event.endswith(".start_tls.failed") and opened:
@@ -298,6 +321,11 @@ class Connections:
         self._is_closed = True
         while self._idle:
             await self._idle.pop().aclose()
+
+
+def _is_idle_timeout(response: Response) -> bool:
+    """Whether it is a 408 that closes the connection; a handler's own usually leaves it open."""
+    return response.status == 408 and "close" in response.headers.get("connection", "").lower()
 
 
 def _restore_brackets(request: Any, url: httpx.URL) -> None:

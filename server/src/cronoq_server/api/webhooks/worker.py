@@ -298,19 +298,20 @@ class WebhookWorker:
             else:
                 await self._give_back_later(lease)
             return
+        transmission = delivery.transmission
+        transmission.is_late = lambda: delivery.is_aborted or self._is_late(lease)
+        if lease.spec.timeout is not None:
+            transmission.on_begin = lambda: self._session.began_request(lease.lease)
+        if not transmission.is_late():
+            began = self._clock.now().mono
+            verdict = await self._post(delivery, content_type, body)
+            if not transmission.is_abandoned:  # that would say nothing about the endpoint
+                await self._settle(delivery, verdict, began)
+                return
         if delivery.is_aborted:
             self._report(CancelledByWorker(lease.lease))
-            return
-        if self._is_late(lease):
-            self._give_back(lease.lease)
-            return
-        delivery.transmission.is_late = lambda: self._is_late(lease)
-        began = self._clock.now().mono
-        verdict = await self._post(delivery, content_type, body)
-        if delivery.transmission.is_abandoned:  # which says nothing about the endpoint
-            self._give_back(lease.lease)
         else:
-            await self._settle(delivery, verdict, began)
+            self._give_back(lease.lease)
 
     def _is_late(self, lease: Lease) -> bool:
         return lease.send_by is not None and lease.send_by < self._clock.now().wall
@@ -405,9 +406,7 @@ class WebhookWorker:
         return judge(lease.lease, response, bytes_max, self._clock.now().wall, endpoint.redact)
 
     async def _give_back_later(self, lease: Lease) -> None:
-        timeout = lease.spec.timeout  # to reach it would count as a start
-        pause = REREAD_PAUSE if timeout is None else min(REREAD_PAUSE, timeout // 2)
-        await self._clock.sleep_until(after(self._clock.now(), pause))
+        await self._clock.sleep_until(after(self._clock.now(), REREAD_PAUSE))
         self._give_back(lease.lease)
 
     def _give_back(self, lease: int) -> None:

@@ -302,6 +302,7 @@ class Session:
         granted: Slots it may use.
         withheld: Slots that a bulk cancel keeps free until its last page.
         connected: Whether its stream stands; without one it has no capacity.
+        reports_requests: Whether its timeouts start with `RequestBegun`, as for a live webhook.
         reports_seen: Number of the last Reports read.
         beat_seen: Number of the last heartbeat read.
         suspect: The last task that it was given of those that may kill their worker.
@@ -330,6 +331,7 @@ class Session:
         "pool",
         "prefetch",
         "protocol",
+        "reports_requests",
         "reports_seen",
         "sdk",
         "stuck",
@@ -368,6 +370,7 @@ class Session:
         self.granted = 0
         self.withheld = 0
         self.connected = True
+        self.reports_requests = False
         self.reports_seen = 0
         self.beat_seen = 0
         self.leases: dict[int, Attempt] = {}

@@ -41,6 +41,7 @@ from cronoq_server.engine.effects import Lease
 from cronoq_server.engine.events import (
     HeartbeatsRead,
     Released,
+    RequestBegun,
     Unsent,
 )
 from cronoq_server.engine.model import SECOND, Duration, FailureInfo, Outcome, PastAttempt, Status
@@ -231,8 +232,21 @@ def released(unit: UnitOfWork, event: Released) -> None:
         timeout = task.spec.timeout
         if attempt.is_returned:
             give_back(unit, workers.sessions[task.session], attempt)
-        elif timeout is not None and attempt.lease not in workers.sessions[task.session].waiting:
-            workers.start_timeout(attempt, unit.now.mono + timeout, _TIMEOUT)
+        elif timeout is not None:
+            session = workers.sessions[task.session]
+            if attempt.lease not in session.waiting and not session.reports_requests:
+                workers.start_timeout(attempt, unit.now.mono + timeout, _TIMEOUT)
+
+
+def request_begun(unit: UnitOfWork, event: RequestBegun) -> None:
+    """Starts the timeout of a webhook's attempt, unless it runs already."""
+    workers = unit.state.workers
+    session = workers.sessions.get(event.session)
+    attempt = None if session is None else session.leases.get(event.lease)
+    if attempt is None or event.lease in workers.timed:
+        return
+    if (timeout := attempt.task.spec.timeout) is not None:
+        workers.start_timeout(attempt, unit.now.mono + timeout, _TIMEOUT)
 
 
 def unsent(unit: UnitOfWork, event: Unsent) -> None:

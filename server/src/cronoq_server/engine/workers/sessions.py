@@ -57,6 +57,7 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
         connected_at=unit.now.wall,
     )
     session.known_kinds = event.known_kinds
+    session.reports_requests = event.is_webhook
     session.prefetch = prefetch.granted_prefetch(event)
     holder = b"" if event.resume is None else _holder(event.resume.token, event)
     state.workers.lost.returned(session, state.workers.holders.get(holder))
