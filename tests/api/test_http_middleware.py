@@ -373,3 +373,28 @@ async def test_new_certificate_is_shown_to_new_connections(tmp_path: Path) -> No
             edge.server.reload(config.parse(ANY_PORT + new.tls(client_ca=False)))
             assert (await before.get("/v1/pools")).status_code == 200
             assert (await after.get("/v1/pools")).status_code == 200
+
+
+async def test_all_members_of_a_gzip_body_are_read() -> None:
+    """Their total size and their number are limited."""
+    body = gzip.compress(b"one") + gzip.compress(b"") + gzip.compress(b"two")
+    assert await middleware.unpacked(body, 6) == b"onetwo"
+    for bad, code in [(body * 2, 413), (body[:-1], 400), (gzip.compress(b"") * 10_001, 400)]:
+        with pytest.raises(middleware.Unreadable) as raised:
+            await middleware.unpacked(bad, 6)
+        assert raised.value.code == code
+
+
+async def test_a_lone_surrogate_is_named(web: httpx.AsyncClient) -> None:
+    """A pair, an escaped backslash and a body that ends within a pair are not taken for one."""
+    for rest, problem in [
+        (rb'\ud83d"}', "lone surrogate at byte 12"),
+        (rb'\\\uD83Dab"}', "lone surrogate at byte 14"),
+        (rb'\ud83d\ude00\ude00"}', "lone surrogate at byte 24"),
+        (rb'\ud83d\ude00\\ud83d"', "truncated"),
+        (rb"\ud83d\ud", "truncated"),
+    ]:
+        headers = {"content-type": "application/json"}
+        answer = await web.post("/v1/tasks", content=b'{"payload":"' + rest, headers=headers)
+        assert refused(answer) == (400, "invalid_field", "body")
+        assert problem in answer.json()["error"]["message"]

@@ -8,7 +8,8 @@ import zlib
 
 import pytest
 
-from cronoq_server.api.webhooks.bodies import MEMBERS_MAX, CutOff, output_of
+from cronoq_server.api.compression import MEMBERS_MAX
+from cronoq_server.api.webhooks.bodies import CutOff, output_of
 from cronoq_server.api.webhooks.endpoint import Endpoint, Response
 from cronoq_server.api.webhooks.responses import judge
 from cronoq_server.config import WebhookConfig

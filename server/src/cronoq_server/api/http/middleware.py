@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.call_context import CallContext, current
+from cronoq_server.api.compression import MEMBERS_MAX, decompress
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
@@ -237,28 +238,27 @@ async def unpacked(body: bytes, most: int) -> bytes:
     Raises:
         Unreadable: It is damaged, or has more than `most` bytes.
     """
-    try:
-        if len(body) < answers.GZIP_MIN:
-            return unpack(body, most)
-        return await asyncio.to_thread(unpack, body, most)
-    except zlib.error as error:
-        text = "body: invalid gzip"
-        raise Unreadable(400, ErrorReason.INVALID_FIELD, text, ("field", "body")) from error
+    if len(body) < answers.GZIP_MIN:
+        return unpack(body, most)
+    return await asyncio.to_thread(unpack, body, most)
 
 
 def unpack(body: bytes, most: int) -> bytes:
     """Decompresses a body, which may not become larger than `most` bytes.
 
     Raises:
-        Unreadable: It would.
-        zlib.error: It is damaged.
+        Unreadable: It would, is damaged, or has too many members.
     """
-    unpacker = zlib.decompressobj(zlib.MAX_WBITS | 16)
-    content = unpacker.decompress(body, most + 1)
+    try:
+        content = decompress(body, zlib.MAX_WBITS | 16, most)
+    except (EOFError, zlib.error) as error:
+        text = "body: invalid gzip"
+        raise Unreadable(400, ErrorReason.INVALID_FIELD, text, ("field", "body")) from error
+    except ValueError as error:
+        text = f"body: has more than {MEMBERS_MAX} gzip members"
+        raise Unreadable(400, ErrorReason.INVALID_FIELD, text, ("field", "body")) from error
     if len(content) > most:
         raise too_large(len(content), most)
-    if not unpacker.eof or unpacker.unused_data:
-        raise zlib.error("truncated, or has trailing data")
     return content
 
 

@@ -47,6 +47,13 @@ _TASK: Final = msgspec.json.Decoder(NewTask)
 _AT: Final = re.compile(r"(.*?)(?: - at `(?:key in )?\$\.?(.*)`)?", re.DOTALL)
 _QUOTED_FIELD: Final = re.compile(r"(?:unknown|required) field `(.*)`")
 _TYPES: Final = re.compile(r"`((?:(?:int|float|str|bool|object|array|null)(?: \| )?)+)`")
+_LONE_SURROGATE: Final = re.compile(
+    rb"""\\ud(?:
+        [89ab][0-9a-f]{2} (?!\\ud[c-f] | [\\ud]{0,3}\Z)  # high, before neither a low one nor a cut
+        | (?<!\\ud[89ab]..\\ud) [c-f][0-9a-f]{2}         # low, after no high one
+    )""",
+    re.IGNORECASE | re.VERBOSE,
+)
 _WORDS: Final = {
     "int": "a whole number",
     "float": "a number",
@@ -78,9 +85,16 @@ def body(content: bytes, shape: type[T]) -> T:
     except msgspec.ValidationError as error:
         raise malformed(error, "body") from error
     except msgspec.DecodeError as error:
-        raise validators.invalid("body", f"is not JSON: {error}") from error
+        raise validators.invalid("body", _syntax_problem(content, error)) from error
     except RecursionError as error:
         raise validators.invalid("body", "is nested too deeply") from error
+
+
+def _syntax_problem(content: bytes, error: msgspec.DecodeError) -> str:
+    """Why a body can't be decoded; msgspec reports a lone surrogate near its end as truncation."""
+    if lone := _LONE_SURROGATE.search(content.replace(rb"\\", b"__")):
+        return f"has a lone surrogate at byte {lone.start()}: {lone[0].decode()}"
+    return f"is not JSON: {error}"
 
 
 def _check_entries(content: bytes | msgspec.Raw, field: str = "") -> None:

@@ -7,6 +7,7 @@ import re
 import zlib
 from typing import Final
 
+from cronoq_server.api.compression import decompress
 from cronoq_server.api.messages import validators
 from cronoq_server.api.webhooks.endpoint import Response
 
@@ -15,12 +16,6 @@ UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii
 """Values of `Content-Encoding` that leave a body as it is; a charset there is a common mistake."""
 
 GZIP_FIRST_BYTE: Final = 0x1F
-
-MEMBERS_MAX: Final = 10_000
-"""Members of a gzip body. Empty ones take time, but never reach the limit of an output."""
-
-SLICE_BYTES: Final = 16_384
-"""zlib copies the input that follows a member, so it gets the body in slices."""
 
 
 class CutOff(Exception):
@@ -52,7 +47,7 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
     may_be_cut = "content-length" not in headers and "transfer-encoding" not in headers
     if codings and len(body) <= bytes_max:
         try:
-            body = _decompressed(body, codings[0], bytes_max)
+            body = decompress(body, _window_of(body, codings[0]), bytes_max)
         except (EOFError, zlib.error) as error:
             if may_be_cut and isinstance(error, EOFError):
                 raise CutOff from None
@@ -64,32 +59,11 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
     return body, content_type
 
 
-def _decompressed(body: bytes, coding: str, bytes_max: int) -> bytes:
-    """All members of a body, but no more than one byte past `bytes_max`.
-
-    Raises:
-        EOFError: It ends within a member.
-        zlib.error: It is damaged.
-        ValueError: It has too many members.
-    """
+def _window_of(body: bytes, coding: str) -> int:
+    """The `wbits` with which zlib reads a body."""
     # Some servers omit zlib's wrapper. The first byte tells: neither header begins a raw stream.
     is_raw = coding == "deflate" and body[0] & 0x0F != zlib.DEFLATED and body[0] != GZIP_FIRST_BYTE
-    window = -zlib.MAX_WBITS if is_raw else zlib.MAX_WBITS | 32  # gzip or zlib, by its header
-    output, at, padding_at = bytearray(), 0, len(body.rstrip(b"\0"))
-    for _ in range(MEMBERS_MAX):
-        member = zlib.decompressobj(window)
-        while not member.eof:
-            if not (part := body[at : at + SLICE_BYTES]):
-                raise EOFError
-            output += member.decompress(part, bytes_max + 1 - len(output))
-            if len(output) > bytes_max:
-                return bytes(output)
-            at += len(part) - len(member.unused_data)
-        if at >= padding_at:
-            return bytes(output)
-        if is_raw:
-            raise zlib.error("data follows a raw stream")
-    raise ValueError(f"its compressed body has more than {MEMBERS_MAX} members")
+    return -zlib.MAX_WBITS if is_raw else zlib.MAX_WBITS | 32  # gzip or zlib, by its header
 
 
 def _is_broken_json(body: bytes, content_type: str) -> bool:
