@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from cronoq._codec.given_types import type_to_send
-from cronoq._codec.payload import require_decodable
+from cronoq._codec.payload import Codec, require_decodable
 from cronoq._proto import needs, task_pb2, workers_pb2
 from cronoq.errors import CronoqError
 from cronoq.options import Seconds, seconds
@@ -38,6 +38,8 @@ T = TypeVar("T")
 T1 = TypeVar("T1")
 T2 = TypeVar("T2")
 T3 = TypeVar("T3")
+
+_OPTIONS_IN_LEASE = ("pool", "key", "priority", "timeout", "tags", "deadline_in", "deadline_at")
 
 _FNV_OFFSET = 0xCBF29CE484222325
 _FNV_PRIME = 0x100000001B3
@@ -314,6 +316,9 @@ class JournalCalls:
             for option in ("delay", "not_before", "start_in", "start_at"):
                 if getattr(spec, option):
                     _warn_of_immediate_restart(option, self._run.kind)
+            for option in _OPTIONS_IN_LEASE:
+                if _differs(spec, option, self._run, journal.codec):
+                    _warn_of_kept_option(option, self._run.kind)
             content, media, given = b"", "", spec.content_type
             if given_payload(spec) is not NO_PAYLOAD:
                 content, media = journal.encode("restart: payload", spec.payload, given)
@@ -638,3 +643,32 @@ def _warn_of_immediate_restart(option: str, kind: str) -> None:
     logging.getLogger("cronoq.worker").warning(
         "%s has no effect on a restart of %r; to pause, call attempt.sleep before it", option, kind
     )
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_kept_option(option: str, kind: str) -> None:
+    logging.getLogger("cronoq.worker").warning(
+        "%s has no effect on a restart of %r; the task keeps its options", option, kind
+    )
+
+
+def _differs(spec: TaskSpec, option: str, run: RunningAttempt, codec: Codec) -> bool:
+    """Whether a spec sets an option to something other than the running task has."""
+    if (value := getattr(spec, option)) in (None, ""):
+        return False
+    given, own = task_pb2.TaskSpec(), run.own_message()
+    try:
+        fill_spec(given, TaskSpec(**{option: value}), codec)
+    except CronoqError:
+        return True
+    normal = task_pb2.PRIORITY_NORMAL
+    is_same = {
+        "pool": given.pool == own.pool,
+        "key": given.key == run.key,
+        "priority": (given.priority or normal) == (own.priority or normal),
+        "timeout": math.isclose(given.timeout_s, own.timeout_s, abs_tol=1e-6),
+        "tags": dict(given.tags).items() <= dict(own.tags).items(),
+        "deadline_in": False,  # it would count from now
+        "deadline_at": given.deadline_unix_ns == own.deadline_unix_ns,
+    }
+    return not is_same[option]
