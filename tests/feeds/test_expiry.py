@@ -14,6 +14,7 @@ from cronoq_server.feeds.archive import Archive, stored_id
 from cronoq_server.feeds.blocks import Block
 from cronoq_server.feeds.sqlite import SqliteVolumes, directory_of
 from cronoq_server.feeds.volumes import volumes_of
+from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from tests.api.conftest import serving
 from tests.feeds.test_storing import database, file_store, store  # noqa: F401 (fixtures)
 from tests.feeds.writer import LIVE, LOG, block, read_all, running
@@ -214,6 +215,31 @@ async def test_an_empty_volume_that_a_dump_holds_is_dropped_later(store):
             await archive.drop_empty()
         await archive.drop_empty()
         assert list(await volumes.sizes()) == [2]
+    finally:
+        await dump.close()
+        await volumes.close()
+
+
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.parametrize("volume", [10**9, 10**10], ids=["expired", "to be closed early"])
+async def test_a_sweep_goes_on_while_a_dump_holds_a_volume(store, volume):
+    """The logs of a task that is gone are erased at once, and the next sweep does the rest."""
+    async with serving(store):
+        pass  # creates the schema
+    settings = config.parse(store)
+    volumes = volumes_of(store_settings(config.localized(settings)), high_water=99)
+    archive, dump = Archive(volumes, settings.feeds), await asyncpg.connect(settings.store.url)
+    sweeper = expiry.Expiry(
+        archive, expiry.KnownTasks(lambda _: False, MemoryStore(MemoryDisk()), 60)
+    )
+    try:
+        await volumes.insert(volume, [(stored_id(1), "default", 1, 1, 1, b"line")])
+        async with dump.transaction():
+            await dump.execute(f"SELECT FROM {settings.store.schema}.cronoq_logs_{volume}")
+            await sweeper.scrub(rewrite=False)
+            assert not await archive.tasks_after(0, 10)
+        await sweeper.scrub(rewrite=False)
+        assert volume not in await volumes.sizes()
     finally:
         await dump.close()
         await volumes.close()

@@ -128,7 +128,10 @@ class Expiry:
             await self._archive.scrub()
 
     async def _sweep(self, pause_s: float) -> None:
-        await self._archive.drop_expired()
+        try:
+            await self._archive.drop_expired()
+        except StoreError as error:  # a backup may hold a volume, whose rows can still be erased
+            _report(error)
         after = 0
         while ids := await self._archive.tasks_after(after, TASKS_PER_STEP):
             if missing := await self._tasks.missing(ids):
