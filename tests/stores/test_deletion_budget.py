@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
+from dataclasses import replace
+from unittest.mock import AsyncMock
+
 import pytest
 
+from cronoq import BulkAction, Client, TaskFilter
+from cronoq_server.engine import model
 from cronoq_server.engine.mutations import JournalAppended, JournalEntry, TaskDeleted, TasksPruned
+from cronoq_server.rescue.backlog import Backlog
+from cronoq_server.rescue.deleting import delete
+from cronoq_server.runtime.refusals import STOPPING, Refused
 from cronoq_server.stores import deletion_budget
+from cronoq_server.stores.base import Unavailable
 from cronoq_server.testing.builders import EPOCH_START, changed, inserted, output
+from cronoq_server.testing.store_suite import lead
 from tests.api.conftest import serving
 from tests.api.web import browsing
 from tests.stores.raw import marker
@@ -86,3 +98,55 @@ async def test_a_bulk_delete_takes_several_commits_for_one_page(place, monkeypat
             assert (done["matched"], done["changed"], done["next_after"]) == (8, 8, None)
         assert (await web.get("/v1/tasks")).json()["tasks"] == []
     assert deleted == [3, 3, 2]
+
+
+@pytest.fixture
+async def filled(tmp_path):
+    """A SQLite store with large finished tasks and no leader."""
+    place = SqlitePlace(tmp_path / "filled.db")
+    log = await Log(place, await place.open()).take_over()
+    await log.write(*(row for number in TASKS for row in large_task(number, "payload")))
+    await log.store.release_leadership(log.term)
+    yield log.store
+    await place.close()
+
+
+@pytest.mark.parametrize(("limit", "deleted"), [(5, 3), (0, 8)])
+async def test_a_refused_part_ends_its_page(filled, monkeypatch, limit, deleted):
+    """A refusal says that nothing was executed, so a client would repeat the whole limit."""
+    async with serving(store=filled) as edge, Client(str(edge.server.address)) as client:
+        limiter, asked = edge.server.api.engine.limiter, itertools.count(1)
+        enter = limiter.enter
+
+        def refuse_second_part(kind):
+            if next(asked) == 3:
+                raise Refused(STOPPING)
+            enter(kind)
+
+        monkeypatch.setattr(limiter, "enter", refuse_second_part)
+        done = await client.bulk(BulkAction.DELETE, TaskFilter(), limit=limit)
+        assert (done.changed, len(await filled.load_tasks(TASKS))) == (deleted, 8 - deleted)
+
+
+async def test_a_bulk_delete_outlasts_a_failed_measurement(filled, monkeypatch):
+    """As it does any other failed read."""
+    monkeypatch.setattr(filled, "measure_stored", AsyncMock(side_effect=Unavailable("lost")))
+    async with serving(store=filled) as edge, Client(str(edge.server.address)) as client:
+        assert (await client.bulk(BulkAction.DELETE, TaskFilter())).changed == 8
+
+
+async def test_a_measurement_ends_at_the_request_timeout(filled, monkeypatch):
+    """The store may not answer at all."""
+    monkeypatch.setattr(filled, "measure_stored", lambda _: asyncio.Future())
+    async with serving(store=filled) as edge, browsing(edge) as web:
+        engine = edge.server.api.engine
+        engine.limits = replace(engine.limits, request_timeout_s=0.2)
+        async with asyncio.timeout(30):
+            assert (await web.post("/v1/bulk", json={"action": "delete"})).status_code == 503
+
+
+async def test_an_offline_delete_takes_several_commits(filled):
+    """It may be meant to relieve a disk that has no room for a large log."""
+    totals = []
+    await delete(Backlog(filled, await lead(filled), progress=totals.append), model.TaskFilter())
+    assert totals == [3, 6, 8]

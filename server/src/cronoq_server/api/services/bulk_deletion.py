@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.engine.effects import BulkResult
 from cronoq_server.engine.events import Bulk
+from cronoq_server.engine.model import ErrorReason
 from cronoq_server.outbox.deletion import kept_by_rows
 from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.runtime.refusals import STORE_LATE, Refused
@@ -21,7 +23,8 @@ async def delete_page(
 ) -> BulkResult:
     """Deletes the tasks that a dry run finds, except those whose outbox rows may remain.
 
-    If a later part is refused, `record` audits what the earlier ones have deleted.
+    If a later part is refused, the page ends before it: a refusal would tell the caller that
+    nothing was executed. If its outcome is unknown, `record` audits the earlier parts.
     """
     page = await _ask(engine, replace(event, dry_run=True))
     specs = dict(page.specs)
@@ -29,18 +32,21 @@ async def delete_page(
         event = replace(event, kept=await kept_by_rows(outboxes, specs))
     elif event.dry_run:
         return page
-    ids = tuple(specs)
+    ids = tuple(sorted(specs))
     sizes = await _sizes(engine, ids) if ids and not event.dry_run else {}
     total = BulkResult(0, 0, page.next_after)
+    cursor = event.after
     while ids:
         count = count_within_budget(ids, sizes)
         try:
             total = _sum(total, await _ask(engine, replace(event, selected=ids[:count])))
-        except Refused:
+        except Refused as error:
             if total.changed:
+                if error.refusal.reason is not ErrorReason.STORE_UNAVAILABLE:
+                    return replace(total, next_after=cursor)
                 record(changed=total.changed)
             raise
-        ids = ids[count:]
+        cursor, ids = ids[count - 1], ids[count:]
     return total
 
 
@@ -51,8 +57,11 @@ async def _ask(engine: EngineClient, event: Bulk) -> BulkResult:
 async def _sizes(engine: EngineClient, ids: tuple[int, ...]) -> dict[int, int]:
     store = engine.leader().store
     try:
-        return await store.measure_stored(ids) if isinstance(store, MeasuringStore) else {}
-    except StoreError as error:
+        async with asyncio.timeout(engine.limits.request_timeout_s):
+            return await store.measure_stored(ids) if isinstance(store, MeasuringStore) else {}
+    except StoreError:
+        return {}  # The deletion waits for the store, and then takes one commit.
+    except TimeoutError as error:
         raise Refused(STORE_LATE) from error
 
 
