@@ -8,6 +8,7 @@ import { type InputOf, type OutputOf, type Schema, standardOf } from "./payloads
 import type { TaskOptions, TaskSpec } from "./spec.js";
 import { writeSpec } from "./transport/convert.js";
 import { checkFields, warnIfUnread } from "./util/fields.js";
+import { shared } from "./util/shared.js";
 
 const PER_TASK = ["key", "deps", "deadlineAt", "startAt", "notBefore", "traceContext"] as const;
 const MERGED = ["retry", "resources", "tags", "labels"] as const;
@@ -140,7 +141,7 @@ export function defineTask(
   };
 }
 
-const specKinds = new WeakMap<object, string>();
+const specKinds = shared("specKinds", () => new WeakMap<object, string>());
 
 /** Returns whether a definition of this kind made the value. Other specs may be a handler's data. */
 export function isSpecOf(kind: string, value: unknown): boolean {

@@ -111,7 +111,7 @@ describe("the package", () => {
   it("is used from both at once", async () => {
     const source = `
       import { createRequire } from "node:module";
-      import { runHandler } from "cronoq/testing";
+      import { runHandler, runTask } from "cronoq/testing";
       const cjs = createRequire(import.meta.url)("cronoq");
       const stream = cjs.logStream();
       const outcome = await runHandler(async (bytes, attempt) => {
@@ -119,10 +119,12 @@ describe("the package", () => {
         const suspended = await attempt.sleep("nap", 1).catch((e) => e);
         stream.write([bytes instanceof Uint8Array, failed instanceof cjs.StepFailedError, suspended instanceof cjs.Suspended].join(" "));
       }, 7, { as: cjs.BYTES });
-      console.log(outcome.logs[0]?.text);`;
+      const loop = cjs.defineTask("loop");
+      const run = await runTask(loop, (_, attempt) => attempt.restart(loop.spec(2)), 1, { maxRestarts: 1 });
+      console.log(outcome.logs[0]?.text, run.status);`;
     writeFileSync(join(project, "both.mjs"), source);
     const ended = await runProgram(process.execPath, ["both.mjs"], { cwd: project });
-    assert.deepEqual([ended.stderr, ended.stdout], ["", "true true true\n"]);
+    assert.deepEqual([ended.stderr, ended.stdout], ["", "true true true failed\n"]);
   });
 
   it("has types for both, in TypeScript 6 and 7", async () => {
