@@ -26,6 +26,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.workers import prefetch
 from tests.engine.harness import World, spec
+from tests.engine.trees import Trees
 
 RESOURCES = (
     ResourceSettings("db", permits=4),
@@ -255,6 +256,29 @@ def test_nothing_goes_ahead_between_the_pages_of_a_bulk_cancel():
     world.ask(events.Bulk(world.call(), TaskFilter(kinds=("doomed",)), BulkAction.CANCEL, 1))
     world.finish()
     assert world.held() == ids[:1]
+
+
+def doomed_line() -> tuple[Ahead, list[int], events.Bulk]:
+    """A world, the four tasks that its worker holds, and a paged cancel of all but the last."""
+    world = Ahead()
+    ids = world.add(spec(), spec(), *[spec("doomed")] * 3, spec())[2:]
+    world.finish()
+    world.finish(2)
+    assert world.held() == ids
+    return (
+        world,
+        ids,
+        events.Bulk(world.call(), TaskFilter(kinds=("doomed",)), BulkAction.CANCEL, 1),
+    )
+
+
+@pytest.mark.parametrize(("limit", "last", "count"), [(0, 3, 3), (1, 3, 1), (2, 3, 2), (0, 1, 2)])
+def test_a_page_that_frees_a_slot_cancels_the_selected_tasks_that_wait_for_it(limit, last, count):
+    """EN-240: the worker would start them before the next page. The caller's bounds hold."""
+    world, ids, event = doomed_line()
+    done = world.ask(replace(event, caller_limit=limit, last_id=ids[last]))
+    assert [task for task in ids if world.status(task) == Status.CANCELLED] == ids[:count]
+    assert (done.matched, done.changed) == (count, count)
 
 
 @pytest.mark.parametrize("comes_back", [False, True])
@@ -753,3 +777,29 @@ def test_a_resize_also_waits_for_a_task_from_before_its_resource_had_values():
     assert world.ask(resize) is None
     world.give_back(waiting)
     assert resize.call in world.replies
+
+
+class TreesAhead(Trees):
+    """A world of tasks with steps, whose worker prefetches."""
+
+    def registration(self, *args: Any, **how: Any) -> Any:
+        """Asks for prefetch."""
+        return replace(super().registration(*args, **how | {"protocol": 8}), prefetch=10)
+
+
+@pytest.mark.parametrize("compensates", [False, True])
+def test_a_page_that_frees_a_slot_cancels_the_selected_starter_of_a_waiting_task(compensates):
+    """EN-240: it counts once, even if it is still live on its own page."""
+    world = TreesAhead()
+    _, starter, other = world.add(spec("doomed"), spec("doomed"), spec())
+    if compensates:
+        world.registers(starter)
+    world.step(SlotsSet(world.worker, 1))
+    subtask = world.starts(starter)
+    world.complete(world.worker, world.lease_of(other).lease)
+    assert world.view(subtask).waiting_for == (PREFETCHED,)
+    event = events.Bulk(world.call(), TaskFilter(kinds=("doomed",)), BulkAction.CANCEL, 1)
+    first = world.ask(event)
+    assert world.status(subtask) == Status.CANCELLED
+    rest = world.ask(replace(event, call=world.call(), after=first.next_after))
+    assert first.changed + rest.changed == 2

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -130,6 +131,9 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     if fence is None:
         fence = Fence(StoredFence(0, wanted, event.force), state.ids.last)
         state.fences.add(fence)
+    if not event.after:
+        fence.cancelled_early.clear()
+    found = [task for task in found if task.id not in fence.cancelled_early]
     unit.aborted.clear()
     held_slots, claims = state.placement.held_slots(), state.placement.claims()
     # Other events of this step may have ended tasks too.
@@ -139,6 +143,15 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         if task.status < FIRST_TERMINAL:
             cancel_task(unit, task, force=event.force)
     cancel_abandoned(unit)
+    if following:
+        counted = len(found) + len(later)
+        counted += _ended_ahead(unit, event, [*found, *later], following, ended_before)
+        room = max(0, event.caller_limit - counted) if event.caller_limit else None
+        for task in islice(_next_in_workers(unit, event, following), room):
+            cancel_task(unit, task, force=event.force)
+            cancel_abandoned(unit)
+            fence.cancelled_early.add(task.id)
+            found.append(task)
     matched = len(found) + _ended_ahead(unit, event, [*found, *later], following, ended_before)
     # Such a caller need not come back, and a fence would stall other tasks until it expires.
     has_reached_limit = 0 < event.caller_limit <= matched + len(later)
@@ -149,6 +162,38 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         _await_next_page(unit, fence)
         withhold_reserved(unit, fence, held_slots, claims)
     return BulkResult(matched, matched - refused, following, refused=refused), later
+
+
+def _next_in_workers(unit: UnitOfWork, event: Bulk, following: int) -> Iterator[Task]:
+    """The selected tasks of later pages that wait in a worker, or whose subtasks do.
+
+    Only workers in which this page frees a slot count: no fence can withhold it from their queues.
+    `unit.aborted` grows as the caller cancels these tasks.
+    """
+    state, wanted = unit.state, within(event.filter, event.scope)
+    spares_leased = bool(wanted.statuses) and Status.RUNNING not in wanted.statuses
+    seen: set[int] = set()
+    for session, _ in unit.aborted:
+        if session.number in seen:
+            continue
+        seen.add(session.number)
+        for lease in list(session.waiting):
+            attempt = session.leases.get(lease)
+            if attempt is None or (not event.force and serves_compensation(state, attempt.task)):
+                continue
+            line = [attempt.task]
+            while (link := state.steps.subtasks.get(line[-1].id)) is not None:
+                line.append(link[0])
+            # The topmost one, or it would record its subtask's failure.
+            for task in reversed(line):
+                if (
+                    task.id > following
+                    and event.covers(task.id)
+                    and not (task.lease and spares_leased)
+                    and passes(task.spec, state.workers.shown_status(task), wanted, task.message)
+                ):
+                    yield task
+                    break
 
 
 def _ended_ahead(

@@ -36,6 +36,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
         rows: The ids of the rows that hold `kept`.
         withheld: The session and the permits of each attempt or hold that it has cancelled.
         accounts: Those that it keeps closed, since a cancelled task may have reserved them.
+        cancelled_early: The tasks that it has cancelled and counted before their page.
         is_recovered: Whether an earlier leader has put it up.
     """
 
@@ -48,6 +49,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
     rows: list[int] = []
     withheld: list[tuple[Session, Needs]] = []
     accounts: list[Resource] = []
+    cancelled_early: set[int] = set()
     is_recovered: bool = False
 
     def keep_blocked(self, task: Task) -> None:
