@@ -235,7 +235,7 @@ func ExampleCompensate() {
 	// Output: failed [refund]
 }
 
-// Pass the text as a []byte to the statement OutboxSQL in your own transaction.
+// Pass the text to the statement OutboxSQL in your own transaction.
 func ExampleOutboxText() {
 	fmt.Println(must(cronoq.OutboxText(cronoq.TaskSpec{Kind: "invoice", Key: "invoice-7"})))
 	// Output: {"key":"invoice-7","kind":"invoice"}

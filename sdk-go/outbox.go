@@ -12,11 +12,14 @@ import (
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
 
-// OutboxSQL submits a task to the outbox. Pass [OutboxText] as a []byte, and scan the key into a
-// []byte. Strings would be garbled in a database that is not UTF-8, since pgx sets no client_encoding.
-const OutboxSQL = "SELECT convert_to(cronoq_outbox.submit(convert_from($1, 'UTF8')), 'UTF8')"
+// OutboxSQL submits an [OutboxText] to the outbox and returns the task's key. It treats both strings
+// as UTF-8 whatever the session's client_encoding, which pgx does not set. With an EUC database,
+// connect with client_encoding=UTF8, or PostgreSQL refuses most text beyond ASCII.
+const OutboxSQL = "SELECT convert_from(convert_to(cronoq_outbox.submit(" +
+	"convert_from(convert_to($1, pg_client_encoding()), 'UTF8')" +
+	"), 'UTF8'), pg_client_encoding()) AS key"
 
-// OutboxText returns the text for [OutboxSQL], which takes it as a []byte; it does no IO. Run that
+// OutboxText returns the argument for [OutboxSQL]; it does no IO. Run that
 // statement in your own PostgreSQL transaction: it returns the task's key, and the task exists if
 // and only if the transaction commits. The payload is encoded as JSON unless a codec is given.
 func OutboxText(spec TaskSpec, codec ...Codec) (string, error) {

@@ -1,5 +1,5 @@
 // Writes an order and its task in one transaction.
-import { outboxText } from "cronoq";
+import { OUTBOX_SQL, outboxText } from "cronoq";
 import pg from "pg";
 
 const db = new pg.Client(process.env.DATABASE_URL);
@@ -9,7 +9,7 @@ try {
   await db.query("BEGIN");
   const [order] = (await db.query("INSERT INTO orders (item) VALUES ('tea') RETURNING id")).rows;
   const text = outboxText({ kind: "invoice", payload: { order: order.id } });
-  const [{ key }] = (await db.query("SELECT cronoq_outbox.submit($1) AS key", [text])).rows;
+  const [{ key }] = (await db.query(OUTBOX_SQL, [text])).rows;
   await db.query("COMMIT");
   // docs: end
   console.log(order.id, key);

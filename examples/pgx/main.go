@@ -21,7 +21,7 @@ func main() {
 
 	// docs: outbox
 	var order int
-	var key []byte
+	var key string
 	err = pgx.BeginFunc(ctx, db, func(tx pgx.Tx) error {
 		err := tx.QueryRow(ctx, "INSERT INTO orders (item) VALUES ('tea') RETURNING id").Scan(&order)
 		if err != nil {
@@ -32,11 +32,11 @@ func main() {
 		if err != nil {
 			return err
 		}
-		return tx.QueryRow(ctx, cronoq.OutboxSQL, []byte(text)).Scan(&key)
+		return tx.QueryRow(ctx, cronoq.OutboxSQL, text).Scan(&key)
 	})
 	// docs: end
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(order, string(key))
+	fmt.Println(order, key)
 }

@@ -92,7 +92,7 @@ export type {
   TlsOptions,
   WorkerOptions,
 } from "./options.js";
-export { type OutboxOptions, outboxText, outboxTextAsync } from "./client/outbox.js";
+export { OUTBOX_SQL, type OutboxOptions, outboxText, outboxTextAsync } from "./client/outbox.js";
 export { jsonReplacer } from "./util/serializable.js";
 export { Pages, TaskPages } from "./client/pages.js";
 export {

@@ -15,6 +15,7 @@ from tests.integrations.environments import ROOT, background, page_with, python_
 from tests.ports import free_port
 
 EXAMPLES = ROOT / "examples"
+ODD_KEY = r"café\tom"
 
 
 @pytest.fixture(scope="module")
@@ -50,22 +51,38 @@ def test_pgx(places_order):
     places_order("go", "run", ".", cwd=EXAMPLES / "pgx")
 
 
-async def test_pgx_keeps_a_key_in_any_encoding(cluster, tmp_path):
-    """The driver sends UTF-8 without saying so, and PostgreSQL assumes the database's encoding."""
-    source = (EXAMPLES / "pgx/main.go").read_text().replace("Kind:", 'Key: "café", Kind:')
-    (tmp_path / "main.go").write_text(source, "utf-8")
-    run("go", "build", "-o", tmp_path / "order", tmp_path / "main.go", cwd=EXAMPLES / "pgx")
+async def keeps_the_key(cluster, *command, query=""):
+    """Checks that a program stores and prints `ODD_KEY` in each kind of database encoding."""
     admin, keys = await asyncpg.connect(cluster.url), {}
     for name in "latin1", "euc_jp", "sql_ascii", "utf8":
-        await admin.execute(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING '{name}'")
+        if not await admin.fetchval("SELECT 1 FROM pg_database WHERE datname = $1", name):
+            await admin.execute(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING '{name}'")
         database = await asyncpg.connect(cluster.url, database=name)
         await database.execute(f"CREATE TABLE orders (id serial, item text); {install_sql()}")
-        url = f"{cluster.tcp_url.rpartition('/')[0]}/{name}"
-        _, key = run(tmp_path / "order", env=os.environ | {"DATABASE_URL": url}).split()
-        keys[name] = key, await database.fetchval("SELECT key FROM cronoq_outbox.tasks")
+        url = f"{cluster.tcp_url.rpartition('/')[0]}/{name}{query}"
+        _, key = run(*command, env=os.environ | {"DATABASE_URL": url}).split(maxsplit=1)
+        keys[name] = key.strip(), await database.fetchval("SELECT key FROM cronoq_outbox.tasks")
+        await database.execute("DROP TABLE orders; DROP SCHEMA cronoq_outbox CASCADE")
         await database.close()
     await admin.close()
-    assert keys == dict.fromkeys(keys, ("café", "café"))
+    assert keys == dict.fromkeys(keys, (ODD_KEY, ODD_KEY))
+
+
+async def test_pgx_keeps_a_key_in_any_encoding(cluster, tmp_path):
+    """The driver sends UTF-8 without saying so, and PostgreSQL assumes the database's encoding."""
+    source = (EXAMPLES / "pgx/main.go").read_text().replace("Kind:", f"Key: `{ODD_KEY}`, Kind:")
+    (tmp_path / "main.go").write_text(source, "utf-8")
+    run("go", "build", "-o", tmp_path / "order", tmp_path / "main.go", cwd=EXAMPLES / "pgx")
+    await keeps_the_key(cluster, tmp_path / "order", query="?default_query_exec_mode=exec")
+    await keeps_the_key(cluster, tmp_path / "order")
+
+
+async def test_node_postgres_keeps_a_key_in_any_encoding(cluster, node):
+    """The session has the database's encoding, as one of `pg.native` does."""
+    begin = "SELECT set_config('client_encoding', getdatabaseencoding(), false); BEGIN"
+    source = (node / "order-pg.mjs").read_text().replace("BEGIN", begin)
+    (node / "key.mjs").write_text(source.replace("kind:", f"key: {ODD_KEY!r}, kind:"), "utf-8")
+    await keeps_the_key(cluster, "node", node / "key.mjs")
 
 
 def test_node_postgres(places_order, node):

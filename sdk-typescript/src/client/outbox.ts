@@ -14,6 +14,17 @@ import type { TaskSpec } from "../spec.js";
 import { writeSpec } from "../transport/convert.js";
 import { checkFields } from "../util/fields.js";
 
+/**
+ * Submits an `outboxText` to the outbox, and returns the task's key in the column `key`.
+ *
+ * It treats both as UTF-8 whatever the session's `client_encoding`, which `pg.native` does not set.
+ * With an EUC database, set that to `UTF8`, or PostgreSQL refuses most text beyond ASCII.
+ */
+export const OUTBOX_SQL: string =
+  "SELECT convert_from(convert_to(cronoq_outbox.submit(" +
+  "convert_from(convert_to($1, pg_client_encoding()), 'UTF8')" +
+  "), 'UTF8'), pg_client_encoding()) AS key";
+
 /** Options of `outboxText`. */
 export interface OutboxOptions {
   /** Encodes the payload; JSON if not given. */
@@ -21,7 +32,7 @@ export interface OutboxOptions {
 }
 
 /**
- * Returns the argument for `SELECT cronoq_outbox.submit($1)`; does no IO.
+ * Returns the argument for `OUTBOX_SQL`; does no IO.
  *
  * Run that statement in your own PostgreSQL transaction. It returns the task's key, and the task
  * exists if and only if the transaction commits.
