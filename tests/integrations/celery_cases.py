@@ -1049,6 +1049,45 @@ def test_task_revoked_has_a_signal_only_for_a_terminated_task():
     assert seen == {running.id: (True, signal.SIGTERM), waiting.id: (False, None)}
 
 
+@pytest.mark.parametrize("retries", [0, 1])
+def test_terminate_frees_no_slot_for_a_later_id(retries):
+    """A retry is found by its tag, and a first try by its key."""
+    running = tasks.import_rows.delay()
+    waiting = tasks.add.apply_async((1, 1), countdown=3600, retries=retries)
+    eventually(lambda: running.state == "PROGRESS")
+    ends, ids = [], [running.id, waiting.id]
+    _revoking.revoke(app, client, ids * 2, terminate=True, on_end=lambda end: ends.append(end.id))
+    assert ends == [waiting.id, running.id]
+
+
+def test_revoke_cancels_a_list_before_it_records_an_end():
+    """Otherwise the workers outrun it."""
+    results, seen = [tasks.add.apply_async((1, 1), countdown=3600) for _ in range(2)], []
+
+    def look(_):
+        seen.extend(tasks_of(result)[0].status for result in results)
+
+    _revoking.revoke(app, client, [result.id for result in results], terminate=False, on_end=look)
+    assert seen == [TaskStatus.CANCELLED] * 4
+
+
+def test_a_task_that_revokes_a_list_terminates_itself_last():
+    """Its own end interrupts the call."""
+    own, sibling = (tasks.add.apply_async((1, 1), countdown=3600) for _ in range(2))
+    ids = [own.id, sibling.id, str(uuid.uuid4())]
+
+    def interrupt(request):
+        if request.id == own.id:
+            raise KeyboardInterrupt
+
+    with (
+        on_behalf_of(SimpleNamespace(task_id=tasks_of(own)[0].id)),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        _revoking.revoke(app, client, ids, terminate=True, on_end=interrupt)
+    assert [app.AsyncResult(each).state for each in ids] == ["REVOKED"] * 3
+
+
 def test_a_task_can_be_revoked_before_its_chain_publishes_it():
     result = chain(tasks.import_rows.s(), tasks.note.si("never"))()
     result.revoke()

@@ -48,6 +48,11 @@ def on_behalf_of(attempt: Attempt) -> Iterator[None]:
         CURRENT.reset(token)
 
 
+def calling_attempt() -> Attempt | None:
+    """Returns the attempt on whose behalf this thread makes its calls, if any."""
+    return CURRENT.get() or _CHILD_ATTEMPTS.get(os.getpid())
+
+
 def while_leased(call: Callable[[], T]) -> T:
     """Makes an idempotent call; inside an attempt, until the server answers.
 
@@ -58,7 +63,7 @@ def while_leased(call: Callable[[], T]) -> T:
         try:
             return call()
         except OUTAGES as error:
-            attempt = CURRENT.get() or _CHILD_ATTEMPTS.get(os.getpid())
+            attempt = calling_attempt()
             if attempt is None:
                 raise
             logger.warning("task %d waits for the server: %s", attempt.task_id, error)

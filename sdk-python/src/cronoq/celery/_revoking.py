@@ -7,7 +7,7 @@ import contextvars
 import functools
 import logging
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from signal import SIGTERM
 from typing import Any
@@ -23,7 +23,7 @@ from cronoq.errors import CronoqError
 from ._counting import count_members_once
 from ._marks import is_key_taken, leave_marks
 from ._messages import ID_TAG, read_message, read_request, warn_once
-from ._outages import OUTAGES, while_leased
+from ._outages import OUTAGES, calling_attempt, while_leased
 from ._prefetch import is_reserved
 from ._publishing import first_key, is_known_id
 from ._queues import configured_queues, named_queues
@@ -41,6 +41,8 @@ _LIVE = (*WAITING, TaskStatus.RUNNING)
 # work for 0.1 s, so only a task behind an unusually slow one waits this long.
 _UNCHECKED_WAIT_S = 0.15
 _WAITING_CANCELS_MAX = 32
+# Bounds the tasks that are cancelled but not yet recorded, in case the caller is killed.
+_BATCH_SIZE = 100
 
 
 def _marker_id(task_id: str) -> str:
@@ -132,65 +134,140 @@ def revoke(
 
     `on_end` gets the request of each task that has ended by this.
     """
-    cancels: list[tuple[TaskInfo, Future[bool]]] = []
-
-    def cancel_reserved(task: TaskInfo) -> None:
-        # The cancel waits until the task is given back, and the next one could start meanwhile.
-        cancel = functools.partial(while_leased, lambda: _cancel(client, task, WAITING))
-        cancels.append((task, threads.submit(contextvars.copy_context().run, cancel)))
-
-    with ThreadPoolExecutor(_WAITING_CANCELS_MAX, "cronoq-revoke") as threads:
-        one = functools.partial(_revoke, app, client, on_end, cancel_reserved, terminate=terminate)
-        try:
-            for task_id in task_ids:
-                while_leased(functools.partial(one, task_id))
-        finally:
-            cancelled = [task for task, each in cancels if not each.exception() and each.result()]
-            for task in cancelled:
-                task_id = task.tags[ID_TAG]
-                while_leased(functools.partial(_record, app, client, task, task_id, on_end))
-            _unmark_reserved(client, cancelled, [task for task, _ in cancels])
-    for _, each in cancels:
-        each.result()  # Raises the error of a cancel, now that the others are recorded.
+    _Revocation(app, client, task_ids, on_end, terminate=terminate).run()
 
 
-def _revoke(
-    app: Any,
-    client: Client,
-    on_end: Callable[[Any], None],
-    cancel_reserved: Callable[[TaskInfo], None],
-    task_id: str,
-    *,
-    terminate: bool,
-) -> None:
-    has_backend = not isinstance(app.backend, DisabledBackend)
-    if has_backend:
-        # The id's own state would not do: a running task overwrites it.
-        app.backend.mark_as_revoked(_marker_id(task_id))
-    live = TaskFilter(tags={ID_TAG: task_id}, statuses=_LIVE)
+class _Revocation:
+    """One call of `revoke`, which races with the workers for its waiting tasks."""
 
-    def cancel(task: TaskInfo) -> None:
-        if has_backend and shard_of(task.id):
-            app.backend.mark_as_revoked(_found_id(task_id, task.id))
-        if is_reserved(task) and not terminate:
-            _mark_reserved(client, task, task_id)  # It finds this if it starts before the cancel.
-            cancel_reserved(task)
-        elif _cancel(client, task, _LIVE if terminate else WAITING):
-            _record(app, client, task, task_id, on_end)
-        elif not terminate and task.started_at is None:
-            _mark_reserved(client, task, task_id)
+    def __init__(
+        self,
+        app: Any,
+        client: Client,
+        task_ids: list[str],
+        on_end: Callable[[Any], None],
+        *,
+        terminate: bool,
+    ) -> None:
+        self._app, self._client, self._on_end, self._terminate = app, client, on_end, terminate
+        self._has_backend = not isinstance(app.backend, DisabledBackend)
+        self._found: dict[str, dict[int, TaskInfo]] = {task_id: {} for task_id in task_ids}
+        self._caller = calling_attempt()
+        self._own_task: TaskInfo | None = None
 
-    tasks = {task.id: task for task in client.list(live)}
-    for task in tasks.values():  # Before the marks, which need room in the queue.
-        cancel(task)
-    pools = named_queues(app) | {task.pool for task in tasks.values()}
-    # A task that the listing lacks may wait in a shard that is down.
-    for task in _mark(app, client, task_id, pools, needs_all_shards=not tasks):
-        if task.id not in tasks and not task.status.is_terminal:  # published since the listing
-            tasks[task.id] = task
-            cancel(task)
-    if not tasks and has_backend and app.backend.get_state(task_id) == states.PENDING:
-        app.backend.mark_as_revoked(task_id, "revoked")
+    def run(self) -> None:
+        """Ends waiting tasks first, since the end of a running one frees a slot for them."""
+        task_ids = list(self._found)
+        running: list[TaskInfo] = []
+        # A reserved task's cancel waits until it is given back, which must hold up no other.
+        with self._cancelling(are_reserved=True) as cancel_reserved:
+            for tasks in self._search(task_ids):
+                running += [task for task in tasks if task.status not in WAITING]
+                self._end([task for task in tasks if task.status in WAITING], cancel_reserved)
+            self._end(running, cancel_reserved)
+            for task_id in task_ids:  # Marks are slow, and need room in the queue.
+                self._end(self._leave_marks(task_id), cancel_reserved)
+        if self._own_task is not None:  # Last, since its end interrupts this call.
+            self._end([self._own_task], cancel_reserved)
+
+    def _search(self, task_ids: list[str]) -> Iterator[list[TaskInfo]]:
+        """Yields live tasks. Keys find most at once; retries and reused ids need their tag."""
+        for start in range(0, len(task_ids), _BATCH_SIZE):
+            batch = task_ids[start : start + _BATCH_SIZE]
+            if self._has_backend:
+                for task_id in batch:
+                    # The id's own state would not do: a running task overwrites it.
+                    self._app.backend.mark_as_revoked(_marker_id(task_id))
+            if len(task_ids) > 1:
+                keys = [first_key(task_id) for task_id in batch]
+                yield self._list(TaskFilter(keys=keys, statuses=WAITING))
+        for task_id in task_ids:
+            yield self._list(TaskFilter(tags={ID_TAG: task_id}, statuses=_LIVE))
+
+    def _list(self, wanted: TaskFilter) -> list[TaskInfo]:
+        return self._take_new(while_leased(lambda: list(self._client.list(wanted))))
+
+    def _take_new(self, tasks: list[TaskInfo]) -> list[TaskInfo]:
+        """Notes live tasks as found, and returns the new ones other than the caller."""
+        new = []
+        for task in tasks:
+            found = self._found.get(task.tags.get(ID_TAG, ""))
+            if found is None or task.id in found or task.status.is_terminal:
+                continue
+            found[task.id] = task
+            if self._has_backend and shard_of(task.id):
+                self._app.backend.mark_as_revoked(_found_id(task.tags[ID_TAG], task.id))
+            if self._terminate and self._caller and self._caller.task_id == task.id:
+                self._own_task = task
+            else:
+                new.append(task)
+        return new
+
+    def _leave_marks(self, task_id: str) -> list[TaskInfo]:
+        """Returns the tasks that were published since the listing."""
+        app, found = self._app, self._found[task_id]
+        pools = named_queues(app) | {task.pool for task in found.values()}
+        # A task that the listing lacks may wait in a shard that is down.
+        new = self._take_new(
+            while_leased(
+                lambda: _mark(app, self._client, task_id, pools, needs_all_shards=not found)
+            )
+        )
+        if not found and self._has_backend and app.backend.get_state(task_id) == states.PENDING:
+            app.backend.mark_as_revoked(task_id, "revoked")
+        return new
+
+    def _end(self, tasks: list[TaskInfo], cancel_reserved: Callable[[TaskInfo], None]) -> None:
+        with self._cancelling(are_reserved=False) as cancel:
+            for task in sorted(tasks, key=is_reserved):
+                if is_reserved(task) and not self._terminate:
+                    self._mark_reserved(task)  # It finds this if it starts before the cancel.
+                    cancel_reserved(task)
+                else:
+                    cancel(task)
+
+    @contextlib.contextmanager
+    def _cancelling(self, *, are_reserved: bool) -> Iterator[Callable[[TaskInfo], None]]:
+        """Yields a function that starts a cancel. The block's end awaits and records them all."""
+        cancels: list[tuple[TaskInfo, Future[bool]]] = []
+
+        def start(task: TaskInfo) -> None:
+            cancel = functools.partial(self._cancel, task)
+            try:
+                future = threads.submit(contextvars.copy_context().run, cancel)
+            except RuntimeError:  # An interpreter that is exiting starts no threads.
+                future = Future()
+                future.set_result(cancel())
+            cancels.append((task, future))
+
+        with ThreadPoolExecutor(_WAITING_CANCELS_MAX, "cronoq-revoke") as threads:
+            try:
+                yield start
+            finally:
+                ended = [task for task, each in cancels if not each.exception() and each.result()]
+                with contextlib.ExitStack() as records:  # One that fails stops no other.
+                    for task in reversed(ended):
+                        records.callback(self._record, task)
+                if are_reserved:
+                    _unmark_reserved(self._client, ended, [task for task, _ in cancels])
+        for _, each in cancels:
+            each.result()  # Raises the error of a cancel, now that the others are recorded.
+
+    def _cancel(self, task: TaskInfo) -> bool:
+        statuses = _LIVE if self._terminate else WAITING
+        if while_leased(lambda: _cancel(self._client, task, statuses)):
+            return True
+        if not self._terminate and task.started_at is None and not is_reserved(task):
+            self._mark_reserved(task)
+        return False
+
+    def _mark_reserved(self, task: TaskInfo) -> None:
+        while_leased(lambda: _mark_reserved(self._client, task, task.tags[ID_TAG]))
+
+    def _record(self, task: TaskInfo) -> None:
+        while_leased(
+            lambda: _record(self._app, self._client, task, task.tags[ID_TAG], self._on_end)
+        )
 
 
 def _mark_reserved(client: Client, task: TaskInfo, task_id: str) -> None:
