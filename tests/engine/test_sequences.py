@@ -336,6 +336,23 @@ def test_skipped_branch_holds_only_if_its_failure_came(failure, is_late, finishe
     assert world.holds() == ([(branch, 0)] if failure else [])
 
 
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_taken_branch_holds_although_its_parent_has_since_succeeded(fails_over):
+    """EN-194: the branch would still have run, so its skip by another parent leaves a gap."""
+    world = Sequences().work()
+    parent, other = world.add(spec(), spec(delay=TTL))
+    edges = after(other) + after(parent, on=EdgeCondition.ON_FAILURE)
+    branch, _ = world.add(member(hold_on_failure=True, dependencies=edges), member())
+    world.end(parent, failure="broken")
+    world.redrive(task=parent)
+    world.end(parent)
+    if fails_over:
+        world.fail_over()
+    world.cancel(other)
+
+    assert (world.holds(), world.running()) == ([(branch, 1)], [])
+
+
 def test_redriven_head_runs_first_and_may_hold_again():
     """EN-194."""
     world, behind = held(member(), member())

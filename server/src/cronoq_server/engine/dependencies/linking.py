@@ -8,6 +8,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.dependencies.resolution import (
     edge_holds,
+    is_not_taken,
     pin_parents,
     save_link,
     skip_message,
@@ -59,5 +60,7 @@ def key_arrived(unit: UnitOfWork, parent: Task) -> None:
             if not child.unmet:
                 unit.unblocked.append(child)
         else:
+            if is_not_taken(state, parent.id, condition):
+                unit.not_taken.add(child.id)
             why = skip_message(parent.id, condition, parent.status)
             finish(unit, child, Cause.PARENT_IMPOSSIBLE, why)

@@ -6,7 +6,7 @@ import msgspec
 
 from cronoq_server.engine.core.records import Finished
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.dependencies.resolution import edge_holds, skip_message
+from cronoq_server.engine.dependencies.resolution import edge_holds, is_not_taken, skip_message
 from cronoq_server.engine.events import Found, Submit
 from cronoq_server.engine.ids import pack, shard_of
 from cronoq_server.engine.model import (
@@ -100,7 +100,7 @@ def plan_edges(
             planned.unsatisfiable_reason = planned.unsatisfiable_reason or skip_message(
                 task_id, condition, status
             )
-            planned.is_not_taken |= _is_untaken(state, target, condition, found)
+            planned.is_not_taken |= _is_untaken(state, task_id, target, condition, found)
     return planned
 
 
@@ -126,9 +126,9 @@ def resolve_parent(
     return task_id if owner is None or child.may_depend_on(owner.pool, owner.tenant) else None
 
 
-def _is_untaken(state: State, target: TaskRef, condition: int, found: Found) -> bool:
-    """Whether an impossible edge needs a failure, or the success of a forgotten untaken branch."""
-    if condition == EdgeCondition.ON_FAILURE:
+def _is_untaken(state: State, parent: int, target: TaskRef, condition: int, found: Found) -> bool:
+    """Whether an impossible edge needs a failure, or the success of an untaken branch."""
+    if is_not_taken(state, parent, condition):
         return True
     stored = found.get(target) if found else None
     if stored is None or stored.change is None or stored.task_id in state.tasks.finished:
@@ -211,7 +211,9 @@ def plan_batch_edges(
                     planned.unsatisfiable_reason = planned.unsatisfiable_reason or skip_message(
                         existing, edge.condition, status
                     )
-                    planned.is_not_taken |= _is_untaken(state, edge.key, edge.condition, found)
+                    planned.is_not_taken |= _is_untaken(
+                        state, existing, edge.key, edge.condition, found
+                    )
             planned.parents[planned.parents.index(edge.parent)] = existing
         planned.edges = [edge for edge in planned.edges if edge.parent >= -len(specs)]
     return inner or any(planned.spec.key in state.graph.awaited for planned in plan)

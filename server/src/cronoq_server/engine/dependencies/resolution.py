@@ -29,25 +29,14 @@ def skip_message(parent: int, condition: int, status: int) -> str:
     )
 
 
-def is_not_taken(state: State, skipped: Task) -> bool:
-    """Whether a skipped task is an `on_failure` branch that was not needed, or part of one.
+def is_not_taken(state: State, parent: int, condition: int) -> bool:
+    """Whether an impossible edge makes its child part of an `on_failure` branch that is not needed.
 
-    Parents that only the store knows were judged at the submit: see `PlannedTask.is_not_taken`.
+    Ask when the edge is resolved: a redrive can change the parent's end, but not a satisfied edge.
     """
-    for edge in skipped.spec.dependencies:
-        target = edge.target
-        parent = state.tasks.keys.get(target, 0) if isinstance(target, str) else target
-        if parent in state.tasks.live or target in state.graph.awaited:
-            continue
-        ended = state.tasks.finished.get(parent)
-        if ended is None or not skipped.spec.may_depend_on(ended.pool, ended.tenant):
-            continue
-        if edge.condition == EdgeCondition.ON_FAILURE:
-            if ended.status not in _FAILURES:
-                return True
-        elif edge.condition == EdgeCondition.ON_SUCCESS and isinstance(ended, NotTaken):
-            return True
-    return False
+    return condition == EdgeCondition.ON_FAILURE or isinstance(
+        state.tasks.finished.get(parent), NotTaken
+    )
 
 
 def parent_ended(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
@@ -70,6 +59,8 @@ def parent_ended(unit: UnitOfWork, parent: Task) -> list[tuple[Task, str]]:
             if not child.unmet:
                 unit.unblocked.append(child)
         else:
+            if is_not_taken(unit.state, parent.id, condition):
+                unit.not_taken.add(child.id)
             skipped.append((child, skip_message(parent.id, condition, status)))
     return skipped
 

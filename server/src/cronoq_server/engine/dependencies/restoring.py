@@ -10,6 +10,7 @@ from cronoq_server.engine.dependencies.planning import resolve_parent
 from cronoq_server.engine.dependencies.resolution import (
     ahead_of,
     edge_holds,
+    is_not_taken,
     pin_parents,
     queue_behind,
     skip_message,
@@ -74,6 +75,8 @@ def restore_edges(
             state.graph.add_edge(parent, task, condition)
             task.unmet += 1
         elif change is None and ended is not None and not edge_holds(condition, ended.status):
+            if is_not_taken(state, parent, condition):
+                unit.not_taken.add(task.id)
             unsatisfiable_reason = unsatisfiable_reason or skip_message(
                 parent, condition, ended.status
             )

@@ -361,14 +361,14 @@ def _create(
     for planned in plan:
         task = created[planned.index]
         if task.unmet or planned.unsatisfiable_reason:
+            if planned.is_not_taken:
+                unit.not_taken.add(task.id)
             unit.transition(task, Cause.WAITS_FOR_PARENTS)
         else:
             settle(unit, task)
     for planned in plan:
         task = created[planned.index]
         if planned.unsatisfiable_reason and task.status == Status.BLOCKED:
-            if planned.is_not_taken:
-                unit.not_taken.add(task.id)
             finish(unit, task, Cause.PARENT_IMPOSSIBLE, planned.unsatisfiable_reason)
     for planned in plan:
         if planned.spec.key:

@@ -15,7 +15,7 @@ from msgspec.structs import astuple, replace
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import FailedWithInfo, Finished, NotTaken, Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.dependencies.resolution import child_ended, is_not_taken, parent_ended
+from cronoq_server.engine.dependencies.resolution import child_ended, parent_ended
 from cronoq_server.engine.effects import Result
 from cronoq_server.engine.model import ErrorReason, FailureInfo, Overlap, Status, no_task_with
 from cronoq_server.engine.mutations import OutputStored
@@ -125,8 +125,7 @@ def _end_all(
     if state.sequences.superseded:
         records = [with_superseder(unit, ended) for ended in records]
     first = tasks[0]  # skips come one by one
-    if status == Status.SKIPPED and (first.id in unit.not_taken or is_not_taken(state, first)):
-        unit.not_taken.add(first.id)
+    if status == Status.SKIPPED and first.id in unit.not_taken:
         records = [NotTaken(*astuple(records[0]))]
     failure = unit.failures.get(tasks[0].id)  # failures come one by one too
     if failure is not None:
