@@ -1,4 +1,4 @@
-//! Reads a payload of raw bytes into a `Payload`, or into a wrapper of `Vec<u8>`.
+//! Reads a payload of raw bytes into a `Payload`, a byte buffer or a wrapper of `Vec<u8>`.
 
 use serde::de::value::{Error, SeqDeserializer};
 use serde::de::{Deserializer, IntoDeserializer, Visitor};
@@ -43,6 +43,14 @@ impl<'de> Deserializer<'de> for RawBytes<'_> {
         }
     }
 
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_bytes(self.bytes)
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_byte_buf(self.bytes.to_vec())
+    }
+
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_some(self)
     }
@@ -55,7 +63,7 @@ impl<'de> Deserializer<'de> for RawBytes<'_> {
     }
 
     serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string
         unit unit_struct tuple tuple_struct map struct enum identifier ignored_any
     }
 }

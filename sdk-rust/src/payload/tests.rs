@@ -270,3 +270,15 @@ fn a_nested_codec_reads_its_own_output() {
         assert_eq!(decode::<i32>(&codec, &encoded.payload, &encoded.content_type).unwrap(), 4444);
     }
 }
+
+/// Types that ask serde for bytes, as `bytes::Bytes` does, read a payload of raw bytes.
+#[test]
+fn byte_buffers_read_raw_bytes() {
+    for raw in [&[][..], &[1, 254]] {
+        let read: serde_bytes::ByteBuf = decode(&JsonCodec, raw, BYTES_TYPE).unwrap();
+        assert_eq!(read.as_slice(), raw);
+    }
+    let array = |raw| decode::<serde_bytes::ByteArray<2>>(&JsonCodec, raw, BYTES_TYPE);
+    assert_eq!(*array(&[1, 254]).unwrap(), [1, 254]);
+    assert_eq!(kind_of(array(&[1, 2, 3])), Some(ErrorKind::Payload));
+}
