@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from cronoq_server.engine.events import Bulk, Prune, Redrive
-from cronoq_server.engine.model import SECOND, BulkAction, TaskFilter
+from cronoq_server.engine.model import SECOND, BulkAction, EdgeCondition, TaskFilter
 from cronoq_server.runtime.lookups import Lookups
 from cronoq_server.stores.sqlite import SqliteSettings, SqliteStore
 from cronoq_server.testing import ManualClock
@@ -20,7 +20,8 @@ MINUTE = 60 * SECOND
 
 
 @pytest.mark.parametrize("in_bulk", [False, True])
-async def test_a_task_pruned_during_its_look_up_is_not_redriven(tmp_path, in_bulk):
+@pytest.mark.parametrize("child_comes", ["never", "before", "after"])
+async def test_a_prune_during_a_look_up_stops_only_its_tasks(tmp_path, in_bulk, child_comes):
     """The store would reject a change of a task that it no longer has, which stops the leader."""
     world = World(key_retention=SECOND)
     store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db")))
@@ -36,6 +37,9 @@ async def test_a_task_pruned_during_its_look_up_is_not_redriven(tmp_path, in_bul
         await step(Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10))
         world.mono, world.wall = world.mono + MINUTE, world.wall + MINUTE
     young = world.engine._state.ids.last
+    child = spec(dependencies=after(young - 1, on=EdgeCondition.ON_COMPLETE))
+    if child_comes == "before":
+        await step(world.submission(child))
     redrives = [Redrive(world.call(), task) for task in (young - 1, young)]
     if in_bulk:
         redrives = [Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10)]
@@ -46,8 +50,11 @@ async def test_a_task_pruned_during_its_look_up_is_not_redriven(tmp_path, in_bul
         entering = lookups.hold_back([prune, *redrives], position, position)
         await inbox.wakeup.wait()
         await step(*entering)
+        if child_comes == "after":  # a second prune would keep it, but it is gone
+            await step(world.submission(child), Prune(world.call(), prune.before, 10))
         await step(*lookups.hold_back([], position, position))
-        assert list(world.engine._state.tasks.live) == [young]
+        redriven = {task for task in world.engine._state.tasks.live if task <= young}
+        assert redriven == ({young - 1, young} if child_comes == "before" else {young})
     finally:
         await store.close()
 

@@ -350,8 +350,9 @@ class Lookups:
     def _is_retained(self, task: StoredTask) -> bool:
         """False if it may have been pruned since it was read: a store would reject its redrive."""
         before = self._pruned_before
-        is_recent = before is None or task.change is None or task.change.at >= before
-        return is_recent or self._engine.holds_sequence(task.task_id)
+        if before is None or task.change is None or task.change.at >= before:
+            return True
+        return self._engine.is_kept(task.task_id, task.change.at)
 
     def _released(self, event: Any) -> list[Event]:
         """The event on its way into the engine, unless its caller has gone."""
