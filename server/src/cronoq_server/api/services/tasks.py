@@ -18,6 +18,7 @@ from cronoq_server.api.messages import columns, journal, redrive, rescheduling, 
 from cronoq_server.api.messages.read import SpecReader, is_search, read_selection
 from cronoq_server.api.services import Messages, previews, tenancy
 from cronoq_server.api.services.bulk_deletion import delete_page
+from cronoq_server.api.services.deletion_gate import DeletionGate
 from cronoq_server.api.services.redrive_runs import DryRedrives
 from cronoq_server.api.services.redrive_warnings import (
     bulk_warnings,
@@ -73,6 +74,7 @@ class TaskCalls:
         self._outboxes = outboxes
         self._bytes_max = engine.limits.max_message_bytes
         self._dry_redrives = DryRedrives()
+        self._deletions = DeletionGate(engine)
 
     # Single tasks
 
@@ -167,8 +169,9 @@ class TaskCalls:
                     "task again; see `cronoq outbox`"
                 )
                 raise Refused(Refusal(ErrorReason.NOT_TERMINAL, text))
-        with audit.change(who, Operation.DELETE, task=task_id) as record:
-            done = await self._engine.ask(Done, lambda call: Delete(call, task_id, who.pools))
+        async with self._deletions.admit(task_id):
+            with audit.change(who, Operation.DELETE, task=task_id) as record:
+                done = await self._engine.ask(Done, lambda call: Delete(call, task_id, who.pools))
         record()
         return tasks_pb2.DeleteResponse(deleted=done.changed)
 
