@@ -243,3 +243,24 @@ async def test_a_sweep_goes_on_while_a_dump_holds_a_volume(store, volume):
     finally:
         await dump.close()
         await volumes.close()
+
+
+async def test_large_logs_are_erased_a_few_at_a_time(tmp_path, monkeypatch):
+    """Reads and writes of other logs wait for each part."""
+    monkeypatch.setattr("cronoq_server.stores.deletion_budget.BYTES_PER_TASK", 100)
+    volumes = SqliteVolumes(str(tmp_path / "q.db"), high_water=100)
+    for volume in (1, 2):
+        rows = [(stored_id(n), "", volume, 1, 1, bytes(20_000)) for n in range(1, 10)]
+        await volumes.insert(volume, rows)
+    erase, counts = volumes.erase, []
+
+    async def counting(numbers, tasks):
+        counts.append(len(tasks))
+        await erase(numbers, tasks)
+
+    monkeypatch.setattr(volumes, "erase", counting)
+    archive = Archive(volumes, config.FeedsConfig())
+    await archive.erase(range(1, 9))
+    left = await archive.tasks_after(0, 10)
+    await volumes.close()
+    assert (counts, left) == ([3, 3, 2], [9])

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, Protocol, TypeAlias
@@ -19,6 +20,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from cronoq_server.config import FeedsConfig
 from cronoq_server.feeds.blocks import Block, Extent, Key, Position, joined
 from cronoq_server.stores.base import StoreError, Unavailable
+from cronoq_server.stores.deletion_budget import count_within_budget
 
 VOLUMES: Final = 8
 """Parts that `total_bytes` and `keep_s` are divided into."""
@@ -55,6 +57,7 @@ _TASKS: Final = "SELECT DISTINCT task FROM {table} WHERE task > $1 ORDER BY task
 _LAST_ATTEMPTS: Final = (
     "SELECT task, max(attempt) FROM {table} WHERE task > $1 GROUP BY task ORDER BY task LIMIT $2"
 )
+_BYTES: Final = "SELECT task, sum(length(entries)) FROM {table}"
 _ERASE_LATER: Final = "DELETE FROM {table} WHERE task = $1 AND attempt > $2"
 
 _RECORD: Final[Key] = (0, "")
@@ -236,10 +239,20 @@ class Archive:
                 size += extent.size
 
     async def erase(self, ids: Sequence[int]) -> None:
-        """Deletes the logs of these tasks."""
+        """Deletes these tasks' logs in parts, so that reads and writes can pass between."""
+        tasks = [stored_id(one) for one in ids]
+        sizes = Counter[int]()
         async with self._operation():
-            if self._sizes:
-                await self._volumes.erase([*self._sizes], [stored_id(one) for one in ids])
+            if not (tasks and self._sizes):
+                return
+            sql = f"{_BYTES} WHERE task IN ({','.join(map(str, tasks))}) GROUP BY task"
+            for task, size in await self._volumes.query([*self._sizes], sql):
+                sizes[task] += size
+        while tasks:
+            count = count_within_budget(tasks, sizes)
+            async with self._operation():
+                await self._volumes.erase([*self._sizes], tasks[:count])
+            tasks = tasks[count:]
 
     async def erase_later_attempts(self, last_of: Callable[[int], int | None]) -> None:
         """Deletes the rows of attempts after each task's last; None spares a task."""
