@@ -34,6 +34,7 @@ from cronoq_server.store_copy.target import Target
 from cronoq_server.stores import open_store
 from cronoq_server.stores.base import Batch, FinishedQuery, TimeBase, Unavailable, Unusable
 from cronoq_server.stores.sqlite.offline import open_existing
+from cronoq_server.stores.sqlite.store import SqliteStore
 from cronoq_server.testing.store_suite.specs import DECLARATIONS
 from tests.api.conftest import serving
 from tests.feeds.writer import LOG, block, read_all, running
@@ -253,3 +254,26 @@ async def test_a_damaged_task_is_named_and_can_be_deleted(move: Move, tmp_path: 
     await move.run()
     async with serving(move.target) as edge:
         await edge.status(waiting)
+
+
+async def test_large_tasks_are_read_a_few_at_a_time(move: Move, monkeypatch: Any) -> None:
+    """A page of payloads and outputs from both stores may not fit in memory."""
+    monkeypatch.setattr(tasks, "BATCH_BYTES", 100_000)
+    large, counts = bytes(40_000), []
+    await write(
+        move.source,
+        [new(n, payload=large if n > 4 else b"") for n in range(1, 9)],
+        *([end(n, n, Status.SUCCEEDED), OutputStored(n, large, "")] for n in range(1, 5)),
+    )
+
+    def counting(read: Any) -> Any:
+        def counted(store: SqliteStore, ids: list[int]) -> Any:
+            counts.append(len(ids))
+            return read(store, ids)
+
+        return counted
+
+    for name in ("load_tasks", "load_outputs"):
+        monkeypatch.setattr(SqliteStore, name, counting(getattr(SqliteStore, name)))
+    await move.run()
+    assert max(counts) == 2

@@ -7,7 +7,7 @@ their ends. So one pass inserts all tasks, and a second one ends those that had 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple, TypeAlias
 
@@ -36,6 +36,7 @@ from cronoq_server.stores.base import (
     FinishedQuery,
     JournalStore,
     Leadership,
+    MeasuringStore,
     Unusable,
 )
 from cronoq_server.stores.codec import signed, unsigned
@@ -44,7 +45,7 @@ Progress: TypeAlias = Callable[[str, int, int | None], object]
 """Receives what is counted, the count so far, and the total if it is known."""
 
 TASKS_PER_READ: Final = 100
-"""Bounds memory: a payload's size is not known before it is read."""
+"""Fewer are read at once if they exceed `BATCH_BYTES`."""
 
 TASKS_NAMED: Final = 100
 BATCH_ROWS: Final = 2000
@@ -88,7 +89,7 @@ async def copy(old: Side, new: Side, progress: Progress) -> None:
     with closing(sqlite3.connect("")) as ends:
         ends.execute("CREATE TABLE ends (position, id)")
         copied = ended = 0
-        async for ids in _pages(old):
+        async for ids in _parts(old, _pages(old)):
             for task in await _load(old, ids):
                 mutations: list[Mutation] = [TaskInserted(task.task_id, task.created_at, task.spec)]
                 if task.change is not None and task.change.status >= FIRST_TERMINAL:
@@ -103,8 +104,7 @@ async def copy(old: Side, new: Side, progress: Progress) -> None:
             copied += len(ids)
             progress("tasks copied", copied, None)
         await writer.flush()
-        rows = ends.execute("SELECT id FROM ends ORDER BY position, id")
-        pages = iter(lambda: [unsigned(one) for (one,) in rows.fetchmany(TASKS_PER_READ)], [])
+        pages = _parts(old, _pages_by_end(ends))
         await _copy_ends(old, writer, pages, lambda done: progress("results copied", done, ended))
     for setting in settings:
         await writer.add([setting])
@@ -112,11 +112,11 @@ async def copy(old: Side, new: Side, progress: Progress) -> None:
 
 
 async def _copy_ends(
-    old: Side, writer: _Writer, pages: Iterator[list[int]], report: Callable[[int], object]
+    old: Side, writer: _Writer, pages: AsyncIterator[list[int]], report: Callable[[int], object]
 ) -> None:
     done = highest = since = 0
     keys: set[str] = set()  # with `highest` and `since`, of the open batch
-    for ids in pages:
+    async for ids in pages:
         found = await old.store.find_finished(FinishedQuery(ids=tuple(ids)))
         by_id = {task.task_id: task for task in found.tasks}
         outputs = await old.store.load_outputs(ids)
@@ -143,7 +143,7 @@ async def _copy_ends(
 async def check_keys(old: Side, limit: int) -> None:
     """Raises `Unusable` if tasks have keys of more than `limit` bytes, and names the first ones."""
     found: list[int] = []
-    async for ids in _pages(old):
+    async for ids in _parts(old, _pages(old)):
         tasks = await _load(old, ids)
         found += [task.task_id for task in tasks if len((task.spec.key or "").encode()) > limit]
     if found:
@@ -159,10 +159,8 @@ async def verify(old: Side, new: Side, progress: Progress) -> None:
     old_settings, new_settings = await _settings(old), await _settings(new)
     if sorted(map(repr, old_settings)) != sorted(map(repr, new_settings)):
         raise Unusable("schedules, pauses, resizes or holds of the copy differ from the source's")
-    verified, new_pages = 0, _pages(new)
-    async for ids in _pages(old):
-        if await anext(new_pages, None) != ids:
-            raise Unusable(f"the copy has other tasks than the source, from id {ids[0]} on")
+    verified = 0
+    async for ids in _parts(old, _equal_pages(old, new)):
         old_outputs = await old.store.load_outputs(ids)
         new_outputs = await new.store.load_outputs(ids)
         old_children = await linked_children(old.store, ids)
@@ -177,6 +175,15 @@ async def verify(old: Side, new: Side, progress: Progress) -> None:
                 raise Unusable(f"the copy of task {was.task_id} differs from the source")
         verified += len(ids)
         progress("tasks verified", verified, None)
+
+
+async def _equal_pages(old: Side, new: Side) -> AsyncIterator[list[int]]:
+    """The ids of all tasks; raises `Unusable` where the two stores differ in them."""
+    new_pages = _pages(new)
+    async for ids in _pages(old):
+        if await anext(new_pages, None) != ids:
+            raise Unusable(f"the copy has other tasks than the source, from id {ids[0]} on")
+        yield ids
     if await anext(new_pages, None):
         raise Unusable("the copy has more tasks than the source")
 
@@ -217,6 +224,29 @@ async def _journal(side: Side, task: StoredTask) -> list[JournalAppended]:
         return []
     entries = await side.store.load_journal(task.task_id)
     return [JournalAppended(task.task_id, row, entry) for row, entry in enumerate(entries, 1)]
+
+
+async def _parts(side: Side, pages: AsyncIterator[list[int]]) -> AsyncIterator[list[int]]:
+    """Splits pages into parts of at most `BATCH_BYTES`, or of one larger task."""
+    store = side.store
+    async for ids in pages:
+        sizes = await store.measure_stored(ids) if isinstance(store, MeasuringStore) else {}
+        part: list[int] = []
+        total = 0
+        for task_id in ids:
+            size = sizes.get(task_id, 0)
+            if part and total + size > BATCH_BYTES:
+                yield part
+                part, total = [], 0
+            part.append(task_id)
+            total += size
+        yield part
+
+
+async def _pages_by_end(ends: sqlite3.Connection) -> AsyncIterator[list[int]]:
+    rows = ends.execute("SELECT id FROM ends ORDER BY position, id")
+    while page := rows.fetchmany(TASKS_PER_READ):
+        yield [unsigned(one) for (one,) in page]
 
 
 async def _pages(side: Side) -> AsyncIterator[list[int]]:
