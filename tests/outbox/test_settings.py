@@ -8,7 +8,7 @@ import pytest
 
 from cronoq_server.outbox.database import Database, OutboxError
 from cronoq_server.outbox.schema import remove_sql
-from tests.outbox.rig import eventually
+from tests.outbox.rig import eventually, relaying, task_keys
 
 SERIALIZABLE = "BEGIN ISOLATION LEVEL SERIALIZABLE"
 
@@ -145,3 +145,26 @@ async def test_row_security_that_hides_nothing_is_accepted(shop):
     with relay_with(shop, "row_security=on") as database:
         await database.delete(await database.rows([""], (0, 0), 10))
     assert await shop.count() == 0
+
+
+async def test_hidden_refused_rows_stop_only_what_needs_them(shop):
+    """Other rows are relayed, but one with `hold_on_failure` could leave a gap."""
+    key = await shop.submit(sequence="s", payload="é")
+    [escaped] = await shop.submit_many(1, kind="job", sequence="é")
+    await shop.admin.execute(
+        "INSERT INTO cronoq_outbox.refused SELECT *, 'invalid_field', '' FROM cronoq_outbox.tasks;"
+        "ALTER TABLE cronoq_outbox.refused ENABLE ROW LEVEL SECURITY"
+    )
+    with relay_with(shop, "row_security=on") as database:
+        assert await database.rows([""], (0, 0), 10)
+        for call, argument in (
+            (database.refused_ids, [""]),
+            (database.newest_refused, 1),
+            (database.retry_refused, None),
+            (database.drop_refused, None),
+        ):
+            with pytest.raises(OutboxError, match="row-level security"):
+                await call(argument)
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == [key, escaped]

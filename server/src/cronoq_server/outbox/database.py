@@ -69,11 +69,10 @@ SELECT cronoq_outbox.version(), current_setting('transaction_read_only')::boolea
    FROM unnest('{tasks,refused}'::text[]) name, unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)
 """
 # With row-level security, a SELECT (r) or DELETE (d) without a policy skips all rows and succeeds.
-# Rows can be relayed without a policy on `refused` as long as that has none to hide.
+# `refused` needs no policy as long as it has no rows to hide.
 _MISSING_POLICY: Final = """
 SELECT format('CREATE POLICY %I ON %s TO %I USING (true)', 'cronoq_' || role, name, role)
-FROM unnest('{cronoq_outbox.tasks,cronoq_outbox.refused}'::text[]) name,
-  unnest('{r,d}'::text[]) command, current_user role
+FROM concat('cronoq_outbox.', $1::text) name, unnest('{r,d}'::text[]) command, current_user role
 WHERE CASE WHEN row_security_active(name) THEN NOT EXISTS (
   SELECT FROM pg_policy, unnest(polroles) grantee
   WHERE polrelid = name::regclass AND polcmd::text IN ('*', command)
@@ -480,6 +479,7 @@ class Database:
 
     async def newest_refused(self, limit: int, pools: Sequence[str] | None = None) -> list[Entry]:
         """Refused rows, newest first."""
+        await self._run(_check_refused)
         columns = ", ".join(Entry._fields)
         query = f"SELECT {columns} FROM cronoq_outbox.refused WHERE {_IN_POOLS}"
         records = await self._fetch(f"{query} ORDER BY id DESC LIMIT $2", pools, limit)
@@ -492,6 +492,7 @@ class Database:
 
     async def refused_ids(self, pools: Sequence[str]) -> set[int]:
         """The ids of the refused rows of some pools."""
+        await self._run(_check_refused)
         [(ids,)] = await self._fetch(_REFUSED_IDS, pools)
         return set(map(int, ids.split(","))) if ids else set()
 
@@ -516,6 +517,7 @@ class Database:
 
     async def retry_refused(self, keys: Sequence[str] | None) -> int:
         """Puts refused rows (None = all) back in their places; returns how many."""
+        await self._run(_check_refused)
         storable = keys and await self._storable(keys)
 
         async def retry(connection: Connection) -> int:
@@ -529,6 +531,7 @@ class Database:
 
     async def drop_refused(self, keys: Sequence[str] | None) -> int:
         """Deletes refused rows (None = all); returns how many."""
+        await self._run(_check_refused)
         return await self._change(_DROP, keys and await self._storable(keys))
 
     async def erase(
@@ -541,6 +544,7 @@ class Database:
         customer = Customer(tenant, default_tenant, tags)
 
         async def erase(connection: Connection) -> int:
+            await _check_refused(connection)
             count = await erase_rows(connection, customer, dry_run=dry_run)
             await (self._flush if dry_run else self._confirm)(connection)
             return count
@@ -726,12 +730,21 @@ async def _check(connection: Connection) -> None:
         raise OutboxError("the database is read-only or a replica")
     if not has_rights:
         raise OutboxError("the role lacks grants: see `cronoq-server outbox-sql --relay ROLE`")
-    with suppress(*WITHHELD):
-        if statement := await connection.fetchval(_MISSING_POLICY):
-            raise OutboxError(f"row-level security withholds its rows: run `{statement}`")
+    await _check_policies(connection, "tasks")
     with suppress(*WITHHELD):
         if await connection.fetchval(_IS_SUBSCRIBED):
             raise OutboxError("a subscription copies its rows: relay the publisher, or disable it")
+
+
+async def _check_refused(connection: Connection) -> None:
+    """Not part of `_check`, since most rows can be relayed without reading the refused ones."""
+    await _check_policies(connection, "refused")
+
+
+async def _check_policies(connection: Connection, table: str) -> None:
+    with suppress(*WITHHELD):
+        if statement := await connection.fetchval(_MISSING_POLICY, table):
+            raise OutboxError(f"row-level security withholds its rows: run `{statement}`")
 
 
 def _explained(error: Exception) -> str:

@@ -7,15 +7,19 @@ a batch checks only that their number and the sum of their ids are the same.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from cronoq_server.outbox.database import Database, Row
 from cronoq_server.outbox.sequences import Name, sequences_of
 
+_ESCAPED_LETTER: Final = re.compile(r"\\u00[5-7]")  # covers a to z, and the underscore
+
 
 def may_hold(rows: Sequence[Row]) -> bool:
     """Whether one of the rows may set `hold_on_failure`; JSON may spell that with escapes."""
-    return any("hold_on_failure" in row.text or "\\u00" in row.text for row in rows)
+    return any("hold_on_failure" in row.text or _ESCAPED_LETTER.search(row.text) for row in rows)
 
 
 class Gaps:
