@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 from playwright.async_api import expect
 
-from cronoq import Client, ScheduleSpec, TaskSpec, TaskStatus
+from cronoq import Client, Overlap, ScheduleSpec, TaskSpec, TaskStatus
 from tests.api.webhooks.receiver import reserved_port
 from tests.api.webhooks.servers import pool, served
 
@@ -261,3 +261,24 @@ async def test_an_open_page_forgets_a_deleted_task(visit):
     await expect(main).to_contain_text("no task with id")
     assert "Ada" not in await main.inner_text()
     await expect(tab.page).to_have_title(f"Task {task.id} · cronoq")
+
+
+async def test_run_now_says_that_a_broken_chain_skips_the_occurrence(visit):
+    """A trigger ignores only the overlap rule `skip`."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.put_schedule(
+            ScheduleSpec(
+                name="meters",
+                cron="0 0 29 2 *",
+                template=TaskSpec("read"),
+                overlap=Overlap.QUEUE_ON_SUCCESS,
+            )
+        )
+        await client.cancel(await client.trigger_schedule("meters"))
+    await tab.go("schedules?open=meters&pool=default", "Schedule")
+    await page.get_by_role("button", name="Run now").click()
+    assert "skipped" in await dialog.inner_text()
+    await dialog.get_by_role("button", name="Run now").click()
+    await expect(page.get_by_role("link", name="was created")).to_have_class("note warn")

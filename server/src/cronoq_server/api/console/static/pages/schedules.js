@@ -132,6 +132,13 @@ async function instantIn(text, zone) {
   return nanos(before + atBefore === reading || after + atAfter !== reading ? before : after);
 }
 
+function triggerEffect({ schedule, chain_broken }) {
+  if (chain_broken) return "The chain is broken, so the new occurrence will be skipped. Put the schedule again first.";
+  if (schedule.overlap === "queue_on_success") return "One occurrence is created now. It waits for any unfinished one, and is skipped unless that succeeds.";
+  if (schedule.overlap === "queue") return "One occurrence is created now. It waits for any unfinished one.";
+  return "One occurrence is created now. It may run beside another.";
+}
+
 function Schedule({ name, pool, changed }) {
   const path = `/v1/schedules/${encodeURIComponent(name)}`;
   const named = pool ? `?pool=${encodeURIComponent(pool)}` : "";
@@ -155,8 +162,8 @@ function Schedule({ name, pool, changed }) {
       ${index > 0 && offset !== next[index - 1].offset && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
     <div class="row">
       <${Act} label=${schedule.paused ? "Resume" : "Pause"} path=${`${path}/${schedule.paused ? "resume" : "pause"}${named}`} done=${done}/>
-      <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask="One occurrence is created now, whatever the overlap rule says."/>
-      ${note && html`<a class="note good" href=${`#/task/${note}`}>Task ${note} was created</a>`}
+      <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask=${triggerEffect(detail)}/>
+      ${note && html`<a class=${detail.chain_broken ? "note warn" : "note good"} href=${`#/task/${note}`}>Task ${note} was created</a>`}
     </div>
     ${mayChange(who) && html`<${Backfill} path=${path} named=${named} zone=${schedule.tz}/>`}
   </section>`;
