@@ -803,3 +803,41 @@ def test_a_page_that_frees_a_slot_cancels_the_selected_starter_of_a_waiting_task
     assert world.status(subtask) == Status.CANCELLED
     rest = world.ask(replace(event, call=world.call(), after=first.next_after))
     assert first.changed + rest.changed == 2
+
+
+def cancel_ahead_of_a_ready_task(limit: int) -> tuple[TreesAhead, int, events.Bulk]:
+    """Cancels a starter whose subtask runs. Also returns the selected task that waits behind it."""
+    world = TreesAhead()
+    starter, other = world.add(spec("doomed"), spec())
+    subtask = world.starts(starter)
+    world.step(SlotsSet(world.worker, 1))
+    waiting = world.add(spec("doomed"))
+    world.complete(world.worker, world.lease_of(other).lease)
+    assert world.view(waiting).waiting_for == (PREFETCHED,)
+    wanted = TaskFilter(kinds=("doomed",), statuses=(Status.READY, world.status(starter)))
+    event = events.Bulk(world.call(), wanted, BulkAction.CANCEL, limit)
+    world.step(event)
+    assert world.status(subtask) == Status.CANCELLED
+    return world, waiting, event
+
+
+@pytest.mark.parametrize("limit", [1, 10], ids=["later page", "same page"])
+def test_a_cancel_of_ready_tasks_frees_no_slot_for_one_that_waits_in_the_worker(limit):
+    """EN-411: it would start, and so escape the cancel."""
+    world, waiting, event = cancel_ahead_of_a_ready_task(limit)
+    assert not world.aborts
+    world.report(world.worker, Nacked(world.lease_of(waiting).lease, "", unstarted=True))
+    [(aborted, _)] = world.aborts[world.worker]
+    world.report(world.worker, CancelledByWorker(aborted))
+    pages = [world.replies[event.call]]
+    if pages[0].next_after:
+        pages.append(world.ask(replace(event, call=world.call(), after=pages[0].next_after)))
+    assert world.status(waiting) == Status.CANCELLED
+    assert [page.changed for page in pages] == ([1, 1] if limit == 1 else [2])
+
+
+def test_a_silent_worker_gets_its_delayed_abort_with_the_answer():
+    """EN-411: the waiting task is left to its own page."""
+    world, _, event = cancel_ahead_of_a_ready_task(1)
+    world.advance(2 * prefetch.WAIT_MAX)
+    assert (len(world.aborts[world.worker]), world.replies[event.call].matched) == (1, 1)

@@ -7,7 +7,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.core.records import Task
+from cronoq_server.engine.core.records import Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import resolve_parent
@@ -45,7 +45,7 @@ def bulk(unit: UnitOfWork, event: Bulk) -> None:
     if event.ids is not None:
         unit.reply(event.call, _cancel_ids(unit, event.ids, within(event.filter, event.scope)))
     elif event.action == BulkAction.CANCEL:
-        answer_after(unit, event, *_cancel_page(unit, event))
+        _cancel(unit, event)
     elif event.action == BulkAction.DELETE:
         unit.reply(event.call, _delete_page(unit, event))
     elif event.action == BulkAction.RESCHEDULE:
@@ -106,6 +106,47 @@ def _depth(state: State, task: Task) -> int:
     return depth
 
 
+def _cancel(unit: UnitOfWork, event: Bulk) -> None:
+    """Cancels a page, and delays the aborts that would free a slot for a selected task.
+
+    A filter without `running` still aborts subtasks, but must wait for prefetched tasks.
+    """
+    state, wanted = unit.state, within(event.filter, event.scope)
+    earlier = {lease for aborts in unit.aborts.values() for lease, _ in aborts}
+    result, later = _cancel_page(unit, event)
+    if event.dry_run or not _spares_leased(wanted):
+        answer_after(unit, event, result, later)
+        return
+    sessions = {session.number: session for session, _ in unit.aborted}
+    if state.fences.find(wanted, event.force) is not None:
+        later += [
+            task
+            for session in sessions.values()
+            for task in _waiting_in(state, session, event)
+            if task.id > result.next_after
+            and event.covers(task.id)
+            and passes(task.spec, Status.READY, wanted, task.message)
+        ]
+    delayed: dict[int, list[tuple[int, str]]] = {}
+    for number in sorted(sessions.keys() & {task.session for task in later if task.lease}):
+        for lease, reason in unit.aborts.pop(number, ()):
+            is_due = lease in earlier or lease in sessions[number].waiting
+            (unit.aborts if is_due else delayed).setdefault(number, []).append((lease, reason))
+    answer_after(unit, event, result, later, delayed)
+
+
+def _spares_leased(wanted: TaskFilter) -> bool:
+    return bool(wanted.statuses) and Status.RUNNING not in wanted.statuses
+
+
+def _waiting_in(state: State, session: Session, event: Bulk) -> Iterator[Task]:
+    """The tasks that wait in a worker, except those that are exempt from this cancel."""
+    for lease in list(session.waiting):
+        attempt = session.leases.get(lease)
+        if attempt is not None and (event.force or not serves_compensation(state, attempt.task)):
+            yield attempt.task
+
+
 def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]:
     """Also returns the prefetched tasks that may be cancelled only if they have not started."""
     wanted = within(event.filter, event.scope)
@@ -121,7 +162,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         others = sum(not (event.covers(t.id) and passes(t.spec, t.status, wanted)) for t in below)
         return BulkResult(len(found) + others, 0, following, refused=refused), []
     later: list[Task] = []
-    if wanted.statuses and Status.RUNNING not in wanted.statuses:
+    if _spares_leased(wanted):
         later = [task for task in found if task.lease]
         found = [task for task in found if not task.lease]
     if event.force:
@@ -171,17 +212,13 @@ def _next_in_workers(unit: UnitOfWork, event: Bulk, following: int) -> Iterator[
     `unit.aborted` grows as the caller cancels these tasks.
     """
     state, wanted = unit.state, within(event.filter, event.scope)
-    spares_leased = bool(wanted.statuses) and Status.RUNNING not in wanted.statuses
     seen: set[int] = set()
     for session, _ in unit.aborted:
         if session.number in seen:
             continue
         seen.add(session.number)
-        for lease in list(session.waiting):
-            attempt = session.leases.get(lease)
-            if attempt is None or (not event.force and serves_compensation(state, attempt.task)):
-                continue
-            line = [attempt.task]
+        for waiting in _waiting_in(state, session, event):
+            line = [waiting]
             while (link := state.steps.subtasks.get(line[-1].id)) is not None:
                 line.append(link[0])
             # The topmost one, or it would record its subtask's failure.
@@ -189,7 +226,7 @@ def _next_in_workers(unit: UnitOfWork, event: Bulk, following: int) -> Iterator[
                 if (
                     task.id > following
                     and event.covers(task.id)
-                    and not (task.lease and spares_leased)
+                    and not (task.lease and _spares_leased(wanted))
                     and passes(task.spec, state.workers.shown_status(task), wanted, task.message)
                 ):
                     yield task

@@ -35,7 +35,18 @@ def decide(unit: UnitOfWork) -> None:
             call.answer = _apply(unit, call, [call.leases.pop(lease) for lease in decided])
         if not call.leases:
             workers.remove_undecided(call)
+            _send_aborts(unit, call)
             unit.reply(call.event.call, call.answer)
+
+
+def _send_aborts(unit: UnitOfWork, call: UndecidedCall) -> None:
+    """A session without a stream gets them when it is resumed."""
+    for number, aborts in call.aborts.items():
+        session = unit.state.workers.sessions.get(number)
+        if session is not None and session.connected:
+            for lease, reason in aborts:
+                if lease in session.stuck:
+                    unit.abort(session, lease, reason)
 
 
 def _apply(unit: UnitOfWork, call: UndecidedCall, tasks: list[Task]) -> Answer:
@@ -49,7 +60,8 @@ def _apply(unit: UnitOfWork, call: UndecidedCall, tasks: list[Task]) -> Answer:
         return answer
     assert isinstance(answer, BulkResult)
     if event.action == BulkAction.CANCEL:
-        more = _cancel(unit, event, tasks)
+        end = answer.next_after  # tasks beyond it are left to their own pages
+        more = _cancel(unit, event, [task for task in tasks if not end or task.id <= end])
     else:
         more = reschedule_page(unit, event, tasks, 0)
     causes = Counter(dict(answer.refused_by_cause)) + Counter(dict(more.refused_by_cause))

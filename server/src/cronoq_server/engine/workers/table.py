@@ -32,12 +32,14 @@ class UndecidedCall(msgspec.Struct, eq=False):
         answer: Its answer without those tasks.
         leases: The tasks that still wait in their workers, by lease.
         until: Mono instant at which it stops waiting.
+        aborts: By session, those that go out with the answer: (lease, reason).
     """
 
     event: Bulk | DeclareCapacity | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused
     answer: Answer
     leases: dict[int, Task]
     until: Instant
+    aborts: dict[int, list[tuple[int, str]]]
 
 
 class Workers:

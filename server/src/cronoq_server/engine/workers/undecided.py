@@ -41,10 +41,11 @@ def answer_after(
     event: Bulk | DeclareCapacity | Reschedule | ResizeResource | SetKindPaused | SetPoolPaused,
     answer: Answer,
     prefetched: Iterable[Task],
+    aborts: dict[int, list[tuple[int, str]]] | None = None,
 ) -> None:
     """Answers a call once these tasks have left their workers' queues; at once without any."""
     if leases := {task.lease: task for task in prefetched}:
-        call = UndecidedCall(event, answer, leases, unit.now.mono + PATIENCE)
+        call = UndecidedCall(event, answer, leases, unit.now.mono + PATIENCE, aborts or {})
         unit.state.workers.add_undecided(call)
     else:
         unit.reply(event.call, answer)
