@@ -436,3 +436,23 @@ async def test_a_cancelled_task_is_not_sent_again_after_a_408(
         assert delivery.task["id"] == last
         await server.reaches(cancelled, "cancelled")
         await server.reaches(last, "succeeded")
+
+
+@pytest.mark.parametrize(
+    ("attempts", "headers", "status"),
+    [(1, {}, "dead_lettered"), (2, {"retry-after": "60"}, "retrying")],
+    ids=["only attempt", "retry-after"],
+)
+async def test_a_408_that_may_be_the_handlers_own_fails_the_attempt(
+    monkeypatch: pytest.MonkeyPatch, attempts: int, headers: dict[str, str], status: str
+) -> None:
+    """A task with one attempt must not run twice, and no idle timeout asks for a wait."""
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint.KEEPALIVE_S", 600)
+    async with receiving() as receiver, served(pool(receiver.url, "concurrency = 1")) as server:
+        _, failed, last = [await server.submit(retry={"max_attempts": attempts}) for _ in range(3)]
+        (await receiver.next()).answer()
+        (await receiver.next()).answer(408, b"", connection="close", **headers)
+        delivery = await receiver.next()
+        delivery.answer()
+        assert delivery.task["id"] == last
+        await server.reaches(failed, status, 1)

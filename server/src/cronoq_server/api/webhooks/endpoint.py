@@ -75,6 +75,7 @@ class Transmission:
         is_late: Asked once it has a connection; if true, it is abandoned.
         on_begin: Called when it begins to be sent.
         has_connected: Whether it has opened a connection, rather than reused one.
+        may_repeat: Whether it may be sent again although its handler may have run.
     """
 
     awaits_tunnel: bool = False
@@ -83,6 +84,7 @@ class Transmission:
     is_late: Callable[[], bool] = lambda: False
     on_begin: Callable[[], None] = lambda: None
     has_connected: bool = False
+    may_repeat: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,7 +205,7 @@ class Connections:
         """Sends one request; the caller bounds its time by cancelling it.
 
         If it crosses the 408 that closes an idle connection, it is repeated once on a new one
-        (RFC 9110, 15.5.9).
+        (RFC 9110, 15.5.9), if `transmission` allows that.
 
         Args:
             headers: Headers beyond those of every request.
@@ -216,7 +218,8 @@ class Connections:
         """
         if self._idle:
             response = await self._send(self._idle.pop(), headers, body, bytes_max, transmission)
-            if transmission.has_connected or not _is_idle_timeout(response):
+            has_crossed = not transmission.has_connected and _is_idle_timeout(response)
+            if not (has_crossed and transmission.may_repeat):
                 return response
             transmission.has_begun = False
         return await self._send(self._new_transport(), headers, body, bytes_max, transmission)
@@ -325,7 +328,11 @@ class Connections:
 
 def _is_idle_timeout(response: Response) -> bool:
     """Whether it is a 408 that closes the connection; a handler's own usually leaves it open."""
-    return response.status == 408 and "close" in response.headers.get("connection", "").lower()
+    return (
+        response.status == 408
+        and "close" in response.headers.get("connection", "").lower()
+        and "retry-after" not in response.headers
+    )
 
 
 def _restore_brackets(request: Any, url: httpx.URL) -> None:

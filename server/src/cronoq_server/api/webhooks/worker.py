@@ -300,6 +300,7 @@ class WebhookWorker:
             return
         transmission = delivery.transmission
         transmission.is_late = lambda: delivery.is_aborted or self._is_late(lease)
+        transmission.may_repeat = lease.last_attempt is None or lease.last_attempt.renewable
         if lease.spec.timeout is not None:
             transmission.on_begin = lambda: self._session.began_request(lease.lease)
         if not transmission.is_late():
@@ -320,7 +321,7 @@ class WebhookWorker:
         """Reports a request's result, after the circuit has taken note of it."""
         lease, (result, report) = delivery.lease, verdict
         self._results[result] += 1
-        may_run_twice = lease.last_attempt is None or lease.last_attempt.renewable
+        may_run_twice = delivery.transmission.may_repeat
         is_excused = self._circuit.record(
             lease.task_id, verdict, began, self._clock.now().mono, may_run_twice=may_run_twice
         )
