@@ -70,6 +70,16 @@ async def test_a_step_of_pruning_ends_at_its_budget(place, part, was_needed):
         assert log.store.has_more_to_prune() == (first_left < 9)
 
 
+async def test_a_move_of_live_tasks_ends_at_the_budget(postgres):
+    """Even within one block of ids."""
+    log = await Log(postgres, postgres.open_with(segment_rows=len(TASKS))).take_over()
+    await log.write(*(inserted(number, payload=bytes(LARGE)) for number in TASKS))
+    await log.write(inserted(9))
+    for moved in (3, 6, 8):
+        await log.write(TasksPruned(EPOCH_START + HOUR, 1000))
+        assert await postgres.select("SELECT count(*) FROM cronoq_tasks_0") == [(moved,)]
+
+
 async def test_the_budget_grows_with_the_limit(place):
     """A pruner that is behind must delete more than one commit can add."""
     log = await Log(place, await place.open()).take_over()

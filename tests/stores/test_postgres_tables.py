@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Awaitable, Callable
+from functools import partialmethod
 
 import asyncpg
 import pytest
 
-from cronoq_server.engine.model import Status
+from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.engine.mutations import TasksPruned
 from cronoq_server.stores.base import (
     FinishedQuery,
@@ -17,6 +19,7 @@ from cronoq_server.stores.base import (
     Unusable,
 )
 from cronoq_server.stores.migrations import steps
+from cronoq_server.stores.postgres import PostgresStore
 from cronoq_server.stores.postgres.session import quoted
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted
 from cronoq_server.testing.store_suite import (
@@ -224,3 +227,49 @@ async def test_the_keys_of_stragglers_are_found(place: PostgresPlace) -> None:
         assert ids(found.tasks) == [1]
         await store.release_leadership(leadership)
         leadership = await lead(store)
+
+
+READS: dict[str, Callable[[PostgresStore], Awaitable[object]]] = {
+    "key": lambda store: store.find_finished(FinishedQuery(keys=("key-1",))),
+    "page": lambda store: store.find_finished(FinishedQuery(filter=TaskFilter())),
+    "size": lambda store: store.measure_finished(FinishedQuery(keys=("key-1",))),
+    "tasks": lambda store: store.load_tasks([1, 2]),
+    "payload": lambda store: store.load_payloads([2]),
+    "change": lambda store: store.load_changes([2]),
+}
+
+
+@pytest.mark.parametrize(
+    ("read", "statement", "prunes"),
+    [
+        ("key", 0, 1),
+        ("size", 0, 1),
+        ("tasks", 1, 1),
+        ("page", 1, 2),
+        ("payload", 0, 2),
+        ("change", 0, 2),
+    ],
+)
+async def test_a_read_finds_tasks_that_move_meanwhile(
+    place: PostgresPlace, monkeypatch: pytest.MonkeyPatch, read: str, statement: int, prunes: int
+) -> None:
+    """Before one of its statements, a step of pruning moves them; a second drops their segment."""
+    store = place.open_with(segment_rows=2)
+    term = await lead(store)
+    await store.commit(term, batch(1, *finished(1, key="key-1"), inserted(2, payload=b"p")))
+    await store.commit(term, batch(2, changed(2, Status.RUNNING), inserted(3)))
+    expected = await READS[read](store)
+    fetches = itertools.count()
+
+    async def overtaken(
+        db: asyncpg.Connection, fetch: Callable[..., Awaitable[object]], *arguments: object
+    ) -> object:
+        if next(fetches) == statement:
+            for position in range(3, 3 + prunes):
+                await store.commit(term, batch(position, TasksPruned(EPOCH_START + 1, 10, (1,))))
+        return await fetch(db, *arguments)
+
+    for name in ("fetch", "fetchrow"):
+        method = partialmethod(overtaken, getattr(asyncpg.Connection, name))
+        monkeypatch.setattr(asyncpg.Connection, name, method)
+    assert await READS[read](store) == expected

@@ -8,9 +8,10 @@ the transaction is known to have been committed.
 from __future__ import annotations
 
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
-from cronoq_server.engine.model import Duration, Instant
+from cronoq_server.engine.model import Duration, Instant, TaskRef
 from cronoq_server.stores.blocks import Blocks
 from cronoq_server.stores.postgres.keys import KeyFilter, that_may_hold
 
@@ -60,6 +61,7 @@ class Segments:
         self.stragglers = set(keys)
         self.filters: dict[int, KeyFilter] = {}
         self._partial: dict[int, PartialFilter] = {}
+        self._watches: dict[int, set[TaskRef]] = {}
         self.add_straggler_keys([key for key in keys.values() if key])
         self.unread = dict.fromkeys(unread)
         self.with_starts = set(with_starts)
@@ -132,6 +134,26 @@ class Segments:
             if STRAGGLERS not in self.filters:
                 self.filters[STRAGGLERS] = KeyFilter.for_rows(len(keys) + _STRAGGLERS_EXPECTED)
             self.filters[STRAGGLERS].add(keys)
+            self._report_moves(keys)
+
+    def add_stragglers(self, ids: Collection[int]) -> None:
+        """Notes tasks whose move to the stragglers is committed."""
+        self.stragglers.update(ids)
+        self._report_moves(ids)
+
+    def _report_moves(self, names: Collection[TaskRef]) -> None:
+        for moved in self._watches.values():
+            moved.update(names)
+
+    @contextmanager
+    def watching_moves(self) -> Iterator[set[TaskRef]]:
+        """Collects the ids and keys of the tasks that become stragglers meanwhile."""
+        moved: set[TaskRef] = set()
+        self._watches[id(moved)] = moved
+        try:
+            yield moved
+        finally:
+            del self._watches[id(moved)]
 
     def begin(self, segment: int, first_id: int, keys: KeyFilter) -> None:
         """A new segment takes ids from this one on."""

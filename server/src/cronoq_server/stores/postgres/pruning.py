@@ -22,7 +22,6 @@ from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import KeysReplaced, TasksPruned
 from cronoq_server.stores.codec import signed, signed_list, unsigned
 from cronoq_server.stores.deletion_budget import count_within_budget
-from cronoq_server.stores.groups import BLOCK_MASK
 from cronoq_server.stores.postgres import sizes
 from cronoq_server.stores.postgres.ledger import STRAGGLERS, Ledger
 from cronoq_server.stores.postgres.partitions import drop_segment
@@ -36,7 +35,7 @@ from cronoq_server.stores.postgres.rows import Plan
 from cronoq_server.stores.postgres.session import Connection
 
 MOVED_MAX = 1000
-"""Stragglers that one batch moves, rounded up to whole blocks of ids."""
+"""The most stragglers that one batch moves to empty a segment."""
 
 _WORTH = 10
 """A segment is emptied once at most one in this many of its tasks has to stay."""
@@ -88,7 +87,7 @@ class Pruning:
         """Applies the committed changes."""
         ledger = self._ledger
         ledger.pruned, ledger.swept = self._mark, self._swept
-        ledger.segments.stragglers.update(self._moved)
+        ledger.segments.add_stragglers(self._moved)
         ledger.segments.stragglers.difference_update(self._left)
         if self._dropped is not None:
             ledger.segments.drop(self._dropped)
@@ -221,7 +220,7 @@ class Pruning:
                 first_ids = staying[:MOVED_MAX]
                 costs = await sizes.of_rows(self._db, [segment] * len(first_ids), first_ids)
                 count = count_within_budget(first_ids, costs, step.limit)
-                await self._move(segment, _first_blocks(staying, count))
+                await self._move(segment, first_ids[:count])
             # A drop ignores snapshots: readers must be able to see the moved rows first.
             if segment in self._moved_from:
                 return True
@@ -278,9 +277,3 @@ def _by_segment(ends: Iterable[Any]) -> dict[int, list[int]]:
     for end in ends:
         found[end["segment"]].append(end["id"])
     return found
-
-
-def _first_blocks(numbers: list[int], count: int) -> list[int]:
-    """About `count` of these sorted ids, without splitting a group."""
-    last = numbers[count - 1] | BLOCK_MASK
-    return list(takewhile(lambda number: number <= last, numbers))

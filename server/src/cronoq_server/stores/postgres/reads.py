@@ -514,6 +514,15 @@ async def page(db: Connection, segments: Segments, query: FinishedQuery) -> Fini
     return step
 
 
+async def locked_page(db: Connection, segments: Segments, query: FinishedQuery) -> FinishedPage:
+    """A `page` in a new transaction, with a lock that precedes the snapshot and postpones drops.
+
+    An earlier snapshot would see neither a dropped segment nor the rows that were moved from it.
+    """
+    await db.execute("LOCK TABLE ONLY cronoq_ends IN ACCESS SHARE MODE")
+    return await page(db, segments, query)
+
+
 async def created(db: Connection) -> str:
     """When the store was created, in UTC, whatever the session's settings."""
     at: str = await db.fetchval(

@@ -719,7 +719,7 @@ class PostgresStore:
         """See `Store.load_outputs`."""
         found, missing = self._cache.split(ids)
         if missing:
-            found |= await self._look_up(partial(reads.outputs, ids=missing))
+            found |= await self._look_up(partial(reads.outputs, ids=missing), missing)
         return found
 
     async def load_outputs_within(
@@ -730,26 +730,29 @@ class PostgresStore:
         if not missing:
             return found, set()
         read = partial(reads.outputs_within, ids=missing, max_bytes=max_bytes)
-        loaded, left = await self._look_up(read)
+        loaded, left = await self._look_up(read, missing)
         return found | loaded, left
 
     async def measure_finished(self, query: FinishedQuery) -> dict[TaskRef, int]:
         """See `MeasuringStore.measure_finished`."""
         await self._rebuild_filters(query)
-        return await self._look_up(partial(reads.sizes, query=query), is_snapshot=False)
+        names: list[TaskRef] = [*query.ids, *query.keys]
+        return await self._look_up(partial(reads.sizes, query=query), names, is_snapshot=False)
 
     async def measure_stored(self, ids: Sequence[int]) -> dict[int, int]:
         """See `MeasuringStore.measure_stored`."""
-        found = await self._look_up(partial(sizes.of_tasks, ids=ids), is_snapshot=False)
+        found = await self._look_up(partial(sizes.of_tasks, ids=ids), ids, is_snapshot=False)
         return {unsigned(number): size for number, size in found.items()}
 
     async def find_finished(self, query: FinishedQuery) -> FinishedPage:
         """See `Store.find_finished`."""
         if query.ids or query.keys:
             await self._rebuild_filters(query)
-            return await self._look_up(partial(reads.named, query=query), is_snapshot=False)
+            names: list[TaskRef] = [*query.ids, *query.keys]
+            return await self._look_up(partial(reads.named, query=query), names, is_snapshot=False)
         return await fill(
-            query, lambda rest: self._look_up(partial(reads.page, query=rest), is_slow=True)
+            query,
+            lambda rest: self._look_up(partial(reads.locked_page, query=rest), (), is_slow=True),
         )
 
     async def _rebuild_filters(self, query: FinishedQuery) -> None:
@@ -776,29 +779,43 @@ class PostgresStore:
 
     async def load_tasks(self, ids: Sequence[int]) -> list[StoredTask]:
         """See `Store.load_tasks`."""
-        return await self._look_up(partial(reads.tasks, ids=ids))
+        return await self._look_up(partial(reads.tasks, ids=ids), ids)
 
     async def load_payloads(self, ids: Sequence[int]) -> dict[int, bytes]:
         """See `PayloadStore.load_payloads`."""
-        if (segments := self._segments) is None:
+        if self._segments is None:
             return {}
-        return await self._reader.run(lambda db: reads.payloads(db, segments, ids))
+        return await self._look_up(partial(reads.payloads, ids=ids), ids, is_snapshot=False)
 
     async def load_changes(self, ids: Sequence[int]) -> dict[int, StatusChanged]:
         """See `ChangeStore.load_changes`."""
-        tasks, _ = await self._look_up(partial(reads.live, ids=sorted(ids), largest=0))
+        tasks, _ = await self._look_up(partial(reads.live, ids=sorted(ids), largest=0), ids)
         return {task.task_id: task.change for task in tasks if task.change is not None}
 
     async def _look_up(
-        self, work: Callable[..., Awaitable[T]], *, is_snapshot: bool = True, is_slow: bool = False
+        self,
+        work: Callable[..., Awaitable[T]],
+        names: Sequence[TaskRef],
+        *,
+        is_snapshot: bool = True,
+        is_slow: bool = False,
     ) -> T:
-        """Runs a read that needs the ledger's row locations."""
+        """Runs a read that needs the ledger's row locations.
+
+        They are not part of its snapshot, so it is repeated if one of the named tasks moves
+        meanwhile. A task moves only once.
+        """
 
         async def look(db: Connection) -> T:
             if self._segments is None:
                 self._segments = (await reads.ledger(db)).segments
-            async with transaction(db, reads.ONE_STATE) if is_snapshot else nullcontext():
-                return await work(db, segments=self._segments)
+            while True:
+                segments = self._segments
+                with segments.watching_moves() as moved:
+                    async with transaction(db, reads.ONE_STATE) if is_snapshot else nullcontext():
+                        found = await work(db, segments=segments)
+                if segments is self._segments and (not moved or moved.isdisjoint(names)):
+                    return found
 
         return await self._reader.run(look, is_slow=is_slow)
 
