@@ -21,7 +21,8 @@ MINUTE = 60 * SECOND
 
 @pytest.mark.parametrize("in_bulk", [False, True])
 @pytest.mark.parametrize("child_comes", ["never", "before", "after"])
-async def test_a_prune_during_a_look_up_stops_only_its_tasks(tmp_path, in_bulk, child_comes):
+@pytest.mark.parametrize("limit", [1, 10])
+async def test_a_prune_during_a_look_up_stops_only_its_tasks(tmp_path, in_bulk, child_comes, limit):
     """The store would reject a change of a task that it no longer has, which stops the leader."""
     world = World(key_retention=SECOND)
     store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db")))
@@ -32,7 +33,7 @@ async def test_a_prune_during_a_look_up_stops_only_its_tasks(tmp_path, in_bulk, 
         position += 1
         await store.commit(term, batch(position, *world.engine.step(events, world.now).mutations))
 
-    for _ in range(2):
+    for _ in range(3):
         await step(world.submission(spec()))
         await step(Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10))
         world.mono, world.wall = world.mono + MINUTE, world.wall + MINUTE
@@ -46,15 +47,25 @@ async def test_a_prune_during_a_look_up_stops_only_its_tasks(tmp_path, in_bulk, 
     inbox = Mock(wakeup=asyncio.Event())
     lookups = Lookups(world.engine, store, inbox, ManualClock())
     try:
-        prune = Prune(world.call(), world.wall - MINUTE, 10)
+        prune = Prune(world.call(), world.wall - MINUTE, limit)
         entering = lookups.hold_back([prune, *redrives], position, position)
         await inbox.wakeup.wait()
         await step(*entering)
-        if child_comes == "after":  # a second prune would keep it, but it is gone
+        if child_comes == "after":  # a second prune keeps it, unless it is gone
             await step(world.submission(child), Prune(world.call(), prune.before, 10))
-        await step(*lookups.hold_back([], position, position))
+        inbox.wakeup.clear()
+        following = Prune(world.call(), prune.before, 10)  # must not overtake them again
+        entering = lookups.hold_back([following], position, position)
+        while len(lookups):
+            await step(*entering)
+            await inbox.wakeup.wait()
+            inbox.wakeup.clear()
+            entering = lookups.hold_back([], position, position)
+        assert entering[-1] is following
+        await step(*entering)
         redriven = {task for task in world.engine._state.tasks.live if task <= young}
-        assert redriven == ({young - 1, young} if child_comes == "before" else {young})
+        is_left = child_comes == "before" or limit == 1
+        assert redriven == ({young - 1, young} if is_left else {young})
     finally:
         await store.close()
 

@@ -320,11 +320,6 @@ class Engine:
         """The ids that a task's dependencies name now, except those of live tasks."""
         return bulk.ended_parents(self._state, task, found)
 
-    def is_kept(self, task_id: int, ended_at: Instant) -> bool:
-        """Whether an expired task is still stored, as a held head or a live task's parent."""
-        state = self._state
-        return task_id in state.sequences.holds or state.tasks.was_spared(task_id, ended_at)
-
     def leases(self) -> list[int]:
         """The leases of all running attempts, durable or not; for a test clock."""
         return [

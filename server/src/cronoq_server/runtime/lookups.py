@@ -9,6 +9,10 @@ read here too, and enter as events.
 The engine may forget a task before its end is durable. A query for its name that began before that
 commit is repeated after it, and so is one that has missed it as the parent of a task to redrive.
 
+A store rejects the redrive of a task that it has pruned, and only it knows how far a prune got. So
+a redrive that has read an expired task before a prune's commit reads again, and further prunes wait
+for it.
+
 Submits that share a sequence enter in the order of their arrival, so one that needs no lookup may
 wait here too.
 """
@@ -113,7 +117,10 @@ class Lookups:
         self._pages: dict[asyncio.Task[Bulk], int] = {}  # the durable position when each began
         self._unread: deque[ReadJournal] = deque()
         self._reading: asyncio.Task[list[JournalRead]] | None = None
-        self._pruned_before: Instant | None = None  # of a prune that overtook a held event
+        self._pruned_before: Instant = 0
+        self._pruned_at: int | None = 0  # the last prune's position; None until its step is made
+        self._rereading: set[int] = set()  # the calls that a prune has overtaken
+        self._prunes: list[Prune] = []  # wait for those
         self._forgotten: deque[tuple[int, Sequence[TaskRef]]] = deque()  # by position
         self._durable = 0
         self._query_sees = 0  # the durable position when the query began
@@ -161,8 +168,8 @@ class Lookups:
         Returns:
             What may enter the engine now.
         """
-        if not len(self):
-            self._pruned_before = None
+        if self._pruned_at is None:
+            self._pruned_at = made
         self._durable = durable
         seen = durable if self._query is None else self._query_sees
         if self._pages:
@@ -173,16 +180,22 @@ class Lookups:
         if self._reading is not None and self._reading.done():
             entering += self._reading.result()
             self._read_on()
+        if self._prunes:
+            events, self._prunes = [*self._prunes, *events], []
         for event in events:
             if self._is_held(event):
                 self._inbox.set_entered(event.call, False)  # type: ignore[union-attr]
                 self._held.append((made if type(event) in AFTER_COMMIT else 0, event))
                 if type(event) is Submit:
                     self._lines.join(event)
+            elif type(event) is not Prune:
+                entering.append(event)
+            elif self._rereading:
+                self._prunes.append(event)
             else:
                 entering.append(event)
-                if type(event) is Prune:
-                    self._pruned_before = event.before
+                self._pruned_before = max(self._pruned_before, event.before)
+                self._pruned_at = None
         if self._held:
             self._ask(durable)
         return entering
@@ -303,16 +316,17 @@ class Lookups:
                 is_partial = mine and type(event) is Redrive and event.call not in histories
                 if names.issuperset(wanted) and not (is_partial or self._is_behind(event)):
                     if type(event) is Redrive:
-                        mine = {name: t for name, t in mine.items() if self._is_retained(t)}
-                        if needs := self._parents_need(mine.values(), found, self._query_sees):
+                        tasks, seen = mine.values(), self._query_sees
+                        if needs := max(
+                            self._parents_need(tasks, found, seen),
+                            self._check_pruning(event.call, tasks, histories.get(event.call), seen),
+                        ):
                             again.append((needs, event))
                             continue
                         mine = _with_parents(mine, found)
                     answered = replace(event, found=mine)
                     if event.call in histories:
-                        answered = replace(
-                            answered, histories=self._retained(histories[event.call])
-                        )
+                        answered = replace(answered, histories=histories[event.call])
                     if type(event) is Submit:
                         self._lines.leave(event)
                     entering += self._released(answered)
@@ -323,11 +337,13 @@ class Lookups:
         for task in [task for task in self._pages if task.done()]:
             seen, page = self._pages.pop(task), task.result()
             if page.found and page.histories is not None:
-                if needs := self._parents_need(page.found, page.parents or {}, seen):
+                needs = max(
+                    self._parents_need(page.found, page.parents or {}, seen),
+                    self._check_pruning(page.call, page.found, page.histories, seen),
+                )
+                if needs:
                     self._held.append((needs, replace(page, found=None, histories=None)))
                     continue
-                retained = tuple(filter(self._is_retained, page.found))
-                page = replace(page, found=retained, histories=self._retained(page.histories))
             entering += self._released(page)
         return entering
 
@@ -343,19 +359,21 @@ class Lookups:
         absent = {target for target in targets if target not in found}
         return max((position for position, _ in self._missed(absent, seen)), default=0)
 
-    def _retained(self, histories: Histories) -> Histories:
-        subtasks = {i: task for i, task in histories.subtasks.items() if self._is_retained(task)}
-        return replace(histories, subtasks=subtasks)
-
-    def _is_retained(self, task: StoredTask) -> bool:
-        """False if it may have been pruned since it was read: a store would reject its redrive."""
-        before = self._pruned_before
-        if before is None or task.change is None or task.change.at >= before:
-            return True
-        return self._engine.is_kept(task.task_id, task.change.at)
+    def _check_pruning(
+        self, call: int, tasks: Iterable[StoredTask], histories: Histories | None, seen: int
+    ) -> int:
+        """Stops pruning if these tasks may be gone; returns the position to reread at, or 0."""
+        assert self._pruned_at is not None
+        if self._pruned_at > seen:
+            read = (*tasks, *(histories.subtasks.values() if histories else ()))
+            if any(task.change and task.change.at < self._pruned_before for task in read):
+                self._rereading.add(call)
+                return self._pruned_at
+        return 0
 
     def _released(self, event: Any) -> list[Event]:
         """The event on its way into the engine, unless its caller has gone."""
+        self._rereading.discard(event.call)
         if not self._inbox.is_waiting(event.call):
             return []
         self._inbox.set_entered(event.call, True)
@@ -369,6 +387,8 @@ class Lookups:
         self._reading = None
         self._held.clear()
         self._asked.clear()
+        self._rereading.clear()
+        self._prunes.clear()
         self._lines = _Lines()
         self._pages.clear()
         self._query = None

@@ -65,7 +65,6 @@ def prune(unit: UnitOfWork, event: Prune) -> None:
     old = {parent for parent in ended if state.tasks.finished[parent].finished_at < event.before}
     heads = (hold.task_id for hold in state.sequences.holds.values() if hold.at < event.before)
     keep = tuple(sorted(old.union(state.graph.expired, heads)))
-    state.tasks.note_pruned(event.before, keep)
     prune_late(unit, event.before, set(keep))
     unit.others.append(TasksPruned(event.before, event.limit, keep, event.grace))
     unit.reply(event.call, Done(True))

@@ -34,8 +34,6 @@ class Tasks:
         self._redriven: OrderedDict[int, int] = OrderedDict()
         self._retention: deque[tuple[Instant, int]] = deque()
         self._index = IdIndex(self._live)
-        self._pruned_before: Instant = 0
-        self._spared: dict[int, Instant] = {}  # the bound of the prunes that did not keep each
         self.live: Final[Mapping[int, Task]] = self._live
         self.finished: Final[Mapping[int, Finished]] = self._finished
         self.keys: Final[Mapping[str, int]] = self._keys
@@ -120,15 +118,6 @@ class Tasks:
         del self._finished[ended.task_id]
         if ended.key and self._keys.get(ended.key) == ended.task_id:
             del self._keys[ended.key]
-
-    def note_pruned(self, before: Instant, keep: tuple[int, ...]) -> None:
-        """Notes which of the old tasks a prune has kept."""
-        self._spared = {i: self._spared.get(i, self._pruned_before) for i in keep}
-        self._pruned_before = max(self._pruned_before, before)
-
-    def was_spared(self, task_id: int, ended_at: Instant) -> bool:
-        """Whether every prune that could have removed an expired task has kept it."""
-        return task_id in self._spared and ended_at >= self._spared[task_id]
 
     def note_deleted(self, task_id: int) -> None:
         """Notes that a task was deleted from the store."""
