@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.events import ForgetBuckets, ForgetIdleNames
+from cronoq_server.engine.events import Failed, ForgetBuckets, ForgetIdleNames
 from cronoq_server.engine.model import SECOND, PoolSettings, ResourceSettings
 from cronoq_server.engine.mutations import BucketsSaved
 from tests.engine.harness import World, spec
@@ -189,3 +189,26 @@ def test_erasure_removes_a_bucket_while_an_aborted_handler_keeps_its_permit() ->
     assert "user:bob" not in shown(world)
     assert not world.ledger.buckets
     assert run(world, "line", 1) == 0
+
+
+def test_tokens_of_an_unsent_request_are_back_after_a_failover() -> None:
+    """The level that its start had stored is replaced."""
+    world = World(resources=(QUOTA,))
+    session = world.join()
+    task = world.add(spec(resources=(("quota", 3),)))
+    world.report(session, Failed(world.lease_of(task).lease, "refused", is_unsent=True))
+    world.cancel(task)
+    world.crash()
+    assert run(world, "quota", 4) == 3
+
+
+def test_tokens_of_an_unsent_request_do_not_add_to_a_burst() -> None:
+    """The bucket has filled up while it connected, and others have emptied it."""
+    world = World(resources=(ResourceSettings("api", "token_bucket", rate=1, burst=3),))
+    session = world.join()
+    task = world.add(spec(resources=(("api", 1),)))
+    world.advance(5 * SECOND)
+    assert run(world, "api", 3) == 3
+    world.report(session, Failed(world.lease_of(task).lease, "timed out", is_unsent=True))
+    world.lose(session, clean=True)
+    assert run(world, "api", 1) == 0

@@ -124,3 +124,35 @@ async def test_a_tasks_timeout_counts_from_its_request(
             await server.reaches(task_id, "dead_lettered", 1)
         assert connects.empty()
         assert not (await server.workers())[0].get("outage")
+
+
+@pytest.mark.parametrize("limit", [{}, {"expires_in_s": 60}], ids=["retried", "given back"])
+async def test_only_a_request_that_was_sent_spends_tokens(limit: dict[str, int]) -> None:
+    """Otherwise the probes of a short outage would use up a daily quota."""
+    quota = "[[resources]]\nname = 'quota'\nkind = 'token_bucket'\nrate = 0.00001\nburst = 1\n"
+    with reserved_port() as port:
+        async with served(quota + pool(f"http://127.0.0.1:{port.getsockname()[1]}/")) as server:
+            task_id = await server.submit(resources={"quota": 1}, **limit)
+            await server.workers(lambda workers: workers and not workers[0]["slots"])
+            assert (await server.get("resources"))["resources"][0]["tokens"] == 1
+            async with receiving(bound=port) as receiver:
+                await server.clock.advance(seconds=1)
+                (await receiver.next()).answer(503)
+                await server.reaches(task_id, "retrying")
+                assert (await server.get("resources"))["resources"][0]["tokens"] < 1
+
+
+@pytest.mark.parametrize(
+    ("options", "supersede", "status"),
+    [({"supersede": "waiting"}, "waiting", "cancelled"), ({}, "all", "ready")],
+)
+async def test_a_head_without_a_connection_is_superseded_only_as_an_unstarted_one(
+    options: dict[str, str], supersede: str, status: str
+) -> None:
+    """It is cancelled exactly if it was submitted with `supersede` too."""
+    with reserved_port() as port:
+        async with served(pool(f"http://127.0.0.1:{port.getsockname()[1]}/")) as server:
+            head = await server.submit(sequence="s", **options)
+            await server.workers(lambda workers: workers and not workers[0]["slots"])
+            await server.submit(sequence="s", supersede=supersede)
+            assert (await server.get(f"tasks/{head}"))["status"] == status

@@ -699,6 +699,7 @@ class Failed(msgspec.Struct, frozen=True, gc=False):
             `message` is then its reason.
         uses_attempt: False if the failure is not the task's: a webhook's endpoint is down.
         keeps_backoff: Whether `retry_after` only lengthens the backoff, as HTTP's header does.
+        is_unsent: Whether a webhook's request never left, and so spends no tokens.
     """
 
     lease: int
@@ -715,6 +716,7 @@ class Failed(msgspec.Struct, frozen=True, gc=False):
     snoozed: bool = False
     uses_attempt: bool = True
     keeps_backoff: bool = False
+    is_unsent: bool = False
 
 
 class Nacked(msgspec.Struct, frozen=True, gc=False):

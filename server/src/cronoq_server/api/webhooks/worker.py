@@ -293,8 +293,8 @@ class WebhookWorker:
         except Refused as refused:
             message = f"the outcomes of its parents can't be read: {refused}"
             counts = refused.refusal.reason not in _TRANSIENT
-            if counts or lease.send_by is None:
-                self._report(Failed(lease.lease, message, uses_attempt=counts))
+            if counts or not _must_stay_unstarted(lease):
+                self._report(Failed(lease.lease, message, uses_attempt=counts, is_unsent=True))
             else:
                 await self._give_back_later(lease)
             return
@@ -329,15 +329,16 @@ class WebhookWorker:
             wait = report.retry_after
             if not self._circuit.outage:
                 wait = max(wait or 0, self._circuit.wait_of(lease.task_id))
-            report = replace(report, uses_attempt=False, retry_after=wait)
+            is_unsent = result is Result.UNREACHABLE
+            report = replace(report, uses_attempt=False, retry_after=wait, is_unsent=is_unsent)
         may_run_on = isinstance(report, Failed) and report.still_running
         if may_run_on and (lease.spec.sequence or lease.spec.resources):
             await self._await_timeout(began)
         self._offer_slots()  # before the report, which frees a slot
         if delivery.is_aborted and not may_run_on:
             self._report(CancelledByWorker(lease.lease))
-        elif result is Result.UNREACHABLE and lease.send_by is not None:
-            self._give_back(lease.lease)  # a failure would count as a start, and lift the limit
+        elif result is Result.UNREACHABLE and _must_stay_unstarted(lease):
+            self._give_back(lease.lease)
         else:
             self._report(report)
 
@@ -419,6 +420,11 @@ class WebhookWorker:
         if self._deliveries.pop(report.lease, None) is not None:
             self._session.reported(0, [report])
             self._leave_if_done()
+
+
+def _must_stay_unstarted(lease: Lease) -> bool:
+    """A failure counts as a start, which lifts a start limit and decides what is superseded."""
+    return lease.send_by is not None or (lease.attempt == 1 and bool(lease.spec.sequence))
 
 
 def _cancel(request: asyncio.Task[Any], *, is_repeat: bool = False) -> None:

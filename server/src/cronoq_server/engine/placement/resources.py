@@ -167,7 +167,7 @@ class Resources:
         self._mono = mono
         # Accounts whose amounts changed other than by take(): placement looks at them again.
         self.touched: list[Resource] = []
-        # Buckets that were drawn from (False) or resized (True) since their levels were saved.
+        # Buckets drawn from (False), or resized or refunded (True), since their levels were saved.
         self.unsaved: dict[Resource, bool] = {}
         self._filling: list[tuple[int, str]] = []  # unused buckets, by the instant they are full
         self._forgotten: dict[bytes, Resource] = {}  # see `forget_names`
@@ -343,6 +343,19 @@ class Resources:
         for account, amount in needs:
             if account.is_bucket:
                 account.available += amount
+                self.touched.append(account)
+
+    def refund_since(self, needs: Needs, taken_at: int, mono: int) -> None:
+        """Gives buckets back what an earlier `take` took, less their refill since then.
+
+        Without that `take`, a bucket might have been full and gained nothing.
+        """
+        for account, amount in needs:
+            owed = amount - (mono - taken_at) * account.rate // NANO
+            if account.is_bucket and owed > 0:
+                account.refill(mono)
+                account.available = min(account.available + owed, account.capacity)
+                self.unsaved[account] = True
                 self.touched.append(account)
 
     def withhold(self, account: Resource) -> None:

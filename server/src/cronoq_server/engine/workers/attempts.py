@@ -257,9 +257,17 @@ def unsent(unit: UnitOfWork, event: Unsent) -> None:
     for lease in event.leases:
         attempt = session.leases.get(lease)
         if attempt is not None:
+            if session.reports_requests:
+                refund_tokens(unit, attempt)
             give_back(unit, session, attempt)
         elif lease in session.stuck:
             handler_ended(unit, session, lease)
+
+
+def refund_tokens(unit: UnitOfWork, attempt: Attempt) -> None:
+    """Returns the tokens of a webhook's attempt whose request was never sent."""
+    resources = unit.state.capacity.resources
+    resources.refund_since(attempt.task.demand.needs, attempt.began, unit.now.mono)
 
 
 def fail_retryable(
@@ -348,7 +356,8 @@ def give_back(
     if not (attempt.released or is_refused) and has_start_limit(task):
         attempt.is_returned = True
         return
-    may_undo = (session.prefetch or has_start_limit(task)) and attempt.released and not is_refused
+    wants_undo = session.prefetch or session.reports_requests or has_start_limit(task)
+    may_undo = wants_undo and attempt.released and not is_refused
     end_attempt(unit, session, attempt)
     if not (may_undo and undo_start(unit, task)):
         task.own_offers().same_attempt = True

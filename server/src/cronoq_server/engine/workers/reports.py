@@ -48,6 +48,7 @@ from cronoq_server.engine.workers.attempts import (
     give_back,
     next_backoff,
     record_attempt,
+    refund_tokens,
 )
 from cronoq_server.engine.workers.numbering import skip_past
 from cronoq_server.engine.workers.prefetch import note_reports, samples
@@ -203,6 +204,8 @@ def _learn_run_times(unit: UnitOfWork, session: Session, attempts: list[Attempt]
 def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed) -> None:
     task, message, wait = attempt.task, report.message, report.retry_after
     note_tried(unit, task, report.tried, report.place)
+    if report.is_unsent:
+        refund_tokens(unit, attempt)
     if report.permanent:
         if task.id in unit.state.steps.journals:
             unit.state.steps.journals[task.id].unhandled = report.unhandled

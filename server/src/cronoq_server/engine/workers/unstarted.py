@@ -1,6 +1,6 @@
 """Undoes the start of an attempt whose lease came back unused.
 
-That is done if its worker prefetches, or if the task must not start late.
+That is done if its worker prefetches or is a webhook, or if the task must not start late.
 
 The engine takes `task.attempt > 0` to mean that a task has started, so the number goes back too.
 No handler has seen it, and the next lease has it again; lease ids only rise.
