@@ -841,3 +841,17 @@ def test_a_silent_worker_gets_its_delayed_abort_with_the_answer():
     world, _, event = cancel_ahead_of_a_ready_task(1)
     world.advance(2 * prefetch.WAIT_MAX)
     assert (len(world.aborts[world.worker]), world.replies[event.call].matched) == (1, 1)
+
+
+def test_a_task_that_comes_back_before_its_page_does_not_start_in_another_worker():
+    """EN-240: the free slot would have gone to the task ahead of it, which was cancelled."""
+    world, (_, first, second, other), event = doomed_line()
+    idle = world.join()
+    event = replace(event, filter=replace(event.filter, statuses=(Status.READY,)))
+    assert world.ask(event) is None
+    world.give_back(first)
+    world.give_back(second)
+    assert not world.held(idle)
+    assert world.ask(replace(event, call=world.call(), after=first)).changed == 1
+    world.give_back(other)
+    assert world.held(idle) == [other]

@@ -200,6 +200,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     if is_last or has_reached_limit or not (fence.until or state.ids.left()):
         lift_fence(unit, fence)
     else:
+        fence.has_waited |= bool(later)
         _await_next_page(unit, fence)
         withhold_reserved(unit, fence, held_slots, claims)
     return BulkResult(matched, matched - refused, following, refused=refused), later

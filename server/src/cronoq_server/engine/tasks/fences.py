@@ -38,6 +38,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
         accounts: Those that it keeps closed, since a cancelled task may have reserved them.
         cancelled_early: The tasks that it has cancelled and counted before their page.
         is_recovered: Whether an earlier leader has put it up.
+        has_waited: Whether a page has waited for prefetched tasks to come back.
     """
 
     stored: StoredFence
@@ -51,6 +52,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
     accounts: list[Resource] = []
     cancelled_early: set[int] = set()
     is_recovered: bool = False
+    has_waited: bool = False
 
     def keep_blocked(self, task: Task) -> None:
         """Makes a task wait until the fence is lifted."""
@@ -62,7 +64,9 @@ class Fence(msgspec.Struct, gc=False, eq=False):
     @property
     def has_lost_slots(self) -> bool:
         """Whether slots that its pages have freed may now belong to other sessions."""
-        return self.is_recovered or not all(session.connected for session, _ in self.withheld)
+        if self.is_recovered or self.has_waited:
+            return True
+        return not all(session.connected for session, _ in self.withheld)
 
 
 class Fences:

@@ -1,7 +1,8 @@
 """Keeps the slots and permits that a bulk cancel frees from the ready tasks that it selects.
 
 A fence normally withholds exactly those of the attempts that it has cancelled. A failover or a
-reconnect gives their slots to new sessions. From then on, the fence withholds each slot in which a
+reconnect gives their slots to new sessions, and a prefetched task that is cancelled on its return
+might have taken any free slot. From then on, the fence withholds each slot in which a
 selected task is about to start, and the task returns to its queue.
 """
 
