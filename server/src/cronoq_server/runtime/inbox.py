@@ -73,8 +73,8 @@ def weight(event: Event) -> int:
         return len(event.reports)  # type: ignore[union-attr]
     if kind is Submit:
         return len(event.specs)  # type: ignore[union-attr]
-    if kind is Wait or kind is Watch:
-        return 1 + len(event.ids) + len(event.keys)  # type: ignore[union-attr]
+    if type(event) is Wait or type(event) is Watch:
+        return 1 + len(event.ids) + len(event.keys)
     return 1 if kind in CALLS else 0
 
 

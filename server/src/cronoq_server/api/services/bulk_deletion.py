@@ -8,9 +8,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.engine.effects import BulkResult
-from cronoq_server.engine.events import Bulk
-from cronoq_server.engine.model import ErrorReason
+from cronoq_server.engine import Bulk, BulkResult, ErrorReason
 from cronoq_server.outbox.deletion import kept_by_rows
 from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.runtime.refusals import STORE_LATE, Refused
