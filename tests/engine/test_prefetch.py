@@ -855,3 +855,12 @@ def test_a_task_that_comes_back_before_its_page_does_not_start_in_another_worker
     assert world.ask(replace(event, call=world.call(), after=first)).changed == 1
     world.give_back(other)
     assert world.held(idle) == [other]
+
+
+def test_a_task_for_which_an_earlier_page_waits_does_not_start_in_another_worker():
+    """EN-411: it is cancelled, as it would be on the same page."""
+    world, waiting, event = cancel_ahead_of_a_ready_task(1)
+    world.join()
+    world.report(world.worker, Nacked(world.lease_of(waiting).lease, "", unstarted=True))
+    world.ask(replace(event, call=world.call(), after=world.replies[event.call].next_after))
+    assert world.status(waiting) == Status.CANCELLED

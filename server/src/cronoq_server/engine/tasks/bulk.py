@@ -118,7 +118,7 @@ def _cancel(unit: UnitOfWork, event: Bulk) -> None:
         answer_after(unit, event, result, later)
         return
     sessions = {session.number: session for session, _ in unit.aborted}
-    if state.fences.find(wanted, event.force) is not None:
+    if (fence := state.fences.find(wanted, event.force)) is not None:
         later += [
             task
             for session in sessions.values()
@@ -127,6 +127,7 @@ def _cancel(unit: UnitOfWork, event: Bulk) -> None:
             and event.covers(task.id)
             and passes(task.spec, Status.READY, wanted, task.message)
         ]
+        fence.has_waited |= bool(later)
     delayed: dict[int, list[tuple[int, str]]] = {}
     for number in sorted(sessions.keys() & {task.session for task in later if task.lease}):
         for lease, reason in unit.aborts.pop(number, ()):
@@ -200,7 +201,6 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     if is_last or has_reached_limit or not (fence.until or state.ids.left()):
         lift_fence(unit, fence)
     else:
-        fence.has_waited |= bool(later)
         _await_next_page(unit, fence)
         withhold_reserved(unit, fence, held_slots, claims)
     return BulkResult(matched, matched - refused, following, refused=refused), later
