@@ -80,6 +80,26 @@ async def test_a_move_of_live_tasks_ends_at_the_budget(postgres):
         assert await postgres.select("SELECT count(*) FROM cronoq_tasks_0") == [(moved,)]
 
 
+@pytest.mark.parametrize("keyed", [False, True])
+async def test_a_group_that_a_move_has_split_is_recovered_and_erased(postgres, monkeypatch, keyed):
+    """Its row still holds the members that have moved."""
+    monkeypatch.setattr("cronoq_server.stores.postgres.pruning.count_within_budget", lambda *_: 3)
+    log = await Log(postgres, postgres.open_with(segment_rows=len(TASKS))).take_over()
+    await log.write(*log.submitted(TASKS, keyed=keyed))
+    await log.write(*(changed(n, model.Status.RUNNING, lease=n) for n in TASKS), inserted(9))
+    tasks = await log.store.load_tasks(range(1, 10))
+    await log.write(TasksPruned(EPOCH_START, 1000))
+    assert await postgres.select("SELECT count(*) FROM cronoq_tasks_0") == [(3,)]
+    await log.take_over()
+    assert [t async for chunk in log.store.recover(log.term, 0) for t in chunk.live] == tasks
+    await log.write(*log.ended([3, 4]))
+    await log.write(TaskDeleted(3), TaskDeleted(4))
+    assert await log.stored() == set(TASKS) - {3, 4}
+    await log.prune(21)
+    assert await postgres.select("SELECT segment FROM cronoq_segments") == [(2,)]
+    assert await log.store.load_tasks(range(1, 10)) == tasks[:2] + tasks[4:]
+
+
 async def test_the_budget_grows_with_the_limit(place):
     """A pruner that is behind must delete more than one commit can add."""
     log = await Log(place, await place.open()).take_over()
