@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from cronoq_server.engine.events import Failed, Get, SnapshotQuery
+from cronoq_server.engine.events import Failed, Get, SlotsSet, SnapshotQuery
 from cronoq_server.engine.model import SECOND, Overlap, ResourceSettings, Status
 from tests.engine.harness import World, spec
 from tests.engine.test_schedules import TO_MINUTE, put
@@ -125,3 +125,60 @@ def test_a_lost_request_is_not_shown_as_a_lost_worker(is_webhook):
     assert ("not respond" in str(world.ask(Get(world.call(), ready)).waiting_for)) != is_webhook
     (pool,) = world.ask(SnapshotQuery(world.call())).pools
     assert pool.workers_disconnected == pool.unresponsive == (0 if is_webhook else 1)
+
+
+def after_lost_requests(held, how="crash", *, is_webhook=True):
+    """A world whose last leader left two requests open, and its webhook of three slots."""
+    resources = (ResourceSettings("db", permits=2),)
+    world = World(resources=resources, webhook_timeouts=(("default", 120 * SECOND),))
+    old = replace(world.registration(3), is_webhook=is_webhook)
+    world.step(old)
+    other = {"sequence": "t"} if held is SEQUENCE else held
+    tasks = [world.add(spec(**held)), world.add(spec(**other))]
+    for event in how.split():
+        if event == "crash":
+            world.crash()
+        for task in tasks:
+            if event == "cancel":
+                world.cancel(task)
+            elif event == "stop":
+                lease = world.lease_of(task).lease
+                world.report(old.session, Failed(lease, "", interrupted=True, still_running=True))
+    new = replace(world.registration(3), is_webhook=True)
+    world.step(new)
+    return world, new.session
+
+
+@pytest.mark.parametrize("held", [SEQUENCE, PERMIT], ids=["sequence", "permit"])
+@pytest.mark.parametrize(
+    "how", ["crash", "crash crash", "stop crash", "cancel crash", "crash cancel"]
+)
+def test_lost_requests_keep_their_slots_until_the_timeout(held, how):
+    """All slots return then, whatever became of the tasks."""
+    world, session = after_lost_requests(held, how)
+    world.advance(119 * SECOND)
+    *_, last = [world.add(spec()) for _ in range(4)]
+    assert len(world.out[session]) == 1
+    assert "earlier leader" in str(world.ask(Get(world.call(), last)).waiting_for)
+    world.advance(2 * SECOND)
+    assert len(world.out[session]) == 3
+
+
+@pytest.mark.parametrize("how", ["crash", "cancel crash"])
+@pytest.mark.parametrize(("held", "is_webhook"), [({}, True), (SEQUENCE, False)])
+def test_other_lost_attempts_take_no_slot_of_the_webhook(held, is_webhook, how):
+    """They hold nothing, or ran in a worker of the same pool."""
+    world, session = after_lost_requests(held, how, is_webhook=is_webhook)
+    for _ in range(3):
+        world.add(spec())
+    assert len(world.out[session]) == 3
+
+
+@pytest.mark.parametrize(("concurrency", "probes"), [(3, 1), (2, 0)])
+def test_lost_requests_hold_up_a_probe_only_if_they_fill_the_webhook(concurrency, probes):
+    """They count against its current concurrency, not against the one slot of an outage."""
+    world, session = after_lost_requests(SEQUENCE)
+    world.step(SlotsSet(session, concurrency))
+    world.step(SlotsSet(session, 1, "refused"))
+    world.add(spec())
+    assert len(world.out.get(session, ())) == probes

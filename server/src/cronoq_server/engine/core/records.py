@@ -178,6 +178,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     `released_from` names the branch that no longer waits for it, but stores its permits.
     `attempt` is the number of the handler's attempt, or 0 if that is unknown.
     `since` is when this leader began to hold them, on the lease clock.
+    With `is_slot`, it holds only a slot of its pool's webhook, for an earlier leader's request.
     """
 
     pool: str
@@ -192,6 +193,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     released_from: int = 0
     attempt: int = 0
     since: int = 0
+    is_slot: bool = False
 
 
 class Finished(msgspec.Struct, gc=False, eq=False):
@@ -300,6 +302,8 @@ class Session:
         heard_at: With that or with aborted handlers, when it was last heard of, on the lease clock.
         asked: Slots its worker asked for; if it is recovered, 0 unless a lease was sent ahead.
         granted: Slots it may use.
+        concurrency: What it last asked for outside an outage.
+        lost_requests: Of a webhook: how much of `concurrency` earlier leaders' requests take.
         withheld: Slots that a bulk cancel keeps free until its last page.
         connected: Whether its stream stands; without one it has no capacity.
         reports_requests: Whether its timeouts start with `RequestBegun`, as for a live webhook.
@@ -312,6 +316,7 @@ class Session:
     __slots__ = (
         "asked",
         "beat_seen",
+        "concurrency",
         "connected",
         "connected_at",
         "granted",
@@ -323,6 +328,7 @@ class Session:
         "labels",
         "last_lease",
         "leases",
+        "lost_requests",
         "name",
         "named_at",
         "number",
@@ -368,6 +374,8 @@ class Session:
         self.connected_at = connected_at
         self.asked = 0
         self.granted = 0
+        self.concurrency = 0
+        self.lost_requests = 0
         self.withheld = 0
         self.connected = True
         self.reports_requests = False
@@ -396,7 +404,7 @@ class Session:
 
     @property
     def is_webhook(self) -> bool:
-        """Whether it stands for a webhook. Only explanations read it, never a decision."""
+        """Whether it stands for a webhook, of this leader or an earlier one."""
         return self.holder.startswith(WEBHOOK_HOLDER_PREFIX)
 
     def stored_holder(self, lease: int) -> bytes:
@@ -420,7 +428,10 @@ class Session:
         """Slots that can take an attempt now."""
         if not self.connected or self.unresponsive:
             return 0
-        return max(0, self.granted - self.busy - self.withheld)
+        slots = self.granted
+        if self.lost_requests:
+            slots = min(slots, self.concurrency - self.lost_requests)
+        return max(0, slots - self.busy - self.withheld)
 
 
 class Pool:

@@ -134,6 +134,8 @@ def _reasons(state: State, task: Task, silent: dict[str, SilentWorkers] | None) 
             return (f"the pool's webhook is down: {outage}",)
         lacks = in_plain_words(state.placement.waiting_for(task))
         pool, silent = task.spec.pool, {} if silent is None else silent
+        if lost := state.workers.lost_requests(pool):
+            lacks += (f"(requests of an earlier leader hold {lost} of the webhook's slots)",)
         if pool not in silent:
             sessions, mono = len(state.workers.sessions), state.timers.last_mono
             count = partial(_silent_workers, state, pool)

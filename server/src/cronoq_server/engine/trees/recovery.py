@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from cronoq_server.engine.core.records import HeldPermits, Task
+from cronoq_server.engine.core.records import WEBHOOK_HOLDER_PREFIX, HeldPermits, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.restoring import has_started
@@ -13,7 +13,7 @@ from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, Stored
 from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.trees.branches import await_handler, branch_of, delays_occurrences
 from cronoq_server.engine.trees.table import Branch, Role
-from cronoq_server.engine.workers.aborted import hold_unknown, webhook_deadline
+from cronoq_server.engine.workers.aborted import hold_unknown, hold_webhook_slot, webhook_deadline
 from cronoq_server.engine.workers.takeover import expect_aborted
 
 
@@ -116,6 +116,8 @@ def _hold(
     if held.needs or row.sequence or delays_occurrences(state, row.id):
         # The row does not say when its request was sent.
         held.kept_until = webhook_deadline(state, row.pool, unit.now.mono)
+        if not holder or holder.startswith(WEBHOOK_HOLDER_PREFIX):
+            hold_webhook_slot(unit, held.pool, held.kept_until)
     if holder and held.pool == row.pool:
         expect_aborted(unit, held, row.id, lease, holder)
     return held

@@ -40,6 +40,17 @@ def hold_unknown(unit: UnitOfWork, pool: str, task: Task | None) -> HeldPermits:
     return held
 
 
+def hold_webhook_slot(unit: UnitOfWork, pool: str, until: Instant | None) -> None:
+    """Holds a slot for an earlier leader's request, if its `webhook_deadline` is still ahead.
+
+    No task or session refers to the hold, so it ends by time alone and cannot leak.
+    """
+    if until is not None and unit.now.mono < until:
+        held = hold_unknown(unit, pool, None)
+        held.kept_until, held.is_slot = until, True
+        unit.touched.update(unit.state.workers.count_lost_requests(pool, 1))
+
+
 def webhook_deadline(state: State, pool: str, sent_at: Instant) -> Instant | None:
     """Until when a request without a response may be at work; None without a webhook.
 
@@ -159,6 +170,8 @@ def _release(unit: UnitOfWork, held: HeldPermits) -> None:
     state.capacity.pools[held.pool].leases.remove(held)
     state.capacity.resources.give(held.needs)
     state.capacity.resources.unneed(held.needs)
+    if held.is_slot:
+        unit.touched.update(state.workers.count_lost_requests(held.pool, -1))
     if held.task_id:
         handler_released(unit, held)
     elif held.released_from:

@@ -64,7 +64,7 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     if event.heartbeat:
         session.heartbeat, session.heard_at = event.heartbeat, unit.lease_now
     adopted = _resume(unit, session, event)
-    session.asked = event.slots
+    session.asked = session.concurrency = event.slots
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
     prefetch.fill_slots(unit, session)
@@ -267,6 +267,8 @@ def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
         prefetch.slots_lowered(unit, session)
     state.workers.set_outage(session, event.outage)
     session.asked = event.slots
+    if not event.outage:
+        session.concurrency = event.slots
     _grant_again(unit, session)
 
 

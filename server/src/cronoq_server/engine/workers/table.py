@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
@@ -66,6 +66,7 @@ class Workers:
         self._unreleased: deque[tuple[int, list[Attempt]]] = deque()
         self._aborted_early: dict[int, HeldPermits] = {}
         self._last_down: dict[str, int] = {}  # session numbers by pool
+        self._lost_requests: Counter[str] = Counter()  # by pool
         self._last_lease = max(ids.lease_base(epoch, shard), lease_floor)
         self._stalled: Duration = 0
         self._is_stopping = self._is_resting = False
@@ -82,6 +83,8 @@ class Workers:
     def add(self, session: Session) -> None:
         """Adds a session."""
         self._sessions[session.number] = session
+        if session.reports_requests:
+            session.lost_requests = self._lost_requests[session.pool]
         if session.holder:
             self._holders[session.holder] = session.number
         if session.heartbeat:
@@ -108,6 +111,18 @@ class Workers:
         """Why the endpoint of a pool's webhook is down; empty if it is up, or there is none."""
         session = self._sessions.get(self._last_down.get(pool, 0))
         return session.outage if session is not None and session.connected else ""
+
+    def lost_requests(self, pool: str) -> int:
+        """How many slots of a pool's webhook are held for the requests of earlier leaders."""
+        return self._lost_requests[pool]
+
+    def count_lost_requests(self, pool: str, change: int) -> dict[int, Session]:
+        """Changes `lost_requests`; returns the sessions that this affects, by number."""
+        self._lost_requests[pool] += change
+        found = {n: s for n, s in self._sessions.items() if s.reports_requests and s.pool == pool}
+        for session in found.values():
+            session.lost_requests = self._lost_requests[pool]
+        return found
 
     def attempt_of(self, lease: int) -> Attempt | None:
         """The attempt that holds a lease, in whichever session."""

@@ -19,7 +19,7 @@ from cronoq_server.engine.core.records import (
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Outcome
 from cronoq_server.engine.mutations import StatusChanged
-from cronoq_server.engine.workers.aborted import hold_permits
+from cronoq_server.engine.workers.aborted import hold_permits, hold_webhook_slot, kept_until
 from cronoq_server.engine.workers.attempts import LEADER_LOST, record_attempt, retry_or_dead_letter
 
 
@@ -63,6 +63,8 @@ def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged)
     task.expected = pool.settings.default_duration if hint is None else hint
     state.placement.restore_running(task)
     pool.leases.renew(attempt, unit.lease_now)
+    if session.is_webhook:
+        hold_webhook_slot(unit, spec.pool, kept_until(state, attempt))
 
 
 def _session_of(unit: UnitOfWork, pool: str, holder: bytes) -> Session:
