@@ -12,6 +12,7 @@ from cronoq_server.engine.effects import CancelAttempt, Dispatch, Lease, Receipt
 from cronoq_server.engine.events import (
     Bulk,
     Cancel,
+    Delete,
     Failed,
     Get,
     HeartbeatsRead,
@@ -228,3 +229,18 @@ async def test_a_bulk_redrive_reads_a_bounded_amount_of_payloads(
         assert await bulk(BulkAction.CANCEL) == (3, 0)
         assert await bulk(BulkAction.RETRY) == (2, ids[1])
         assert await bulk(BulkAction.RETRY, ids[1]) == (1, 0)
+
+
+async def test_a_payload_that_is_deleted_during_its_read_is_not_damaged() -> None:
+    """Its task is unknown."""
+    async with real(engine=EVICTING) as rig:
+        task_id, _ = await add(rig, A, B)
+        rig.store.hold_loads()
+        detail = rig.ask(lambda call: Get(call, task_id, detail=True))
+        await settle()
+        await done(rig.ask(lambda call: Cancel(call, task_id)))
+        await done(rig.ask(lambda call: Delete(call, task_id)))
+        rig.store.let_go()
+        with pytest.raises(Refused) as refused:
+            await done(detail)
+        assert refused.value.refusal.reason == ErrorReason.TASK_UNKNOWN

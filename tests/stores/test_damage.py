@@ -19,6 +19,7 @@ from cronoq_server.engine.mutations import (
     TasksPruned,
 )
 from cronoq_server.stores.base import FinishedQuery
+from cronoq_server.stores.sqlite import SqliteStore
 from cronoq_server.testing import ManualClock
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output, task
 from cronoq_server.testing.store_suite import finished, ids, lead, opened, recovered, written
@@ -176,6 +177,24 @@ async def test_a_damaged_journal_is_not_shown_as_empty(place):
     await place.spoil("cronoq_journals", "entry", "id", 1)
     async with served(place) as (_, web):
         assert refusal(await web.get("/v1/tasks/1/detail")) == (409, "data_damaged")
+
+
+async def test_a_journal_that_is_deleted_after_its_task_was_read_is_not_damaged(sqlite):
+    """The task is unknown."""
+
+    class Overtaken(SqliteStore):
+        async def load_journal(self, task_id):
+            await edge.tasks.Delete(tasks_pb2.DeleteRequest(task={"id": task_id}))
+            return await super().load_journal(task_id)
+
+    end = changed(1, Status.FAILED, journal=JournalState(1, 10, used=True))
+    await left_behind(sqlite, inserted(1), JournalAppended(1, 1, STEP), end)
+    store, clock = Overtaken(sqlite.settings), ManualClock(EPOCH_START + 1)
+    try:
+        async with serving("", store, clock, grace_s=0) as edge, browsing(edge) as web:
+            assert refusal(await web.get("/v1/tasks/1/detail")) == (404, "task_unknown")
+    finally:
+        await store.close()
 
 
 async def test_a_child_gets_its_parents_output_or_an_error(place):

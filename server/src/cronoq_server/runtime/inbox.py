@@ -340,9 +340,12 @@ class Inbox:
         try:
             return await self.loader.complete(answer)
         except Refused as error:
-            if type(answer) is not FromStore or error.refusal.reason != ErrorReason.TASK_UNKNOWN:
+            reason = error.refusal.reason
+            is_missing = type(answer) is FromStore and reason == ErrorReason.TASK_UNKNOWN
+            if not is_missing and reason != ErrorReason.DATA_DAMAGED:
                 raise
-        # Neither knew it; or it was redriven after the engine had left it to the store.
+        # A commit may have overtaken the store's reads: a task that was redriven then seems
+        # unknown, and one that was deleted or pruned seems damaged.
         answer = await self.ask_raw(build)
         assert not isinstance(answer, Watching), answer
         return await self.loader.complete(answer)
