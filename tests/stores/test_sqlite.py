@@ -13,13 +13,14 @@ import msgspec
 import pytest
 
 from cronoq_server.engine.model import Status, TaskFilter
-from cronoq_server.engine.mutations import Tombstone
+from cronoq_server.engine.mutations import JournalAppended, Tombstone
 from cronoq_server.stores.base import FinishedQuery, Leadership, Store
 from cronoq_server.stores.sqlite import SqliteStore, reads, tombstones
 from cronoq_server.stores.sqlite.file import SqliteSettings, connect
 from cronoq_server.testing.builders import batch, changed, inserted
 from cronoq_server.testing.store_suite import *  # noqa: F403 (a store's tests are the suite)
 from cronoq_server.testing.store_suite import Place, finished, ids, recovered, written
+from cronoq_server.testing.store_suite.optional import STEP
 from tests.stores.durable_suite import *  # noqa: F403
 from tests.stores.durable_suite import GARBAGE
 from tests.stores.group_suite import *  # noqa: F403
@@ -175,3 +176,13 @@ async def test_the_tombstones_of_a_task_are_found_without_a_scan(place: Any) -> 
         assert tombstones.load(db, [7]) == [removed[6]]
         tombstones.redact(db, [7])
     assert len(instructions) < len(removed)
+
+
+async def test_a_journal_may_be_longer_than_the_longest_string(place: Any) -> None:
+    """Its small and large entries come back in order."""
+    sizes = (1, 60_000, 2, 30_000, 30_001, 3)
+    entries = [msgspec.structs.replace(STEP, content=bytes(size)) for size in sizes]
+    await written(place, inserted(1), *(JournalAppended(1, *row) for row in enumerate(entries, 1)))
+    with closing(connect(place.settings)) as db:
+        db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 100_000)
+        assert reads.journal(db, 1) == entries

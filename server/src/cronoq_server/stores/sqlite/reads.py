@@ -94,7 +94,15 @@ _OUTPUTS = (
 )
 _SIZES = f"SELECT json_group_array(json_array({{}}, {ENDED_SIZE})) FROM ({{}})"
 _HEX_MAX = 16 * 1024
-"""Larger changes are read row by row: by way of JSON they take several times their size."""
+"""Larger blobs are read row by row: by way of JSON they take several times their size."""
+_JOURNAL = (
+    "SELECT NULL, json_group_array(json_array(CAST(number AS INTEGER), hex(entry))) "
+    f"FROM cronoq_journals WHERE id = :id AND length(entry) <= {_HEX_MAX} "
+    f"GROUP BY CAST(number AS INTEGER) / {ROWS_AT_ONCE} UNION ALL "
+    "SELECT CAST(number AS INTEGER), CAST(entry AS BLOB) "
+    f"FROM cronoq_journals WHERE id = :id AND length(entry) > {_HEX_MAX}"
+)
+"""One statement, and so one snapshot. As JSON, large entries could exceed SQLite's 10^9 bytes."""
 _AS_JSON = (
     "SELECT json_group_array(json_array(id, created_at, CAST(key AS TEXT), CAST(pool AS TEXT), "
     "CAST(kind AS TEXT), CAST(tenant AS TEXT), hex(spec), position, at, status, "
@@ -204,14 +212,12 @@ def outputs_within(
 
 def journal(db: sqlite3.Connection, task_id: int) -> list[JournalEntry]:
     """The rows of a task's journal."""
-    parts = db.execute(
-        "SELECT json_group_array(json_array(CAST(number AS INTEGER), hex(entry))) "
-        "FROM cronoq_journals WHERE id = ? GROUP BY CAST(number AS INTEGER) / ?",
-        (signed(task_id), ROWS_AT_ONCE),
-    )
-    rows = [
-        (n, bytes.fromhex(entry)) for (text,) in parts for n, entry in msgspec.json.decode(text)
-    ]
+    rows: list[tuple[int, bytes]] = []
+    for number, content in db.execute(_JOURNAL, {"id": signed(task_id)}):
+        if isinstance(content, bytes):
+            rows.append((number, content))
+        else:
+            rows += [(n, bytes.fromhex(entry)) for n, entry in msgspec.json.decode(content)]
     return read_journal(task_id, sorted(rows))
 
 
