@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from cronoq_server.engine.events import Bulk, Cancel, Failed, ListTasks
+from cronoq_server.engine.events import Bulk, Cancel, Failed, Get, ListTasks
 from cronoq_server.engine.model import BulkAction, Status, TaskFilter
 from cronoq_server.engine.mutations import ABRIDGED
+from cronoq_server.runtime.evicted_histories import complete_detail, complete_matches, complete_view
 from cronoq_server.runtime.watchers import WatchFilter
+from cronoq_server.stores.base import Store
+from cronoq_server.testing.builders import inserted
+from cronoq_server.testing.store_suite import written
 from tests.runtime.rig import Rig, done, real, seconds, settle
 from tests.runtime.test_payloads import EVICTING, Worker, add
+from tests.stores.test_sqlite import SqlitePlace
 
 HOSTS = ("db-a", "db-b", "db-b", "db-a", "db-b", "db-a", "db-a")
 ERRORS = [f"request failed\nwhile connecting to {host}" for host in HOSTS]
@@ -76,3 +83,27 @@ async def test_a_watcher_gets_the_whole_error(then: str) -> None:
         events = [event for event, _ in (await done(anext(stream))).events]
         assert {e.task_id: e.message for e in events if e.status == Status.READY} == errors
         await stream.aclose()
+
+
+@pytest.mark.parametrize("store_kind", ["memory", "sqlite"])
+async def test_a_task_that_ends_during_a_read_keeps_its_whole_error(
+    store_kind: str, tmp_path: Path
+) -> None:
+    """The engine has answered while the task was live."""
+    async with real(engine=EVICTING, remembers=True) as rig:
+        task_id = min(await failing(rig))
+        detail = await done(rig.driver.inbox.ask_raw(lambda call: Get(call, task_id, detail=True)))
+        await done(rig.ask(lambda call: Cancel(call, task_id)))
+        async with AsyncExitStack() as stack:
+            store: Store = rig.store
+            if store_kind == "sqlite":
+                (ended,) = await store.load_tasks([task_id])
+                place = SqlitePlace(tmp_path / "cronoq.db")
+                stack.push_async_callback(place.close)
+                store, _ = await written(place, inserted(task_id), ended.change)
+            views = [
+                await complete_view(store, detail.view),
+                (await complete_detail(store, detail)).view,
+                *await complete_matches(store, [detail.view], HOSTS[0]),
+            ]
+        assert [view.message for view in views] == [ERRORS[0]] * 3

@@ -18,6 +18,7 @@ from cronoq_server.engine.mutations import (
     whole_history,
     whole_message,
 )
+from cronoq_server.runtime.named import finished_parts
 from cronoq_server.stores.base import Batch, ChangeStore, Store
 
 _TASKS_AT_ONCE: Final = 100
@@ -44,8 +45,8 @@ async def complete_view(store: Store, view: TaskView) -> TaskView:
     """The view of a live task with its whole message. Raises `Unavailable`."""
     if not view.message.endswith(ABRIDGED):
         return view
-    stored = await last_changes(store, [view.task_id])
-    return replace(view, message=whole_message(view.message, stored.get(view.task_id)))
+    stored = await _changes_or_ends(store, [view.task_id])
+    return replace(view, message=_message_of(view, stored.get(view.task_id)))
 
 
 async def complete_matches(store: Store, views: Sequence[TaskView], text: str) -> list[TaskView]:
@@ -60,9 +61,9 @@ async def complete_matches(store: Store, views: Sequence[TaskView], text: str) -
     found, wanted = {view.task_id: view for view in views}, TaskFilter(text=text)
     for start in range(0, len(abridged), _TASKS_AT_ONCE):
         some = abridged[start : start + _TASKS_AT_ONCE]
-        stored = await last_changes(store, [view.task_id for view in some])
+        stored = await _changes_or_ends(store, [view.task_id for view in some])
         for view in some:
-            message = whole_message(view.message, stored.get(view.task_id))
+            message = _message_of(view, stored.get(view.task_id))
             if passes(view.spec, view.status, wanted, message.removesuffix(ABRIDGED)):
                 found[view.task_id] = replace(view, message=message)
             else:
@@ -79,7 +80,7 @@ async def complete_detail(store: Store, detail: TaskDetail) -> TaskDetail:
     history = whole_history(detail.attempts, stored)
     return replace(
         detail,
-        view=replace(view, message=whole_message(view.message, stored)),
+        view=replace(view, message=_message_of(view, stored)),
         attempts=tuple([past for past in history if past.number <= view.attempt]),
     )
 
@@ -89,6 +90,25 @@ async def last_changes(store: Store, ids: list[int]) -> dict[int, StatusChanged]
     if isinstance(store, ChangeStore):
         return await store.load_changes(ids)
     return await _with_payloads(store, ids)
+
+
+async def _changes_or_ends(store: Store, ids: list[int]) -> dict[int, StatusChanged]:
+    """The last changes of tasks that may have ended since the engine answered."""
+    found = await last_changes(store, ids)
+    async for part in finished_parts(store, [task_id for task_id in ids if task_id not in found]):
+        found |= {task.task_id: task.change for task in part.values() if task.change is not None}
+    return found
+
+
+def _message_of(view: TaskView, stored: StatusChanged | None) -> str:
+    """The view's whole message, which is in the history if the task has moved on since."""
+    message = whole_message(view.message, stored)
+    if stored is not None and message.endswith(ABRIDGED):
+        line = message.removesuffix(ABRIDGED)
+        for past in reversed(stored.history):
+            if past.number <= view.attempt and line in past.message:
+                return past.message
+    return message
 
 
 async def _with_payloads(store: Store, ids: list[int]) -> dict[int, StatusChanged]:
