@@ -5,9 +5,16 @@ import { JsonCodec } from "./payloads/codecs.js";
 import type { AfterJson } from "./payloads/json-types.js";
 import { validatedBy } from "./payloads/outgoing.js";
 import { type InputOf, type OutputOf, type Schema, standardOf } from "./payloads/schema.js";
-import type { TaskOptions, TaskSpec } from "./spec.js";
+import { RETRY, TASK_SPEC, type TaskOptions, type TaskSpec } from "./spec.js";
 import { writeSpec } from "./transport/convert.js";
-import { checkFields, warnIfUnread } from "./util/fields.js";
+import {
+  type AnyShape,
+  checkFields,
+  copyFields,
+  inheritsEntries,
+  warnIfInherited,
+  warnIfUnread,
+} from "./util/fields.js";
 import { shared } from "./util/shared.js";
 
 const PER_TASK = ["key", "deps", "deadlineAt", "startAt", "notBefore", "traceContext"] as const;
@@ -25,6 +32,12 @@ const DECLARABLE = [
   "supersede",
   "holdOnFailure",
 ] as const;
+const NO_DEFAULTS: readonly string[] = [...PER_TASK, "kind"];
+const DEFINITION: AnyShape = {
+  ...Object.fromEntries(Object.entries(TASK_SPEC).filter(([name]) => !NO_DEFAULTS.includes(name))),
+  description: "string",
+  retries: "count",
+};
 
 /** The options that a definition gives to each of its tasks. */
 export type TaskDefaults = Omit<TaskOptions, (typeof PER_TASK)[number]>;
@@ -113,13 +126,23 @@ export function defineTask(
   options: TaskDefaults & DefinitionOptions & Schemas = {},
 ): TaskDefinition {
   warnIfUnread(options, "options");
-  const { description, payload, result, retries, ...given } = options;
+  // A schema can be a function, which `copyFields` takes for a method.
+  const {
+    description,
+    payload = options.payload,
+    result = options.result,
+    retries,
+    ...given
+  } = copyFields(options, DEFINITION);
+  if (inheritsEntries(given.retry)) {
+    given.retry = copyFields(given.retry, RETRY);
+  }
   checkFields({ description }, { description: "string" });
   const defaults = withRetries(given, retries);
   if (typeof kind !== "string" || kind === "") {
     throw new InvalidFieldError("kind: must be a string that is not empty");
   }
-  for (const name of [...PER_TASK, "kind"]) {
+  for (const name of NO_DEFAULTS) {
     if (name in defaults) {
       throw new InvalidFieldError(`${name}: cannot be a default option`);
     }
@@ -184,23 +207,27 @@ function checked(name: string, schema: Schema | undefined): Schema | undefined {
 }
 
 function merged(defaults: TaskDefaults, own: TaskOptions): TaskOptions {
-  const options = { ...defaults, ...present(own, "options") };
+  const options = { ...defaults, ...present(own, "options", TASK_SPEC) };
   for (const name of MERGED) {
     if (defaults[name] && own[name]) {
-      Object.assign(options, { [name]: { ...defaults[name], ...present(own[name], name) } });
+      const entries = present(own[name], name, name === "retry" ? RETRY : undefined);
+      Object.assign(options, { [name]: { ...defaults[name], ...entries } });
     }
   }
   return options;
 }
 
 /** The entries that have a value. Those of a Map or its like would otherwise be lost in a merge. */
-function present(options: object, name: string): object {
+function present(options: object, name: string, shape?: AnyShape): object {
   const hasEntries = Symbol.iterator in Object(options) && Object.keys(options).length === 0;
   if (!hasEntries) {
     warnIfUnread(options, name);
   }
+  if (!shape) {
+    warnIfInherited(options, name);
+  }
   const entries = hasEntries
     ? [...(options as Iterable<[string, unknown]>)].filter(Array.isArray)
-    : Object.entries(options);
+    : Object.entries(shape ? copyFields(options, shape) : options);
   return Object.fromEntries(entries.filter(([, value]) => value !== undefined && value !== null));
 }

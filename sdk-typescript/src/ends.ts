@@ -2,12 +2,14 @@
 
 import { encodeFailure, type FailureOptions, withFailure, writeFailure } from "./failure-info.js";
 import type { TaskStatus } from "./spec.js";
+import { copyFields } from "./util/fields.js";
 import { brand } from "./util/shared.js";
 import { describeCauses, isError, textOf, wrappedBy } from "./util/thrown.js";
 import type { FailureInfo } from "./views.js";
 
 // Found on what is thrown, so that it does not matter which build of this package made it.
 const END = Symbol.for("cronoq.end");
+const FAILURE = { code: "string", details: "any" } as const;
 const PRECEDENCE = ["permanent", "cancel", "reject", "retryable"];
 // A getter can make a chain of causes endless.
 const WRAPPED_MAX = 10_000;
@@ -28,7 +30,7 @@ export class Retryable extends Error {
 
   /** @throws {RangeError} The wait is negative or no number. */
   constructor(message = "", options: RetryableOptions = {}) {
-    const [failure, note] = encodeFailure({ ...options });
+    const [failure, note] = encodeFailure(copyFields(options, FAILURE));
     super(textOf(message) + note, options);
     this.name = "Retryable";
     withFailure(this, failure);
@@ -66,7 +68,7 @@ export class Permanent extends Error {
   readonly [END] = "permanent";
 
   constructor(message = "", options: FailureOptions = {}) {
-    const [failure, note] = encodeFailure({ ...options });
+    const [failure, note] = encodeFailure(copyFields(options, FAILURE));
     super(textOf(message) + note, options);
     this.name = "Permanent";
     withFailure(this, failure);

@@ -160,7 +160,7 @@ const TLS: Shape<TlsOptions> = { ca: "any", cert: "any", key: "any" };
 const BACKOFF: Shape<Backoff> = { initialMs: "number", maximumMs: "number" };
 const KEEPALIVE: Shape<Keepalive> = { intervalMs: "number", timeoutMs: "number" };
 // One shape for both, so that a program can pass the same object to its client and its worker.
-const OPTIONS: Shape<ClientOptions & WorkerOptions> = {
+export const OPTIONS: Shape<ClientOptions & WorkerOptions> = {
   endpoint: "string",
   token: "string",
   tls: TLS,

@@ -323,3 +323,45 @@ export interface ScheduleSpec {
 export function newKey(): string {
   return randomUUID().replaceAll("-", "");
 }
+
+/** The fields of a retry policy, for `checkFields` and `copyFields`. */
+export const RETRY = {
+  maxAttempts: "count",
+  initialBackoffMs: "number",
+  multiplier: "number",
+  maxBackoffMs: "number",
+  jitter: "boolean",
+} as const satisfies Record<keyof RetryPolicy, unknown>;
+
+/** The fields of a task spec, for `checkFields` and `copyFields`. */
+export const TASK_SPEC = {
+  kind: "string",
+  payload: "any",
+  contentType: "string",
+  pool: "string",
+  priority: "string",
+  key: "string",
+  deadlineInMs: "number",
+  deadlineAt: "any",
+  startInMs: "number",
+  startAt: "any",
+  toleranceMs: "number",
+  onMiss: "string",
+  durationHintMs: "number",
+  timeoutMs: "number",
+  retry: RETRY,
+  deps: "array",
+  resources: "amounts",
+  tags: "pairs",
+  labels: "pairs",
+  tenant: "string",
+  traceContext: "pairs",
+  delayMs: "number",
+  notBefore: "any",
+  expiresInMs: "number",
+  sequence: "string",
+  supersede: "string",
+  maxDelayMs: "number",
+  holdOnFailure: "boolean",
+  skipKindDefaults: "boolean",
+} as const satisfies Record<keyof Omit<TaskSpec, "spec">, unknown>;

@@ -22,7 +22,7 @@ import type { Schema } from "./payloads/schema.js";
 import { journalOf } from "./steps/journal.js";
 import { type GrantedLease, tagsOf, traceContextOf } from "./transport/columns.js";
 import { monotonicMs, startTimer } from "./util/clock.js";
-import { checkFields, type Shape } from "./util/fields.js";
+import { checkFields, copyFields, type Shape } from "./util/fields.js";
 import { describeCauses, textOf, traceOf } from "./util/thrown.js";
 import { Attempt, insideOf } from "./worker/attempt.js";
 import {
@@ -418,7 +418,7 @@ export function serveThread(first: unknown, second?: unknown, third?: object): v
   if (isDefinition(first)) {
     serve(
       second as HandlerFunction,
-      { ...third, payload: first.schemas.payload },
+      { ...copyFields(third, { codec: "any" }), payload: first.schemas.payload },
       first.schemas.result,
     );
   } else {

@@ -30,7 +30,7 @@ import type {
   WorkerInfo,
 } from "./operations.js";
 
-const SCHEDULE: Shape<ScheduleSpec> = {
+export const SCHEDULE: Shape<ScheduleSpec> = {
   name: "string",
   cron: "string",
   everyMs: "number",

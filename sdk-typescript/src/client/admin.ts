@@ -9,7 +9,7 @@ import type { Method } from "../transport/channel.js";
 import { instantOf, maybeInstant, taskIdOf, unixNs } from "../transport/convert.js";
 import { lacksCall, tooOld } from "../transport/versions.js";
 import { monotonicMs } from "../util/clock.js";
-import { type AnyShape, checkFields } from "../util/fields.js";
+import { type AnyShape, checkFields, copyFields } from "../util/fields.js";
 import {
   readHeld,
   readPool,
@@ -18,6 +18,7 @@ import {
   readScheduleDetail,
   readSnapshot,
   readWorker,
+  SCHEDULE,
   writeSchedule,
 } from "./admin-convert.js";
 import { validatedInTime } from "./bounded.js";
@@ -197,7 +198,7 @@ export class AdminCalls {
     const request = this.#scheduleRequest(
       template instanceof Promise
         ? {
-            ...spec,
+            ...copyFields(spec, SCHEDULE),
             template: await validatedInTime(
               template,
               this.endsAt(options.callDeadlineMs),

@@ -44,6 +44,7 @@ import {
   type ListFilter,
   newKey,
   type Target,
+  TASK_SPEC,
   type TaskFilter,
   type TaskOptions,
   type TaskSpec,
@@ -67,7 +68,7 @@ import {
 } from "../transport/convert.js";
 import { admittedOf, columnsOf, rowsOf, TaskSplitter } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
-import { checkFields, warnIfUnread } from "../util/fields.js";
+import { checkFields, copyFields, warnIfUnread } from "../util/fields.js";
 import type {
   BulkOutcome,
   CancelOutcome,
@@ -115,6 +116,8 @@ import { TaskHandle, TypedTaskHandle } from "./task-handle.js";
 import { Turns } from "./turns.js";
 import { bounded, type LiveCheck, SharedWaits } from "./waits.js";
 import { watchEvents } from "./watch.js";
+
+const SUBMIT_OPTIONS = { ...TASK_SPEC, ...CALL_OPTIONS };
 
 // For the part of a wait that is a call, since waits have no deadline of their own.
 const FOREVER_MS = 365 * 86_400_000;
@@ -188,7 +191,7 @@ export class Client extends KindCalls implements AsyncDisposable {
     third: TaskOptions & CallOptions = {},
   ): Promise<TaskHandle> {
     warnIfUnread(third, "options");
-    const { callDeadlineMs, signal, ...taskOptions } = third;
+    const { callDeadlineMs, signal, ...taskOptions } = copyFields(third, SUBMIT_OPTIONS);
     if (isDefinition(task)) {
       const handle = await this.submit(task.spec(second, taskOptions), { callDeadlineMs, signal });
       return new TypedTaskHandle(this, handle, (options) => this.result(task, handle, options));
@@ -271,7 +274,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       return spec;
     }
     const traceContext = submission?.traceContext ?? this.caller.settings.traceContext?.();
-    return traceContext === undefined ? spec : { ...spec, traceContext };
+    return traceContext === undefined ? spec : { ...copyFields(spec, TASK_SPEC), traceContext };
   }
 
   /**

@@ -4,7 +4,8 @@ import { isDeepStrictEqual, types } from "node:util";
 
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
-import type { TaskSpec } from "../spec.js";
+import { TASK_SPEC, type TaskSpec } from "../spec.js";
+import { copyFields } from "../util/fields.js";
 import {
   BYTES,
   type Codec,
@@ -98,7 +99,7 @@ export function validated(
 export function withSnapshot(spec: Outgoing, codec: Codec): TaskSpec {
   const made = encodedOf(spec.payload, codec);
   const encoded = made && { ...made, payload: Buffer.from(made.payload) };
-  return { ...spec, [SNAPSHOT]: encoded } as TaskSpec;
+  return { ...copyFields(spec, TASK_SPEC), [SNAPSHOT]: encoded } as TaskSpec;
 }
 
 /**
@@ -116,7 +117,7 @@ export function validatedNow(spec: Outgoing, codec: Codec, advice: string): Task
   const encoded = encodedOf(spec.payload, codec);
   const done = runSync(checked(encoded, spec, schema, codec, false), syncOf(schema));
   if (done !== undefined) {
-    return { ...spec, [ENCODED]: done.value } as TaskSpec;
+    return { ...copyFields(spec, TASK_SPEC), [ENCODED]: done.value } as TaskSpec;
   }
   if (!warnedOf.has(schema)) {
     warnedOf.add(schema);
@@ -127,7 +128,7 @@ export function validatedNow(spec: Outgoing, codec: Codec, advice: string): Task
   }
   const unsent = leftToDefaults(spec.payload, declaredBy(originalOf(schema)));
   const result = { encoded: encoded && withOmitted(encoded, unsent, codec) };
-  return { ...spec, [ENCODED]: result } as TaskSpec;
+  return { ...copyFields(spec, TASK_SPEC), [ENCODED]: result } as TaskSpec;
 }
 
 /**
@@ -145,7 +146,7 @@ export function validatedLater(
   }
   const made = encodedOf(spec.payload, codec);
   const encoded = made && { ...made, payload: Buffer.from(made.payload) };
-  const unchecked: Outgoing = { ...spec, [ENCODED]: { encoded } };
+  const unchecked: Outgoing = { ...copyFields(spec, TASK_SPEC), [ENCODED]: { encoded } };
   return [unchecked, () => validatedAs(encoded, unchecked, schema, codec, false)];
 }
 
@@ -157,7 +158,7 @@ function validatedAs(
   isTemplate: boolean,
 ): TaskSpec | Promise<TaskSpec> {
   const withResult = (result: Outgoing[typeof ENCODED]): TaskSpec =>
-    ({ ...spec, [ENCODED]: result }) as TaskSpec;
+    ({ ...copyFields(spec, TASK_SPEC), [ENCODED]: result }) as TaskSpec;
   const steps = (): ReturnType<typeof checked> => checked(encoded, spec, schema, codec, isTemplate);
   const done = runSync(steps(), syncOf(schema));
   return done

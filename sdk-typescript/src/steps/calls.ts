@@ -15,9 +15,9 @@ import {
 import type * as wire from "../gen/cronoq/v1/task.js";
 import { encodeOutput, JsonCodec, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
 import type { AfterJson, IfChanged } from "../payloads/json-types.js";
-import type { RetryPolicy, TaskOptions, TaskSpec } from "../spec.js";
-import { RETRY, unixNs, writeRetry } from "../transport/convert.js";
-import { checkFields, type Shape, warnIfUnread } from "../util/fields.js";
+import { RETRY, type RetryPolicy, TASK_SPEC, type TaskOptions, type TaskSpec } from "../spec.js";
+import { unixNs, writeRetry } from "../transport/convert.js";
+import { checkFields, copyFields, type Shape, warnIfUnread } from "../util/fields.js";
 import { textOf } from "../util/thrown.js";
 import { type Host, WORKFLOWS_SINCE } from "../worker/host.js";
 import type { RunningAttempt } from "../worker/running-attempt.js";
@@ -84,6 +84,7 @@ const STEP: Shape<StepOptions<unknown>> = {
   retry: RETRY,
   timeoutMs: "number",
 };
+const SUBTASK = { ...TASK_SPEC, as: "any", name: "string" } as const;
 const RECEIVE: Shape<ReceiveOptions<unknown>> = {
   as: "parser",
   name: "string",
@@ -107,7 +108,8 @@ function policyOf(options: StepOptions<unknown>): wire.RetryPolicy | undefined {
   if (hasRetries === (retry?.maxAttempts ?? 0) > 0) {
     throw new RangeError("give either retries or retry.maxAttempts");
   }
-  const policy = writeRetry(hasRetries ? { ...retry, maxAttempts: retries + 1 } : { ...retry });
+  const given = copyFields(retry, RETRY);
+  const policy = writeRetry(hasRetries ? { ...given, maxAttempts: retries + 1 } : given);
   const { initialBackoffS, maxBackoffS, multiplier } = policy;
   if (![initialBackoffS, maxBackoffS, multiplier].every((n) => n >= 0 && Number.isFinite(n))) {
     throw new RangeError("retry: its numbers must be finite and not negative");
@@ -339,7 +341,7 @@ export class JournalCalls {
     const label = `subtask '${textOf(kind)}'`;
     return this.#journal.orFail(label, () => {
       warnIfUnread(options, "options");
-      const { as, name, ...rest } = options;
+      const { as, name, ...rest } = copyFields(options, SUBTASK);
       checkFields({ as }, STEP);
       const spec = isDefinition(task) ? task.spec(payload, rest) : { ...rest, kind, payload };
       const { codec } = this.#host;

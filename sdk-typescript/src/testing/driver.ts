@@ -22,7 +22,7 @@ import {
 import { decodeValidated } from "../payloads/schema.js";
 import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
-import { checkFields, type Shape } from "../util/fields.js";
+import { checkFields, copyFields, type Shape } from "../util/fields.js";
 import type { FailureInfo } from "../views.js";
 import type { HandlerFunction, TaskHandler } from "../worker/handlers.js";
 import type { Completed, Failed, Outcome } from "../worker/outcome.js";
@@ -150,7 +150,7 @@ export async function runTask(first: unknown, ...rest: unknown[]): Promise<TaskR
     deadline: typeof deadlineInMs === "number" ? new Date(Date.now() + deadlineInMs) : undefined,
     maxAttempts: retry?.maxAttempts,
   };
-  const driver = new Driver({ ...defaults, ...script }, task?.schemas);
+  const driver = new Driver({ ...defaults, ...copyFields(script, SCRIPT) }, task?.schemas);
   const run = await driver.drive(handler, payload);
   const { unused } = driver.journal;
   if (unused.length > 0) {

@@ -31,11 +31,19 @@ import {
   type RetryPolicy,
   Supersede,
   type Target,
+  TASK_SPEC,
   type TaskFilter,
   type TaskSpec,
   TaskStatus,
 } from "../spec.js";
-import { checkAwaited, checkFields, isTime, type Shape } from "../util/fields.js";
+import {
+  checkAwaited,
+  checkFields,
+  copyFields,
+  inheritsEntries,
+  isTime,
+  type Shape,
+} from "../util/fields.js";
 import { serializable } from "../util/serializable.js";
 import { textOf } from "../util/thrown.js";
 import type {
@@ -56,45 +64,7 @@ const INT64_MAX = (1n << 63n) - 1n;
 const UINT32_MAX = 2 ** 32 - 1;
 const NOTHING = new Uint8Array(0);
 
-export const RETRY: Shape<RetryPolicy> = {
-  maxAttempts: "count",
-  initialBackoffMs: "number",
-  multiplier: "number",
-  maxBackoffMs: "number",
-  jitter: "boolean",
-};
 const DEP: Shape<Dep> = { target: "any", cond: "string" };
-const TASK_SPEC: Shape<Omit<TaskSpec, "spec">> = {
-  kind: "string",
-  payload: "any",
-  contentType: "string",
-  pool: "string",
-  priority: "string",
-  key: "string",
-  deadlineInMs: "number",
-  deadlineAt: "any",
-  startInMs: "number",
-  startAt: "any",
-  toleranceMs: "number",
-  onMiss: "string",
-  durationHintMs: "number",
-  timeoutMs: "number",
-  retry: RETRY,
-  deps: "array",
-  resources: "object",
-  tags: "pairs",
-  labels: "pairs",
-  tenant: "string",
-  traceContext: "pairs",
-  delayMs: "number",
-  notBefore: "any",
-  expiresInMs: "number",
-  sequence: "string",
-  supersede: "string",
-  maxDelayMs: "number",
-  holdOnFailure: "boolean",
-  skipKindDefaults: "boolean",
-};
 const FILTER: Shape<TaskFilter> = {
   pools: "strings",
   statuses: "strings",
@@ -112,6 +82,7 @@ const FILTER: Shape<TaskFilter> = {
   resource: "string",
   sequence: "string",
 };
+const LIST_FILTER: Shape<ListFilter> = { ...FILTER, starter: "any" };
 
 /** A generated enum: names to numbers and back. */
 export type WireEnum<Value extends number> = Readonly<Record<string, Value | string>>;
@@ -388,6 +359,9 @@ export function writeFilter(wanted: TaskFilter): WireFilter {
   checkAwaited(wanted, "filter");
   checkFields(wanted, FILTER);
   checkAwaited(wanted.tags, "tags");
+  if (inheritsEntries(wanted.tags) && Object.keys(wanted.tags ?? {}).length === 0) {
+    throw new InvalidFieldError("tags: has only inherited entries; give a plain object");
+  }
   return {
     pools: [...(wanted.pools ?? [])],
     statuses: (wanted.statuses ?? []).map((s) => numberOf(wire.TaskStatus, s, "statuses")),
@@ -411,8 +385,8 @@ export function writeFilter(wanted: TaskFilter): WireFilter {
 /** Returns the filter of a listing as fields of its request. */
 export function writeListFilter(wanted: ListFilter): WireFilter & { starter: bigint } {
   checkAwaited(wanted, "filter");
-  checkFields(wanted, { ...FILTER, starter: "any" });
-  const { starter, ...filter } = wanted;
+  checkFields(wanted, LIST_FILTER);
+  const { starter, ...filter } = copyFields(wanted, LIST_FILTER);
   return {
     ...writeFilter(filter),
     starter: (starter ?? undefined) === undefined ? 0n : taskIdOf(starter, "starter"),

@@ -6,9 +6,10 @@ import type { KindInfo, PoolSpec, ResourceSpec } from "../kinds.js";
 import { JsonCodec } from "../payloads/codecs.js";
 import { jsonSchemaText } from "../payloads/json-schema.js";
 import { readJson } from "../payloads/values.js";
+import { RETRY } from "../spec.js";
 import { checkFields, type Shape } from "../util/fields.js";
 import { serializable } from "../util/serializable.js";
-import { maybeInstant, readSpec, RETRY, secondsOf, writeRetry, writeSpec } from "./convert.js";
+import { maybeInstant, readSpec, secondsOf, writeRetry, writeSpec } from "./convert.js";
 
 const POOL: Shape<PoolSpec> = {
   name: "string",
@@ -19,7 +20,7 @@ const POOL: Shape<PoolSpec> = {
   leaseTtlMs: "number",
   retry: RETRY,
   fairShare: "boolean",
-  tenantWeights: "object",
+  tenantWeights: "amounts",
   maxSlotsPerWorker: "count",
 };
 const RESOURCE: Shape<ResourceSpec> = {

@@ -13,6 +13,7 @@ const isObject = (value: unknown): value is object =>
 const warned = new Set<string>();
 
 const TYPES = {
+  amounts: ["a plain object", isObject],
   any: ["anything", () => true],
   array: ["an array", Array.isArray],
   boolean: ["true or false", (value) => typeof value === "boolean"],
@@ -60,6 +61,41 @@ export function checkFields(
   warnIfUnread(given, "argument");
 }
 
+/** Like `{ ...given }`, but keeps the shape's inherited fields, such as the getters of a class. */
+export function copyFields<T extends object>(given: T | undefined, shape: AnyShape): T {
+  const copy: Record<string, unknown> = { ...given };
+  if (isObject(given) && Object.getPrototypeOf(given) !== Object.prototype) {
+    for (const name of Object.keys(shape).filter((each) => !Object.hasOwn(copy, each))) {
+      const value: unknown = Reflect.get(given, name);
+      if (value !== undefined && typeof value !== "function") {
+        copy[name] = value;
+      }
+    }
+  }
+  return copy as T;
+}
+
+/** Whether it inherits values or getters, which `Object.entries` omits. */
+export function inheritsEntries(given: unknown): boolean {
+  const parent: unknown = isObject(given) ? Object.getPrototypeOf(given) : null;
+  if (parent === null || parent === Object.prototype) {
+    return false;
+  }
+  return (
+    Object.entries(Object.getOwnPropertyDescriptors(parent)).some(
+      ([name, { value }]) => name !== "__proto__" && typeof value !== "function",
+    ) || inheritsEntries(parent)
+  );
+}
+
+/** Warns of inherited pairs. Any name is valid, so they cannot be told from a class's other getters. */
+export function warnIfInherited(pairs: unknown, name: string): void {
+  if (inheritsEntries(pairs) && !warned.has(name)) {
+    warned.add(name);
+    process.emitWarning(`cronoq: ${name}: inherited entries are ignored; give a plain object`);
+  }
+}
+
 /** Throws for a promise, which has no fields: as a filter, it would select every task. */
 export function checkAwaited(given: object | undefined, name: string): void {
   if (typeof (given as { then?: unknown } | undefined)?.then === "function") {
@@ -103,6 +139,9 @@ function problemOf(given: object, shape: AnyShape): string | undefined {
     }
     if (type !== "any") {
       warnIfUnread(value, name);
+    }
+    if (type === "pairs" || type === "amounts") {
+      warnIfInherited(value, name);
     }
     const nested = typeof type === "string" ? undefined : problemOf(value, type);
     if (nested !== undefined) {

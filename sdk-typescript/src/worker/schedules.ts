@@ -3,7 +3,7 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { writeSchedule } from "../client/admin-convert.js";
+import { SCHEDULE, writeSchedule } from "../client/admin-convert.js";
 import { Client } from "../client/client.js";
 import type { TaskDefinition } from "../definition.js";
 import { DeadlineError, UnavailableError } from "../errors.js";
@@ -11,7 +11,7 @@ import type { RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import type { WorkerOptions, WorkerSettings } from "../options.js";
 import { validated, withSnapshot } from "../payloads/outgoing.js";
 import type { ScheduleSpec } from "../spec.js";
-import { checkFields } from "../util/fields.js";
+import { checkFields, copyFields } from "../util/fields.js";
 import { textOf } from "../util/thrown.js";
 
 /** A schedule of a handler's kind. Its tasks go to the worker's pool, unless the definition names one. */
@@ -42,7 +42,7 @@ export function scheduleOf(
     return undefined;
   }
   const given: HandlerSchedule = typeof schedule === "string" ? { cron: schedule } : schedule;
-  const { name, payload, ...timing } = given;
+  const { name, payload, ...timing } = copyFields(given, { ...SCHEDULE, payload: "any" });
   if ("template" in timing && timing.template !== undefined) {
     throw new RangeError(
       "schedule: takes no template; give it a payload, and put task options in the definition",

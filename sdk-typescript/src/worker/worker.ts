@@ -2,11 +2,11 @@
 
 import { isDefinition, type TaskDefinition, type TaskTypes } from "../definition.js";
 import { ClosedError, GaveUpError } from "../errors.js";
-import { type WorkerOptions, workerSettings, type WorkerSettings } from "../options.js";
+import { OPTIONS, type WorkerOptions, workerSettings, type WorkerSettings } from "../options.js";
 import type { Parser } from "../payloads/codecs.js";
 import type { Schema } from "../payloads/schema.js";
 import type { ScheduleSpec } from "../spec.js";
-import { checkFields } from "../util/fields.js";
+import { checkFields, copyFields } from "../util/fields.js";
 import { textOf } from "../util/thrown.js";
 import { Handler, type HandlerFunction, Handlers, type TaskHandler } from "./handlers.js";
 import { type HealthAddress, parseHealthAddr, serveHealth } from "./health.js";
@@ -49,7 +49,7 @@ export class Worker implements AsyncDisposable {
    */
   constructor(options: WorkerOptions = {}) {
     this.#settings = workerSettings(options);
-    this.#options = { ...options };
+    this.#options = copyFields(options, OPTIONS);
     this.#healthAddress = options.healthAddr ? parseHealthAddr(options.healthAddr) : undefined;
   }
 
