@@ -971,6 +971,7 @@ describe("calls", () => {
       refusedByCause: new Map(),
       repeatedSteps: 4n,
       lastEndUnixNs: 0n,
+      cancelledIds: [],
       warnings: ["w"],
     }));
     const outcome = await soon(client.bulk("retry", { kinds: ["k"] }, { limit: 5, after: 3n }));
