@@ -1,4 +1,4 @@
-"""The overview sorts its items by their counts, which change while a dialog is open."""
+"""Parts of a page that move, appear or disappear while it is open."""
 
 from playwright.async_api import expect
 
@@ -30,3 +30,36 @@ async def test_a_dialog_stays_modal_when_its_item_moves(visit):
         await page.keyboard.press("Escape")
         await expect(page.get_by_role("dialog")).to_be_hidden()
     assert not tab.complaints
+
+
+async def test_cards_keep_their_order_as_others_come_and_go(visit):
+    """Tries each change between two sets of cards, on a page that updates itself."""
+    tab = await visit()
+    await tab.go("", "Overview")
+    wrong = await tab.page.evaluate("""async () => {
+        const { render, useState } = await import("./console/lib/preact.js");
+        const { html } = await import("./console/markup.js");
+        const Card = ({ text }) => text && html`<p>${text}</p>`;
+        const Pair = ({ a, b }) => html`${a && html`<p>${a}</p>`}<${Card} text=${b}/>`;
+        const cards = (bits) => [..."abcde"].map((one, index) => (bits >> index & 1 ? one : null));
+        let show;
+        function Page({ first }) {
+            const [bits, setBits] = useState(first);
+            const [a, b, c, d, e] = cards(bits);
+            show = setBits;
+            return html`<h1>title</h1><${Pair} a=${a} b=${b}/><${Card} text=${c}/>
+                ${d && html`<${Card}/><${Card} text=${d}/>`}<${Card} text=${e}/>`;
+        }
+        const wrong = [];
+        for (let from = 0; from < 32; from++) {
+            for (let to = 0; to < 32; to++) {
+                const box = document.createElement("div");
+                render(html`<main>(<${Page} first=${from}/>)</main>`, box);
+                await show(to);
+                const text = box.textContent;
+                if (text !== `(title${cards(to).join("")})`) wrong.push([from, to, text]);
+            }
+        }
+        return wrong;
+    }""")
+    assert not wrong

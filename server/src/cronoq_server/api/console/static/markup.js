@@ -13,4 +13,8 @@ function reveal(node) {
   return node;
 }
 
-export const html = (...template) => reveal(parse(...template));
+// When one of a component's several roots disappears, this version of Preact can move the next one to the
+// top. In a list of their own that ends with an empty text, it always finds the node that follows.
+const anchored = (roots) => (Array.isArray(roots) ? [[...roots, ""]] : roots);
+
+export const html = (...template) => anchored(reveal(parse(...template)));

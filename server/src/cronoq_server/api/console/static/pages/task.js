@@ -31,7 +31,6 @@ export function Task({ parts, who }) {
   const isSnoozed = last?.outcome === "snoozed" && last.message === task.message;
   const isWaiting = Boolean(task.waiting_for?.length || detail.queue || task.next_run_unix_ns);
   const showLog = !who.tenant && !who.hide_contents && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
-  // Cards that come and go share a `div`: without it, Preact puts the card after a removed one above the title.
   return html`
     <div class="head"><${Title} id=${task.id} task=${task}/><div class="row">
       ${mayChange(who) && html`<${RescheduleButtons} task=${task} done=${again}/>`}
@@ -43,13 +42,11 @@ export function Task({ parts, who }) {
     </div></div>
     <${Trouble} error=${error}/>
     ${from && html`<${RedriveDialog} id=${task.id} from=${from} done=${again} closed=${() => setFrom(null)}/>`}
-    <div>
-      <${Compensations} task=${task} entries=${entries} changed=${again}/>
-      ${task.sequence && html`<${SequenceNote} task=${task} changed=${again}/>`}
-      ${isWaiting && html`<${Waiting} task=${task} queue=${detail.queue}/>`}
-      ${isSnoozed && html`<p class="note">Its handler has ${task.message}</p>`}
-      ${task.message && !task.superseded_by && !isSnoozed && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
-    </div>
+    <${Compensations} task=${task} entries=${entries} changed=${again}/>
+    ${task.sequence && html`<${SequenceNote} task=${task} changed=${again}/>`}
+    ${isWaiting && html`<${Waiting} task=${task} queue=${detail.queue}/>`}
+    ${isSnoozed && html`<p class="note">Its handler has ${task.message}</p>`}
+    ${task.message && !task.superseded_by && !isSnoozed && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
     <div class="grid">
       <${About} task=${task} spec=${spec}/>
       <section class="card"><h2>Payload ${spec.content_type && html`<span class="badge tag">${spec.content_type}</span>`}</h2>
