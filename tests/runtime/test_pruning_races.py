@@ -8,7 +8,14 @@ from unittest.mock import Mock
 import pytest
 
 from cronoq_server.engine.events import Bulk, Prune, Redrive
-from cronoq_server.engine.model import SECOND, BulkAction, EdgeCondition, TaskFilter
+from cronoq_server.engine.model import (
+    SECOND,
+    BulkAction,
+    EdgeCondition,
+    Overflow,
+    PoolSettings,
+    TaskFilter,
+)
 from cronoq_server.runtime.lookups import Lookups
 from cronoq_server.stores.sqlite import SqliteSettings, SqliteStore
 from cronoq_server.testing import ManualClock
@@ -71,7 +78,7 @@ async def test_a_prune_during_a_look_up_stops_only_its_tasks(tmp_path, in_bulk, 
 
 
 def test_an_old_parent_is_kept_for_its_second_child():
-    """The end of the first child made the engine remember the parent anew."""
+    """The end of the first child does not release it for good."""
     world = World(key_retention=MINUTE)
     parent = world.add(spec())
     first = world.add(spec(dependencies=after(parent)))
@@ -82,4 +89,58 @@ def test_an_old_parent_is_kept_for_its_second_child():
     world.add(spec(dependencies=after(parent)))
     prune = Prune(world.call(), world.wall - 2 * MINUTE, 10)
     [pruned] = world.engine.step([prune], world.now).mutations
+    assert pruned.keep == (parent,)
+
+
+def test_an_old_parent_leaves_memory_with_its_last_child():
+    """The store may prune it at once, and its key must not name a task that is gone."""
+    world = World(key_retention=MINUTE)
+    parent = world.add(spec(key="parent"))
+    child = world.add(spec(dependencies=after(parent)))
+    world.complete(world.join())
+    world.leap(10 * MINUTE)
+    world.add(spec())
+    world.cancel(child)
+    assert world.engine.wants(world.submission(spec(key="parent"))) == ([], ["parent"])
+
+
+async def test_a_submit_reads_again_what_a_prune_has_overtaken(tmp_path):
+    """The child would be accepted with a parent whose output is gone."""
+    world = World(key_retention=SECOND)
+    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db")))
+    term = await lead(store)
+    inbox = Mock(wakeup=asyncio.Event())
+    lookups = Lookups(world.engine, store, inbox, ManualClock())
+
+    async def step(position, *events):
+        await store.commit(term, batch(position, *world.engine.step(events, world.now).mutations))
+
+    try:
+        await step(1, world.submission(spec(key="parent")))
+        await step(2, Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10))
+        world.mono, world.wall = world.mono + MINUTE, world.wall + MINUTE
+        await step(3, world.submission(spec()))
+        child = world.submission(spec(dependencies=after("parent")))
+        entering = lookups.hold_back([Prune(world.call(), world.wall, 10), child], 3, 3)
+        await inbox.wakeup.wait()
+        await step(4, *entering)
+        while len(lookups):
+            await inbox.wakeup.wait()
+            inbox.wakeup.clear()
+            entering = lookups.hold_back([], 4, 4)
+        assert [event.found for event in entering] == [{}]
+    finally:
+        await store.close()
+
+
+def test_an_old_parent_is_kept_for_a_parked_submit():
+    """The call is admitted later without another look-up."""
+    world = World(PoolSettings("default", max_pending=1, overflow=Overflow.WAIT))
+    parent = world.add(spec(key="parent"))
+    world.cancel(parent)
+    world.add(spec())
+    child = spec(dependencies=after("parent", on=EdgeCondition.ON_COMPLETE))
+    world.engine.step([world.submission(child, patience=MINUTE)], world.now)
+    assert world.engine._state.calls.parked
+    [pruned] = world.engine.step([Prune(world.call(), world.wall + 1, 10)], world.now).mutations
     assert pruned.keep == (parent,)

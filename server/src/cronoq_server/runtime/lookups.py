@@ -11,7 +11,7 @@ commit is repeated after it, and so is one that has missed it as the parent of a
 
 A store rejects the redrive of a task that it has pruned, and only it knows how far a prune got. So
 a redrive that has read an expired task before a prune's commit reads again, and further prunes wait
-for it.
+for it. So does a submit, which would otherwise get a parent or a duplicate that is gone.
 
 Submits that share a sequence enter in the order of their arrival, so one that needs no lookup may
 wait here too.
@@ -324,6 +324,13 @@ class Lookups:
                             again.append((needs, event))
                             continue
                         mine = _with_parents(mine, found)
+                    elif type(event) is Submit and (
+                        needs := self._check_pruning(
+                            event.call, mine.values(), None, self._query_sees
+                        )
+                    ):
+                        again.append((needs, event))
+                        continue
                     answered = replace(event, found=mine)
                     if event.call in histories:
                         answered = replace(answered, histories=histories[event.call])

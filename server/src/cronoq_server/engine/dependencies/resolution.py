@@ -110,13 +110,13 @@ def save_link(unit: UnitOfWork, parent: int, child: int) -> None:
 
 
 def child_ended(unit: UnitOfWork, child: Task) -> None:
-    """Removes a child's edges; a finished parent that it had kept begins its retention anew."""
+    """Removes a child's edges; a finished parent that it had kept may expire."""
     state = unit.state
     for parent in state.graph.parents.get(child.id, ()):
         if parent in state.tasks.live:
             save_link(unit, parent, child.id)
     for parent in state.graph.remove_child(child):
         if parent in state.tasks.finished:
-            state.tasks.retain_anew(parent, unit.now.mono)
+            state.tasks.release(parent, unit.now.mono, is_stored=state.settings.store_remembers)
         elif parent not in state.tasks.live:
             state.graph.forget(parent)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from cronoq_server.engine.changes.tried import prune_late
 from cronoq_server.engine.core.records import Finished
 from cronoq_server.engine.core.state import State
@@ -49,7 +51,9 @@ def unpark_call(state: State, call: int) -> Submit | None:
     state.memory.remove_parked(event.specs)
     for name in state.calls.unpark(call):
         task_id = state.tasks.keys.get(name, 0) if isinstance(name, str) else name
-        state.tasks.retain_anew(task_id, state.timers.last_mono)
+        state.tasks.release(
+            task_id, state.timers.last_mono, is_stored=state.settings.store_remembers
+        )
     return event
 
 
@@ -57,14 +61,27 @@ def prune(unit: UnitOfWork, event: Prune) -> None:
     """Asks the store to delete old finished tasks, which the engine evicted long before.
 
     Parents of live tasks are kept, because a later leader needs them, and so are the failed heads
-    of held sequences.
+    of held sequences and the tasks that parked calls name.
     """
     state = unit.state
-    # `expired` lacks an old parent whose retention restarted when an earlier child ended.
+    # `expired` lacks an old parent whose retention in memory is not over yet.
     ended = state.graph.pinned.keys() & state.tasks.finished.keys()
     old = {parent for parent in ended if state.tasks.finished[parent].finished_at < event.before}
     heads = (hold.task_id for hold in state.sequences.holds.values() if hold.at < event.before)
-    keep = tuple(sorted(old.union(state.graph.expired, heads)))
+    keep = tuple(sorted(old.union(state.graph.expired, heads, _named_before(state, event.before))))
     prune_late(unit, event.before, set(keep))
     unit.others.append(TasksPruned(event.before, event.limit, keep, event.grace))
     unit.reply(event.call, Done(True))
+
+
+def _named_before(state: State, before: Instant) -> Iterator[int]:
+    """The tasks that ended before this instant and that parked calls name."""
+    for name in state.calls.named:
+        task_id = state.tasks.keys.get(name, 0) if isinstance(name, str) else name
+        ended = state.tasks.finished.get(task_id)
+        if ended is not None and ended.finished_at < before:
+            yield task_id
+    for call in state.calls.parked.values():
+        for task in (call.found or {}).values():
+            if task.change is not None and task.change.at < before:
+                yield task.task_id

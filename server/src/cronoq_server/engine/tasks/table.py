@@ -14,6 +14,9 @@ from cronoq_server.engine.tasks.index import IdIndex
 DELETED_MAX = 50_000
 """Deletions remembered, and as many redrives: more than happen while a look-up is under way."""
 
+_OVER: Final = -(2**62)
+"""The `kept_from` of a task that stays beyond its retention."""
+
 
 class Tasks:
     """Every task that the engine holds; each is either live or finished.
@@ -92,12 +95,19 @@ class Tasks:
         if ended.key:
             self._keys.setdefault(ended.key, ended.task_id)
 
-    def retain_anew(self, task_id: int, mono: Instant) -> None:
-        """Begins the retention of a finished task again, since something had kept it."""
+    def release(self, task_id: int, mono: Instant, *, is_stored: bool) -> None:
+        """Lets a finished task expire that something had kept.
+
+        Its retention begins anew unless it is stored: the record must not outlive a pruned row.
+        """
         ended = self._finished.get(task_id)
-        if ended is not None:
+        if ended is None:
+            return
+        if not is_stored:
             ended.kept_from = mono
             self._retention.append((mono, task_id))
+        elif ended.kept_from == _OVER:
+            self._retention.appendleft((_OVER, task_id))
 
     @property
     def retained_since(self) -> Instant | None:
@@ -111,6 +121,7 @@ class Tasks:
             kept_from, task_id = retention.popleft()
             ended = self._finished.get(task_id)
             if ended is not None and ended.kept_from == kept_from:
+                ended.kept_from = _OVER
                 yield ended
 
     def forget(self, ended: Finished) -> None:
