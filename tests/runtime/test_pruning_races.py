@@ -16,6 +16,7 @@ from cronoq_server.engine.model import (
     PoolSettings,
     TaskFilter,
 )
+from cronoq_server.engine.mutations import TaskInserted, TasksPruned
 from cronoq_server.runtime.lookups import Lookups
 from cronoq_server.stores.sqlite import SqliteSettings, SqliteStore
 from cronoq_server.testing import ManualClock
@@ -144,3 +145,55 @@ def test_an_old_parent_is_kept_for_a_parked_submit():
     assert world.engine._state.calls.parked
     [pruned] = world.engine.step([Prune(world.call(), world.wall + 1, 10)], world.now).mutations
     assert pruned.keep == (parent,)
+
+
+@pytest.mark.parametrize("shared", [{"sequence": "orders"}, {"key": "child"}])
+async def test_submits_wait_idly_behind_one_that_reads_again(tmp_path, shared):
+    """They neither overtake it nor repeat their look-ups until the prune is durable."""
+    world = World(key_retention=SECOND)
+    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db")))
+    term = await lead(store)
+    inbox = Mock(wakeup=asyncio.Event())
+    lookups = Lookups(world.engine, store, inbox, ManualClock())
+
+    async def step(position, *events):
+        await store.commit(term, batch(position, *world.engine.step(events, world.now).mutations))
+
+    try:
+        await step(1, world.submission(spec(key="parent")))
+        await step(2, Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10))
+        world.mono, world.wall = world.mono + MINUTE, world.wall + MINUTE
+        await step(3, world.submission(spec()))
+        first = world.submission(spec(dependencies=after("parent"), **shared))
+        second = world.submission(spec(**shared))
+        [prune] = lookups.hold_back([Prune(world.call(), world.wall, 10), first, second], 3, 3)
+        await inbox.wakeup.wait()
+        inbox.wakeup.clear()
+        running = asyncio.all_tasks()
+        assert lookups.hold_back([], 4, 3) == []
+        assert asyncio.all_tasks() == running
+        await step(4, prune)
+        lookups.hold_back([], 4, 4)
+        await inbox.wakeup.wait()
+        assert [event.call for event in lookups.hold_back([], 4, 4)] == [first.call, second.call]
+    finally:
+        await lookups.abandon()
+        await store.close()
+
+
+def test_a_prune_keeps_the_parent_of_a_later_submit_in_its_step():
+    """A parent stays in memory until the end of the step in which its last child ends."""
+    world = World(key_retention=MINUTE)
+    parent = world.add(spec())
+    world.add(spec(dependencies=after(parent)))
+    world.complete(world.join())
+    world.leap(10 * MINUTE)
+    arrived = [
+        Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10),
+        Prune(world.call(), world.wall - 2 * MINUTE, 10),
+        world.submission(spec(dependencies=after(parent))),
+    ]
+    entering = Lookups(world.engine, Mock(), Mock(), ManualClock()).hold_back(arrived, 0, 0)
+    mutations = world.engine.step(entering, world.now).mutations
+    assert any(type(one) is TaskInserted for one in mutations)
+    assert [one.keep for one in mutations if type(one) is TasksPruned] == [(parent,)]

@@ -180,8 +180,6 @@ class Lookups:
         if self._reading is not None and self._reading.done():
             entering += self._reading.result()
             self._read_on()
-        if self._prunes:
-            events, self._prunes = [*self._prunes, *events], []
         for event in events:
             if self._is_held(event):
                 self._inbox.set_entered(event.call, False)  # type: ignore[union-attr]
@@ -190,12 +188,13 @@ class Lookups:
                     self._lines.join(event)
             elif type(event) is not Prune:
                 entering.append(event)
-            elif self._rereading:
-                self._prunes.append(event)
             else:
-                entering.append(event)
-                self._pruned_before = max(self._pruned_before, event.before)
-                self._pruned_at = None
+                self._prunes.append(event)
+        if self._prunes and not self._rereading:
+            # Last in the step: an expired task can gain a child until the step's end evicts it.
+            entering += self._prunes
+            self._pruned_before = max(self._pruned_before, *(one.before for one in self._prunes))
+            self._pruned_at, self._prunes = None, []
         if self._held:
             self._ask(durable)
         return entering
@@ -309,7 +308,11 @@ class Lookups:
                 names -= missed
                 self._next_query_needs = position
             again: list[tuple[int, Any]] = []
+            is_overtaken = False
             for event in asked:
+                if is_overtaken and type(event) is Submit:  # it may name an earlier one's task
+                    again.append((0, event))
+                    continue
                 ids, keys = self._engine.wants(event)
                 wanted = (*ids, *keys)
                 mine = {name: found[name] for name in wanted if name in found} if found else {}
@@ -329,6 +332,8 @@ class Lookups:
                             event.call, mine.values(), None, self._query_sees
                         )
                     ):
+                        is_overtaken = True
+                        self._next_query_needs = max(self._next_query_needs, needs)
                         again.append((needs, event))
                         continue
                     answered = replace(event, found=mine)
