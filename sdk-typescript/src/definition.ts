@@ -138,7 +138,9 @@ export function defineTask(
     given.retry = copyFields(given.retry, RETRY);
   }
   checkFields({ description }, { description: "string" });
-  const defaults = withRetries(given, retries);
+  // A class may derive a getter `retries` from its own policy.
+  const isDerived = given.retry?.maxAttempts !== undefined && !Object.hasOwn(options, "retries");
+  const defaults = isDerived ? given : withRetries(given, retries);
   if (typeof kind !== "string" || kind === "") {
     throw new InvalidFieldError("kind: must be a string that is not empty");
   }

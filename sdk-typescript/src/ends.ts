@@ -9,7 +9,7 @@ import type { FailureInfo } from "./views.js";
 
 // Found on what is thrown, so that it does not matter which build of this package made it.
 const END = Symbol.for("cronoq.end");
-const FAILURE = { code: "string", details: "any" } as const;
+const FAILURE = { code: "any", details: "any" } as const;
 const PRECEDENCE = ["permanent", "cancel", "reject", "retryable"];
 // A getter can make a chain of causes endless.
 const WRAPPED_MAX = 10_000;

@@ -5,12 +5,22 @@ import { it } from "node:test";
 
 import { z } from "zod";
 
+import type { RecurringRequest } from "../src/gen/cronoq/v1/admin.js";
 import type { SubmitManyRequest } from "../src/gen/cronoq/v1/tasks.js";
-import { Client, defineTask, InvalidFieldError, JsonCodec } from "../src/index.js";
+import {
+  Client,
+  defineTask,
+  InvalidFieldError,
+  JsonCodec,
+  Permanent,
+  Retryable,
+  Worker,
+} from "../src/index.js";
 import { workerSettings } from "../src/options.js";
+import { runTask } from "../src/testing.js";
 import { writeFilter, writeListFilter, writeSpec } from "../src/transport/convert.js";
 import { scheduleOf } from "../src/worker/schedules.js";
-import { admitAll, ScriptedServer } from "./scripted-server.js";
+import { admitAll, Queue, ScriptedServer } from "./scripted-server.js";
 
 const inherit = <T extends object>(fields: T): T => Object.create(fields) as T;
 
@@ -71,4 +81,91 @@ it("a spec warns of inherited pairs", (context) => {
   assert.equal(mock.callCount(), 0);
   writeSpec({ labels: inherit({ desk: "a" }), resources: inherit({ guide: 1 }) }, new JsonCodec());
   assert.equal(mock.callCount(), 2);
+});
+
+it("a getter that only shares an option's name is ignored, with a warning", (context) => {
+  const { mock } = context.mock.method(process, "emitWarning", () => undefined);
+  class Loan extends Museum {
+    get key(): number {
+      return this.tenant.length;
+    }
+
+    get payload(): never {
+      throw new Error("not loaded");
+    }
+
+    pool(): string {
+      return this.title;
+    }
+  }
+  for (const payload of [1, 2]) {
+    const spec = defineTask("loan").spec(payload, new Loan() as never);
+    const { key, pool, tenant } = writeSpec(spec, new JsonCodec());
+    assert.deepEqual([key, pool, tenant], ["", "", "Tate"]);
+  }
+  assert.equal(mock.callCount(), 2);
+});
+
+it("inherited retries yield to maxAttempts", () => {
+  const options = Object.assign(inherit({ retries: 1 }), { retry: { maxAttempts: 5 } });
+  assert.equal(defineTask("sale", options).defaults.retry?.maxAttempts, 5);
+  assert.equal(defineTask("sale", inherit({ retries: 1 })).defaults.retry?.maxAttempts, 2);
+});
+
+it("a subtask keeps an inherited parser that is a function", async () => {
+  const as = Object.assign(() => undefined, { parse: String });
+  const run = await runTask(
+    async (_, attempt) => await attempt.subtask("sale", 1, inherit({ as, name: "first" })),
+    undefined,
+    { subtasks: { first: 5 } },
+  );
+  assert.equal(run.value(), "5");
+});
+
+it("a subtask checks inherited options", async () => {
+  const run = await runTask(
+    async (_, attempt) => await attempt.subtask("sale", 1, inherit({ timeoutMs: 0 })),
+  );
+  assert.equal(run.status, "failed");
+});
+
+it("a step keeps inherited retry options", async (context) => {
+  const sell = context.mock.fn(() => Promise.reject(new Error("closed")));
+  await runTask((_, attempt) => attempt.step("sell", sell, { retry: inherit({ maxAttempts: 5 }) }));
+  assert.equal(sell.mock.callCount(), 5);
+});
+
+it("a script keeps inherited options", async () => {
+  const run = await runTask((_, attempt) => attempt.key, undefined, inherit({ key: "ticket" }));
+  assert.equal(run.value(), "ticket");
+});
+
+it("a failure keeps an inherited code and details", async () => {
+  for (const End of [Permanent, Retryable]) {
+    const error = new End("", inherit({ code: "closed", details: 1 }));
+    const { failure } = await runTask(() => Promise.reject(error));
+    assert.deepEqual([failure?.code, failure?.details], ["closed", 1]);
+  }
+});
+
+it("clients and workers put schedules with inherited options", async (context) => {
+  const server = await new ScriptedServer().start();
+  const client = new Client({ endpoint: server.endpoint });
+  const worker = new Worker(inherit({ endpoint: server.endpoint }));
+  context.after(async () => {
+    const stopped = worker.stop();
+    client.close();
+    server.stop();
+    await stopped;
+  });
+  const names = new Queue<string>();
+  server.on<RecurringRequest>("saveRecurring", (request) => {
+    names.put(request.name);
+    return { warnings: [] };
+  });
+  const sale = defineTask("sale", { payload: z.number().refine(() => Promise.resolve(true)) });
+  await client.putSchedule(inherit({ name: "open", cron: "@daily", template: sale.spec(1) }));
+  worker.handler("close", () => undefined, { schedule: "@daily" });
+  worker.start();
+  assert.deepEqual([await names.take(), await names.take()], ["open", "close"]);
 });

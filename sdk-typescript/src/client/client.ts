@@ -117,8 +117,6 @@ import { Turns } from "./turns.js";
 import { bounded, type LiveCheck, SharedWaits } from "./waits.js";
 import { watchEvents } from "./watch.js";
 
-const SUBMIT_OPTIONS = { ...TASK_SPEC, ...CALL_OPTIONS };
-
 // For the part of a wait that is a call, since waits have no deadline of their own.
 const FOREVER_MS = 365 * 86_400_000;
 const OUTBOX_POLL_MS = 100;
@@ -191,7 +189,11 @@ export class Client extends KindCalls implements AsyncDisposable {
     third: TaskOptions & CallOptions = {},
   ): Promise<TaskHandle> {
     warnIfUnread(third, "options");
-    const { callDeadlineMs, signal, ...taskOptions } = copyFields(third, SUBMIT_OPTIONS);
+    const {
+      callDeadlineMs = third.callDeadlineMs,
+      signal = third.signal,
+      ...taskOptions
+    } = copyFields(third, TASK_SPEC);
     if (isDefinition(task)) {
       const handle = await this.submit(task.spec(second, taskOptions), { callDeadlineMs, signal });
       return new TypedTaskHandle(this, handle, (options) => this.result(task, handle, options));

@@ -84,7 +84,6 @@ const STEP: Shape<StepOptions<unknown>> = {
   retry: RETRY,
   timeoutMs: "number",
 };
-const SUBTASK = { ...TASK_SPEC, as: "any", name: "string" } as const;
 const RECEIVE: Shape<ReceiveOptions<unknown>> = {
   as: "parser",
   name: "string",
@@ -341,7 +340,7 @@ export class JournalCalls {
     const label = `subtask '${textOf(kind)}'`;
     return this.#journal.orFail(label, () => {
       warnIfUnread(options, "options");
-      const { as, name, ...rest } = copyFields(options, SUBTASK);
+      const { as = options.as, name = options.name, ...rest } = copyFields(options, TASK_SPEC);
       checkFields({ as }, STEP);
       const spec = isDefinition(task) ? task.spec(payload, rest) : { ...rest, kind, payload };
       const { codec } = this.#host;

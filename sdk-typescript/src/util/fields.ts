@@ -65,14 +65,37 @@ export function checkFields(
 export function copyFields<T extends object>(given: T | undefined, shape: AnyShape): T {
   const copy: Record<string, unknown> = { ...given };
   if (isObject(given) && Object.getPrototypeOf(given) !== Object.prototype) {
-    for (const name of Object.keys(shape).filter((each) => !Object.hasOwn(copy, each))) {
-      const value: unknown = Reflect.get(given, name);
-      if (value !== undefined && typeof value !== "function") {
+    for (const name of Object.keys(shape)) {
+      const isInherited = name in given && !Object.hasOwn(copy, name);
+      const value = isInherited ? inheritedField(given, name, shape) : undefined;
+      if (value !== undefined) {
         copy[name] = value;
       }
     }
   }
   return copy as T;
+}
+
+/** A member may only share an option's name: skips a method, and warns of a getter that does not fit. */
+function inheritedField(given: object, name: string, shape: AnyShape): unknown {
+  let problem: string | undefined;
+  try {
+    const value: unknown = Reflect.get(given, name);
+    if (typeof value === "function") {
+      return undefined;
+    }
+    problem = problemOf({ [name]: value }, shape);
+    if (problem === undefined) {
+      return value;
+    }
+  } catch {
+    problem = `${name}: its getter threw`;
+  }
+  if (!warned.has(problem)) {
+    warned.add(problem);
+    process.emitWarning(`cronoq: an inherited option is ignored: ${problem}`);
+  }
+  return undefined;
 }
 
 /** Whether it inherits values or getters, which `Object.entries` omits. */
