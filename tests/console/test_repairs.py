@@ -278,6 +278,7 @@ async def test_run_now_says_that_a_broken_chain_skips_the_occurrence(visit):
         )
         await client.cancel(await client.trigger_schedule("meters"))
     await tab.go("schedules?open=meters&pool=default", "Schedule")
+    await expect(page.get_by_role("cell", name="chain broken")).to_be_visible()
     await page.get_by_role("button", name="Run now").click()
     assert "skipped" in await dialog.inner_text()
     await dialog.get_by_role("button", name="Run now").click()

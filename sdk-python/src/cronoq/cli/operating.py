@@ -14,7 +14,7 @@ from msgspec.structs import asdict
 
 from cronoq.client import Client
 from cronoq.errors import CronoqError, PermissionDeniedError, UnsupportedError
-from cronoq.operations import PoolSnapshot, ResourceInfo, ScheduleInfo, WorkerInfo
+from cronoq.operations import Gathered, PoolSnapshot, ResourceInfo, ScheduleInfo, WorkerInfo
 from cronoq.spec import CatchUp, Fold, Gap, Overlap, Priority, RetryPolicy, ScheduleSpec, TaskSpec
 
 from .client_warnings import showing_warnings
@@ -50,11 +50,34 @@ InPool = Annotated[
 ]
 
 
+def _broken_chain_warning(name: str) -> str:
+    return (
+        f"`queue_on_success` has stopped schedule {name}, "
+        "so its occurrences end as skipped until it is put again"
+    )
+
+
+async def _warn_of_broken_chain(
+    here: CommandSession, client: Client, name: str, pool: str | None
+) -> None:
+    if (await client.schedule(name, pool=pool)).chain_broken:
+        here.output.warn(_broken_chain_warning(name))
+
+
 @schedules.command("list")
 def list_schedules(context: typer.Context) -> None:
     """List the schedules."""
     here = session(context)
-    found = here.run(lambda client: client.schedules())
+
+    async def work(client: Client) -> Gathered[ScheduleInfo]:
+        listed = await client.schedules()
+        with suppress(CronoqError):  # The list is the answer.
+            for one in listed:
+                if one.overlap == Overlap.QUEUE_ON_SUCCESS and one.skip_reason:
+                    await _warn_of_broken_chain(here, client, one.name, one.pool)
+        return listed
+
+    found = here.run(work)
     if here.output.as_json:
         here.output.value(list(found))
     else:
@@ -219,7 +242,13 @@ def pause_schedule(context: typer.Context, name: Name, pool: InPool = None) -> N
 def resume_schedule(context: typer.Context, name: Name, pool: InPool = None) -> None:
     """Resume a paused schedule."""
     here = session(context)
-    here.run(lambda client: client.resume_schedule(name, pool=pool))
+
+    async def work(client: Client) -> None:
+        await client.resume_schedule(name, pool=pool)
+        with suppress(CronoqError):  # The change is made.
+            await _warn_of_broken_chain(here, client, name, pool)
+
+    here.run(work)
     here.output.value({"paused": False}) if here.output.as_json else here.output.say("resumed")
 
 
@@ -227,7 +256,14 @@ def resume_schedule(context: typer.Context, name: Name, pool: InPool = None) -> 
 def trigger_schedule(context: typer.Context, name: Name, pool: InPool = None) -> None:
     """Create one occurrence now."""
     here = session(context)
-    made = here.run(lambda client: client.trigger_schedule(name, pool=pool))
+
+    async def work(client: Client) -> int:
+        task_id = await client.trigger_schedule(name, pool=pool)
+        with suppress(CronoqError):  # The occurrence is created.
+            await _warn_of_broken_chain(here, client, name, pool)
+        return task_id
+
+    made = here.run(work)
     here.output.value({"task_id": made}) if here.output.as_json else here.output.say(str(made))
 
 
@@ -244,7 +280,10 @@ def next_occurrences(
     async def work(client: Client) -> Sequence[datetime]:
         times = await client.preview_schedule(name, pool=pool, count=count)
         with suppress(CronoqError):  # The times are the answer.
-            if (await client.schedule(name, pool=pool)).schedule.paused:
+            detail = await client.schedule(name, pool=pool)
+            if detail.chain_broken:
+                here.output.warn(_broken_chain_warning(name))
+            if detail.schedule.paused:
                 here.output.warn("the schedule is paused; these times apply once it is resumed")
         return times
 

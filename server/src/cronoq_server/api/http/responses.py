@@ -382,6 +382,7 @@ class Schedule(Answer, kw_only=True):
     every_s: Annotated[float, Meta(description="Its interval, if `cron` is empty.")] = 0.0
     warnings: Annotated[list[str], Meta(description="Settings without the intended effect.")] = []
     undeclared: Annotated[bool, Meta(description="It has left the workers' code.")] = False
+    chain_broken: Annotated[bool, Meta(description="`queue_on_success` has stopped it.")] = False
 
 
 class ScheduleDetail(Answer, kw_only=True):

@@ -21,7 +21,9 @@ const NEXT = 6;
 const DAY_MS = 86_400_000;
 
 function state(one) {
-  const [level, text] = one.quarantined ? ["bad", "quarantined"] : one.paused ? ["warn", "paused"] : ["good", "on"];
+  const [level, text] = one.quarantined ? ["bad", "quarantined"]
+    : one.chain_broken ? ["bad", one.paused ? "paused, chain broken" : "chain broken"]
+    : one.paused ? ["warn", "paused"] : ["good", "on"];
   return html`<span class=${`badge status ${level}`}>${text}</span>`;
 }
 
