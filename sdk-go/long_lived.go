@@ -1,6 +1,10 @@
 package cronoq
 
-import "context"
+import (
+	"context"
+	"log/slog"
+	"sync"
+)
 
 // Calls for tasks that outlive their journal's limits, or the code that started them.
 
@@ -17,6 +21,18 @@ func Restart(ctx context.Context, payload any) error {
 	return j.raise(ctx, j.restart(ctx, payload))
 }
 
+var kindsRestartedWithSpec sync.Map
+
+// warnIfOwnSpec warns once for each kind. It is no error: a handler may ignore or unwrap the spec.
+func warnIfOwnSpec(kind string, payload any) {
+	if !isSpecOf(kind, payload) {
+		return
+	}
+	if _, isKnown := kindsRestartedWithSpec.LoadOrStore(kind, true); !isKnown {
+		slog.Warn("cronoq: Restart makes the whole TaskSpec the next payload; pass the payload itself", "kind", kind)
+	}
+}
+
 // isSpecOf reports whether a value is a spec of this kind. One of another kind may be a handler's data.
 func isSpecOf(kind string, value any) bool {
 	switch spec := value.(type) {
@@ -30,6 +46,7 @@ func isSpecOf(kind string, value any) bool {
 
 func (j *journal) restart(ctx context.Context, payload any) (err error) {
 	defer j.failOnPanic(&err, j.decide)
+	warnIfOwnSpec(j.attempt.Kind(), payload)
 	var next restarted
 	var invalid error
 	if payload != nil {
@@ -41,8 +58,6 @@ func (j *journal) restart(ctx context.Context, payload any) (err error) {
 	switch err := j.admit(ctx, "a restart", limits, workflowsSince); {
 	case err != nil:
 		return err
-	case isSpecOf(j.attempt.Kind(), payload):
-		return j.decideLocked(Permanent("restart: pass the payload itself, not a TaskSpec"))
 	case invalid != nil:
 		return j.decideLocked(Permanent("restart: payload not encodable: %w", invalid))
 	case len(next.payload) > limits.maxBytes:

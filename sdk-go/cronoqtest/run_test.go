@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"strings"
 	"testing"
 	"time"
@@ -172,15 +173,23 @@ func TestRunTask_RestartsWithUnreadSignalsAndNewKeys(t *testing.T) {
 	expectError(t, err, "Script.Restarts")
 }
 
-// Encoded as a payload, the spec would be read as a zero value.
-func TestRunKind_RefusesARestartWithItsOwnSpec(t *testing.T) {
-	type account struct{ Balance int }
-	kind := cronoq.NewKind[account, int]("account")
-	spec := kind.Spec(account{2})
+// A handler may ignore its payload, or unwrap the spec itself.
+func TestRunKind_WarnsOnceOfARestartWithItsOwnSpec(t *testing.T) {
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+	type account struct{ Payload *account }
+	kind := cronoq.NewKind[account, int](cronoq.NewKey())
+	spec := kind.Spec(account{})
 	for _, next := range []any{spec, &spec} {
-		restart := func(ctx context.Context, _ account) (int, error) { return 0, cronoq.Restart(ctx, next) }
-		run, err := RunKind(t.Context(), kind, restart, account{1}, Script{Restarts: 1})
-		expect(t, err, "failed 0", run.Status, len(run.Restarts))
+		restart := func(ctx context.Context, given account) (int, error) {
+			if given.Payload != nil {
+				return 0, nil
+			}
+			return 0, cronoq.Restart(ctx, next)
+		}
+		run, err := RunKind(t.Context(), kind, restart, account{}, Script{})
+		expect(t, err, "succeeded 1 1", run.Status, len(run.Restarts), strings.Count(logged.String(), kind.Name()))
 	}
 }
 

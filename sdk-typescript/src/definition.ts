@@ -5,8 +5,9 @@ import { JsonCodec } from "./payloads/codecs.js";
 import type { AfterJson } from "./payloads/json-types.js";
 import { validatedBy } from "./payloads/outgoing.js";
 import { type InputOf, type OutputOf, type Schema, standardOf } from "./payloads/schema.js";
-import { RETRY, TASK_SPEC, type TaskOptions, type TaskSpec } from "./spec.js";
+import { TASK_SPEC, type TaskOptions, type TaskSpec } from "./spec.js";
 import { writeSpec } from "./transport/convert.js";
+import { copyOptions, copyRetry, isValidOption } from "./transport/inherited.js";
 import {
   type AnyShape,
   checkFields,
@@ -133,9 +134,13 @@ export function defineTask(
     result = options.result,
     retries,
     ...given
-  } = copyFields(options, DEFINITION);
+  } = copyFields(
+    options,
+    DEFINITION,
+    (field, others) => "description" in field || "retries" in field || isValidOption(field, others),
+  );
   if (inheritsEntries(given.retry)) {
-    given.retry = copyFields(given.retry, RETRY);
+    given.retry = copyRetry(given.retry);
   }
   checkFields({ description }, { description: "string" });
   // A class may derive a getter `retries` from its own policy.
@@ -209,10 +214,11 @@ function checked(name: string, schema: Schema | undefined): Schema | undefined {
 }
 
 function merged(defaults: TaskDefaults, own: TaskOptions): TaskOptions {
-  const options = { ...defaults, ...present(own, "options", TASK_SPEC) };
+  const given: TaskOptions = present(own, "options", (fields) => copyOptions(fields, defaults));
+  const options = { ...defaults, ...given };
   for (const name of MERGED) {
     if (defaults[name] && own[name]) {
-      const entries = present(own[name], name, name === "retry" ? RETRY : undefined);
+      const entries = present(own[name], name, name === "retry" ? copyRetry : undefined);
       Object.assign(options, { [name]: { ...defaults[name], ...entries } });
     }
   }
@@ -220,16 +226,16 @@ function merged(defaults: TaskDefaults, own: TaskOptions): TaskOptions {
 }
 
 /** The entries that have a value. Those of a Map or its like would otherwise be lost in a merge. */
-function present(options: object, name: string, shape?: AnyShape): object {
+function present(options: object, name: string, copy?: (fields: object) => object): object {
   const hasEntries = Symbol.iterator in Object(options) && Object.keys(options).length === 0;
   if (!hasEntries) {
     warnIfUnread(options, name);
   }
-  if (!shape) {
+  if (!copy) {
     warnIfInherited(options, name);
   }
   const entries = hasEntries
     ? [...(options as Iterable<[string, unknown]>)].filter(Array.isArray)
-    : Object.entries(shape ? copyFields(options, shape) : options);
+    : Object.entries(copy ? copy(options) : options);
   return Object.fromEntries(entries.filter(([, value]) => value !== undefined && value !== null));
 }

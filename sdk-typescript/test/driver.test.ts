@@ -207,16 +207,18 @@ describe("runTask", () => {
     );
   });
 
-  it("refuses a restart with its own spec, but not with data of that shape", async () => {
+  it("warns once of a restart with its own spec, but not of data of that shape", async (context) => {
+    const { mock } = context.mock.method(process, "emitWarning", () => undefined);
     const account = defineTask("account");
-    for (const [next, status] of [
-      [account.spec(2), "failed"],
-      [{ kind: "account", payload: 2 }, "ready"],
+    const data = { kind: "account", payload: 2 };
+    for (const [next, warnings] of [
+      [data, 0],
+      [account.spec(2), 1],
     ] as const) {
       const run = await runTask(account, (_, attempt) => attempt.restart(next), 1, {
-        maxRestarts: 1,
+        maxRestarts: 2,
       });
-      assert.equal(run.status, status);
+      assert.deepEqual([run.restarts, mock.callCount()], [[data, data], warnings]);
     }
   });
 

@@ -122,11 +122,76 @@ it("a subtask keeps an inherited parser that is a function", async () => {
   assert.equal(run.value(), "5");
 });
 
-it("a subtask checks inherited options", async () => {
+it("a submit ignores invalid inherited options, with a warning", async (context) => {
+  const { mock } = context.mock.method(process, "emitWarning", () => undefined);
+  const server = await new ScriptedServer().start();
+  const client = new Client({ endpoint: server.endpoint, traceContext: () => ({ a: "b" }) });
+  context.after(() => {
+    client.close();
+    server.stop();
+  });
+  const sent: unknown[] = [];
+  server.on<SubmitManyRequest>("submitMany", (request) => {
+    sent.push(...request.tasks);
+    return admitAll(request);
+  });
+  const invalid = {
+    priority: "vip",
+    timeoutMs: 0,
+    tenant: "Tate Modern",
+    delayMs: -1,
+    expiresInMs: Infinity,
+    startAt: "noon",
+    deadlineAt: new Date(-1),
+    deps: [1],
+    retry: { multiplier: -1 },
+    resources: { guide: 0 },
+    tags: { note: "a\nb" },
+    sequence: "\0",
+  };
+  const options = inherit<object>({ ...invalid, pool: "desk" });
+  await client.submit("sale", 1, { pool: "desk" });
+  await client.submit("sale", 1, options);
+  await client.submit(defineTask("sale"), 1, options);
+  await client.submit(defineTask("sale", options), 1);
+  await client.submit(defineTask("sale").spec(1, options));
+  await client.submit(Object.assign(inherit(options), { kind: "sale", payload: 1 }));
+  assert.deepEqual(sent, Array(6).fill(sent[0]));
+  assert.equal(mock.callCount(), Object.keys(invalid).length);
+  await assert.rejects(client.submit("sale", 1, { timeoutMs: 0 }), InvalidFieldError);
+});
+
+it("an inherited option yields to one that excludes it", () => {
+  const options = Object.assign(inherit({ notBefore: new Date(), startInMs: 1 }), {
+    startAt: new Date(),
+  });
+  const spec = defineTask("sale", { delayMs: 1 }).spec(1, options);
+  assert.deepEqual([spec.notBefore, spec.startInMs], [undefined, undefined]);
+});
+
+it("steps, subtasks and scripts ignore invalid inherited options", async () => {
   const run = await runTask(
-    async (_, attempt) => await attempt.subtask("sale", 1, inherit({ timeoutMs: 0 })),
+    async (_, attempt) => {
+      await attempt.step("sell", () => 1, { retries: 1, retry: inherit({ multiplier: -1 }) });
+      return await attempt.subtask("sale", 1, inherit({ timeoutMs: 0 }));
+    },
+    undefined,
+    inherit<object>({ subtasks: { sale: 5 }, priority: "vip", deadline: "noon", taskId: "a" }),
   );
-  assert.equal(run.status, "failed");
+  assert.equal(run.value(), 5);
+});
+
+it("schedules and listings ignore invalid inherited options", () => {
+  const invalid = { overlap: "no", tz: "Tate", everyMs: 1000, jitterMs: -1, template: {} };
+  const schedule = Object.assign(inherit<object>(invalid), { cron: "@daily" });
+  assert.deepEqual(
+    scheduleOf("close", { schedule }, workerSettings({})),
+    scheduleOf("close", { schedule: "@daily" }, workerSettings({})),
+  );
+  assert.deepEqual(
+    writeListFilter(inherit<object>({ statuses: ["open"], endedSince: "noon" })),
+    writeListFilter({}),
+  );
 });
 
 it("a step keeps inherited retry options", async (context) => {

@@ -119,12 +119,14 @@ describe("the package", () => {
         const suspended = await attempt.sleep("nap", 1).catch((e) => e);
         stream.write([bytes instanceof Uint8Array, failed instanceof cjs.StepFailedError, suspended instanceof cjs.Suspended].join(" "));
       }, 7, { as: cjs.BYTES });
+      let warnings = 0;
+      process.emitWarning = () => warnings++;
       const loop = cjs.defineTask("loop");
       const run = await runTask(loop, (_, attempt) => attempt.restart(loop.spec(2)), 1, { maxRestarts: 1 });
-      console.log(outcome.logs[0]?.text, run.status);`;
+      console.log(outcome.logs[0]?.text, run.status, warnings);`;
     writeFileSync(join(project, "both.mjs"), source);
     const ended = await runProgram(process.execPath, ["both.mjs"], { cwd: project });
-    assert.deepEqual([ended.stderr, ended.stdout], ["", "true true true failed\n"]);
+    assert.deepEqual([ended.stderr, ended.stdout], ["", "true true true ready 1\n"]);
   });
 
   it("has types for both, in TypeScript 6 and 7", async () => {

@@ -44,7 +44,6 @@ import {
   type ListFilter,
   newKey,
   type Target,
-  TASK_SPEC,
   type TaskFilter,
   type TaskOptions,
   type TaskSpec,
@@ -66,9 +65,10 @@ import {
   writeRef,
   writeSpec,
 } from "../transport/convert.js";
+import { copyOptions } from "../transport/inherited.js";
 import { admittedOf, columnsOf, rowsOf, TaskSplitter } from "../transport/submit-columns.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
-import { checkFields, copyFields, warnIfUnread } from "../util/fields.js";
+import { checkFields, warnIfUnread } from "../util/fields.js";
 import type {
   BulkOutcome,
   CancelOutcome,
@@ -193,7 +193,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       callDeadlineMs = third.callDeadlineMs,
       signal = third.signal,
       ...taskOptions
-    } = copyFields(third, TASK_SPEC);
+    } = copyOptions(third, isDefinition(task) ? task.defaults : undefined);
     if (isDefinition(task)) {
       const handle = await this.submit(task.spec(second, taskOptions), { callDeadlineMs, signal });
       return new TypedTaskHandle(this, handle, (options) => this.result(task, handle, options));
@@ -276,7 +276,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       return spec;
     }
     const traceContext = submission?.traceContext ?? this.caller.settings.traceContext?.();
-    return traceContext === undefined ? spec : { ...copyFields(spec, TASK_SPEC), traceContext };
+    return traceContext === undefined ? spec : { ...copyOptions(spec), traceContext };
   }
 
   /**

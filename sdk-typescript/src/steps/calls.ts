@@ -15,9 +15,10 @@ import {
 import type * as wire from "../gen/cronoq/v1/task.js";
 import { encodeOutput, JsonCodec, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
 import type { AfterJson, IfChanged } from "../payloads/json-types.js";
-import { RETRY, type RetryPolicy, TASK_SPEC, type TaskOptions, type TaskSpec } from "../spec.js";
+import { RETRY, type RetryPolicy, type TaskOptions, type TaskSpec } from "../spec.js";
 import { unixNs, writeRetry } from "../transport/convert.js";
-import { checkFields, copyFields, type Shape, warnIfUnread } from "../util/fields.js";
+import { copyOptions, copyRetry } from "../transport/inherited.js";
+import { checkFields, type Shape, warnIfUnread, warnOnce } from "../util/fields.js";
 import { textOf } from "../util/thrown.js";
 import { type Host, WORKFLOWS_SINCE } from "../worker/host.js";
 import type { RunningAttempt } from "../worker/running-attempt.js";
@@ -107,7 +108,7 @@ function policyOf(options: StepOptions<unknown>): wire.RetryPolicy | undefined {
   if (hasRetries === (retry?.maxAttempts ?? 0) > 0) {
     throw new RangeError("give either retries or retry.maxAttempts");
   }
-  const given = copyFields(retry, RETRY);
+  const given = copyRetry(retry);
   const policy = writeRetry(hasRetries ? { ...given, maxAttempts: retries + 1 } : given);
   const { initialBackoffS, maxBackoffS, multiplier } = policy;
   if (![initialBackoffS, maxBackoffS, multiplier].every((n) => n >= 0 && Number.isFinite(n))) {
@@ -269,8 +270,10 @@ export class JournalCalls {
     return this.#call<never>((journal: Journal) => {
       journal.begin("restart", WORKFLOWS_SINCE);
       journal.checkAwaited("the restart", true);
-      if (isSpecOf(this.#run.message.kind, payload)) {
-        journal.fail("restart: pass the payload itself, not a spec");
+      const { kind } = this.#run.message;
+      if (isSpecOf(kind, payload)) {
+        // No error: a handler may ignore or unwrap the spec.
+        warnOnce(`restart of ${kind}: the whole spec becomes the payload; pass the payload itself`);
       }
       const encoded = journal.orFail("restart: payload not encodable", () =>
         payload === undefined ? NO_PAYLOAD : encodeOutput(this.#host.codec, payload),
@@ -340,7 +343,11 @@ export class JournalCalls {
     const label = `subtask '${textOf(kind)}'`;
     return this.#journal.orFail(label, () => {
       warnIfUnread(options, "options");
-      const { as = options.as, name = options.name, ...rest } = copyFields(options, TASK_SPEC);
+      const {
+        as = options.as,
+        name = options.name,
+        ...rest
+      } = copyOptions(options, isDefinition(task) ? task.defaults : undefined);
       checkFields({ as }, STEP);
       const spec = isDefinition(task) ? task.spec(payload, rest) : { ...rest, kind, payload };
       const { codec } = this.#host;

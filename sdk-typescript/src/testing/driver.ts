@@ -22,6 +22,7 @@ import {
 import { decodeValidated } from "../payloads/schema.js";
 import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
+import { isValidOption } from "../transport/inherited.js";
 import { checkFields, copyFields, type Shape } from "../util/fields.js";
 import type { FailureInfo } from "../views.js";
 import type { HandlerFunction, TaskHandler } from "../worker/handlers.js";
@@ -150,13 +151,21 @@ export async function runTask(first: unknown, ...rest: unknown[]): Promise<TaskR
     deadline: typeof deadlineInMs === "number" ? new Date(Date.now() + deadlineInMs) : undefined,
     maxAttempts: retry?.maxAttempts,
   };
-  const driver = new Driver({ ...defaults, ...copyFields(script, SCRIPT) }, task?.schemas);
+  const driver = new Driver(
+    { ...defaults, ...copyFields(script, SCRIPT, isValidInScript) },
+    task?.schemas,
+  );
   const run = await driver.drive(handler, payload);
   const { unused } = driver.journal;
   if (unused.length > 0) {
     throw new Error(`scripted but never used: ${unused.join(", ")}; ${summaryOf(run)}`);
   }
   return run;
+}
+
+/** The `FieldCheck` of a script. */
+function isValidInScript({ deadline, priority, taskId = 1n }: TaskScript): boolean {
+  return typeof taskId === "bigint" && isValidOption({ deadlineAt: deadline, priority }, {});
 }
 
 function summaryOf({ message, status }: Pick<TaskRun, "status" | "message">): string {

@@ -386,7 +386,11 @@ export function writeFilter(wanted: TaskFilter): WireFilter {
 export function writeListFilter(wanted: ListFilter): WireFilter & { starter: bigint } {
   checkAwaited(wanted, "filter");
   checkFields(wanted, LIST_FILTER);
-  const { starter, ...filter } = copyFields(wanted, LIST_FILTER);
+  const { starter, ...filter } = copyFields(
+    wanted,
+    LIST_FILTER,
+    (field) => "starter" in field || Boolean(writeFilter(field)),
+  );
   return {
     ...writeFilter(filter),
     starter: (starter ?? undefined) === undefined ? 0n : taskIdOf(starter, "starter"),

@@ -61,13 +61,30 @@ export function checkFields(
   warnIfUnread(given, "argument");
 }
 
-/** Like `{ ...given }`, but keeps the shape's inherited fields, such as the getters of a class. */
-export function copyFields<T extends object>(given: T | undefined, shape: AnyShape): T {
+/** Whether one inherited field is valid beside the fields kept so far. To throw means no. */
+export type FieldCheck = (field: object, others: object) => boolean;
+
+/** Emits a warning, unless it was emitted before. */
+export function warnOnce(message: string): void {
+  if (!warned.has(message)) {
+    warned.add(message);
+    process.emitWarning(`cronoq: ${message}`);
+  }
+}
+
+/** Like `{ ...given }`, but keeps the shape's valid inherited fields, such as the getters of a class. */
+export function copyFields<T extends object>(
+  given: T | undefined,
+  shape: AnyShape,
+  isValid: FieldCheck = () => true,
+): T {
   const copy: Record<string, unknown> = { ...given };
   if (isObject(given) && Object.getPrototypeOf(given) !== Object.prototype) {
     for (const name of Object.keys(shape)) {
       const isInherited = name in given && !Object.hasOwn(copy, name);
-      const value = isInherited ? inheritedField(given, name, shape) : undefined;
+      const value = isInherited
+        ? inheritedField(given, name, shape, (field) => isValid(field, copy))
+        : undefined;
       if (value !== undefined) {
         copy[name] = value;
       }
@@ -77,24 +94,27 @@ export function copyFields<T extends object>(given: T | undefined, shape: AnySha
 }
 
 /** A member may only share an option's name: skips a method, and warns of a getter that does not fit. */
-function inheritedField(given: object, name: string, shape: AnyShape): unknown {
-  let problem: string | undefined;
+function inheritedField(
+  given: object,
+  name: string,
+  shape: AnyShape,
+  isValid: (field: object) => boolean,
+): unknown {
+  let problem = `${name}: its getter threw`;
   try {
     const value: unknown = Reflect.get(given, name);
-    if (typeof value === "function") {
+    if (value === undefined || value === null || typeof value === "function") {
       return undefined;
     }
-    problem = problemOf({ [name]: value }, shape);
-    if (problem === undefined) {
+    const mismatch = problemOf({ [name]: value }, shape);
+    problem = mismatch ?? `${name}: is invalid, or conflicts with another option`;
+    if (mismatch === undefined && isValid({ [name]: value })) {
       return value;
     }
   } catch {
-    problem = `${name}: its getter threw`;
+    // The error may quote the value, which the warning must not.
   }
-  if (!warned.has(problem)) {
-    warned.add(problem);
-    process.emitWarning(`cronoq: an inherited option is ignored: ${problem}`);
-  }
+  warnOnce(`an inherited option is ignored: ${problem}`);
   return undefined;
 }
 

@@ -9,8 +9,10 @@ import type { TaskDefinition } from "../definition.js";
 import { DeadlineError, UnavailableError } from "../errors.js";
 import type { RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import type { WorkerOptions, WorkerSettings } from "../options.js";
+import { JsonCodec } from "../payloads/codecs.js";
 import { validated, withSnapshot } from "../payloads/outgoing.js";
 import type { ScheduleSpec } from "../spec.js";
+import { hasValidDurations } from "../transport/inherited.js";
 import { checkFields, copyFields } from "../util/fields.js";
 import { textOf } from "../util/thrown.js";
 
@@ -42,7 +44,11 @@ export function scheduleOf(
     return undefined;
   }
   const given: HandlerSchedule = typeof schedule === "string" ? { cron: schedule } : schedule;
-  const { name, payload, ...timing } = copyFields(given, { ...SCHEDULE, payload: "any" });
+  const { name, payload, ...timing } = copyFields(
+    given,
+    { ...SCHEDULE, payload: "any" },
+    (field, others) => "payload" in field || isValidTiming(field, others),
+  );
   if ("template" in timing && timing.template !== undefined) {
     throw new RangeError(
       "schedule: takes no template; give it a payload, and put task options in the definition",
@@ -54,6 +60,16 @@ export function scheduleOf(
   // It is put only at the start, by when the caller may have reused its payload or dates.
   const bounds = structuredClone({ startAt: spec.startAt, endAt: spec.endAt });
   return { ...spec, ...bounds, template: withSnapshot(spec.template, codec) };
+}
+
+/** The `FieldCheck` of a handler's schedule. */
+function isValidTiming(field: Partial<ScheduleSpec>, others: Partial<ScheduleSpec>): boolean {
+  writeSchedule({ name: "", cron: "", template: {}, ...field }, new JsonCodec());
+  if (field.tz) {
+    Intl.DateTimeFormat("en", { timeZone: field.tz }); // Throws for an unknown zone.
+  }
+  const rival = field.cron ? others.everyMs : field.everyMs && others.cron;
+  return !rival && !field.template && hasValidDurations(field);
 }
 
 /** Returns a schedule as it will be put, or nothing if its schema is asynchronous or refuses it. */
