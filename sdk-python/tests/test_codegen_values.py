@@ -384,3 +384,19 @@ def test_only_a_list_of_plain_u8_is_bytes(keywords, hint):
     """Rust refuses bytes for a list of newtypes, and for a set in an internally tagged enum."""
     schema = {"properties": {"ages": {"type": "array", **keywords}}, "$defs": {"Age": U8}}
     assert f"ages: {hint}" in generate([KindSchemas("p", "book", "", schema)], "python").source
+
+
+@pytest.mark.parametrize(
+    ("integer", "other", "variants"),
+    [
+        ({}, "number", "Integer(i64), Unsigned(u64), Number(f64),"),
+        ({}, "string", "Integer(i64), String(String),"),
+        ({"format": "int64"}, "number", "Integer(i64), Number(f64),"),
+        ({"minimum": 0, "maximum": 9}, "number", "Integer(i64), Number(f64),"),
+    ],
+)
+def test_a_rust_union_rounds_no_integer_of_64_bits(integer, other, variants):
+    """The float of `int | float` or `json.Number` would take what is too large for `i64`."""
+    schema = {"anyOf": [{"type": "integer", **integer}, {"type": other}]}
+    source = generate([KindSchemas("p", "job", "", schema)], "rust").source
+    assert f"{{ {variants} }}" in " ".join(source.split())

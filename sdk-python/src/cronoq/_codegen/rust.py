@@ -143,6 +143,9 @@ class RustWriter(Writer):
             for member in sorted(
                 of.members, key=lambda one: (isinstance(one, Record), one is Scalar.NUMBER)
             ):
+                if member is Scalar.NUMBER and Integer() in of.members:
+                    # It would also take and round those that are too large for `i64`.
+                    body.append(f"    {Scope(set(names.values())).take('Unsigned')}(u64),")
                 body.append(f"    {names[member]}({self._type(member)}),")
         return _item(of.description, [*head, f"pub enum {name} {{", *body, "}"])
 
