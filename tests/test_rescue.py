@@ -6,8 +6,10 @@ import asyncio
 import itertools
 import os
 import re
+import sqlite3
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -669,3 +671,19 @@ def test_a_cancelled_task_keeps_its_children(offline: Offline) -> None:
     offline.run("cancel", "--kind", "bad")
     offline.reopen(world)
     assert world.ledger.changes[parent].children == (by_key, by_id)
+
+
+@pytest.mark.parametrize("version", [migrations.MOVED, 999], ids=["moved", "newer"])
+def test_an_unusable_store_gets_no_advice_to_retry(
+    version: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The same command would fail again."""
+    (file := tmp_path / "queue.db").touch()
+    command = ["cancel", "--all", f"--store=sqlite:{file}"]
+    assert cli.main(command) == 0
+    with closing(sqlite3.connect(file)) as db, db:
+        db.execute("INSERT INTO cronoq_schema_version VALUES (?, '')", (version,))
+    assert cli.main(command) == 1
+    printed = capsys.readouterr().err
+    assert "run it again" not in printed
+    assert "cancel cannot use this store: " in printed

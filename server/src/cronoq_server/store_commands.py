@@ -23,7 +23,7 @@ from cronoq_server.rescue.cancelling import Cancelling
 from cronoq_server.rescue.deleting import delete
 from cronoq_server.store_copy import copy_store
 from cronoq_server.stores import migrations, open_store
-from cronoq_server.stores.base import StoreError
+from cronoq_server.stores.base import StoreError, Unusable
 from cronoq_server.stores.offline_term import leading, while_leading
 from cronoq_server.stores.raise_epoch import raise_store
 from cronoq_server.stores.stopped import check_upgrade
@@ -112,6 +112,8 @@ def rescue(config: Config, given: argparse.Namespace) -> bool:
         if given.dry_run and (refusal := _why_no_dry_run(config)):
             return _failed(refusal)
         backlog = asyncio.run(_rescue(config, given, lambda n: progress.note(verb, n, None)))
+    except Unusable as error:
+        return _failed(f"{command} cannot use this store: {error}")
     except (StoreError, KeyboardInterrupt) as error:
         return _failed(f"{command} did not finish, run it again: {str(error) or 'interrupted'}")
     for (pool, kind), count in backlog.done.most_common(GROUPS_SHOWN):
