@@ -140,3 +140,12 @@ def test_the_log_says_once_how_a_doubt_was_settled(
         witness.learn((fork,))
     logged = [vars(one)["action"] for one in caplog.records if one.name == forks.log.name]
     assert logged == ["store_unverified", *actions]
+
+
+def test_a_logged_loss_has_its_time(caplog: pytest.LogCaptureFixture) -> None:
+    """Offline commands and restarts repeat it for a day, which must not look like a new loss."""
+    caplog.set_level(logging.WARNING, forks.log.name)
+    at_s = int(time.time()) - 3600
+    fork = Fork(900, at_s * 10**9, "a promotion", 1, 5, 7, 800, lost_commits=2)
+    forks.Witness().learn((fork,))
+    assert time.strftime("%Y-%m-%dT%H:%M:%SZ: ", time.gmtime(at_s)) + fork.loss in caplog.messages

@@ -29,6 +29,7 @@ import logging
 import secrets
 import time
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import pairwise
 from typing import Final
@@ -134,6 +135,11 @@ class Fork(msgspec.Struct, frozen=True):
                 f"{self.lost_id}"
             )
         return f"{text}; tasks that ran or ended in those commits may run again"
+
+    @property
+    def dated_loss(self) -> str:
+        """`loss`, prefixed with the time at which the fork was noticed."""
+        return f"{datetime.fromtimestamp(self.at // SECOND, UTC):%Y-%m-%dT%H:%M:%SZ}: {self.loss}"
 
 
 _IDS: Final = ("kept_id", "first_id", "lost_id")

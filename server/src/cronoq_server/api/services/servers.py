@@ -14,7 +14,6 @@ import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from datetime import UTC, datetime
 from typing import Any, Final, NoReturn, TypeAlias
 
 import msgspec
@@ -188,7 +187,7 @@ class Servers:
         others = [self._info(name, now - at, report) for name, at, report in self._others]
         own = self._info(self._name, 0.0, self._own)
         for fork in recent_losses(self._forks()):
-            own.store_losses.append(_dated(fork))
+            own.store_losses.append(fork.dated_loss)
             own.store_losses_unix_ns.append(fork.at)
         return [own, *others]
 
@@ -223,10 +222,6 @@ class Servers:
             restart_required=report.restart_required,
             differing=[path for path in own if report.settings.get(path, own[path]) != own[path]],
         )
-
-
-def _dated(fork: Fork) -> str:
-    return f"{datetime.fromtimestamp(fork.at // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}: {fork.loss}"
 
 
 def _read(raw: bytes) -> _Report:

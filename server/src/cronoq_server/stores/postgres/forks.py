@@ -274,7 +274,8 @@ class Witness:
                 is_certain = fork.lost_commits > 0
                 action = "store_lost_commits" if is_certain else "store_unverified"
                 level = logging.ERROR if is_certain else logging.WARNING
-                log.log(level, "%s", fork.loss, extra={"action": action, "tasks": fork.lost_tasks})
+                extra = {"action": action, "tasks": fork.lost_tasks}
+                log.log(level, "%s", fork.dated_loss, extra=extra)
 
 
 def _cause(
