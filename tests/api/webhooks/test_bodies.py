@@ -11,7 +11,7 @@ import pytest
 from cronoq_server.api.compression import MEMBERS_MAX
 from cronoq_server.api.webhooks.bodies import CutOff, output_of
 from cronoq_server.api.webhooks.endpoint import Endpoint, Response
-from cronoq_server.api.webhooks.responses import judge
+from cronoq_server.api.webhooks.responses import classify
 from cronoq_server.config import WebhookConfig
 from cronoq_server.engine import Failed
 
@@ -100,7 +100,7 @@ def test_deflate_may_lack_its_header() -> None:
 def test_an_error_is_quoted_unless_it_is_compressed(encoding: str) -> None:
     """Not every `Content-Encoding` changes the body."""
     response = Response(400, {"content-encoding": encoding}, b"tiger")
-    report = judge(1, response, BYTES_MAX, 0, str).report
+    report = classify(1, response, BYTES_MAX, 0, str).report
     assert isinstance(report, Failed)
     assert ("tiger" in report.message) is (encoding != "gzip")
 
@@ -120,6 +120,6 @@ def test_an_error_is_quoted_in_its_charset(charset: str, body: bytes) -> None:
     """A wrong charset does no harm, and the password is redacted in any."""
     endpoint = Endpoint.of(WebhookConfig(url="http://a:hush%E9@127.0.0.1", body="payload"))
     response = Response(400, {"content-type": f"text/plain; charset={charset}"}, body)
-    report = judge(1, response, BYTES_MAX, 0, endpoint.redact).report
+    report = classify(1, response, BYTES_MAX, 0, endpoint.redact).report
     assert isinstance(report, Failed)
     assert report.message.endswith("\ncafé [redacted]")

@@ -8,7 +8,7 @@ import pytest
 
 from cronoq_server.api.webhooks.circuit import PATIENCE, PAUSE_MAX, PAUSE_MIN, Circuit
 from cronoq_server.api.webhooks.endpoint import Response
-from cronoq_server.api.webhooks.responses import Result, Verdict, judge, retry_after
+from cronoq_server.api.webhooks.responses import Outcome, Result, classify, retry_after
 from cronoq_server.engine import SECOND, Completed, Failed, signature
 from tests.api.webhooks.receiver import PATH, answer_all, receiving, reserved_port
 from tests.api.webhooks.servers import pool, served
@@ -81,8 +81,8 @@ def fail(
     may_run_twice: bool = True,
 ) -> bool:
     """Records a request that began and failed at `now`; returns whether it uses no attempt."""
-    verdict = Verdict(result, Failed(1, "why\nbody", retry_after=wait))
-    return circuit.record(task_id, verdict, now, now, may_run_twice=may_run_twice)
+    outcome = Outcome(result, Failed(1, "why\nbody", retry_after=wait))
+    return circuit.record(task_id, outcome, now, now, may_run_twice=may_run_twice)
 
 
 def tripped(result: Result) -> Circuit:
@@ -101,7 +101,7 @@ def test_a_few_tasks_that_keep_failing_are_no_outage() -> None:
     for number in range(100):
         fail(circuit, number % 4, Result.UNAVAILABLE, 0)
     for number in range(100):
-        success = Verdict(Result.SUCCEEDED, Completed(1, b"", ""))
+        success = Outcome(Result.SUCCEEDED, Completed(1, b"", ""))
         circuit.record(0, success, 0, 0, may_run_twice=True)
         assert not fail(circuit, number, Result.UNAVAILABLE, 0)
         assert circuit.slots(10, 0) == 10
@@ -256,7 +256,7 @@ async def test_tasks_that_wait_out_their_timeout_hold_up_no_probe() -> None:
 
 def test_the_status_is_part_of_the_signature() -> None:
     """Also one that has no phrase."""
-    _, report = judge(1, Response(520, {}, b""), 100, 0, str)
+    _, report = classify(1, Response(520, {}, b""), 100, 0, str)
     assert signature(report.message) == "the endpoint answered HTTP 520"
 
 

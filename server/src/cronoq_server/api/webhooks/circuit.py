@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from cronoq_server.api.webhooks.responses import Result, Verdict
+from cronoq_server.api.webhooks.responses import Outcome, Result
 from cronoq_server.engine import SECOND, Duration, Failed, Instant
 
 FAILED_TASKS_MIN: Final = 5
@@ -86,13 +86,13 @@ class Circuit:
         self._errors_since = None
 
     def record(
-        self, task_id: int, verdict: Verdict, began: Instant, now: Instant, *, may_run_twice: bool
+        self, task_id: int, outcome: Outcome, began: Instant, now: Instant, *, may_run_twice: bool
     ) -> bool:
         """Takes note of how a request ended.
 
         Args:
             task_id: Its task.
-            verdict: How it ended.
+            outcome: How it ended.
             began: When it was sent.
             now: When it ended.
             may_run_twice: False for a task that allows only one attempt.
@@ -100,7 +100,7 @@ class Circuit:
         Returns:
             Whether it is a failure of the endpoint, which uses no attempt of the task.
         """
-        result, report = verdict
+        result, report = outcome
         if not isinstance(report, Failed) or report.permanent or self._blames_task(result, now):
             self.reset()
             return False

@@ -58,17 +58,17 @@ _RETRIED: Final = {
 }
 
 
-class Verdict(NamedTuple):
+class Outcome(NamedTuple):
     """A request's result, and the report for its lease."""
 
     result: Result
     report: Completed | Failed
 
 
-def judge(
+def classify(
     lease: int, response: Response, bytes_max: int, now: Instant, redact: Callable[[str], str]
-) -> Verdict:
-    """The verdict on a response.
+) -> Outcome:
+    """The outcome of a request that got a response.
 
     Args:
         lease: The lease that it ends.
@@ -90,13 +90,13 @@ def judge(
     failure = FailureInfo(f"http_{status}")
     result = _RETRIED.get(status, Result.FAILED if 500 <= status < 600 else Result.REJECTED)
     if result is Result.REJECTED:
-        return Verdict(result, Failed(lease, message, permanent=True, failure=failure))
+        return Outcome(result, Failed(lease, message, permanent=True, failure=failure))
     wait = retry_after(response.headers, now)
     runs_on = status == 504  # a gateway has given up, but the handler behind it has not
     report = Failed(
         lease, message, retry_after=wait, keeps_backoff=True, still_running=runs_on, failure=failure
     )
-    return Verdict(result, report)
+    return Outcome(result, report)
 
 
 def _error_text(response: Response, redact: Callable[[str], str]) -> str:
@@ -118,7 +118,7 @@ def _looks_like_utf8(body: bytes) -> bool:
     return not text.isascii() and "\0" not in text
 
 
-def _success(lease: int, response: Response, bytes_max: int) -> Verdict:
+def _success(lease: int, response: Response, bytes_max: int) -> Outcome:
     try:
         output, content_type = output_of(response, bytes_max)
     except CutOff:
@@ -126,11 +126,11 @@ def _success(lease: int, response: Response, bytes_max: int) -> Verdict:
             f"the endpoint sent no complete response: it answered {response.status} without a "
             "length, and its JSON or compressed body is cut off or invalid"
         )
-        return Verdict(Result.DISCONNECTED, Failed(lease, message, still_running=True))
+        return Outcome(Result.DISCONNECTED, Failed(lease, message, still_running=True))
     except ValueError as error:
         message = f"the endpoint answered {response.status}, but {error}"
-        return Verdict(Result.REJECTED, Failed(lease, message, permanent=True))
-    return Verdict(Result.SUCCEEDED, Completed(lease, output, content_type))
+        return Outcome(Result.REJECTED, Failed(lease, message, permanent=True))
+    return Outcome(Result.SUCCEEDED, Completed(lease, output, content_type))
 
 
 def retry_after(headers: Mapping[str, str], now: Instant) -> Duration | None:

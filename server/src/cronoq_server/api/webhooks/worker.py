@@ -21,7 +21,7 @@ from cronoq_server.api.webhooks.endpoint import (
     NoResponse,
     Transmission,
 )
-from cronoq_server.api.webhooks.responses import Result, Verdict, judge
+from cronoq_server.api.webhooks.responses import Outcome, Result, classify
 from cronoq_server.engine import (
     SECOND,
     CancelAttempt,
@@ -305,9 +305,9 @@ class WebhookWorker:
             transmission.on_begin = lambda: self._session.began_request(lease.lease)
         if not transmission.is_late():
             began = self._clock.now().mono
-            verdict = await self._post(delivery, content_type, body)
+            outcome = await self._post(delivery, content_type, body)
             if not transmission.is_abandoned:  # that would say nothing about the endpoint
-                await self._settle(delivery, verdict, began)
+                await self._settle(delivery, outcome, began)
                 return
         if delivery.is_aborted:
             self._report(CancelledByWorker(lease.lease))
@@ -317,13 +317,13 @@ class WebhookWorker:
     def _is_late(self, lease: Lease) -> bool:
         return lease.send_by is not None and lease.send_by < self._clock.now().wall
 
-    async def _settle(self, delivery: _Delivery, verdict: Verdict, began: Instant) -> None:
+    async def _settle(self, delivery: _Delivery, outcome: Outcome, began: Instant) -> None:
         """Reports a request's result, after the circuit has taken note of it."""
-        lease, (result, report) = delivery.lease, verdict
+        lease, (result, report) = delivery.lease, outcome
         self._results[result] += 1
         may_run_twice = delivery.transmission.may_repeat
         is_excused = self._circuit.record(
-            lease.task_id, verdict, began, self._clock.now().mono, may_run_twice=may_run_twice
+            lease.task_id, outcome, began, self._clock.now().mono, may_run_twice=may_run_twice
         )
         if is_excused and isinstance(report, Failed):
             wait = report.retry_after
@@ -360,7 +360,7 @@ class WebhookWorker:
         term = self._term
         return JSON_TYPE, await requests.task_body(lease, term.driver.inbox, term.output_bytes_max)
 
-    async def _post(self, delivery: _Delivery, content_type: str, body: bytes) -> Verdict:
+    async def _post(self, delivery: _Delivery, content_type: str, body: bytes) -> Outcome:
         lease, transmission = delivery.lease, delivery.transmission
         connections, now = self._connections, self._clock.now()
         endpoint, bytes_max = connections.endpoint, self._term.output_bytes_max
@@ -394,18 +394,18 @@ class WebhookWorker:
             alarm.cancel()
         if posting.cancelled():
             if transmission.awaits_tunnel:
-                return Verdict(Result.UNREACHABLE, Failed(lease.lease, f"{NO_TUNNEL}: timed out"))
+                return Outcome(Result.UNREACHABLE, Failed(lease.lease, f"{NO_TUNNEL}: timed out"))
             if not transmission.has_begun:
                 message = "cannot connect to the endpoint: timed out"
-                return Verdict(Result.UNREACHABLE, Failed(lease.lease, message))
+                return Outcome(Result.UNREACHABLE, Failed(lease.lease, message))
             message = f"the endpoint sent no complete response within {endpoint.timeout_s:g} s"
-            return Verdict(Result.TIMED_OUT, Failed(lease.lease, message, still_running=True))
+            return Outcome(Result.TIMED_OUT, Failed(lease.lease, message, still_running=True))
         try:
             response = posting.result()
         except NoResponse as error:
             result = Result.DISCONNECTED if error.was_sent else Result.UNREACHABLE
-            return Verdict(result, Failed(lease.lease, str(error), still_running=error.was_sent))
-        return judge(lease.lease, response, bytes_max, self._clock.now().wall, endpoint.redact)
+            return Outcome(result, Failed(lease.lease, str(error), still_running=error.was_sent))
+        return classify(lease.lease, response, bytes_max, self._clock.now().wall, endpoint.redact)
 
     async def _give_back_later(self, lease: Lease) -> None:
         await self._clock.sleep_until(after(self._clock.now(), REREAD_PAUSE))
