@@ -234,7 +234,7 @@ def permits_without_attempt(state: State) -> Counter[str]:
     """Permits of aborted handlers, and those that bulk cancels withhold."""
     held = permits_of_aborted(state)
     for fence in state.fences.by_id.values():
-        for _, needs in fence.withheld:
+        for _, needs in (*fence.withheld, *fence.passed_over):
             held.update({account.name: amount for account, amount in needs})
     return held
 

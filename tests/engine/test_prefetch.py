@@ -17,6 +17,7 @@ from cronoq_server.engine.model import (
     BulkAction,
     Outcome,
     PoolSettings,
+    Priority,
     Rescheduling,
     ResourceSettings,
     RetryPolicy,
@@ -864,3 +865,25 @@ def test_a_task_for_which_an_earlier_page_waits_does_not_start_in_another_worker
     world.report(world.worker, Nacked(world.lease_of(waiting).lease, "", unstarted=True))
     world.ask(replace(event, call=world.call(), after=world.replies[event.call].next_after))
     assert world.status(waiting) == Status.CANCELLED
+
+
+def test_a_task_that_comes_back_before_its_page_keeps_only_one_slot_from_others():
+    """EN-240: the tasks behind it start, in this step and in later ones."""
+    world, (_, first, second, other), event = doomed_line()
+    idle = world.join(4)
+    world.ask(replace(event, filter=replace(event.filter, statuses=(Status.READY,))))
+    for task in (first, second, other):
+        world.give_back(task)
+    later = [world.add(spec()) for _ in range(2)]
+    assert world.held(idle) == [other, *later]
+
+
+def test_a_task_that_comes_back_before_its_page_yields_its_slot_to_a_higher_priority():
+    """EN-240: the slot is offered again in each step."""
+    world, (_, first, second, _), event = doomed_line()
+    idle = world.join()
+    world.ask(replace(event, filter=replace(event.filter, statuses=(Status.READY,))))
+    world.give_back(first)
+    world.give_back(second)
+    urgent = world.add(spec(priority=Priority.HIGH))
+    assert world.held(idle) == [urgent]

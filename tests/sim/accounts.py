@@ -263,15 +263,19 @@ class Accounts:
                 continue  # got in after others had started and so made room for it
             found = worst.get(self._group(task))
             if found is not None and (-score(task, mono), task.since, task.id) < found[0]:
-                fence = fence_before(state, task, Status.READY)
-                if fence is not None and any(f.has_lost_slots for f in state.fences.by_id.values()):
-                    continue  # a bulk cancel that selects it has withheld its slot
+                if self._is_passed_over(task):
+                    continue
                 self._broken(
                     "first in, first out within equal demand",
                     f"{found[1].id} started with {found[0]}, {task.id} waits with "
                     f"{(-score(task, mono), task.since, task.id)} at {task.queue_position}, "
                     f"{task.deadline_window}, {task.spec}",
                 )
+
+    def _is_passed_over(self, task: Task) -> bool:
+        """Whether a bulk cancel that selects a ready task keeps it from starting."""
+        has_lost_slots = any(fence.has_lost_slots for fence in self._state.fences.by_id.values())
+        return has_lost_slots and fence_before(self._state, task, Status.READY) is not None
 
     def _group(self, task: Task) -> tuple[object, ...]:
         spec = task.spec
@@ -498,7 +502,7 @@ class Accounts:
             spec = task.spec
             if task.status != Status.READY or spec.pool != pool:
                 continue
-            if (pool, spec.kind) in state.capacity.paused_kinds:
+            if (pool, spec.kind) in state.capacity.paused_kinds or self._is_passed_over(task):
                 continue
             if spec.resources and state.placement.waiting_for(task):
                 continue

@@ -35,6 +35,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
         unsaved: Those that this step has added to `kept`.
         rows: The ids of the rows that hold `kept`.
         withheld: The session and the permits of each attempt or hold that it has cancelled.
+        passed_over: The same for each selected task that the latest step has not let start.
         accounts: Those that it keeps closed, since a cancelled task may have reserved them.
         cancelled_early: The tasks that it has cancelled and counted before their page.
         is_recovered: Whether an earlier leader has put it up.
@@ -49,6 +50,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
     unsaved: list[int] = []
     rows: list[int] = []
     withheld: list[tuple[Session, Needs]] = []
+    passed_over: list[tuple[Session, Needs]] = []
     accounts: list[Resource] = []
     cancelled_early: set[int] = set()
     is_recovered: bool = False

@@ -6,12 +6,13 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.core.records import Task, TimerKind
+from cronoq_server.engine.core.records import Session, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import Status
 from cronoq_server.engine.mutations import RecoveredChunk, StoredFence
+from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.tasks.fences import FENCE_TTL, Fence
 
 
@@ -69,14 +70,22 @@ def lift_fence(unit: UnitOfWork, fence: Fence) -> None:
     unit.unblocked += fence.waiting.values()
     if fence.until:
         unit.tree_rows.update(dict.fromkeys((fence.stored.id, *fence.rows)))
-    for session, needs in fence.withheld:
+    release_withheld(unit, fence.withheld)
+    release_withheld(unit, fence.passed_over)
+    for account in fence.accounts:
+        state.capacity.resources.stop_withholding(account)
+
+
+def release_withheld(unit: UnitOfWork, withheld: list[tuple[Session, Needs]]) -> None:
+    """Gives back the slots and permits in one of a fence's lists, and empties it."""
+    state = unit.state
+    for session, needs in withheld:
         session.withheld -= 1
         if session.number in state.workers.sessions:
             unit.touched[session.number] = session
         state.capacity.resources.give(needs)
         state.capacity.resources.unneed(needs)
-    for account in fence.accounts:
-        state.capacity.resources.stop_withholding(account)
+    withheld.clear()
 
 
 def restore_fences(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> None:

@@ -85,6 +85,9 @@ _GIVEN_BACK = Cause.GIVEN_BACK
 def dispatch(unit: UnitOfWork) -> None:
     """Starts what may start now."""
     state = unit.state
+    passed_over: list[Task] = []
+    if state.fences.by_id:
+        withholding.offer_again(unit)
     while True:
         for session in unit.touched.values():
             if session.suspect is not None:
@@ -100,11 +103,13 @@ def dispatch(unit: UnitOfWork) -> None:
             return
         placed = cast("list[tuple[Task, int]]", state.placement.run(unit.now.mono))
         if placed and state.fences.by_id:
-            placed = withholding.admit(unit, placed)
+            placed = withholding.admit(unit, placed, passed_over)
         if placed and (started := isolation.admit(unit, placed)):
             _start(unit, started)
         if not unit.touched:  # else a task was turned away, and its slot is free again
             break
+    for task in passed_over:
+        unit.requeue(task)
     if unit.finishers and (selected := prefetch.select(unit)):
         published = len(unit.events)
         _start(unit, selected, is_ahead=True)

@@ -52,16 +52,16 @@ def _turn_away(unit: UnitOfWork, session: Session, task: Task) -> None:
     _exclude(unit, session, task)
     session.turned_away.append(task)
     undo_placement(unit, session, task)
+    unit.requeue(task)
 
 
 def undo_placement(unit: UnitOfWork, session: Session, task: Task) -> None:
-    """Returns a task that was placed, but has no lease yet, to its queue."""
+    """Frees what was taken for a task that has no lease yet. The caller requeues it."""
     state = unit.state
     if state.capacity.pools[task.spec.pool].settings.fair_share:
         state.placement.settle(task.spec.pool, (task,), (0,))
     state.placement.finished(task)
     state.capacity.resources.refund(task.demand.needs)
-    unit.requeue(task)
     unit.touched[session.number] = session
 
 

@@ -2,8 +2,9 @@
 
 A fence normally withholds exactly those of the attempts that it has cancelled. A failover or a
 reconnect gives their slots to new sessions, and a prefetched task that is cancelled on its return
-might have taken any free slot. From then on, the fence withholds each slot in which a
-selected task is about to start, and the task returns to its queue.
+might have taken any free slot. From then on, a selected task that is about to start is *passed
+over*: it returns to its queue, and its slot stays unused until the next step. That bounds a step's
+work by the free slots, however many tasks are selected.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Status
 from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.tasks.fences import Fence
-from cronoq_server.engine.tasks.selection import fence_before
+from cronoq_server.engine.tasks.selection import fence_before, release_withheld
 from cronoq_server.engine.workers.aborted import occupy_permits
 from cronoq_server.engine.workers.isolation import undo_placement
 
@@ -41,8 +42,19 @@ def withhold_reserved(
             fence.accounts.append(account)
 
 
-def admit(unit: UnitOfWork, placed: list[tuple[Task, int]]) -> list[tuple[Task, int]]:
-    """Returns the placements that may start."""
+def offer_again(unit: UnitOfWork) -> None:
+    """Frees the slots of the tasks that were passed over, for which others may now come first."""
+    for fence in unit.state.fences.by_id.values():
+        release_withheld(unit, fence.passed_over)
+
+
+def admit(
+    unit: UnitOfWork, placed: list[tuple[Task, int]], passed_over: list[Task]
+) -> list[tuple[Task, int]]:
+    """Returns the placements that may start, and adds the other tasks to `passed_over`.
+
+    The caller requeues those after its last placement. Otherwise one would take every free slot.
+    """
     state = unit.state
     if not any(fence.has_lost_slots for fence in state.fences.by_id.values()):
         return placed
@@ -54,5 +66,7 @@ def admit(unit: UnitOfWork, placed: list[tuple[Task, int]]) -> list[tuple[Task, 
         else:
             session = state.workers.sessions[number]
             undo_placement(unit, session, task)
-            withhold(state, fence, session, task)
+            session.withheld += 1
+            fence.passed_over.append((session, occupy_permits(state, task)))
+            passed_over.append(task)
     return admitted
