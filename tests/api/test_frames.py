@@ -17,7 +17,9 @@ from cronoq_server.engine import (
     CancelledByWorker,
     Completed,
     Failed,
+    FailureInfo,
     Joined,
+    JournalEntry,
     Lease,
     Nacked,
     Progress,
@@ -104,6 +106,15 @@ def test_bound_of_a_lease_is_never_below_its_size() -> None:
     messages = list(worker_frames.lease_batches([one] * 50, TTL, limit))
     assert all(message.ByteSize() <= limit for message in messages)
     assert sum(len(message.leases.leases) for message in messages) == 50
+
+
+def test_failure_details_count_toward_the_size_of_a_lease() -> None:
+    """The details of failed steps can be most of a lease."""
+    entry = JournalEntry(1, "step", 2, 1, 1, failure=FailureInfo("code", b"1" * 4096))
+    one = Lease(1, 1, 1, TaskSpec("p", "k"), TTL, journal_rows=3, entries=(entry,) * 3)
+    limit = 100_000
+    messages = worker_frames.lease_batches([one] * 50, TTL, limit)
+    assert max(message.ByteSize() for message in messages) <= limit
 
 
 def test_lease_carries_what_the_handler_needs() -> None:

@@ -533,4 +533,6 @@ def _marks_bytes(lease: Lease) -> int:
         characters += sum(map(len, (entry.name, entry.content_type, entry.message, entry.signal)))
         characters += len(entry.first) + len(entry.error_type) + len(entry.before)
         journal += _ENTRY_BYTES + len(entry.content)
+        if entry.failure is not None:
+            characters += entry.failure.size
     return journal + _WORST_CHARACTER * characters + 16 * entries + 11 * len(lease.parents)
