@@ -183,6 +183,24 @@ async def test_bounds_that_cut_give_no_more_than_they_say() -> None:
             assert done.HasField("next_unix_ns") == (wished > 3)
 
 
+async def test_backfill_of_large_payloads_takes_several_commits() -> None:
+    """Each occurrence stores the payload, yet one call still goes as far as `backfill_max`."""
+    store = FaultyStore(open_store(StoreSettings()))
+    async with serving("[limits]\nbackfill_max = 7\n", store=store) as edge:
+        template = task_pb2.TaskSpec(payload=bytes(3 << 20))
+        await edge.admin.AddRecurring(
+            admin_pb2.RecurringRequest(name="s", cron="* * * * *", template=template)
+        )
+        before = len(store.committed)
+        request = admin_pb2.BackfillRecurringRequest(name="s", to_unix_ns=600 * SECOND)
+        done = await edge.admin.BackfillRecurring(request)
+        assert (done.created, done.next_unix_ns) == (7, 420 * SECOND)
+        assert len(store.committed) - before >= 4
+        request.from_unix_ns = 300 * SECOND
+        done = await edge.admin.BackfillRecurring(request)
+        assert (done.created, done.HasField("next_unix_ns")) == (3, False)
+
+
 async def test_requests_are_bounded() -> None:
     """While so many calls are under way one more is refused, and there is room again later."""
     store = FaultyStore(open_store(StoreSettings()))

@@ -491,6 +491,38 @@ def test_triggers_at_one_instant_each_create_an_occurrence() -> None:
     assert len({world.view(task).spec.key for task in later}) == 3
 
 
+@pytest.mark.parametrize("overlap", [Overlap.SKIP, Overlap.ALLOW, Overlap.QUEUE_ON_SUCCESS])
+@pytest.mark.parametrize("minutes", [7, 8, 20])
+def test_large_payloads_catch_up_in_several_steps(overlap: Overlap, minutes: int) -> None:
+    """A step is one commit, so it is bounded by bytes. The result is as with small payloads."""
+    results = []
+    for payload in (b"", bytes(3 << 20)):
+        world = World(catch_up_max=10)
+        put(world, template=spec(payload=payload), overlap=overlap, catch_up=CatchUp.ALL)
+        world.advance(TO_MINUTE)
+        world.leap(minutes * MINUTE)
+        world.advance(SECOND)
+        made = [(one.key, one.dependencies) for one in occurrences(world)]
+        results.append((made, stored(world).skipped, stored(world).next_at))
+    assert results[0] == results[1]
+    for taken in world.taken:
+        assert sum(isinstance(one, TaskInserted) for one in taken.step.mutations) <= 3
+
+
+def test_large_schedules_wait_for_room_in_the_batch() -> None:
+    """Those due together take several steps, and heartbeats add none to a full batch."""
+    world = World()
+    for name in "abcdef":
+        put(world, name, template=spec(payload=bytes(3 << 20)))
+    world.leap(TO_MINUTE)
+    assert len(occurrences(world)) == 3
+    world.engine.is_batch_full = True
+    assert not world.step().mutations
+    world.engine.is_batch_full = False
+    world.step()
+    assert len(occurrences(world)) == 6
+
+
 def test_backfill_creates_a_range_once() -> None:
     """EN-125: bounded, with a cursor; live and retained keys are left out; or only counted."""
     world = World(backfill_max=4)

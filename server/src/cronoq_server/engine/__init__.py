@@ -180,6 +180,7 @@ from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap, re
 from cronoq_server.engine.schedules.cron import parse as parse_cron
 from cronoq_server.engine.schedules.cron_pattern import pitfalls
 from cronoq_server.engine.schedules.progress import new_schedule
+from cronoq_server.engine.schedules.recurring import occurrences_per_step
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, stored_timetable, timetable
 from cronoq_server.engine.schedules.warnings import backfill_warnings, schedule_warnings
 from cronoq_server.engine.sequences.options import (
@@ -363,6 +364,7 @@ __all__ = [
     "signature",
     "timetable",
     "new_schedule",
+    "occurrences_per_step",
     "read_zone",
     "backfill_warnings",
     "schedule_warnings",

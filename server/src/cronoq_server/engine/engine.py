@@ -120,6 +120,9 @@ class Step(msgspec.Struct, frozen=True):
 class Engine:
     """The pure state machine of one leadership."""
 
+    is_batch_full: bool = False
+    """Set by the driver before a step: the next commit has no room, so due schedules wait."""
+
     def __init__(self, settings: EngineSettings, rng: Random) -> None:
         """An engine without any tasks; `restore` comes first, then any number of steps.
 
@@ -236,7 +239,7 @@ class Engine:
         unit = UnitOfWork(state, now, happened)
         unit.may_dispatch = readiness.wake(unit)
         if unit.due_schedules or state.schedules.has_due or state.schedules.held:
-            recurring.fire_due(unit)
+            recurring.fire_due(unit, is_batch_full=self.is_batch_full)
         handlers = self._handlers
         for event in happened:
             if unit.abandoned:  # the loser of a `first` must not take a later report

@@ -339,7 +339,10 @@ class TriggerSchedule(msgspec.Struct, frozen=True, gc=False):
 
 
 class BackfillSchedule(msgspec.Struct, frozen=True, gc=False):
-    """Creates the occurrences from `start` to `end` (wall time, inclusive)."""
+    """Creates the occurrences from `start` to `end` (wall time, inclusive).
+
+    It looks at no more than `limit` of them; 0 = `backfill_max`.
+    """
 
     call: int
     name: str
@@ -348,6 +351,7 @@ class BackfillSchedule(msgspec.Struct, frozen=True, gc=False):
     dry_run: bool = False
     scope: Scope = None
     found: Found = None
+    limit: int = 0
 
 
 class SetPoolPaused(msgspec.Struct, frozen=True, gc=False):

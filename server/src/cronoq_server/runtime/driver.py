@@ -456,7 +456,8 @@ class Driver:
         if self._is_backpressured():
             # Leases do not age meanwhile: the engine takes the pause for its own.
             return
-        if self._is_full():
+        self._engine.is_batch_full = self._is_full()
+        if self._engine.is_batch_full:
             events = self.inbox.drain_heartbeats()
             if not events:
                 return

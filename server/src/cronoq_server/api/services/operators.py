@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
 
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.access import audit
@@ -43,6 +44,7 @@ from cronoq_server.engine import (
     TriggerSchedule,
     backfill_warnings,
     new_schedule,
+    occurrences_per_step,
     schedule_warnings,
     stored_timetable,
 )
@@ -305,20 +307,26 @@ class OperatorCalls:
         if end > self._engine.wall():
             raise validators.invalid("to_unix_ns", "must not be in the future")
         stored = await self._stored(request)
-        facts = {"schedule": name, "from_unix_ns": start, "to_unix_ns": end}
-        with audit.change(
-            caller(), Operation.BACKFILL_SCHEDULE, is_audited=not request.dry_run, **facts
-        ) as record:
-            done = await self._engine.ask(
-                Backfilled,
-                lambda call: BackfillSchedule(call, name, start, end - 1, request.dry_run, scope),
-            )
-        record(created=done.created)
+        created, left = 0, self._engine.limits.backfill_max
+        next_at: int | None = start
+        while left and next_at is not None:
+            limit = left if request.dry_run else min(left, occurrences_per_step(stored.spec))
+            part = BackfillSchedule(0, name, next_at, end - 1, request.dry_run, scope, limit=limit)
+            done = await self._backfill_part(part)
+            created, left, next_at = created + done.created, left - limit, done.next_at
         return admin_pb2.BackfillRecurringResponse(
-            created=done.created,
-            next_unix_ns=done.next_at,
-            warnings=backfill_warnings(stored, done.created),
+            created=created, next_unix_ns=next_at, warnings=backfill_warnings(stored, created)
         )
+
+    async def _backfill_part(self, part: BackfillSchedule) -> Backfilled:
+        """One commit of a backfill. It is audited alone, since the next may be refused."""
+        facts = {"schedule": part.name, "from_unix_ns": part.start, "to_unix_ns": part.end + 1}
+        with audit.change(
+            caller(), Operation.BACKFILL_SCHEDULE, is_audited=not part.dry_run, **facts
+        ) as record:
+            done = await self._engine.ask(Backfilled, lambda call: replace(part, call=call))
+        record(created=done.created)
+        return done
 
     async def preview_schedule(
         self, request: admin_pb2.PreviewRecurringRequest

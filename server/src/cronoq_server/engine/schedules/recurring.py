@@ -91,6 +91,9 @@ LEGACY_TAG = "cronoq.recurring"
 STEP_OCCURRENCES_MAX = 500
 """A step takes up no further schedule after this many occurrences, so calls are served between."""
 
+STEP_PAYLOAD_BYTES = 8 * 1024 * 1024
+"""Likewise for their payloads: each occurrence stores a copy, and a step is committed whole."""
+
 CLOCK_SKEW_MAX = 5 * SECOND
 """A predecessor's clock that was ahead by no more than this is simply waited for."""
 
@@ -282,7 +285,7 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
         message = f"cron: {schedule.stored.spec.cron!r} can't be read"
         unit.refuse(event.call, ErrorReason.CRON_INVALID, message)
         return
-    most = unit.state.settings.backfill_max
+    most = event.limit or unit.state.settings.backfill_max
     times = schedule.timetable
     instants = _nominal(times, event, most + 1)
     following = instants[most] if len(instants) > most else None
@@ -322,12 +325,17 @@ def backfill_keys(state: State, event: BackfillSchedule) -> list[str]:
     schedule = state.schedules.by_name.get(event.name)
     if schedule is None or schedule.timetable is None:
         return []
-    instants = _nominal(schedule.timetable, event, state.settings.backfill_max)
+    instants = _nominal(schedule.timetable, event, event.limit or state.settings.backfill_max)
     keys = [occurrence_key(_key_base(schedule), instant) for instant in instants]
     return [key for key in keys if key not in state.tasks.keys]
 
 
-def fire_due(unit: UnitOfWork) -> None:
+def occurrences_per_step(spec: ScheduleSpec) -> int:
+    """How many occurrences fit into one step by their payloads."""
+    return max(1, STEP_PAYLOAD_BYTES // (len(spec.template.payload) or 1))
+
+
+def fire_due(unit: UnitOfWork, *, is_batch_full: bool) -> None:
     """Creates what is due, as much as fits into one step; punctual schedules go first.
 
     Not once the server shuts down: what comes due then is the next leader's to catch up.
@@ -340,8 +348,8 @@ def fire_due(unit: UnitOfWork) -> None:
     unit.due_schedules.clear()
     if _has_room_for_held(state):
         state.schedules.release_held()
-    budget = STEP_OCCURRENCES_MAX
-    while budget > 0 and has_backlog(state):
+    budget, room = STEP_OCCURRENCES_MAX, 0 if is_batch_full else STEP_PAYLOAD_BYTES
+    while budget > 0 and room > 0 and has_backlog(state):
         name, seen_at = state.schedules.take_due(wall)
         schedule = state.schedules.by_name.get(name)
         if schedule is None or schedule.timetable is None or schedule.due_at is None:
@@ -352,7 +360,9 @@ def fire_due(unit: UnitOfWork) -> None:
         elif schedule.stored.spec.catch_up != CatchUp.NONE and is_overdrawn(state):
             state.schedules.hold(name)  # it catches up once there is room
         else:
-            budget -= 1 + _fire(unit, schedule, schedule.timetable, as_of)
+            count = _fire(unit, schedule, schedule.timetable, as_of)
+            budget -= 1 + count
+            room -= max(1, count) * len(schedule.stored.spec.template.payload)
 
 
 def has_backlog(state: State) -> bool:
@@ -387,6 +397,8 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
     piled_up = bool(due.late) or len(due.on_time) > 1  # a tolerance may exceed the interval
     if skips and spec.catch_up == CatchUp.ALL and (piled_up or _is_catching_up(unit.state, spec)):
         skips, behind = False, EdgeCondition.ON_COMPLETE
+    if not skips:
+        due = _first_part(due, occurrences_per_step(spec))
     for instant in (*due.late, *due.on_time):
         nominal = times.nominal_of(instant)
         key = occurrence_key(_key_base(schedule), nominal)
@@ -431,6 +443,18 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
     )
     _save(unit, schedule)
     return len(due.late) + len(due.on_time)
+
+
+def _first_part(due: Due, most: int) -> Due:
+    """Leaves the instants after the first `most` to later steps.
+
+    A single one is not left, since it would not count as piled up, and could be skipped.
+    """
+    instants = (*due.late, *due.on_time)
+    if len(instants) <= most + 1:
+        return due
+    late = due.late[:most]
+    return Due(late, instants[len(late) : most], due.skipped, instants[most - 1], instants[most])
 
 
 def _is_of_another(state: State, stored: StoredSchedule, task_id: int) -> bool:
