@@ -491,6 +491,7 @@ class Driver:
         """Queues a step's mutations and effects."""
         if step.mutations:
             self._open_batch.add(step.mutations)
+            self.inbox.note_changes(step.mutations)
         if step.forgotten:
             self._lookups.note_forgotten(step.forgotten, self._made())
         if step.effects:

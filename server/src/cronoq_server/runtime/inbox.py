@@ -20,12 +20,20 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, get_args
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.effects import Answer, FromStore, Result, Results, Watching
+from cronoq_server.engine.effects import (
+    Answer,
+    FromStore,
+    Page,
+    PartPage,
+    Result,
+    Results,
+    Watching,
+)
 from cronoq_server.engine.events import (
     AttemptsReported,
     Completed,
@@ -33,6 +41,7 @@ from cronoq_server.engine.events import (
     Failed,
     Forget,
     HeartbeatsRead,
+    ListTasks,
     Recorded,
     Report,
     Restarted,
@@ -44,7 +53,9 @@ from cronoq_server.engine.events import (
     Watch,
 )
 from cronoq_server.engine.model import Duration, ErrorReason, Instant, Refusal, TaskRef
+from cronoq_server.engine.mutations import Mutation
 from cronoq_server.runtime.clock import Clock
+from cronoq_server.runtime.listings import Listing, has_both_halves, redriven_ids
 from cronoq_server.runtime.loading import Loader
 from cronoq_server.runtime.refusals import TOO_MANY, TOO_MANY_BYTES, UNKNOWN_OUTCOME
 from cronoq_server.runtime.refusals import Refused as Refused
@@ -317,6 +328,7 @@ class Inbox:
         self._reported_bytes_max = submitted_bytes_max // 4
         self._number = 0
         self._calls: dict[int, _Call | ResultStream] = {}
+        self._listings: set[Listing] = set()
         self._refusal: Refusal | None = None
         self._closed = False
         self._room = asyncio.Event()
@@ -335,8 +347,34 @@ class Inbox:
         Raises:
             Refused: The engine, the store or the end of this leadership refused it.
         """
-        answer = await self.ask_raw(build)
-        assert not isinstance(answer, Watching), answer
+        listing: Listing | None = None
+
+        def tracked(number: int) -> Event:
+            nonlocal listing
+            event = build(number)
+            if type(event) is ListTasks and has_both_halves(event):
+                listing = Listing(event.scope, self.ask)
+                self._listings.add(listing)
+            return event
+
+        try:
+            part = await self.ask_raw(tracked)
+            assert not isinstance(part, Watching), part
+            answer = await self._completed(part, build)
+        finally:
+            if listing is not None:
+                self._listings.remove(listing)
+        if listing is not None and type(part) is PartPage and type(answer) is Page:
+            return await listing.complete(part, answer)
+        return answer
+
+    def note_changes(self, mutations: Sequence[Mutation]) -> None:
+        """Tells the open listings of a step's redrives; call it before they are committed."""
+        if self._listings and (ids := redriven_ids(mutations)):
+            for listing in self._listings:
+                listing.changed.update(ids)
+
+    async def _completed(self, answer: Answer, build: Callable[[int], Event]) -> Answer:
         try:
             return await self.loader.complete(answer)
         except Refused as error:
@@ -346,9 +384,9 @@ class Inbox:
                 raise
         # A commit may have overtaken the store's reads: a task that was redriven then seems
         # unknown, and one that was deleted or pruned seems damaged.
-        answer = await self.ask_raw(build)
-        assert not isinstance(answer, Watching), answer
-        return await self.loader.complete(answer)
+        again = await self.ask_raw(build)
+        assert not isinstance(again, Watching), again
+        return await self.loader.complete(again)
 
     async def ask_raw(self, build: Callable[[int], Event]) -> Answer | Watching:
         """Like `ask`, for answers that need nothing from the store.
