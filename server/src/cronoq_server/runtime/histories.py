@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import cast
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from cronoq_server.engine.steps.repair import failed_compensations, plan_repair
 from cronoq_server.engine.steps.skipped import rows_to_check, subtasks_of, unsuccessful
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.linked_children import ends_with_children
-from cronoq_server.runtime.named import first_outputs
+from cronoq_server.runtime.named import first_outputs, split_for_loading
 from cronoq_server.stores.base import JournalStore, Store, Unreadable
 
 ROWS_AT_ONCE = 20_000
@@ -67,7 +68,7 @@ class HistoryLoader:
         wanted = await self._add_journal(task, rewind)
         most = self._bytes + self._tree_bytes_max
         while wanted:
-            some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
+            some, wanted = await self._next_part(wanted)
             succeeded: set[int] = set()
             subtasks = await self._store.load_tasks(some)
             for subtask in await ends_with_children(self._store, subtasks):
@@ -87,6 +88,11 @@ class HistoryLoader:
                 return
         await self._add_left_behind(task.task_id)
 
+    async def _next_part(self, ids: list[int]) -> tuple[list[int], list[int]]:
+        """The first ids, whose tasks fit into one read, and the rest."""
+        first, *others = await split_for_loading(self._store, ids[:SUBTASKS_AT_ONCE])
+        return first, [*chain.from_iterable(others), *ids[SUBTASKS_AT_ONCE:]]
+
     async def _add_left_behind(self, root: int) -> None:
         """Loads the subtasks that are forgotten or stay failed, for a warning, while they fit."""
         histories = self.histories
@@ -96,7 +102,7 @@ class HistoryLoader:
         while wanted or succeeded:
             if not wanted:  # these come last, since few of them hide a failure
                 wanted, succeeded = succeeded[:SUBTASKS_AT_ONCE], succeeded[SUBTASKS_AT_ONCE:]
-            some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
+            some, wanted = await self._next_part(wanted)
             for task in await self._store.load_tasks(some):
                 if self._rows >= rows_max or self._bytes >= bytes_max:
                     histories.unchecked.add(root)
@@ -149,7 +155,7 @@ class HistoryLoader:
         """Notes which of these compensations have succeeded."""
         self._rows += len(wanted)
         while wanted:
-            some, wanted = wanted[:SUBTASKS_AT_ONCE], wanted[SUBTASKS_AT_ONCE:]
+            some, wanted = await self._next_part(wanted)
             for task in await self._store.load_tasks(some):
                 if task.change is not None and task.change.status == Status.SUCCEEDED:
                     self.histories.repaired.add(task.task_id)

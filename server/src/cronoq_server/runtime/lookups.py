@@ -46,10 +46,10 @@ from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.sequences.options import SequenceId, sequence_of
 from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
 from cronoq_server.runtime.evicted_histories import complete_matches
-from cronoq_server.runtime.histories import ROWS_AT_ONCE, HistoryLoader, load_rows
+from cronoq_server.runtime.histories import BYTES_AT_ONCE, ROWS_AT_ONCE, HistoryLoader, load_rows
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.linked_children import ends_with_children
-from cronoq_server.runtime.named import by_name, find_outlines
+from cronoq_server.runtime.named import by_name, find_outlines, split_for_loading
 from cronoq_server.runtime.redrive_pages import PAYLOADS_AT_ONCE, RedrivePage, parents_of
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
 from cronoq_server.stores.base import FinishedQuery, Store, Unavailable
@@ -262,9 +262,9 @@ class Lookups:
         redrives = [event for event in redrives if event.target in found]
         wanted = list({found[event.target].task_id: None for event in redrives})
         if wanted:
-            tasks = await ends_with_children(self._store, await self._store.load_tasks(wanted))
+            tasks = await ends_with_children(self._store, await self._first_tasks(wanted))
             whole = by_name(tasks, names)
-            # One that was missed gets no histories, and so is looked up again.
+            # One that was missed or did not fit gets no histories, and so is looked up again.
             redrives = [event for event in redrives if event.target in whole]
             found |= whole
             # A parent may be redriven by another of these calls: what is whole stays whole.
@@ -277,6 +277,15 @@ class Lookups:
             if loader.is_full:
                 break  # the others are looked up again
         return found, histories
+
+    async def _first_tasks(self, ids: list[int]) -> list[StoredTask]:
+        """The first of these tasks, up to `BYTES_AT_ONCE` of payloads."""
+        tasks: list[StoredTask] = []
+        for part in await split_for_loading(self._store, ids):
+            tasks += await self._store.load_tasks(part)
+            if sum(len(task.spec.payload) for task in tasks) >= BYTES_AT_ONCE:
+                break
+        return tasks
 
     def _history_loader(self) -> HistoryLoader:
         """What a redrive has read is in memory a second time while it is committed."""

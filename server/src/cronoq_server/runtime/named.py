@@ -6,13 +6,15 @@ A call may name 100 000 tasks. Each may have 170 KB of past attempts, or an outp
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from cronoq_server.engine.model import TaskRef, TaskSpec
 from cronoq_server.engine.mutations import JournalState, Output, StoredTask
 from cronoq_server.stores.base import FinishedQuery, MeasuringStore, Store
+
+Name = TypeVar("Name", bound=TaskRef)
 
 PART_BYTES: Final = 4 * 1024 * 1024
 
@@ -49,6 +51,14 @@ async def find_outlines(store: Store, names: Collection[TaskRef]) -> dict[TaskRe
     return found
 
 
+async def split_for_loading(store: Store, ids: list[int]) -> list[list[int]]:
+    """Splits ids, in order, into parts whose tasks may be read together with their payloads."""
+    sizes: dict[int, int] = {}
+    if len(ids) > 1 and isinstance(store, MeasuringStore):
+        sizes = await store.measure_stored(ids)
+    return list(_by_bytes({task_id: sizes.get(task_id, 0) for task_id in ids}))
+
+
 async def first_outputs(store: Store, ids: Sequence[int]) -> tuple[dict[int, Output], set[int]]:
     """The outputs of some of these tasks, at least one's, and the ids that are still to be read."""
     if isinstance(store, MeasuringStore):
@@ -71,8 +81,8 @@ def _query(names: Collection[TaskRef]) -> FinishedQuery:
     return FinishedQuery(ids=ids, keys=tuple([name for name in names if isinstance(name, str)]))
 
 
-def _by_bytes(sizes: Mapping[TaskRef, int]) -> Iterator[list[TaskRef]]:
-    part: list[TaskRef] = []
+def _by_bytes(sizes: Mapping[Name, int]) -> Iterator[list[Name]]:
+    part: list[Name] = []
     total = 0
     for name, size in sizes.items():
         if part and total + size > PART_BYTES:

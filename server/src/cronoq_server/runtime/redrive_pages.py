@@ -21,11 +21,11 @@ from cronoq_server.engine.tasks.bulk import matches_redrive
 from cronoq_server.engine.tasks.redrive import REDRIVABLE
 from cronoq_server.runtime.histories import BYTES_AT_ONCE, HistoryLoader, task_bytes
 from cronoq_server.runtime.linked_children import ends_with_children
-from cronoq_server.runtime.named import find_outlines, finished_parts
+from cronoq_server.runtime.named import find_outlines, finished_parts, split_for_loading
 from cronoq_server.stores.base import FinishedQuery, Store
 
 PAYLOADS_AT_ONCE: Final = 50
-"""Tasks to be redriven that one query reads whole."""
+"""Most tasks to be redriven that one query reads whole."""
 
 GROWTH: Final = 200
 """Tasks that one query finds for a page that grows."""
@@ -117,11 +117,12 @@ class RedrivePage:
         whole: list[StoredTask] = []
         size = 0
         for start in range(0, len(ids), PAYLOADS_AT_ONCE):
-            if size >= BYTES_AT_ONCE:
-                return whole, ids[start - 1]
-            some = await self._store.load_tasks(ids[start : start + PAYLOADS_AT_ONCE])
-            whole += sorted(some, key=lambda task: task.task_id)
-            size += sum(len(task.spec.payload) for task in some)
+            for part in await split_for_loading(self._store, ids[start : start + PAYLOADS_AT_ONCE]):
+                some = await self._store.load_tasks(part)
+                whole += sorted(some, key=lambda task: task.task_id)
+                size += sum(len(task.spec.payload) for task in some)
+                if size >= BYTES_AT_ONCE and part[-1] != ids[-1]:
+                    return whole, part[-1]
         return whole, page.next_after
 
     async def _last_parents(self, tasks: Sequence[StoredTask]) -> list[int]:
