@@ -28,7 +28,7 @@ from celery.exceptions import (
     WorkerLostError,
 )
 from celery.worker import state
-from kombu import Exchange, Queue, serialization
+from kombu import Exchange, Queue, binding, serialization
 from kombu.common import Broadcast
 from kombu.exceptions import ContentDisallowed, OperationalError
 from msgspec.structs import replace
@@ -1366,6 +1366,20 @@ def test_exchanges_route_by_the_apps_queues():
         other.send_task("x", exchange="events", routing_key="unbound")
     with pytest.raises(UnsupportedError, match="broadcast"):
         other.send_task("x", queue="all")
+
+
+@pytest.mark.parametrize("exchange_type", ["direct", "topic"])
+def test_exchanges_route_by_a_queues_list_of_bindings(exchange_type):
+    """The queue gets its messages although this process has never published to it by name."""
+    orders = Exchange("orders", type=exchange_type)
+    bindings = [binding(orders, "paid"), binding(orders, "sent")]
+    other = other_app(task_queues=[Queue("celery", orders, "paid"), Queue("mail", bindings)])
+    for key, pools in {"paid": ["celery", "mail"], "sent": ["mail"]}.items():
+        result = other.send_task("x", exchange="orders", routing_key=key, countdown=3600)
+        submitted = tasks_of(result)
+        assert sorted(task.pool for task in submitted) == pools
+        for task in submitted:
+            client.cancel(task.id)
 
 
 def test_purge_cancels_waiting_tasks():

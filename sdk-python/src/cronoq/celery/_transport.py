@@ -104,7 +104,8 @@ class Channel(virtual.Channel):
             return [routing_key]
         # A broker would remember the bindings that its workers have declared.
         for queue in list(self._app.amqp.queues.values()):
-            if queue.exchange.name == exchange:
+            bindings = (queue, *queue.bindings)
+            if any(each.exchange and each.exchange.name == exchange for each in bindings):
                 queue(self).declare()
         if self.typeof(exchange).type == "fanout":
             raise UnsupportedError("cronoq has no broadcast queues: publish to each queue")
