@@ -59,6 +59,7 @@ export type { FailureOptions } from "./failure-info.js";
 export {
   defineTask,
   type TaskDefaults,
+  type SchemaDefinition,
   type TaskDefinition,
   type TaskTypes,
 } from "./definition.js";

@@ -191,3 +191,37 @@ it("a step's result has the type that its value has after JSON", async () => {
   });
   assert.equal(run.message, "");
 });
+
+describe("a definition's schema as `as`", () => {
+  const value = { at: new Date(0) };
+  const definitions = [
+    defineTask("zod", { result: z.object({ at: z.date() }) }),
+    defineTask("valibot", { result: v.object({ at: v.date() }) }),
+    defineTask("arktype", { result: type({ at: "Date" }) }),
+  ];
+  for (const { kind, schemas } of definitions) {
+    it(`restores and validates values with ${kind}`, async () => {
+      const as = schemas.result;
+      const handler = async (_: unknown, attempt: Attempt): Promise<typeof value> => {
+        const made = hasType<typeof value>()(await attempt.step("make", () => value, { as }));
+        assert.deepEqual([made, await attempt.receive("go", { as })], [value, value]);
+        return made;
+      };
+      const good = await runTask(handler, null, { signals: { go: [value] } });
+      assert.deepEqual(good.value(as), value);
+      const bad = await runTask(handler, null, { signals: { go: [{ at: true }] } });
+      assert.match(bad.message, /signal.*does not match its schema: at/);
+    });
+  }
+
+  it("leaves a definition that reuses it untyped", () => {
+    assert.equal(defineTask("copy", bill.schemas).spec("anything").kind, "copy");
+  });
+
+  it("is refused by a step if it is asynchronous", async () => {
+    const result = v.customAsync(() => Promise.reject(new Error("late")));
+    const as = defineTask("slow", { result }).schemas.result;
+    const run = await runTask((_, attempt) => attempt.step("make", () => 1, { as }), null);
+    assert.match(run.message, /must be synchronous/);
+  });
+});

@@ -6,7 +6,7 @@ import { type Codec, decodeResult, decodeWith, type Encoded, type Parser } from 
 import { ORIGINAL } from "./declared.js";
 import { runAsync, runSync } from "./forms.js";
 import type { AfterJson } from "./json-types.js";
-import { accepted, asPayload, asResult, isNone, tryParse } from "./validation.js";
+import { accepted, asPayload, asResult, isNone, parseStandard, tryParse } from "./validation.js";
 
 /** A Standard Schema, such as one of zod, valibot or arktype, or anything that has `parse`. */
 export type Schema<T = unknown> = StandardSchemaV1<unknown, T> | Parser<T>;
@@ -29,16 +29,25 @@ export function plain<T>(): StandardSchemaV1<T, AfterJson<T>> {
 
 /** Whether a schema is used through `parse`, which is synchronous, or is absent. */
 export function isParser(schema: Schema | undefined): schema is Parser<unknown> | undefined {
-  return schema === undefined || "parse" in schema || !("~standard" in schema);
+  return (
+    schema === undefined || ("parse" in schema && !(ORIGINAL in schema)) || !("~standard" in schema)
+  );
 }
 
-/** Returns a schema that is used through its standard interface if it has one. */
-export function standardOf(schema: Schema | undefined): Schema | undefined {
+/** Returns a schema that is used through its standard interface if it has one; its `parse` serves `as`. */
+export function standardOf(schema: Schema | undefined): Parser<unknown> | undefined {
   if (schema === undefined || !("~standard" in schema)) {
     return schema;
   }
+  const parse = (value: unknown): unknown =>
+    "parse" in schema ? (schema as Parser<unknown>).parse(value) : parseStandard(schema, value);
+  const wrapper = { "~standard": interfaceOf(schema), [ORIGINAL]: schema, parse };
+  return wrapper;
+}
+
+function interfaceOf(schema: StandardSchemaV1): StandardSchemaV1.Props {
   if (!isZod(schema)) {
-    return { "~standard": schema["~standard"], [ORIGINAL]: schema } as Schema;
+    return schema["~standard"];
   }
   // zod's own `validate` first tries synchronously. That runs an asynchronous check twice, and
   // leaves its first rejection unhandled, which would end the process.
@@ -46,7 +55,7 @@ export function standardOf(schema: Schema | undefined): Schema | undefined {
     const { data, error } = await schema.safeParseAsync(value);
     return error === undefined ? { value: data } : { issues: error.issues };
   };
-  return { "~standard": { version: 1, vendor: "zod", validate }, [ORIGINAL]: schema } as Schema;
+  return { version: 1, vendor: "zod", validate };
 }
 
 /** Returns the schema that `standardOf` was given. */

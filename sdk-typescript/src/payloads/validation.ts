@@ -3,6 +3,7 @@
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
 import { PayloadError } from "../errors.js";
+import { shared } from "../util/shared.js";
 import { textOf } from "../util/thrown.js";
 import { inAnyForm, isRecord, pathOf, type Validating, type ValidationResult } from "./forms.js";
 
@@ -38,6 +39,24 @@ function* orElse(
   return result;
 }
 
+// The issues behind each error of `parseStandard`, which say where a value needs another form.
+const standardIssues = shared("standardIssues", () => new WeakMap<object, Issues>());
+
+/** Does the work of `parse` for a Standard Schema that has none. */
+export function parseStandard(schema: StandardSchemaV1, value: unknown): unknown {
+  const result = schema["~standard"].validate(value);
+  if ("then" in result) {
+    result.then(undefined, () => undefined); // An unhandled rejection would end the process.
+    throw new PayloadError("the schema must be synchronous here");
+  }
+  if (result.issues !== undefined) {
+    const error = mismatch(result.issues);
+    standardIssues.set(error, result.issues);
+    throw error;
+  }
+  return result.value;
+}
+
 /** Validates with `parse`, and turns what that throws into issues. */
 export function tryParse(
   parser: { parse(value: unknown): unknown },
@@ -46,6 +65,10 @@ export function tryParse(
   try {
     return { value: parser.parse(value), schema: parser };
   } catch (cause) {
+    const known = standardIssues.get(cause as object);
+    if (known !== undefined) {
+      return { issues: known, schema: parser };
+    }
     const { issues } = Object(cause) as { issues?: unknown };
     const isListed = Array.isArray(issues) && issues.length > 0 && issues.every(isIssue);
     return {

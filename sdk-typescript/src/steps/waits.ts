@@ -224,11 +224,13 @@ async function settle(
   }
   const isSignal = what.$case === "signal";
   if (entry.state === EntryState.DONE) {
+    if (isSignal && (as === undefined || "parse" in as)) {
+      return { status: "fulfilled", value: journal.decodeSignal(entry, as) };
+    }
     if (!isParser(as)) {
       return { status: "fulfilled", value: await journal.decodeValidated(entry, as) };
     }
-    const value = isSignal ? journal.decodeSignal(entry, as) : journal.decode(entry, as);
-    return { status: "fulfilled", value };
+    return { status: "fulfilled", value: journal.decode(entry, as) };
   }
   const status = entry.status === TaskStatus.UNSPECIFIED ? "failed" : readStatus(entry.status);
   const reason: Permanent = isSignal
