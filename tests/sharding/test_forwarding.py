@@ -11,6 +11,7 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
+from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.sharding.answers import read_status
 from tests.api.conftest import reason_of
@@ -327,6 +328,18 @@ async def test_joined_pages_respect_the_message_limit(shards):
     second = await edge.tasks.ListTasks(tasks_pb2.ListTasksRequest(after=first.next_after))
     assert first.ByteSize() <= limit
     assert [task.id for task in (*first.tasks, *second.tasks)] == ids
+
+
+@pytest.mark.parametrize("pool", ["default", "llm"])
+async def test_outcomes_above_the_message_limit_arrive(shards, pool):
+    """Refusals can be much larger than their tasks, and must not hide what was admitted."""
+    limit = 256 * 1024
+    cluster = await shards(f"[limits]\nmax_message_bytes = {limit}\nmax_tasks_per_batch = 4000\n")
+    invalid = spec(pool, tags={"\N{BUG}" * 60: "\0"})
+    request = tasks_pb2.SubmitManyRequest(tasks=[spec(pool), *[invalid] * 3999])
+    response = await cluster.edges["cpu"].tasks.SubmitMany(request, timeout=20)
+    assert shard_of(response.outcomes[0].response.id) == OWNERS[pool]
+    assert response.ByteSize() > limit + RECEIVE_MARGIN
 
 
 async def test_columns_reach_every_shard(cluster):

@@ -68,7 +68,7 @@ class PeerSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         timeout_s: How long reaching a peer, or its part in a read of many, may take, seconds.
-        message_bytes_max: Largest message that is accepted, bytes.
+        message_bytes_max: Largest request that is sent, bytes.
         ca: File with the certificates that sign those of peers; None = the system's.
         cert: File with this server's certificate for peers that ask for one.
         key: File with its key.
@@ -107,7 +107,7 @@ def open_channel(shard: Shard, settings: PeerSettings) -> grpc.aio.Channel:
 def _options(settings: PeerSettings) -> list[tuple[str, int]]:
     return [
         ("grpc.use_local_subchannel_pool", 1),  # or a new channel would share old connections
-        ("grpc.max_receive_message_length", settings.message_bytes_max),
+        ("grpc.max_receive_message_length", -1),  # a refused response would hide what was admitted
         ("grpc.max_send_message_length", settings.message_bytes_max),
         ("grpc.keepalive_time_ms", 20_000),
         ("grpc.keepalive_timeout_ms", 10_000),

@@ -27,11 +27,10 @@ from cronoq_server.api.errors import abort
 from cronoq_server.api.grpc.reflection import reflection_handlers
 from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.api.tls import Certificates
-from cronoq_server.config import MIB, Address, LimitsConfig
+from cronoq_server.config import Address, LimitsConfig
 from cronoq_server.runtime.refusals import NOT_LEADER
 
 UINT31_MAX = 2**31 - 1
-SEND_MARGIN = MIB
 PENDING_CALLS_MIN = 3000
 PING_INTERVAL_MIN_MS = 5000
 HANDSHAKE_TIMEOUT_MS = 10_000
@@ -179,7 +178,8 @@ class Listener:
             ("grpc.server.max_pending_requests", pending),
             ("grpc.server.max_pending_requests_hard_limit", pending),
             ("grpc.max_receive_message_length", limits.max_message_bytes + RECEIVE_MARGIN),
-            ("grpc.max_send_message_length", limits.max_message_bytes + SEND_MARGIN),
+            # gRPC would refuse a large response like a large request, but after it took effect.
+            ("grpc.max_send_message_length", -1),
             ("grpc.keepalive_time_ms", round(limits.keepalive_interval_s * 1000)),
             ("grpc.keepalive_timeout_ms", round(limits.keepalive_timeout_s * 1000)),
             # Without it an unanswered ping is noticed after a minute, whatever the line above says.
