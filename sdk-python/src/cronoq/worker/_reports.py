@@ -67,7 +67,7 @@ def size_of(outcome: Outcome | StepRecord) -> int:
             return len(output) + len(content_type)
         case Failed(text):
             names = (*outcome.unhandled_steps, *outcome.unhandled_waits, outcome.place)
-            names += outcome.tried_steps
+            names += (*outcome.tried_steps, outcome.undecodable_signal)
             size = min(4 * len(text), MESSAGE_BYTES_MAX) + _size_of_failure(outcome.failure_info)
             size += 2 * (REPORT_ROOM + 4 * SNOOZE_REASON_MAX) if outcome.snoozed else 0
             return size + sum(4 * len(one) + 3 for one in names)
@@ -75,8 +75,8 @@ def size_of(outcome: Outcome | StepRecord) -> int:
             return min(4 * len(text), MESSAGE_BYTES_MAX) + 4 * len(change)
         case Cancelled(text, names):
             return min(4 * len(text), MESSAGE_BYTES_MAX) + sum(4 * len(one) + 3 for one in names)
-        case Suspension(waits):
-            return sum(wait.ByteSize() + REPORT_ROOM for wait in waits)
+        case Suspension(waits, first):
+            return 4 * len(first) + sum(wait.ByteSize() + REPORT_ROOM for wait in waits)
 
 
 def _size_of_failure(failure: FailureInfo | None) -> int:
