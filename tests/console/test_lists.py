@@ -178,3 +178,12 @@ async def test_a_long_search_is_seldom_repeated(visit):
     async with page.expect_response(re.compile("after=99")):
         await again.click()
     assert not tab.complaints
+
+
+async def test_refused_listing_shows_no_progress(visit):
+    """The occurrences of a schedule with an invalid name are not being searched for."""
+    tab = await visit()
+    await tab.go("schedules?open=a@b", "Schedule a@b")
+    card = tab.page.locator("section").filter(has_text="Latest occurrences")
+    await expect(card).to_contain_text("must have")
+    await expect(card).not_to_contain_text(re.compile("Searching|Loading|No tasks"))

@@ -48,10 +48,11 @@ function Summary({ task }) {
     ${task.payload_preview && html`<div class="dim small preview" title=${visible(task.payload_preview)}><code>${task.payload_preview}</code></div>`}`;
 }
 
-// `first` is a column to put before the others.
-export function TaskTable({ page, label = "Tasks", first }) {
+// `first` is a column to put before the others. The caller shows the `error` of the listing.
+export function TaskTable({ page, error, label = "Tasks", first }) {
+  if (error && !page?.tasks.length) return null;
   const any = (field) => page?.tasks.some((task) => task[field]);
-  const progress = page?.searching && html`<p class="dim" role="progressbar" aria-label="Search">Searching…
+  const progress = !error && page?.searching && html`<p class="dim" role="progressbar" aria-label="Search">Searching…
     ${page.scanned > 0 && ` ${count(page.tasks.length)} found in about ${count(Number(page.scanned.toPrecision(2)))} tasks so far.`}</p>`;
   if (progress && !page.tasks.length) return progress;
   return html`${progress}<${Table} label=${label} rows=${page?.tasks} id=${(task) => task.id} empty="No tasks." missing=${page?.unavailable_shards} columns=${[

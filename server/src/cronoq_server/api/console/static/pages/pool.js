@@ -41,6 +41,6 @@ function FirstCreated({ title, filter }) {
   const label = `${title} tasks in order of creation`;
   return html`<section class="card">
     <div class="head"><h2>${label}</h2><${Link} href=${to.tasks(filter)}>All ${filter.status} tasks<//></div>
-    <${Trouble} error=${error}/><${TaskTable} page=${page} label=${label}/>
+    <${Trouble} error=${error}/><${TaskTable} page=${page} error=${error} label=${label}/>
   </section>`;
 }

@@ -111,7 +111,7 @@ function Recent({ filter, last }) {
   // Finding rare occurrences is a long search, which is seldom repeated; a new one must not wait for that.
   useEffect(() => { if (page?.pages > 1 && !page.searching) again(); }, [last]);
   return html`<section class="card"><div class="head"><h2>Latest occurrences</h2><a href=${to.tasks(filter)}>All its tasks</a></div>
-    <${Trouble} error=${error}/><${TaskTable} page=${page}/></section>`;
+    <${Trouble} error=${error}/><${TaskTable} page=${page} error=${error}/></section>`;
 }
 
 // The zone's distances from UTC at these instants, all in milliseconds. The browser's zone data may differ from the server's.

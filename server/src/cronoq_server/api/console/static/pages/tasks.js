@@ -79,7 +79,7 @@ export function Tasks({ who, shards, hasOutboxes, values }) {
     ${!page?.searching && page?.pages >= LONG_SEARCH_PAGES && html`<p class="dim">
       This long search is seldom repeated. It last ran at <${Time} ns=${nanos(page.at)}/>. <button onClick=${again}>Search again</button></p>`}
     ${!(error && !page?.tasks.length) && html`<section class="card">
-      <${TaskTable} page=${page} first=${mayChange(who) && !page?.searching && selectColumn(selection)}/>
+      <${TaskTable} page=${page} error=${error} first=${mayChange(who) && !page?.searching && selectColumn(selection)}/>
       ${given.text.length > 0 && html`<p class="dim small">The search covers keys, kinds, tags, tenants, sequences and messages, but not payloads, outputs, logs, or failure codes and details.</p>`}
       ${given.signature.length > 0 && page?.tasks.some((task) => task.starter && ENDED.includes(task.status)) && html`<p class="dim small">
         Unlike the overview's count, this list includes any subtasks that their starters forgot in a redrive.</p>`}

@@ -25,5 +25,5 @@ export function Workers({ who, values }) {
     <section class="card"><${WorkerTable} missing=${view?.unavailable_shards} workers=${view?.workers.filter((one) => !name || one.name === name)}/>
       <${Pager} path="workers" filter=${filter} next=${view?.next_after}/></section>
     <${LostWorkers} pools=${all?.pools} matches=${matches}/>
-    ${running && html`<section class="card"><h2>Running now</h2><${TaskTable} page=${{ ...running, tasks: running.tasks.filter((task) => task.worker === name) }}/></section>`}`;
+    ${running && html`<section class="card"><h2>Running now</h2><${TaskTable} page=${{ ...running, tasks: running.tasks.filter((task) => task.worker === name) }} error=${tasksError}/></section>`}`;
 }
