@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
 
 import pytest
 from playwright.async_api import expect
 
-from cronoq import Attempt, Client, Permanent, SubtaskFailedError, TaskSpec, Worker
+from cronoq import Attempt, Client, Dep, EdgeCond, Permanent, SubtaskFailedError, TaskSpec, Worker
 from tests.console.test_stories import DEVICES, Operator
 
 
@@ -220,3 +221,26 @@ async def test_cancelling_selected_tasks_starts_none_of_them(visit):
             await dialog.get_by_role("button", name="Cancel 4 tasks").click()
             await expect(dialog).to_contain_text("4 of 4 tasks cancelled")
         assert [(await client.get(each)).attempt for each in (behind, starter.id)] == [0, 1]
+
+
+async def test_bulk_redrive_names_the_way_out_for_a_holder_before_its_parent(visit):
+    """The parent has returned behind the hold. No other cause is suggested."""
+    tab = await visit()
+    page, address = tab.page, str(tab.edge.server.address)
+    worker, dialog = Worker(endpoint=address), page.get_by_role("dialog")
+
+    @worker.handler("book")
+    async def book(_: None) -> None:
+        raise Permanent("the account is overdrawn")
+
+    async with worker, Client(address) as client:
+        await client.submit(TaskSpec("book", key="parent", sequence="s"))
+        deps = [Dep("parent", EdgeCond.ON_COMPLETE)]
+        head = await client.submit(TaskSpec("book", sequence="s", hold_on_failure=True, deps=deps))
+        await client.wait(head.id)
+    await tab.go("tasks?sequence=s", "Tasks")
+    await page.get_by_role("button", name="Redrive all").click()
+    await dialog.get_by_role("button", name=re.compile(r"Redrive [12]")).click()
+    await expect(dialog).to_contain_text("1 left unchanged: see the warnings.")
+    await expect(dialog).to_contain_text("release the sequence, then redrive")
+    assert not tab.complaints

@@ -34,7 +34,9 @@ def redrive_cycle(state: State, stored: StoredTask, live_parents: Iterable[int])
         if sequence_of(task.spec) == sequence_of(stored.spec) and (
             not is_member(state, task) or position_of(state, task) > hold.position
         ):
-            return _cycle(stored.spec, "this task", f"task {parent}")
+            cycle = _cycle(stored.spec, "this task", f"task {parent}")
+            message = f"{cycle.message}; release the sequence, then redrive it"
+            return Refusal(cycle.reason, message, (("cause", "holds_sequence"),))
     return None
 
 

@@ -25,6 +25,10 @@ _BY_CAUSE: Final = {
     "several_winners": "several subtasks of a `first` have succeeded; redrive them from its entry",
     "subtask_gone": "a subtask was pruned or deleted; redrive them from its entry",
     "superseded": "they or their subtasks were superseded",
+    "holds_sequence": (
+        "they hold a sequence and depend on a task behind them; "
+        "release the sequence, then redrive them"
+    ),
     "damaged": "their stored rows are damaged",
 }
 _BY_REASON: Final = {

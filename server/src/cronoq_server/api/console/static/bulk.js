@@ -128,6 +128,8 @@ export function Bulk({ filter, listing, description, disabled, done }) {
   const { verb, past, effect, left } = ACTIONS[job?.action ?? "retry"];
   const changing = job?.busy && !job.counting;
   const isReschedule = job?.action === "reschedule";
+  // Shards that accept the bounds also warn of each cause of a refused redrive.
+  const hasCauses = job?.action === "retry" && job.bounds?.last_ids && job.warnings.size > 0;
   const affected = job && (!isReschedule || isChange(job.how)) && job.matched - job.refused - job.unchanged;
   return html`<div class="row" role="group" aria-label="All matching tasks">
     ${Object.entries(ACTIONS).map(([action, one]) => html`<button class="quiet" disabled=${disabled} onClick=${() => { withLater.current = false; run(action, one.how); box.current.showModal(); }}>${one.label ?? `${one.verb} all…`}</button>`)}
@@ -143,7 +145,7 @@ export function Bulk({ filter, listing, description, disabled, done }) {
         ? `${counted(job.matched, "task")} ${job.busy || job.error ? "counted so far" : "found"}.`
         : outcome(job, job.total, past))}</b></p>
       ${job && !job.counting && html`<progress aria-label="Progress" max=${job.total} value=${job.matched}></progress>
-        ${job.matched > job.changed && !isReschedule && html`<p class="note warn">${count(job.matched - job.changed)} left unchanged: ${left}.</p>`}`}
+        ${job.matched > job.changed && !isReschedule && html`<p class="note warn">${count(job.matched - job.changed)} left unchanged: ${hasCauses ? "see the warnings" : left}.</p>`}`}
       ${isReschedule && isChange(job.how) && html`<${NotMoved} unchanged=${job.unchanged} causes=${job.causes}/>`}
       ${isReschedule && job.matched > 0 && html`<${Outages} pools=${filter.pools}/>`}
       ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be ${job.action === "retry" ? "redriven this way" : `${past}: ${left}`}.</p>`}
