@@ -1,4 +1,4 @@
-"""Listings that race with changes to their tasks."""
+"""Listings and details that race with changes to their tasks."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from functools import partial
 
 import pytest
 
-from cronoq_server.engine.events import Cancel, ListTasks, Redrive
-from cronoq_server.engine.model import TaskFilter
+from cronoq_server.engine.effects import TaskDetail
+from cronoq_server.engine.events import Cancel, Get, ListTasks, Redrive
+from cronoq_server.engine.model import Dependency, Status, TaskFilter
+from cronoq_server.runtime import loading
 from cronoq_server.runtime.loading import Loader
-from cronoq_server.stores.base import FinishedPage, FinishedQuery
+from cronoq_server.stores.base import FinishedPage, FinishedQuery, Store
 from tests.runtime.rig import done, real, task
 
 
@@ -40,3 +42,24 @@ async def test_a_listing_has_tasks_that_are_redriven_during_its_read(
         keys = [view.spec.key for page in pages for view in page.tasks]
         assert keys == sorted("acde", reverse=newest_first)
         assert all(len(page.tasks) <= limit for page in pages)
+
+
+async def test_a_detail_has_parents_that_are_redriven_during_its_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each read of the store misses another parent, yet neither is shown as unknown."""
+    forgetful = {"finished_max": 0, "key_retention": 0, "store_remembers": True}
+    async with real(remembers=True, engine=forgetful) as rig:
+        child = task(key="child", dependencies=(Dependency("a"), Dependency("b")))
+        await done(rig.submit(task(key="a"), task(key="b"), child))
+        for key in "ab":
+            await done(rig.ask(partial(Cancel, target=key)))
+        keys = iter("ab")
+
+        async def overtaken(_store: Store, detail: TaskDetail) -> TaskDetail:
+            await rig.ask(partial(Redrive, target=next(keys)))
+            return detail
+
+        monkeypatch.setattr(loading, "detail_with_children", overtaken)
+        detail = await rig.ask(partial(Get, target="child", detail=True))
+        assert [parent.status for parent in detail.parents] == [Status.READY, Status.CANCELLED]

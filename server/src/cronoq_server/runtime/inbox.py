@@ -32,6 +32,7 @@ from cronoq_server.engine.effects import (
     PartPage,
     Result,
     Results,
+    TaskDetail,
     Watching,
 )
 from cronoq_server.engine.events import (
@@ -366,6 +367,8 @@ class Inbox:
                 self._listings.remove(listing)
         if listing is not None and type(part) is PartPage and type(answer) is Page:
             return await listing.complete(part, answer)
+        if type(answer) is TaskDetail and not all(parent.status for parent in answer.parents):
+            return await self._with_redriven_parents(answer, build)
         return answer
 
     def note_changes(self, mutations: Sequence[Mutation]) -> None:
@@ -387,6 +390,20 @@ class Inbox:
         again = await self.ask_raw(build)
         assert not isinstance(again, Watching), again
         return await self.loader.complete(again)
+
+    async def _with_redriven_parents(
+        self, first: TaskDetail, build: Callable[[int], Event]
+    ) -> TaskDetail:
+        """Reads a detail again, since a parent that is redriven during a read seems unknown."""
+        again = await self.ask_raw(build)
+        assert not isinstance(again, Watching), again
+        detail = await self._completed(again, build)
+        assert isinstance(detail, TaskDetail), detail
+        if detail.view.task_id != first.view.task_id:  # its key names a new task
+            return detail
+        earlier = {parent.target: parent.status for parent in first.parents}
+        parents = (replace(p, status=p.status or earlier.get(p.target, 0)) for p in detail.parents)
+        return replace(detail, parents=tuple(parents))
 
     async def ask_raw(self, build: Callable[[int], Event]) -> Answer | Watching:
         """Like `ask`, for answers that need nothing from the store.
