@@ -214,7 +214,7 @@ async def test_an_interrupted_backfill_says_what_it_created(visit):
     await page.get_by_label("to (in UTC)").fill("2023-04-04T00:00")
     await page.get_by_role("button", name="Count…").click()
     await page.get_by_text("3 would be created").wait_for()
-    await page.route("**/backfill", held.put)
+    await page.route("**/backfill?*", held.put)
     await page.get_by_role("button", name="Create them").click()
     await (await held.get()).continue_()
     error = {"reason": "stopping", "message": "nothing was executed"}

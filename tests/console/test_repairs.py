@@ -283,3 +283,26 @@ async def test_run_now_says_that_a_broken_chain_skips_the_occurrence(visit):
     assert "skipped" in await dialog.inner_text()
     await dialog.get_by_role("button", name="Run now").click()
     await expect(page.get_by_role("link", name="was created")).to_have_class("note warn")
+
+
+async def test_gap_and_fold_are_shown_only_where_they_apply(visit):
+    """A schedule that follows real time ignores both options."""
+    tab = await visit()
+    cases = [
+        ({"cron": "30 * * * *"}, "skips: skip; times that come twice: both"),
+        ({"cron": "0 30 0/2 * * *"}, "twice: both"),
+        ({"cron": "@HOURLY"}, "twice: both"),
+        ({"cron": "*/30 30 2 * * *"}, "skips: run after; times that come twice: first"),
+        ({"cron": "@daily"}, "twice: first"),
+        ({"every": 86400}, "twice: first"),
+        ({"every": 3600}, "counts elapsed time"),
+    ]
+    async with Client(str(tab.edge.server.address)) as client:
+        for number, (timing, text) in enumerate(cases):
+            spec = ScheduleSpec(
+                name=f"s{number}", template=TaskSpec("a"), tz="Europe/Berlin", **timing
+            )
+            await client.put_schedule(spec)
+            await tab.go(f"schedules?open={spec.name}", f"Schedule {spec.name}")
+            await expect(tab.page.get_by_text("passed over without")).to_contain_text(text)
+    assert not tab.complaints

@@ -9,7 +9,7 @@ import pytest
 import typer
 from playwright.async_api import expect
 
-from cronoq import Client, MissPolicy, TaskFilter, TaskSpec, TaskStatus
+from cronoq import Client, MissPolicy, ScheduleSpec, TaskFilter, TaskSpec, TaskStatus
 from cronoq.cli import changes
 from cronoq.cli.operating import POOL_HEAD, pool_rows
 from cronoq.cli.top import FAILURES, Failures, Rates
@@ -185,3 +185,22 @@ async def test_figures_name_a_shard_that_is_too_old_for_them(shared_browser):
         for title in "Keeping up", "Errors of the last 24 hours":
             await expect(page.locator("section", has_text=title)).to_contain_text("this page: gpu")
         await page.unroute_all(behavior="wait")
+
+
+async def test_a_schedule_is_changed_while_another_shard_is_down(shared_browser):
+    """The page's address names no pool, but the schedule that it shows does."""
+    async with sharded() as cluster, await shared_browser.new_page() as page:
+        edge = cluster.edges["web"]
+        async with Client(str(edge.server.address)) as client:
+            template = TaskSpec("k", pool="llm")
+            await client.put_schedule(ScheduleSpec(name="sync", cron="@daily", template=template))
+        await cluster.stop("cpu")
+        await cluster.agree("cpu")
+        await page.goto(f"http://{edge.server.http_address}/#/schedules?open=sync")
+        await page.get_by_label("Backfill from").fill("2023-04-01T00:00")
+        await page.get_by_label("to (in UTC)").fill("2023-04-04T00:00")
+        await page.get_by_role("button", name="Count…").click()
+        await expect(page.locator("form .note")).to_contain_text("3 would be created")
+        await expect(page.locator("main ol li")).to_have_count(6)
+        await page.get_by_role("button", name="Pause").click()
+        await expect(page.get_by_role("button", name="Resume")).to_be_visible()

@@ -134,6 +134,15 @@ async function instantIn(text, zone) {
   return nanos(before + atBefore === reading || after + atAfter !== reading ? before : after);
 }
 
+// What a clock change does to a schedule: `gap` and `fold` do not apply to all (SC-21, SC-65).
+function clockChanges({ cron, every_s, tz, gap, fold }) {
+  if (every_s && (tz === "UTC" || (every_s * 1000) % DAY_MS)) return "It counts elapsed time, so clock changes move no occurrences";
+  const minuteAndHour = cron.trim().split(/\s+/).slice(-5, -3).join(" ");
+  const followsRealTime = /@hourly/i.test(cron) || /[*/]/.test(minuteAndHour);
+  const [skipped, repeated] = followsRealTime ? ["skip", "both"] : [words(gap), fold];
+  return `Times that the clock skips: ${skipped}; times that come twice: ${repeated}`;
+}
+
 function triggerEffect({ schedule, chain_broken }) {
   if (chain_broken) return "The chain is broken, so the new occurrence will be skipped. Put the schedule again first.";
   if (schedule.overlap === "queue_on_success") return "One occurrence is created now. It waits for any unfinished one, and is skipped unless that succeeds.";
@@ -143,8 +152,7 @@ function triggerEffect({ schedule, chain_broken }) {
 
 function Schedule({ name, pool, changed }) {
   const path = `/v1/schedules/${encodeURIComponent(name)}`;
-  const named = pool ? `?pool=${encodeURIComponent(pool)}` : "";
-  const [detail, error, again] = usePoll(`${path}${named}`, 5000);
+  const [detail, error, again] = usePoll(`${path}${query({ pool })}`, 5000);
   const who = useWho();
   const zone = detail?.schedule.tz;
   const [next] = useLoad(detail && `next in ${zone}`, async (signal) => {
@@ -155,11 +163,13 @@ function Schedule({ name, pool, changed }) {
   const [note, setNote] = useState(null);
   if (!detail) return html`<${Trouble} error=${error}/>`;
   const { schedule } = detail;
+  // A change that names no pool needs every shard to answer.
+  const named = query({ pool: schedule.pool });
   const done = () => { again(); changed(); };
   return html`<section class="card">
     <h2>Next occurrences, in ${schedule.tz}</h2>
     ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again repairs it.</p>`}
-    <p class="dim">Occurrences passed over without a task: ${count(detail.skipped)}. Times that the clock skips: ${schedule.gap.replace("_", " ")}; times that come twice: ${schedule.fold}; missed ones: ${schedule.catch_up}.</p>
+    <p class="dim">Occurrences passed over without a task: ${count(detail.skipped)}. ${clockChanges(schedule)}; missed ones: ${schedule.catch_up}.</p>
     <ol>${next?.map(({ at, offset }, index) => html`<li key=${at}>${local(at, offset)}
       ${index > 0 && offset !== next[index - 1].offset && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
     <div class="row">
