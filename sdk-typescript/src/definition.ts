@@ -1,9 +1,7 @@
 /** One typed definition per kind of task, which handlers, clients and tests share. */
 
-import type { StandardSchemaV1 } from "@standard-schema/spec";
-
 import { InvalidFieldError } from "./errors.js";
-import { JsonCodec, type Parser } from "./payloads/codecs.js";
+import { JsonCodec } from "./payloads/codecs.js";
 import type { AfterJson } from "./payloads/json-types.js";
 import { validatedBy } from "./payloads/outgoing.js";
 import { type InputOf, type OutputOf, type Schema, standardOf } from "./payloads/schema.js";
@@ -81,16 +79,6 @@ export interface TaskDefinition<T extends TaskTypes = TaskTypes> {
   spec(...args: PayloadArguments<T, TaskOptions>): TaskSpec & { readonly kind: string };
 }
 
-type DefinedSchema<T> = Parser<T> | (Parser<T> & StandardSchemaV1) | undefined;
-
-/** A definition that was made with schemas, each of which can be passed as `as`. */
-export interface SchemaDefinition<T extends TaskTypes> extends TaskDefinition<T> {
-  readonly schemas: {
-    readonly payload: DefinedSchema<T["payload"]>;
-    readonly result: DefinedSchema<T["result"]>;
-  };
-}
-
 interface Schemas<Payload = Schema | undefined, Result = Schema | undefined> {
   /** Validates the payload when it is submitted, and before the handler is called. */
   readonly payload?: Payload;
@@ -119,7 +107,7 @@ export function defineTask<
     Schemas<Payload, Result> &
     // Not `Schema`: before version 7, TypeScript gives up on its intersection with an ArkType.
     ({ payload: unknown } | { result: unknown }),
-): SchemaDefinition<{
+): TaskDefinition<{
   input: InputOf<Payload>;
   payload: OutputOf<Payload>;
   returned: InputOf<Result>;

@@ -59,7 +59,6 @@ export type { FailureOptions } from "./failure-info.js";
 export {
   defineTask,
   type TaskDefaults,
-  type SchemaDefinition,
   type TaskDefinition,
   type TaskTypes,
 } from "./definition.js";

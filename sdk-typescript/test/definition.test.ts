@@ -15,6 +15,7 @@ import {
   defineTask,
   InvalidFieldError,
   outboxText,
+  type Parser,
   PayloadError,
   plain,
   Worker,
@@ -192,6 +193,14 @@ it("a step's result has the type that its value has after JSON", async () => {
   assert.equal(run.message, "");
 });
 
+it("definitions of the same types are interchangeable, whatever their schemas", () => {
+  const first = defineTask("zod", { payload: z.string(), result: z.number() });
+  const definitions = [first];
+  definitions.push(defineTask<string, number>("plain"));
+  definitions.push({ ...first, schemas: { payload: v.string(), result: undefined } });
+  assert.ok(definitions.every((one) => one.spec("text").payload === "text"));
+});
+
 describe("a definition's schema as `as`", () => {
   const value = { at: new Date(0) };
   const definitions = [
@@ -201,7 +210,7 @@ describe("a definition's schema as `as`", () => {
   ];
   for (const { kind, schemas } of definitions) {
     it(`restores and validates values with ${kind}`, async () => {
-      const as = schemas.result;
+      const as = schemas.result as Parser<typeof value>;
       const handler = async (_: unknown, attempt: Attempt): Promise<typeof value> => {
         const made = hasType<typeof value>()(await attempt.step("make", () => value, { as }));
         assert.deepEqual([made, await attempt.receive("go", { as })], [value, value]);
@@ -220,7 +229,7 @@ describe("a definition's schema as `as`", () => {
 
   it("is refused by a step if it is asynchronous", async () => {
     const result = v.customAsync(() => Promise.reject(new Error("late")));
-    const as = defineTask("slow", { result }).schemas.result;
+    const as = defineTask("slow", { result }).schemas.result as Parser<unknown>;
     const run = await runTask((_, attempt) => attempt.step("make", () => 1, { as }), null);
     assert.match(run.message, /must be synchronous/);
   });
