@@ -16,7 +16,9 @@ var (
 	// ErrTooLarge: A payload, an output or a whole task exceeds the size limit. It wraps
 	// ErrInvalidRequest.
 	ErrTooLarge = under(ErrInvalidRequest, ReasonTooLarge)
-	// ErrCycle: Dependencies form a cycle; the details hold the path. It wraps ErrInvalidRequest.
+	// ErrCycle: Dependencies form a cycle; the details hold the path. Metadata `cause` is
+	// `holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it:
+	// release the sequence, then redrive it. It wraps ErrInvalidRequest.
 	ErrCycle = under(ErrInvalidRequest, ReasonCycle)
 	// ErrDuplicateKeyInBatch: Two members of one batch have the same key. It wraps ErrInvalidRequest.
 	ErrDuplicateKeyInBatch = under(ErrInvalidRequest, ReasonDuplicateKeyInBatch)

@@ -61,7 +61,9 @@ const (
 	ErrorReason_ERROR_REASON_FIELD_CONFLICT ErrorReason = 2
 	// INVALID_ARGUMENT, 400: a payload, an output or a whole task exceeds the size limit.
 	ErrorReason_ERROR_REASON_TOO_LARGE ErrorReason = 3
-	// INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path.
+	// INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path. Metadata `cause` is
+	// `holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it: release
+	// the sequence, then redrive it.
 	ErrorReason_ERROR_REASON_CYCLE ErrorReason = 4
 	// INVALID_ARGUMENT, 400: two members of one batch have the same key.
 	ErrorReason_ERROR_REASON_DUPLICATE_KEY_IN_BATCH ErrorReason = 5

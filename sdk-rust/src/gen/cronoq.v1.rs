@@ -2828,7 +2828,9 @@ pub enum ErrorReason {
     FieldConflict = 2,
     /// INVALID_ARGUMENT, 400: a payload, an output or a whole task exceeds the size limit.
     TooLarge = 3,
-    /// INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path.
+    /// INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path. Metadata `cause` is
+    /// `holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it: release
+    /// the sequence, then redrive it.
     Cycle = 4,
     /// INVALID_ARGUMENT, 400: two members of one batch have the same key.
     DuplicateKeyInBatch = 5,

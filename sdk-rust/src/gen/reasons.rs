@@ -4,7 +4,7 @@ reasons! {
     InvalidField, "invalid_field", InvalidRequest, "A field is malformed or out of its range.", "A field is malformed or out of its range.";
     FieldConflict, "field_conflict", InvalidRequest, "Two fields that exclude each other are both set.", "Two fields that exclude each other are both set.";
     TooLarge, "too_large", InvalidRequest, "A payload, an output or a whole task exceeds the size limit.", "A payload, an output or a whole task exceeds the size limit.";
-    Cycle, "cycle", InvalidRequest, "Dependencies form a cycle; the details hold the path.", "Dependencies form a cycle; the details hold the path.";
+    Cycle, "cycle", InvalidRequest, "Dependencies form a cycle; the details hold the path.", "Dependencies form a cycle; the details hold the path. Metadata `cause` is `holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it: release the sequence, then redrive it.";
     DuplicateKeyInBatch, "duplicate_key_in_batch", InvalidRequest, "Two members of one batch have the same key.", "Two members of one batch have the same key.";
     BatchTooLarge, "batch_too_large", InvalidRequest, "A batch has too many members, or could never fit into the queue.", "A batch has too many members, or could never fit into the queue.";
     ResourceUnknown, "resource_unknown", InvalidRequest, "A task names a resource that is not configured.", "A task names a resource that is not configured.";

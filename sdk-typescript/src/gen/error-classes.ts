@@ -30,7 +30,7 @@ export class TooLargeError extends InvalidRequestError {
   static override readonly defaultMessage: string = "A payload, an output or a whole task exceeds the size limit.";
 }
 
-/** Dependencies form a cycle; the details hold the path. */
+/** Dependencies form a cycle; the details hold the path. Metadata `cause` is `holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it: release the sequence, then redrive it. */
 export class CycleError extends InvalidRequestError {
   static override readonly errorName: string = "CycleError";
   static override readonly defaultReason: ErrorReason = "cycle";

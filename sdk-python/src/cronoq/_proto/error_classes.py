@@ -29,7 +29,11 @@ class TooLargeError(InvalidRequestError):
 
 
 class CycleError(InvalidRequestError):
-    """Dependencies form a cycle; the details hold the path."""
+    """Dependencies form a cycle; the details hold the path.
+
+    Metadata `cause` is `holds_sequence` if a task to be redriven holds a sequence and depends on a
+    task behind it: release the sequence, then redrive it.
+    """
 
     default_reason = ErrorReason.CYCLE
 

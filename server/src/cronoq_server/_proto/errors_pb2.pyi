@@ -56,7 +56,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_TOO_LARGE: _ErrorReason.ValueType  # 3
     """INVALID_ARGUMENT, 400: a payload, an output or a whole task exceeds the size limit."""
     ERROR_REASON_CYCLE: _ErrorReason.ValueType  # 4
-    """INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path."""
+    """INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path. Metadata `cause` is
+    `holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it: release
+    the sequence, then redrive it.
+    """
     ERROR_REASON_DUPLICATE_KEY_IN_BATCH: _ErrorReason.ValueType  # 5
     """INVALID_ARGUMENT, 400: two members of one batch have the same key."""
     ERROR_REASON_BATCH_TOO_LARGE: _ErrorReason.ValueType  # 6
@@ -183,7 +186,10 @@ ERROR_REASON_FIELD_CONFLICT: ErrorReason.ValueType  # 2
 ERROR_REASON_TOO_LARGE: ErrorReason.ValueType  # 3
 """INVALID_ARGUMENT, 400: a payload, an output or a whole task exceeds the size limit."""
 ERROR_REASON_CYCLE: ErrorReason.ValueType  # 4
-"""INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path."""
+"""INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path. Metadata `cause` is
+`holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it: release
+the sequence, then redrive it.
+"""
 ERROR_REASON_DUPLICATE_KEY_IN_BATCH: ErrorReason.ValueType  # 5
 """INVALID_ARGUMENT, 400: two members of one batch have the same key."""
 ERROR_REASON_BATCH_TOO_LARGE: ErrorReason.ValueType  # 6

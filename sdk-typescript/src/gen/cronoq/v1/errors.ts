@@ -50,7 +50,11 @@ export enum ErrorReason {
   FIELD_CONFLICT = 2,
   /** TOO_LARGE - INVALID_ARGUMENT, 400: a payload, an output or a whole task exceeds the size limit. */
   TOO_LARGE = 3,
-  /** CYCLE - INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path. */
+  /**
+   * CYCLE - INVALID_ARGUMENT, 400: dependencies form a cycle; the details hold the path. Metadata `cause` is
+   * `holds_sequence` if a task to be redriven holds a sequence and depends on a task behind it: release
+   * the sequence, then redrive it.
+   */
   CYCLE = 4,
   /** DUPLICATE_KEY_IN_BATCH - INVALID_ARGUMENT, 400: two members of one batch have the same key. */
   DUPLICATE_KEY_IN_BATCH = 5,
