@@ -100,6 +100,8 @@ async def test_changes_say_that_they_leave_a_waiting_row(shop, hold, capsys, mon
         for command in "cancel", "reschedule":
             await me.type(command, "--tenant=acme", "--status=blocked", "--yes")
             assert "still wait in outbox 'shop'" in me.errors
+        await me.type("cancel", f"--key={key}", "--yes")
+        assert "`cronoq cancel key:KEY`" in me.errors
         await me.type("reschedule", f"key:{key}")
         assert "still waits in outbox" in me.errors
         assert "may have been made" not in me.errors

@@ -44,7 +44,7 @@ async def waiting_row_warnings(
                 problem = f"rows that may match still wait in outbox {name!r}"
         return (
             f"{problem}; they are left unchanged and will become tasks, "
-            "so repeat this then, or cancel them by key"
+            "so repeat this then, or cancel each by its key, as in `cronoq cancel key:KEY`"
         )
 
     return [warning for warning in await asyncio.gather(*map(check, outboxes)) if warning]
