@@ -560,6 +560,15 @@ async def test_local_time_follows_the_packaged_zone_data(terminal: Terminal, tmp
         zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])
 
 
+async def test_a_paused_schedule_is_listed_without_a_next_run(terminal: Terminal) -> None:
+    """Its stored time does not apply, and soon lies in the past."""
+    await terminal.type("schedules", "put", "s", "@daily", "report")
+    for verb in ("pause", "resume"):
+        await terminal.type("schedules", verb, "s")
+        listed = await terminal.type("schedules", "list")
+        assert any(map(str.isdigit, listed)) == (verb == "resume")
+
+
 async def test_next_occurrences_warn_of_a_pause(terminal: Terminal) -> None:
     """The times are still printed."""
     await terminal.type("schedules", "put", "s", "@daily", "report")

@@ -85,7 +85,7 @@ def list_schedules(context: typer.Context) -> None:
         rows = [
             (s.name, None, None, None, None, None, "quarantined", None)
             if s.quarantined
-            else (s.name, _when(s), s.tz, s.pool, s.kind, s.overlap, s.next_at, s.paused)
+            else (s.name, _when(s), s.tz, s.pool, s.kind, s.overlap, _next_run(s), s.paused)
             for s in found
         ]
         here.output.table(head, rows)
@@ -127,6 +127,11 @@ def show_schedule(context: typer.Context, name: Name, pool: InPool = None) -> No
     )  # fmt: skip
     for warning in info.warnings:
         here.output.warn(warning)
+
+
+def _next_run(info: ScheduleInfo) -> datetime | None:
+    """A paused schedule has none; its stored time is where it will catch up from."""
+    return None if info.paused else info.next_at
 
 
 def _when(info: ScheduleInfo) -> str:
