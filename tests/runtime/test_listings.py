@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from cronoq_server.engine.effects import TaskDetail
-from cronoq_server.engine.events import Cancel, Get, ListTasks, Redrive
-from cronoq_server.engine.model import Dependency, Status, TaskFilter
+from cronoq_server.engine.events import Cancel, Get, ListTasks, Redrive, Signal
+from cronoq_server.engine.model import Dependency, Rewind, Status, TaskFilter
 from cronoq_server.runtime import loading
 from cronoq_server.runtime.loading import Loader
 from cronoq_server.stores.base import FinishedPage, FinishedQuery, Store
@@ -63,3 +63,28 @@ async def test_a_detail_has_parents_that_are_redriven_during_its_read(
         monkeypatch.setattr(loading, "detail_with_children", overtaken)
         detail = await rig.ask(partial(Get, target="child", detail=True))
         assert [parent.status for parent in detail.parents] == [Status.READY, Status.CANCELLED]
+
+
+@pytest.mark.parametrize("is_live", [False, True])
+@pytest.mark.parametrize("redrives", [1, 2])
+async def test_a_detail_agrees_with_a_journal_that_is_replaced_during_its_read(
+    monkeypatch: pytest.MonkeyPatch, is_live: bool, redrives: int
+) -> None:
+    """The state before a redrive from the start is not paired with the rows after it."""
+    async with real(remembers=True, engine={"store_remembers": True}) as rig:
+        await done(rig.submit(task(key="a")))
+        await done(rig.ask(partial(Signal, target="a", name="approved")))
+        if not is_live:
+            await done(rig.ask(partial(Cancel, target="a")))
+        rewinds = [Rewind()] * redrives
+
+        async def overtaken(_store: Store, detail: TaskDetail) -> TaskDetail:
+            if rewinds:
+                await rig.ask(partial(Cancel, target="a"))
+                await rig.ask(partial(Redrive, target="a", rewind=rewinds.pop()))
+            return detail
+
+        monkeypatch.setattr(loading, "detail_with_children", overtaken)
+        detail = await rig.ask(partial(Get, target="a", detail=True))
+        assert detail.view.status == Status.READY
+        assert [entry.name for entry in detail.journal] == ["approved"]

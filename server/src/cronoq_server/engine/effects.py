@@ -104,6 +104,7 @@ class TaskView(msgspec.Struct, frozen=True, gc=False):
     """What a task looks like from outside (instants are wall, None = not yet).
 
     `sequence_head` is the task ahead of it that its sequence waits for, or 0.
+    `journal_generation` is the highest that the first of its `journal_rows` can have.
     """
 
     task_id: int
@@ -127,6 +128,7 @@ class TaskView(msgspec.Struct, frozen=True, gc=False):
     failure: FailureInfo | None = None
     snoozed: bool = False
     attempt_ended_at: Instant | None = None
+    journal_generation: int = 0
 
 
 class QueuePosition(msgspec.Struct, frozen=True, gc=False):
@@ -148,7 +150,8 @@ class ParentView(msgspec.Struct, frozen=True, gc=False):
 class TaskDetail(msgspec.Struct, frozen=True, gc=False):
     """A task with its past attempts, its parents, its first 100 children and its journal.
 
-    `evicted_bytes` is as in `Lease`.
+    `evicted_bytes` is as in `Lease`. With `is_stale`, the journal was replaced after `view` was
+    taken, by a restart or a redrive from the start.
     """
 
     view: TaskView
@@ -158,6 +161,7 @@ class TaskDetail(msgspec.Struct, frozen=True, gc=False):
     journal: tuple[JournalEntry, ...] = ()
     queue: QueuePosition | None = None
     evicted_bytes: int = 0
+    is_stale: bool = False
 
 
 class JournalView(msgspec.Struct, frozen=True, gc=False):

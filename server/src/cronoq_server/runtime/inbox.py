@@ -66,6 +66,9 @@ CALLS: Final = frozenset(
 )
 """Types of events that carry the number of a call and are answered."""
 
+REREADS_MAX = 3
+"""Most further reads of a stale detail; a task that keeps restarting may overtake each one."""
+
 PULL_MAX = 128
 """Most results handed to a waiting caller at once, since their outputs are loaded together."""
 
@@ -378,6 +381,16 @@ class Inbox:
                 listing.changed.update(ids)
 
     async def _completed(self, answer: Answer, build: Callable[[int], Event]) -> Answer:
+        answer = await self._loaded(answer, build)
+        for _ in range(REREADS_MAX):
+            if type(answer) is not TaskDetail or not answer.is_stale:
+                break
+            again = await self.ask_raw(build)
+            assert not isinstance(again, Watching), again
+            answer = await self._loaded(again, build)
+        return answer
+
+    async def _loaded(self, answer: Answer, build: Callable[[int], Event]) -> Answer:
         try:
             return await self.loader.complete(answer)
         except Refused as error:

@@ -273,44 +273,35 @@ class Loader:
             raise _damaged("output", task.task_id)
         return result
 
-    async def _entries(
-        self, task_id: int, rows: int, *, may_be_replaced: bool = False
-    ) -> tuple[JournalEntry, ...] | None:
-        """A journal as it was when it had so many rows; None if one is damaged or missing."""
-        if not rows:
-            return ()
+    async def _rows(self, task_id: int, count: int) -> list[JournalEntry]:
+        """The first rows of a journal; fewer than `count` if one is damaged or missing."""
+        if not count:
+            return []
         try:
-            loaded = await cast("JournalStore", self._store).load_journal(task_id)
+            return (await cast("JournalStore", self._store).load_journal(task_id))[:count]
         except Unavailable as error:
             raise unreachable(error) from error
         except Unreadable:
-            return None
-        # A restart may have replaced the rows since the engine counted them.
-        was_replaced = may_be_replaced and loaded and loaded[0].generation
-        if len(loaded) < rows and not was_replaced:
-            return None
-        journal = Fold()
-        for start in range(0, min(rows, len(loaded)), FOLDED_AT_ONCE):
-            if start:
-                await asyncio.sleep(0)
-            journal.extend(loaded[start : min(start + FOLDED_AT_ONCE, rows)])
-        return tuple(journal.entries.values())
+            return []
 
     async def _with_journal(self, detail: TaskDetail) -> TaskDetail:
-        entries = await self._entries(
-            detail.view.task_id, detail.view.journal_rows, may_be_replaced=True
-        )
-        if entries is None:
-            raise _damaged("journal", detail.view.task_id)
-        return replace(detail, journal=entries) if entries else detail
+        view = detail.view
+        rows = await self._rows(view.task_id, view.journal_rows)
+        generation = rows[0].generation if rows else 0
+        # A restart may have replaced the rows since the engine counted them.
+        if len(rows) < view.journal_rows and not generation:
+            raise _damaged("journal", view.task_id)
+        is_stale = generation > view.journal_generation or len(rows) < view.journal_rows
+        return replace(detail, journal=await _fold(rows), is_stale=is_stale)
 
     async def _journal(self, view: JournalView) -> JournalView:
-        entries = await self._entries(view.task_id, view.rows)
-        if entries is None:
+        rows = await self._rows(view.task_id, view.rows)
+        if len(rows) < view.rows:
             if self._notify is not None:
                 self._notify(JournalUnreadable(view.lease))
             message = f"the store can't read the journal of task {view.task_id}"
             raise Refused(Refusal(ErrorReason.INTERNAL, message))
+        entries = await _fold(rows)
         return replace(view, entries=tuple(e for e in entries if e.kind != EntryKind.SIGNAL))
 
     async def _with_relatives(self, detail: TaskDetail) -> TaskDetail:
@@ -373,6 +364,15 @@ class Loader:
             and passes(task.spec, end.status, part.filter, end.message, end.at)
         ]
         return merge_page(part, tasks, page.next_after)
+
+
+async def _fold(rows: Sequence[JournalEntry]) -> tuple[JournalEntry, ...]:
+    journal = Fold()
+    for start in range(0, len(rows), FOLDED_AT_ONCE):
+        if start:
+            await asyncio.sleep(0)
+        journal.extend(rows[start : start + FOLDED_AT_ONCE])
+    return tuple(journal.entries.values())
 
 
 def _damaged(part: str, task_id: int) -> Refused:

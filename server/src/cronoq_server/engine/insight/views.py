@@ -101,6 +101,7 @@ def task_view(state: State, task: Task, lacks: tuple[str, ...] | None = None) ->
         progress=task.progress,
         waiting_for=waiting_for(state, task) if lacks is None else lacks,
         journal_rows=0 if journal is None else journal.rows,
+        journal_generation=0 if journal is None else journal.generation - journal.restarting,
         worker=state.workers.sessions[task.session].name if task.status == Status.RUNNING else "",
         compensating=journal is not None and journal.ending is not None,
         sequence_head=head_before(state, task),
@@ -497,6 +498,7 @@ def stored_view(stored: StoredTask) -> TaskView:
         next_run_at=None,
         progress=change.progress,
         journal_rows=0 if change.journal is None else change.journal.rows,
+        journal_generation=0 if change.journal is None else change.journal.generation,
         superseded_by=change.superseded_by if change.status >= FIRST_TERMINAL else 0,
         failure=change.failure,
     )
