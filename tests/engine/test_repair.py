@@ -254,6 +254,20 @@ def test_bulk_redrive_ends_its_page_before_a_tree_that_changed_but_only_once():
     assert world.ask(fresh) == effects.BulkResult(1, 1, 0)
 
 
+def test_journal_that_another_redrive_has_replaced_is_not_damaged():
+    """EN-172: the task was read before a redrive from the start, and its rows after it."""
+    world = start()
+    world.record("reserve")
+    world.record("charge")
+    world.give_up()
+    late = world.redrive_event()
+    world.redrive(Rewind())
+    world.give_up()
+
+    refusal = world.ask(replace(late, histories=world.ledger.histories()))
+    assert refusal.reason == ErrorReason.NOT_TERMINAL
+
+
 def test_damaged_rows_are_never_run():
     """EN-172."""
     world, child = _failed_with_its_subtask()

@@ -362,6 +362,11 @@ def _plan(
 ) -> _Plan | Refusal:
     state, end = unit.state, stored.change
     assert end is not None
+    # This comes first, since a journal that another redrive has replaced seems damaged.
+    if not stored.damage and is_outdated(state, end):
+        return Refusal(
+            ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was redriven and has ended since"
+        )
     rows = _rows_of(end, histories)
     if stored.damage or rows is None:
         part = "rows" if stored.damage else "journal rows"
@@ -407,10 +412,6 @@ def _refusal(state: State, stored: StoredTask, end: StatusChanged) -> Refusal | 
         return not_redrivable(stored.task_id, "superseded", message)
     if not state.capacity.has_pool(spec.pool):
         return Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {spec.pool!r} any more")
-    if is_outdated(state, end):
-        return Refusal(
-            ErrorReason.NOT_TERMINAL, f"task {stored.task_id} was redriven and has ended since"
-        )
     lacking = resources_refusal(state, spec, is_new=False)
     if lacking is not None and lacking.reason == ErrorReason.RESOURCE_UNKNOWN:
         return lacking
