@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
@@ -34,15 +35,16 @@ REFUSAL = b"HTTP/1.1 407 Proxy Authentication Required\r\ncontent-length: 0\r\n\
 
 
 @asynccontextmanager
-async def listening(handle: Handler) -> AsyncIterator[str]:
+async def listening(handle: Handler, tls: ssl.SSLContext | None = None) -> AsyncIterator[str]:
     """Serves each connection with `handle` and closes it; yields the URL."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             await handle(reader, writer)
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls) as server:
+        scheme = "https" if tls else "http"
+        yield f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
 def answering(response: bytes, after: bytes = b"\r\n\r\n") -> Handler:
@@ -456,3 +458,33 @@ async def test_a_408_that_may_be_the_handlers_own_fails_the_attempt(
         delivery.answer()
         assert delivery.task["id"] == last
         await server.reaches(failed, status, 1)
+
+
+async def test_a_large_request_is_not_encrypted_all_at_once(tmp_path: Path) -> None:
+    """That would take two more copies, of which the connection keeps one even while it is idle."""
+    authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    authority.cert_pem.write_to_path(ca := str(tmp_path / "ca.pem"))
+    part = bytes(range(250)) * 200
+    body = part * 160
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = (await reader.readuntil(b"\r\n\r\n")).lower()
+        assert b"content-length: 8000000\r\n" in head
+        assert b"transfer-encoding" not in head
+        for _ in range(160):
+            assert await reader.readexactly(len(part)) == part
+        writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+    async with (
+        listening(handle, tls) as url,
+        aclosing(Connections(Endpoint.of(WebhookConfig(url=url, ca=ca)))) as connections,
+    ):
+        tracemalloc.start()
+        try:
+            response = await connections.post({}, body, 100, Transmission())
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert response.status == 204
+    assert peak < len(body)

@@ -8,7 +8,7 @@ import os
 import socket
 import ssl
 from asyncio import sleep
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -31,6 +31,9 @@ ERROR_BODY_MAX: Final = 4096
 
 LARGE_REQUEST_BYTES: Final = 100_000
 """The smallest limit on a request's body that common frameworks have by default."""
+
+WRITE_BYTES: Final = 64 * 1024
+"""A body is written in parts of this size, since TLS keeps a buffer for its largest write."""
 
 CHUNKS_PER_TURN: Final = 64
 """A response in tiny chunks lets the event loop run after this many."""
@@ -234,11 +237,12 @@ class Connections:
     ) -> Response:
         import httpx
 
+        headers = self._headers | headers | {"content-length": str(len(body))}
         request = httpx.Request(
             "POST",
             self._url,
-            headers=httpx.Headers(self._headers | headers, encoding="utf-8"),
-            content=body,
+            headers=httpx.Headers(headers, encoding="utf-8"),
+            content=_parts(body),
             extensions=self._extensions(transmission),
         )
         is_reusable = has_head = False
@@ -324,6 +328,11 @@ class Connections:
         self._is_closed = True
         while self._idle:
             await self._idle.pop().aclose()
+
+
+async def _parts(body: bytes) -> AsyncIterator[bytes]:
+    for start in range(0, len(body), WRITE_BYTES):
+        yield body[start : start + WRITE_BYTES]
 
 
 def _is_idle_timeout(response: Response) -> bool:

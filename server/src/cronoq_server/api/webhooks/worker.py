@@ -298,6 +298,8 @@ class WebhookWorker:
             else:
                 await self._give_back_later(lease)
             return
+        # The body has the payload now, so one that was read from the store can be freed.
+        lease = delivery.lease = replace(lease, spec=replace(lease.spec, payload=b""))
         transmission = delivery.transmission
         transmission.is_late = lambda: delivery.is_aborted or self._is_late(lease)
         transmission.may_repeat = lease.last_attempt is None or lease.last_attempt.renewable
