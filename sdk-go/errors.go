@@ -155,7 +155,7 @@ func callError(err error, headers ...metadata.MD) *Error {
 		strings.Contains(from.Message(), "larger than max") {
 		made.kind, made.Reason, made.NotExecuted = ErrTooLarge, ReasonTooLarge, true
 	}
-	if made.Reason == "" && from.Code() == codes.Internal && isCutOff(from.Message()) {
+	if made.Reason == "" && from.Code() != codes.DeadlineExceeded && isCutOff(from.Message()) {
 		made.kind = ErrUnavailable
 	}
 	made.cause = err

@@ -133,6 +133,37 @@ func lastWords(listener net.Listener, words string) {
 	}
 }
 
+// gRPC gives ENHANCE_YOUR_CALM and INADEQUATE_SECURITY the codes of refusals.
+func TestCall_AResetStreamIsNoRefusal(t *testing.T) {
+	for _, code := range []string{"\x0b", "\x0c"} {
+		listener := must(new(net.ListenConfig).Listen(within(t), "tcp", "127.0.0.1:0"))
+		go lastWords(listener, "\x00\x00\x04\x03\x00\x00\x00\x00\x01\x00\x00\x00"+code)
+		client := must(NewClient(ClientOptions{Endpoint: listener.Addr().String()}))
+		if _, err := client.Submit(within(t), TaskSpec{}); !errors.Is(err, ErrUnavailable) {
+			t.Errorf("after %q: got %v", code, err)
+		}
+		_ = client.Close()
+	}
+}
+
+// A standby's refusal says nothing about an earlier try whose answer was lost.
+func TestCall_ARefusedRetryLeavesTheOutcomeUnknown(t *testing.T) {
+	client := newTestClient(t, admitting(), ClientOptions{})
+	ctx := &lateContext{within(t), time.Now().Add(time.Hour)}
+	tries := 0
+	method := func(context.Context, *int, ...grpc.CallOption) (*int, error) {
+		if tries++; tries == 1 {
+			return nil, status.Error(codes.Unavailable, "lost")
+		}
+		ctx.deadline = time.Now()
+		return nil, refusal(t, codes.Unavailable, "NOT_LEADER", "standby", nil)
+	}
+	_, err := call(ctx, client.caller, "Cancel", method, nil, true)
+	if failed, isOurs := errors.AsType[*Error](err); !isOurs || failed.NotExecuted {
+		t.Errorf("got %#v, want an unknown outcome", err)
+	}
+}
+
 // A call on a connection that broke may have been executed, unless the server has disowned it.
 func TestCall_IsUnsentOnlyIfItsStreamWasUnprocessed(t *testing.T) {
 	goAway := "\x00\x00\x08\x07" + strings.Repeat("\x00", 13)

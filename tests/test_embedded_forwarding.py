@@ -9,12 +9,16 @@ import sys
 import tempfile
 from contextlib import aclosing
 from pathlib import Path
+from typing import Any
 
+import grpc
 import pytest
+from msgspec import msgpack
 
 from cronoq import errors
 from cronoq_server import Pool, Scheduler, SqliteStore
 from cronoq_server.engine import Status
+from cronoq_server.engine.model import ErrorReason, Refusal
 from cronoq_server.runtime import WatchFilter
 
 FAST = {"lock_poll_s": 0.02, "lease_ttl_s": 2, "lease_renew_s": 0.2, "busy_timeout_s": 0.5}
@@ -98,6 +102,39 @@ async def test_an_unreachable_leader_is_named(
             await standby.submit()
     with pytest.raises(ValueError, match="not a socket"):
         Scheduler(pools=pools, store=store, forward=sys.executable)
+
+
+async def test_a_refused_retry_leaves_the_outcome_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """NOT_LEADER would claim that the lost first try had no effect."""
+    requests = []
+
+    async def submit(request: bytes, context: Any) -> None:
+        requests.append(request)
+        if len(requests) == 1:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "lost")
+        monkeypatch.setattr("cronoq_server.embedded.forwarding.LEADER_WAIT_S", 0)
+        await context.write(msgpack.encode((Refusal(ErrorReason.NOT_LEADER, "deposed"), None)))
+
+    class Leader(grpc.GenericRpcHandler):
+        def service(self, _details: Any) -> Any:
+            return grpc.unary_stream_rpc_method_handler(submit)
+
+    pools, store = [Pool("default")], SqliteStore(tmp_path / "q.db")
+    with tempfile.TemporaryDirectory() as short:
+        leader = grpc.aio.server(handlers=[Leader()])
+        leader.add_insecure_port(f"unix:{short}/socket")
+        await leader.start()
+        try:
+            async with (
+                Scheduler(pools=pools, store=store),
+                Scheduler(pools=pools, store=store, forward=f"{short}/socket") as standby,
+            ):
+                with pytest.raises(errors.StoreUnavailableError):
+                    await standby.submit(key="k")
+        finally:
+            await leader.stop(None)
 
 
 @pytest.mark.parametrize("is_whole_folder", [False, True])

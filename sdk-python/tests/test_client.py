@@ -192,6 +192,23 @@ async def test_a_call_that_may_act_twice_is_not_repeated(
     assert len(server.requests("Retry")) == 2
 
 
+async def test_a_refused_retry_leaves_the_outcome_unknown(
+    server: ScriptedServer, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A standby's refusal says nothing about an earlier try whose answer was lost."""
+
+    async def cancel(_request: Any) -> Any:
+        if len(server.requests("Cancel")) == 1:
+            raise Refusal(UNAVAILABLE, "reset")
+        monkeypatch.setattr("cronoq.transport._calls.LAST_TRY_S", float("inf"))
+        raise Refusal(UNAVAILABLE, "standby", reason="not_leader")
+
+    server.on("Cancel", cancel)
+    with pytest.raises(UnavailableError, match="standby") as caught:
+        await client.cancel(1)
+    assert caught.value.executed is None
+
+
 async def test_a_refused_connection_is_tried_until_the_deadline(server: ScriptedServer) -> None:
     """Nothing was executed, so any call may be repeated."""
     port = server.port

@@ -10,7 +10,7 @@ import grpc
 import pytest
 from scripted_server import make_status
 
-from cronoq import ErrorReason, errors
+from cronoq import Client, ErrorReason, errors
 from cronoq._proto import errors_pb2
 from cronoq.errors import CronoqError, UnavailableError, error_for
 from cronoq.transport._status import call_error, read_error_info, status_error
@@ -116,6 +116,8 @@ def _head(status: bytes, flags: int = 0) -> bytes:
 
 _PROXY_ANSWERS = {
     "reset": (_frame(_RESET, 0, b"\0\0\0\2"), UnavailableError),
+    "enhance your calm": (_frame(_RESET, 0, b"\0\0\0\x0b"), UnavailableError),
+    "inadequate security": (_frame(_RESET, 0, b"\0\0\0\x0c"), UnavailableError),
     "reset after headers": (_head(b"200") + _frame(_RESET, 0, bytes(4)), UnavailableError),
     "no trailers": (_head(b"200") + _frame(_DATA, _END_STREAM), UnavailableError),
     "bad gateway": (_head(b"502") + _frame(_DATA, _END_STREAM, b"<html>"), UnavailableError),
@@ -139,3 +141,24 @@ async def test_only_a_cut_answer_is_unavailable(name: str) -> None:
                 writer.write(answer)
                 error = call_error(await asyncio.to_thread(call.exception))
     assert (type(error), error.executed) == (expected, None), error
+
+
+async def test_an_ok_without_a_message_is_a_cut_answer() -> None:
+    """The gRPC library returns None for it instead of failing the call."""
+
+    async def retry(_request: bytes, _context: Any) -> None:
+        pass
+
+    handlers: Any = {"Retry": grpc.unary_stream_rpc_method_handler(retry)}
+    proxy = grpc.aio.server(
+        handlers=[grpc.method_handlers_generic_handler("cronoq.v1.Tasks", handlers)]
+    )
+    port = proxy.add_insecure_port("127.0.0.1:0")
+    await proxy.start()
+    try:
+        async with Client(f"127.0.0.1:{port}") as client:
+            with pytest.raises(UnavailableError) as caught:
+                await client.retry(1)
+    finally:
+        await proxy.stop(None)
+    assert caught.value.executed is None

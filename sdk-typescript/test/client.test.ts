@@ -794,6 +794,19 @@ describe("calls", () => {
     await soon(assert.rejects(client.bulk("cancel", {}), UnavailableError));
   });
 
+  it("that were lost keep an unknown outcome when a standby refuses the retry", async (test) => {
+    let lost = 1;
+    server.on("cancel", () => {
+      if (lost-- > 0) {
+        throw new Refusal(Code.UNAVAILABLE, "gone");
+      }
+      const late = performance.now() + 3_600_000;
+      test.mock.method(performance, "now", () => late);
+      throw new Refusal(Code.UNAVAILABLE, "standby", "NOT_LEADER");
+    });
+    await soon(assert.rejects(client.cancel(5n), { executed: undefined, message: /standby/ }));
+  });
+
   it("that were not executed are repeated, whatever they do", async () => {
     let standby = 3;
     server.on("retry", () => {

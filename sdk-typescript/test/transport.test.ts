@@ -346,6 +346,28 @@ describe("connections", () => {
 });
 
 describe("statuses", () => {
+  for (const fault of ["OK without a message", "INADEQUATE_SECURITY"]) {
+    it(`that grpc-js makes of ${fault} are no refusal`, async (test) => {
+      const proxy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {
+        stream.on("error", () => undefined).resume();
+        if (fault === "INADEQUATE_SECURITY") {
+          stream.close(http2.constants.NGHTTP2_INADEQUATE_SECURITY);
+        } else {
+          stream.respond({ "grpc-status": "0" }, { endStream: true });
+        }
+      });
+      await new Promise<void>((resolve) => proxy.listen(0, "127.0.0.1", resolve));
+      const client = new Client({ endpoint: `127.0.0.1:${(proxy.address() as AddressInfo).port}` });
+      test.after(() => {
+        client.close();
+        proxy.close();
+      });
+      await soon(
+        assert.rejects(client.retry(1n), { name: "UnavailableError", executed: undefined }),
+      );
+    });
+  }
+
   it("that cannot be read say nothing", () => {
     assert.deepEqual(readErrorInfo(Buffer.from([255, 255])), { reason: undefined, details: {} });
     assert.equal(statusError(undefined).message, "the server gave no reason");

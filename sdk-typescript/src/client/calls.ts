@@ -193,6 +193,10 @@ export class Caller {
         if (error instanceof DeadlineError && lastError !== undefined) {
           throw outOfTime(method, lastError);
         }
+        if (lastError !== undefined && lastError.executed !== false) {
+          // A refused retry says nothing about a lost try.
+          Object.assign(error, { executed: undefined });
+        }
         left = endsAt - monotonicMs();
         if (!mayRepeat(error, idempotent) || left < LAST_TRY_MS) {
           throw error;

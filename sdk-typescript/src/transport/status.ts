@@ -26,6 +26,13 @@ const NEVER_SENT = [
 const CONNECTION_ENDED =
   /^(Received RST_STREAM|Bandwidth exhausted|Write error|Failed to start HTTP\/2 stream)/;
 
+// What grpc-js says, with the code of a refusal, about a call that may have been executed.
+const BROKEN_ANSWERS: ReadonlySet<string> = new Set([
+  "UNIMPLEMENTED: No message received",
+  "UNIMPLEMENTED: Too many responses received",
+  "PERMISSION_DENIED: Protocol not secure enough",
+]);
+
 /** The fields of a status, from any source. */
 export interface StatusLike {
   readonly code: number;
@@ -38,9 +45,12 @@ export function codeName(code: number): string {
   return (Code as Record<number, string | undefined>)[code] ?? "UNKNOWN";
 }
 
-/** Returns the name of a call's status code; UNAVAILABLE if its connection ended. */
+/** Returns the name of a call's status code; UNAVAILABLE if its connection or answer broke. */
 export function codeOf(status: StatusLike): string {
   const code = codeName(status.code);
+  if (BROKEN_ANSWERS.has(`${code}: ${status.details}`)) {
+    return "UNAVAILABLE";
+  }
   const isAmbiguous = code === "INTERNAL" || code === "RESOURCE_EXHAUSTED";
   return isAmbiguous && CONNECTION_ENDED.test(status.details) ? "UNAVAILABLE" : code;
 }

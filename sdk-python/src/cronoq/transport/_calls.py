@@ -107,6 +107,7 @@ class Caller:
         loop = asyncio.get_running_loop()
         backoff = BackoffSeries(self.options)
         last_error: CronoqError | None = None
+        may_have_executed = False
         while (left := ends_at - loop.time()) > 0:
             try:
                 return await self.connection.channel().unary(method, request, left)
@@ -115,6 +116,9 @@ class Caller:
                     raise
                 raise _out_of_time(method, last_error) from last_error
             except CronoqError as error:
+                if may_have_executed:
+                    error.executed = None  # A refused retry says nothing about a lost try.
+                may_have_executed = error.executed is not False
                 left = ends_at - loop.time()
                 if not may_repeat(error, idempotent=idempotent) or left < LAST_TRY_S:
                     raise

@@ -59,6 +59,9 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 Metadata = Sequence[tuple[str, str | bytes]]
 
+# gRPC returns None for a call that ends with OK but without a complete message.
+_NO_MESSAGE = "the answer was cut off; the outcome is unknown"
+
 
 class _Message(Protocol):
     def SerializeToString(self) -> bytes: ...  # noqa: N802
@@ -230,6 +233,11 @@ class Channel:
             if self.observer:
                 self.observer(method.name, request, call_error(call))
             raise self._failed(request, call)
+        if call.result() is None:
+            cut_off = UnavailableError(_NO_MESSAGE)
+            if self.observer:
+                self.observer(method.name, request, cut_off)
+            raise cut_off
         if self.observer:
             self.observer(method.name, request, None)
         self._reached()
@@ -251,6 +259,8 @@ class Channel:
             raise call_error(error) from error
         except ValueError as error:
             raise self._closed() from error
+        if answer is None:
+            raise UnavailableError(_NO_MESSAGE)
         return answer  # type: ignore[no-any-return]
 
     def is_sharded(self, timeout: float) -> bool | None:

@@ -14,6 +14,8 @@ from cronoq.errors import CronoqError, ErrorReason, error_for
 
 _STATUS_KEY = "grpc-status-details-bin"
 _ERROR_DOMAIN = "cronoq"
+# gRPC derives these from the HTTP/2 error code of a stream reset.
+_RESET_CODES = ("INTERNAL", "RESOURCE_EXHAUSTED", "PERMISSION_DENIED")
 
 
 def call_error(call: Any) -> CronoqError:
@@ -33,7 +35,7 @@ def call_error(call: Any) -> CronoqError:
     if not is_answer and code == "RESOURCE_EXHAUSTED" and "larger than max" in message:
         reason = ErrorReason.TOO_LARGE  # gRPC's own size limit: no retry can help.
     # Only gRPC's text tells a cut answer from a proxy's permanent 400 or 413; a test pins it.
-    if not is_answer and code == "INTERNAL" and "RST_STREAM" in message:
+    if not is_answer and code in _RESET_CODES and "RST_STREAM" in message:
         code = "UNAVAILABLE"  # How a proxy ends an open stream whose server has died.
     if not is_answer and code == "UNKNOWN" and message.startswith("Stream removed"):
         code = "UNAVAILABLE"  # No status arrived. gRPC sometimes reports a proxy's 502 like this.

@@ -231,6 +231,19 @@ async fn lost_requests_are_repeated_for_keyed_tasks() {
     assert_eq!(outcomes[1].as_ref().unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
+/// A standby's refusal says nothing about an earlier try whose answer was lost.
+#[tokio::test]
+async fn a_refused_retry_leaves_the_outcome_unknown() {
+    let server = ScriptedServer::start().await;
+    server.reply::<proto::CancelResponse>("cancel", Err(Status::unavailable("lost")));
+    for _ in 0..500 {
+        let refused = Err(refusal(Code::Unavailable, "NOT_LEADER"));
+        server.reply::<proto::CancelResponse>("cancel", refused);
+    }
+    let client = client_of(&server).with_deadline(Duration::from_millis(100));
+    assert_eq!(soon(client.cancel(1)).await.unwrap_err().executed(), None);
+}
+
 /// What a standby refused was not executed, so it is sent again whatever it is.
 #[tokio::test]
 async fn refusals_by_standbys_are_repeated() {

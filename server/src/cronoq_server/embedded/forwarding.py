@@ -283,6 +283,7 @@ class Forwarder:
             else name not in ("retry", "redrive", "reschedule", "release_sequence")
         )
         began = None
+        lost: Refusal | None = None
         while True:
             try:
                 if self._replica.leading:
@@ -297,7 +298,9 @@ class Forwarder:
                 if refusal.reason not in _NOT_EXECUTED and not (is_lost and idempotent):
                     raise
                 began = began or time.monotonic()
-                await self._pause(began, refusal)
+                if is_lost:
+                    lost = refusal  # A refused retry says nothing about this try.
+                await self._pause(began, lost or refusal)
             else:
                 if self._has_warned:
                     self._has_warned = False
