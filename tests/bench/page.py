@@ -35,13 +35,13 @@ def _table(rows: Sequence[Sequence[object]]) -> str:
 
 def _origin(results: Sequence[Result]) -> str:
     """Describes the run, and every commit if the results are not all of one."""
-    commits = ", ".join(sorted({f"`{result['commit']}`" for result in results}))
-    days = " and ".join(sorted({result["at"][:10] for result in results}))
+    commits = sorted({f"`{result['commit']}`" for result in results})
+    days = sorted({result["at"][:10] for result in results})
+    when = f"on {days[0]}" if len(days) == 1 else f"between {days[0]} and {days[-1]}"
+    where = f"{'commit' if len(commits) == 1 else 'commits'} {', '.join(commits)}"
     first = results[0]
-    return (
-        f"Measured on {days} at commit {commits}, with CPython {first['python']} on "
-        f"{first['cpu_count']} cores."
-    )
+    machine = f"CPython {first['python']} on {first['cpu_count']} cores"
+    return f"Measured {when} at {where}, with {machine}."
 
 
 def _dated(text: str, *results: Result) -> str:

@@ -1,4 +1,4 @@
-"""Runs the tests that are too slow for CI: `./justw campaign long`, about 15 minutes.
+"""Runs the tests that are too slow for CI: `./justw campaign long`.
 
 They are those marked `long`, all scenarios of the Java example, and the links of Rust's reference.
 """
