@@ -559,6 +559,45 @@ def test_refused_task_keeps_its_place() -> None:
     assert world.lease(other).task_id == task
 
 
+def test_wait_after_a_refusal_excludes_the_earlier_wait_and_run() -> None:
+    """EN-50: each second in the queue is counted once."""
+    world = World()
+    world.add(spec())
+    world.leap(3 * SECOND)
+    session = world.join()
+    world.leap(5 * SECOND)
+    world.nack(session)
+    world.leap(SECOND)
+    assert world.lease(session).waited == SECOND
+    assert world.snapshot().pools[0].waited.total == 4 * SECOND
+
+
+@pytest.mark.parametrize("is_refused", [True, False], ids=["refused", "undelivered"])
+@pytest.mark.parametrize("cause", ["delay", "dependency", "retry"])
+def test_returned_task_keeps_its_age_across_a_failover(cause: str, is_refused: bool) -> None:
+    """EN-50: the time before it was ready is no queue latency."""
+    world = World()
+    session = world.join()
+    first = world.add(spec(delay=9 * SECOND) if cause == "delay" else spec())
+    if cause == "dependency":
+        world.add(spec(dependencies=after(first)))
+    world.leap(9 * SECOND)
+    if cause == "dependency":
+        world.complete(session)
+    elif cause == "retry":
+        world.fail(session, retry_after=0)
+        world.leap(0)
+    ready_at = world.wall
+    world.leap(SECOND)
+    if is_refused:
+        world.nack(session)
+    world.crash()
+    if not is_refused:
+        world.step(DispatchStopped())
+        world.resume(session)
+    assert world.snapshot().pools[0].oldest_ready_at == ready_at
+
+
 def test_sixth_refusal_fails_the_attempt() -> None:
     """EN-52: five are free; the sixth counts as a retryable failure."""
     world, session, task = running(retry=RetryPolicy(max_attempts=2, initial_backoff=SECOND))

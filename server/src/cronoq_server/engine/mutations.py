@@ -261,7 +261,7 @@ class StatusChanged(msgspec.Struct, frozen=True, gc=False):
             a signal or a give-back (it is live, and its exact status is derived).
         attempt: Number of the last attempt started. A give-back lowers it by one.
         attempts_max: Highest attempt number its budget allows.
-        at: Wall instant of the change.
+        at: Wall instant of the change; of a ready task, the instant at which it became ready.
         started_at: Wall instant at which its last attempt started, or None.
         retry_at: Wall instant of the next attempt (`RETRYING`). `RETRYING` without it:
             the attempt was nacked and is offered again under the same number. `RUNNING` has it only

@@ -20,6 +20,7 @@ from cronoq_server.engine.insight.quality import Quality
 from cronoq_server.engine.insight.tenants import Tenants
 from cronoq_server.engine.model import (
     DEFAULT_RETRY,
+    Duration,
     FailureInfo,
     Instant,
     Pairs,
@@ -56,6 +57,7 @@ class Offers(msgspec.Struct, gc=False, eq=False):
         refusals: Sessions excluded after a nack, most recent last, each with the monotonic instant
             at which the exclusion ends.
         last_lost: The highest number under which a worker wrote in commits that the store has lost.
+        counted_until: Monotonic instant up to which a lease that came back accounts for its time.
     """
 
     same_attempt: bool = False
@@ -64,6 +66,7 @@ class Offers(msgspec.Struct, gc=False, eq=False):
     nacks: int = 0
     refusals: tuple[tuple[int, Instant], ...] = ()
     last_lost: int = 0
+    counted_until: Instant | None = None
 
 
 class Task(WaitingTask, gc=False, eq=False, kw_only=True):
@@ -127,6 +130,12 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     def refusals(self) -> tuple[tuple[int, Instant], ...]:
         """See `Offers`."""
         return () if self.offers is None else self.offers.refusals
+
+    def uncounted_wait(self, mono: Instant) -> Duration:
+        """Time since it became ready, less the waits and runs of leases that came back."""
+        if self.offers is None or self.offers.counted_until is None:
+            return mono - self.since
+        return mono - max(self.since, self.offers.counted_until)
 
     def own_offers(self) -> Offers:
         """Its `offers`, for a change."""

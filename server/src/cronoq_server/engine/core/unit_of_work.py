@@ -378,8 +378,8 @@ class UnitOfWork:
             elif status < _RUNNING:
                 # What is derived from spec and parents is not written: a redrive says only that
                 # the task lives again, and an open attempt is a retry without `retry_at`.
-                if status == Status.READY and stored is None and not task.same_attempt:
-                    at -= self.now.mono - task.since  # a start was undone: it keeps its place
+                if status == Status.READY and stored is None:
+                    at -= self.now.mono - task.since  # it was given back: it keeps its place
                 status = Status.RETRYING if task.same_attempt else _LIVES_AGAIN
             elif child_ids and status >= FIRST_TERMINAL:
                 children = tuple(child_ids.get(task.id, ()))

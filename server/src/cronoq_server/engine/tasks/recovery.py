@@ -294,6 +294,11 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     # The limits that a first lease has met apply again if it never reached its worker.
     leased_at = change.started_at or change.at
     is_running = change.status == Status.RUNNING
+    if is_running:
+        # For a lease that comes back. When it became ready is not stored, so this is a lower bound.
+        earliest = task.history[-1].ended_at if task.history else task.created_at
+        ready_at = _ready_at(unit, task, earliest, unit.state.graph.parents.get(task.id, ()))
+        task.since = now.mono - max(0, now.wall - min(ready_at, leased_at))
     if is_running and change.retry_at is None and task.attempt == 1 and task.expires_at is not None:
         task.own_offers().is_repeat = True  # a handler may have run, and rejected it
     if not is_running or task.miss_at is None or task.miss_at != change.retry_at:
@@ -315,7 +320,7 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     retry_at = change.retry_at
     if retry_at is None:
         task.own_offers().same_attempt = True
-        task.since = now.mono - max(0, now.wall - task.created_at)
+        task.since = now.mono - max(0, now.wall - change.at)
         unit.transition(task, Cause.GIVEN_BACK)
         unit.newly_ready.append(task)
         return
@@ -326,15 +331,21 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
         became_ready(unit, task, now.mono - max(0, now.wall - retry_at))
 
 
-def _settle_since(unit: UnitOfWork, task: Task, ready_at: Instant, parents: list[int]) -> None:
-    """Makes a task ready or scheduled, keeping the time it has already waited."""
-    now = unit.now
+def _ready_at(unit: UnitOfWork, task: Task, ready_at: Instant, parents: Iterable[int]) -> Instant:
+    """The latest of `ready_at`, the task's due time and the ends of these parents."""
     if task.due_at is not None:
         ready_at = max(ready_at, task.due_at)
     for parent in parents:
         ended = unit.state.tasks.finished.get(parent)
         if ended is not None:
             ready_at = max(ready_at, ended.finished_at)
+    return ready_at
+
+
+def _settle_since(unit: UnitOfWork, task: Task, ready_at: Instant, parents: list[int]) -> None:
+    """Makes a task ready or scheduled, keeping the time it has already waited."""
+    now = unit.now
+    ready_at = _ready_at(unit, task, ready_at, parents)
     if ready_at > now.wall:
         settle(unit, task)
     else:

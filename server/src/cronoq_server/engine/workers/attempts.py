@@ -155,7 +155,7 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
         spec = task.spec
         pool = pools[spec.pool]
         by_pool[spec.pool].append(task)
-        waited = mono - task.since
+        waited = task.uncounted_wait(mono)
         journal_rows = journal_bytes = generation = 0
         tried: tuple[str, ...] = ()
         if (key_prefix := spec.step_key_prefix) and not state.settings.store_journals:
@@ -217,7 +217,7 @@ def _count_starts(unit: UnitOfWork, by_pool: dict[str, list[Task]], *, is_ahead:
         pool.quality.adherence.count(in_order, len(tasks))
         if is_ahead:  # their waits go on in the worker
             continue
-        waits = [mono - task.since for task in tasks]
+        waits = [task.uncounted_wait(mono) for task in tasks]
         pool.quality.count_waits(waits)
         unit.state.tally.started(tasks, waits, unit.now.wall)
 
@@ -363,6 +363,8 @@ def give_back(
         return
     wants_undo = session.prefetch or session.reports_requests or has_start_limit(task)
     may_undo = wants_undo and attempt.released and not is_refused
+    if attempt.lease not in session.waiting:
+        task.own_offers().counted_until = unit.now.mono if is_refused else attempt.began
     end_attempt(unit, session, attempt)
     if not (may_undo and undo_start(unit, task)):
         task.own_offers().same_attempt = True

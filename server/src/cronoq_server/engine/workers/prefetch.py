@@ -223,7 +223,7 @@ def _start(unit: UnitOfWork, session: Session, leases: Iterable[int]) -> None:
     if tasks:
         pool = state.capacity.pools[session.pool]
         pool.ahead -= len(tasks)
-        waits = [mono - task.since for task in tasks]
+        waits = [task.uncounted_wait(mono) for task in tasks]
         pool.quality.count_waits(waits)
         state.tally.started(tasks, waits, wall)
         if state.calls.watches:

@@ -58,7 +58,6 @@ def _keep(unit: UnitOfWork, session: Session, task: Task, change: StatusChanged)
     session.leases[attempt.lease] = attempt
     task.lease = attempt.lease
     task.session = session.number
-    task.since = now.mono - max(0, now.wall - task.created_at)
     hint = spec.duration_hint
     task.expected = pool.settings.default_duration if hint is None else hint
     state.placement.restore_running(task)
