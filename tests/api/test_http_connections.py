@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from cronoq_server import process_memory
 from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.addresses import AddressInUse
 from cronoq_server.api.http import connection, middleware
@@ -753,3 +754,54 @@ async def test_tls_buffers_no_more_than_plain_connections(
     line.close()
     await listener.close(0.1)
     assert high == connection.WRITE_BYTES_MAX
+
+
+async def test_bodies_count_against_the_cap_until_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large body that does not fit beside another is refused for now; small ones go on."""
+    monkeypatch.setattr(process_memory, "available_bytes", lambda: 1)
+    stage, large = Stage(), b"x" * 100_000
+    await stage.listener.start()
+    try:
+        stage.lead()
+        slow = await stage.line()
+        slow.send("POST", "/slow", large)
+        await until(lambda: stage.asked == 1)
+        for body, status in ((large, 429), (b"small", 200)):
+            line = await stage.line()
+            line.send("POST", "/a", body)
+            assert (await line.answer()).status == status
+        stage.released.set()
+        await slow.answer()
+        slow.send("POST", "/a", large)
+        assert (await slow.answer()).status == 200
+    finally:
+        await stage.close()
+
+
+async def test_unsent_answers_count_against_the_cap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large answer is refused until the slow reader of another has left; small ones go on."""
+    monkeypatch.setattr(process_memory, "available_bytes", lambda: 1)
+    async with serving() as edge:
+        address = edge.server.http_address
+        line = await Line.open(address)
+        line.send("POST", "/v1/tasks", submission(kind="k", key="a", payload="x" * 2_000_000))
+        assert (await line.answer()).status == 201
+        large, small = "/v1/task-by-key/detail?key=a", "/v1/task-by-key?key=a"
+        narrow = socket.socket()
+        narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        narrow.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 512)
+        narrow.connect(tuple(address))
+        slow = Line(*await asyncio.open_connection(sock=narrow))
+        try:
+            slow.send("GET", large)
+            assert (await slow.answer(head_only=True)).status == 200
+            for path, status in ((large, 429), (small, 200)):
+                line.send("GET", path)
+                assert (await line.answer()).status == status
+        finally:
+            slow.close()
+        status = 429
+        while status == 429:
+            line.send("GET", large)
+            status = (await line.answer()).status
+        assert status == 200

@@ -14,12 +14,14 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
+from cronoq_server import process_memory
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.api.compression import MEMBERS_MAX, decompress
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
+from cronoq_server.api.http.budget import Budget, Reservation
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
 from cronoq_server.api.messages import validators
 from cronoq_server.config import MIB, Address, Config
@@ -43,6 +45,9 @@ BODY: Final = "cronoq.body"
 
 HEADERS: Final = "cronoq.headers"
 """ASGI scope key of the headers, by name."""
+
+RESPONSE_ROOM: Final = "cronoq.response_room"
+"""ASGI scope key of the response's `Reservation`."""
 
 BODY_TIMEOUT_S: Final = 30.0
 """How long a body may take to arrive."""
@@ -84,6 +89,10 @@ class Middleware:
         """Wraps an application; `is_public` says whether a path needs no credential."""
         self.body_bytes_max = config.limits.max_http_body_bytes
         self.held_bytes = 0
+        available = process_memory.available_bytes()
+        self._arriving_bytes_max = available // 8
+        self._bodies = Budget(available // 16)  # each is copied several times until it is stored
+        self._responses = Budget(available // 6)
         self._inner = inner
         self._replica = replica
         self._authenticator = authenticator
@@ -105,6 +114,8 @@ class Middleware:
             return
         scope[HEADERS] = headers = by_name(scope["headers"])
         audit.origin.set(_origin(scope))
+        body_room = Reservation(self._bodies)
+        scope[RESPONSE_ROOM] = response_room = Reservation(self._responses)
         try:
             if self._is_loopback and not self._authenticator.is_on:  # against DNS rebinding
                 check_local(headers, scope["method"])
@@ -117,6 +128,7 @@ class Middleware:
             scope[AUTHENTICATOR] = self._authenticator
             current.set(CallContext(scope[WHO], authorization))
             scope[BODY] = await self._body(headers, receive)
+            body_room.take(len(scope[BODY]))
             if change_id := headers.get("cronoq-change-id"):
                 self._admit_once(change_id[:CHANGE_ID_LENGTH])
         except Refused as refused:
@@ -127,6 +139,8 @@ class Middleware:
         else:
             await self._inner(scope, receive, send)
         finally:
+            body_room.release()
+            response_room.release()
             scope.pop(BODY, None)  # the connection keeps the scope until its next request
 
     def _admit_once(self, change_id: str) -> None:
@@ -177,7 +191,7 @@ class Middleware:
                 self.held_bytes += len(part)
                 if size > most:
                     raise too_large(size, most)
-                if self.held_bytes > max(HELD_BYTES_MAX, most):
+                if self.held_bytes > max(min(HELD_BYTES_MAX, self._arriving_bytes_max), most):
                     raise Refused(TOO_MUCH_HELD)
                 parts.append(part)
                 if not message.get("more_body", False):

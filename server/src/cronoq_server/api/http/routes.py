@@ -21,7 +21,14 @@ from cronoq_server.api.backend import Backend, Rpc
 from cronoq_server.api.call_context import missing_metadata
 from cronoq_server.api.http import answers, parse
 from cronoq_server.api.http.connection import TRY_WRITE
-from cronoq_server.api.http.middleware import AUTHENTICATOR, BODY, HEADERS, WHO, Unreadable
+from cronoq_server.api.http.middleware import (
+    AUTHENTICATOR,
+    BODY,
+    HEADERS,
+    RESPONSE_ROOM,
+    WHO,
+    Unreadable,
+)
 from cronoq_server.api.http.requests import NoQuery
 from cronoq_server.api.messages import validators
 from cronoq_server.engine import ErrorReason
@@ -212,6 +219,9 @@ class Route:
             if self.takes_slashes:  # other routes take only ids and ASCII names
                 self._check_path(scope["raw_path"])
             response = await self.serve(HttpCall(scope, backend, self.query))
+            if isinstance(response, answers.Reply):
+                # A change has been made by now, so its caller must learn the outcome.
+                scope[RESPONSE_ROOM].take(len(response.body), may_refuse=self.method == "GET")
         except Refused as refused:
             refusal = parse.renamed(refused.refusal)
             response = answers.refusal(refusal, submitting=self.submits)
