@@ -388,3 +388,28 @@ def test_served_and_unstartable_tasks_are_counted_wherever_they_are_queued(seed:
         kinds, (pool,) = [kind for _, kind, _ in queued], world.snapshot().pools
         assert pool.of_paused_kinds == kinds.count("paused")
         assert pool.unstartable == 1 + len(kinds) - kinds.count("work")
+
+
+@pytest.mark.parametrize("has_worker", [False, True])
+@pytest.mark.parametrize(
+    ("place", "rivals"),
+    [
+        ({}, 20),
+        ({"tenant": "other"}, 3),
+        ({"priority": Priority.HIGH}, 20),
+        ({"priority": Priority.HIGH, "deadline_in": SECOND}, 20),
+    ],
+)
+def test_a_paused_kind_is_not_ahead_of_others(place, rivals: int, has_worker: bool) -> None:
+    """In the task's own queue, another tenant's or a higher class, until it is resumed."""
+    world = World(PoolSettings("default", fair_share=True))
+    if has_worker:
+        world.join(slots=1)
+        world.add(spec())
+    world.ask(events.SetKindPaused(world.call(), "default", "paused", True))
+    world.add(*[spec("paused", **place)] * 20)
+    last = world.add(*[spec()] * 4)[-1]
+    assert world.detail(last).queue.ahead == 3
+
+    world.ask(events.SetKindPaused(world.call(), "default", "paused", False))
+    assert world.detail(last).queue.ahead == 3 + rivals

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from functools import partial
 from itertools import islice
 
 from cronoq_server.engine.core.records import Task
@@ -30,11 +29,17 @@ def position(state: State, task: Task, mono: Instant) -> QueuePosition | None:
     queues = state.placement.queues_of(task.spec.pool)
     own_queue = queues[task.priority].queue_of(task)
     connected = state.placement.connected_profiles(task.spec.pool)
-    before, _ = _sum_before(own_queue, task, partial(_competes, connected, task))
+    paused = state.placement.paused_kinds(task.spec.pool) - {task.spec.kind}
+
+    def competes(other: WaitingTask) -> bool:
+        return other.demand.kind not in paused and _competes(connected, task, other)
+
+    before, _ = _sum_before(own_queue, task, competes)
     # With fair shares, each other tenant gets about one start for each of this tenant's.
-    others = queues[task.priority].task_queues()
-    ahead = before + sum(min(len(queue), before) for queue in others if queue is not own_queue)
-    ahead += sum(len(queue) for queue in queues[1 : task.priority])
+    others = [queue for queue in queues[task.priority].task_queues() if queue is not own_queue]
+    higher = [queue for each in queues[1 : task.priority] for queue in each.task_queues()]
+    ahead = before + sum(weight * min(count, before) for count, weight in _counts(others, competes))
+    ahead += sum(weight * count for count, weight in _counts(higher, competes))
     return QueuePosition(mono - task.since, ahead, _start_in(state, task, own_queue, ahead, mono))
 
 
@@ -100,6 +105,20 @@ def _sample_queues(queues: list[TaskQueue]) -> list[tuple[TaskQueue, int]]:
     groups = [queues[at : at + step] for at in range(half, len(queues), step)]
     rest = [(group[len(group) // 2], len(group)) for group in groups]
     return [(queue, 1) for queue in queues[:half]] + rest
+
+
+def _counts(
+    queues: list[TaskQueue], matches: Callable[[WaitingTask], bool]
+) -> Iterator[tuple[int, int]]:
+    """For a sample of queues, about how many tasks match, and how many queues each stands for."""
+    sample = _sample_queues(queues)
+    for queue, weight in sample:
+        size = SAMPLE // len(sample)
+        count, _ = _sum(queue, len(queue.tasks), len(queue.back), matches, size)
+        if urgent := queue.urgent_tasks():
+            some = urgent[:: len(urgent) // size + 1]
+            count += sum(map(matches, some)) * len(urgent) // len(some)
+        yield count, weight
 
 
 def _rivals(state: State, task: Task, own_queue: TaskQueue, account: Resource) -> tuple[int, int]:
