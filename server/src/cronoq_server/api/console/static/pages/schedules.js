@@ -98,7 +98,7 @@ export function Schedules({ who, values }) {
       ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
       ["Kind", (one) => html`<${Named} of="kind" name=${one.kind} pool=${one.pool}/>`, "text"],
       ["Overlap", (one) => !one.quarantined && words(one.overlap), "hide-small"],
-      ["Next", (one) => (one.next_unix_ns ? html`<${Time} ns=${one.next_unix_ns}/>` : "never again"), "short"],
+      ["Next", (one) => (!one.next_unix_ns ? "never again" : one.paused ? "not while paused" : html`<${Time} ns=${one.next_unix_ns}/>`), "short"],
       rows?.some((one) => one.skipped_unix_ns) && ["Skip recorded", (one) => html`<${Time} ns=${one.skipped_unix_ns}/>`, "short"],
     ]}/><${Pager} path="schedules" filter=${filter} next=${view?.next_after}/></section>
     ${open && seesAll(who) && !rows?.[0]?.quarantined && html`
