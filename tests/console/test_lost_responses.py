@@ -220,3 +220,13 @@ async def test_an_interrupted_backfill_says_what_it_created(visit):
     error = {"reason": "stopping", "message": "nothing was executed"}
     await (await held.get()).fulfill(status=503, json={"error": error})
     assert "2 created" in await page.locator("form .note.bad").inner_text()
+
+
+async def test_a_page_whose_read_is_refused_says_that_it_may_be_out_of_date(visit):
+    """It keeps its rows when the server no longer leads."""
+    tab = await visit()
+    await tab.go("kinds", "Kinds")
+    refusal = {"error": {"reason": "not_leader", "message": "no leader"}}
+    await tab.page.route("**/v1/kinds?*", lambda route: route.fulfill(status=503, json=refusal))
+    note = await tab.page.get_by_role("alert").inner_text()
+    assert note == "no leader. This page may be out of date."

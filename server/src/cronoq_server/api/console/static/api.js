@@ -84,6 +84,7 @@ export class Refused extends Error {
   }
 }
 
+const STALE = "This page may be out of date.";
 const READ_TIMEOUT_MS = 12_000;
 const CHANGE_TIMEOUT_MS = 60_000;
 
@@ -101,7 +102,7 @@ export async function call(path, options = {}) {
   } catch (error) {
     if (error instanceof Refused || options.signal?.aborted) throw error;
     const cause = control.signal.aborted ? "does not answer" : "can't be reached";
-    throw new Refused(0, "unreachable", `The server ${cause}. ${isRead || options.body?.dry_run ? "This page may be out of date." : "The change may have been made."}`);
+    throw new Refused(0, "unreachable", `The server ${cause}. ${isRead || options.body?.dry_run ? STALE : "The change may have been made."}`);
   } finally {
     clearTimeout(timer);
     options.signal?.removeEventListener("abort", abort);
@@ -129,7 +130,9 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
     const why = payload?.error ?? { reason: "unknown", message: `The server answered ${answer.status}.${doubt}` };
     if (why.details?.cause === "repeated_change") throw new Refused(0, "unreachable", "The server's response was lost. The change may have been made.");
     if (answer.status === 401 && token === session.token) window.dispatchEvent(new Event("cronoq-login"));
-    throw new Refused(answer.status, why.reason, why.message, why.details);
+    const isStale = method === "GET" && why.reason !== "unsupported" && (answer.status >= 500 || answer.status === 429);
+    const message = isStale ? `${String(why.message).replace(/\.$/, "")}. ${STALE}` : why.message;
+    throw new Refused(answer.status, why.reason, message, why.details);
   }
   if (raw) return answer;
   return answer.status === 204 ? null : JSON.parse(await answer.text(), keepDigits);
