@@ -122,6 +122,7 @@ type feedReader struct {
 	options LogOptions
 	request *pb.ReadFeedRequest
 	last    *pb.FeedPart
+	end     *pb.FeedPart // The last entries to read, unless it follows.
 	isOver  bool
 }
 
@@ -166,9 +167,18 @@ func (r *feedReader) next(ctx context.Context) ([]Chunk[*pb.FeedEntry], error) {
 	if part.GetTaskId() != 0 { // Keys can be reused.
 		r.request.Task = writeRef(ByID(part.GetTaskId()))
 	}
+	if !r.options.Follow && !r.isOver && r.end.GetCount() == 0 {
+		if r.end, err = r.findEnd(ctx); err != nil {
+			return nil, err
+		}
+	}
 	entries := make([]Chunk[*pb.FeedEntry], len(list.Entries))
 	missed := part.GetMissed()
 	for index, entry := range list.Entries {
+		if r.isAtEnd() {
+			r.isOver = true
+			return entries[:index], nil
+		}
 		number := part.GetFirst() + uint64(index)
 		entries[index] = Chunk[*pb.FeedEntry]{
 			FeedEntry: FeedEntry{int(part.GetAttempt()), number, instantOf(entry.GetAtUnixNs()), missed},
@@ -178,6 +188,24 @@ func (r *feedReader) next(ctx context.Context) ([]Chunk[*pb.FeedEntry], error) {
 		r.request.Attempt, r.request.After, missed = part.GetAttempt(), number, 0
 	}
 	return entries, nil
+}
+
+// findEnd reads the newest entry. A reader that is slower than the handler never gets an empty part.
+func (r *feedReader) findEnd(ctx context.Context) (*pb.FeedPart, error) {
+	only, err := countOf("attempt", r.options.Attempt)
+	if err != nil {
+		return nil, err
+	}
+	tail := &pb.ReadFeedRequest{Task: r.request.Task, Feed: r.request.Feed, Attempt: only, Last: 1, WaitS: new(0.0)}
+	return call(ctx, r.caller, "read feed", r.caller.tasks.ReadFeed, tail, true)
+}
+
+func (r *feedReader) isAtEnd() bool {
+	if r.end.GetCount() == 0 {
+		return false
+	}
+	last := r.end.GetFirst() + uint64(r.end.GetCount()) - 1
+	return cmp.Or(cmp.Compare(r.request.Attempt, r.end.GetAttempt()), cmp.Compare(r.request.After, last)) >= 0
 }
 
 // fetch has no deadline but the context's when following.

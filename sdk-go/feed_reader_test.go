@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -75,5 +76,31 @@ func TestLogs_WarnOfTheLostEndOfTheirAttempt(t *testing.T) {
 	}
 	if !strings.HasSuffix(logged.String(), "attempt=1\n") {
 		t.Errorf("got %q", logged.String())
+	}
+}
+
+// growingLog has two more lines at each read. Asked for its last ones, it ends at line 3.
+type growingLog struct{ pb.TasksClient }
+
+func (growingLog) ReadFeed(_ context.Context, request *pb.ReadFeedRequest, _ ...grpc.CallOption) (*pb.FeedPart, error) {
+	if request.GetLast() > 0 {
+		return &pb.FeedPart{Attempt: 1, First: 3, Count: 1}, nil
+	}
+	entries, err := proto.Marshal(&pb.FeedEntries{Entries: []*pb.FeedEntry{{}, {}}})
+	return &pb.FeedPart{Attempt: 1, First: request.GetAfter() + 1, Count: 2, Entries: entries}, err
+}
+
+// Otherwise a reader that is slower than the handler would never finish.
+func TestLogs_WithoutFollowLeaveOutLaterLines(t *testing.T) {
+	client := newTestClient(t, &scriptedTasks{}, ClientOptions{})
+	client.caller.tasks = growingLog{}
+	count := 0
+	for line, err := range client.Logs(within(t), ByID(1), LogOptions{}) {
+		if count++; err != nil || line.Number > 3 {
+			t.Fatalf("got line %d, %v", line.Number, err)
+		}
+	}
+	if count != 3 {
+		t.Errorf("got %d lines", count)
 	}
 }

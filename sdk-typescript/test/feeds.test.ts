@@ -37,3 +37,24 @@ it("a reader warns of the lost end of its attempt", async () => {
     [1, 2, 1, 2].map((one) => `task ${id}: the end of attempt ${one}'s feed may be missing`),
   );
 });
+
+it("a read without follow leaves out later lines", async () => {
+  await using server = await soon(startTestServer());
+  await using client = new Client({ endpoint: server.endpoint, logger });
+  await using worker = new Worker({ endpoint: server.endpoint, logger });
+  const handler = new EventEmitter();
+  worker.handler("talk", async (_payload, attempt) => {
+    attempt.log("early");
+    await once(handler, "resume");
+    attempt.log("late");
+  });
+  const task = await client.submit("talk", null);
+  worker.start();
+  await soon(client.logs(task, { follow: true }).next());
+
+  const lines = client.logs(task);
+  assert.equal((await soon(lines.next())).done, false);
+  handler.emit("resume");
+  await soon(task.result());
+  assert.equal((await soon(lines.next())).done, true);
+});

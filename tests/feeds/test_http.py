@@ -132,3 +132,17 @@ async def test_a_level_does_not_hide_a_gap(edge, web):
     assert (await web.get(f"{path}&format=text")).text == "[2 lines missed]\n"
     [end] = events((await web.get(path, headers=SSE)).text)
     assert json.loads(end["data"]) == {"status": "succeeded", "missed": 2}
+
+
+async def test_text_without_follow_leaves_out_later_entries(edge, web, monkeypatch):
+    """Otherwise the answer would not end while the handler writes faster than it is read."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LIVE, 1, "ab"))
+    stream = feed_routes._stream
+
+    async def overtaken(*args, **options):
+        await writer.send(block(task, LIVE, 3, "cd"))
+        await stream(*args, **options)
+
+    monkeypatch.setattr(feed_routes, "_stream", overtaken)
+    assert (await web.get(f"/v1/tasks/{task}/live?format=text")).text == "ab"

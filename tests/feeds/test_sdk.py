@@ -76,3 +76,16 @@ async def test_the_command(edge, capsys):
     async with cronoq.Client(endpoint=terminal.endpoint) as client:
         await client.cancel(task)
     assert (await following, terminal.code) == ("no\n[attempt 2]\nyes\n", 1)
+
+
+async def test_a_read_without_follow_leaves_out_later_lines(edge, capsys):
+    """Otherwise a reader that is slower than the handler would never finish."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LOG, 1, "ab"))
+    await writer.retry()
+    await writer.send(block(task, LOG, 1, "c", attempt=2))
+    async with cronoq.Client(endpoint=Terminal(edge, capsys).endpoint) as client:
+        lines = client.logs(task, last=2)
+        assert (await anext(lines)).text == "b"
+        await writer.send(block(task, LOG, 2, "de", attempt=2))
+        assert [line.text async for line in lines] == ["c"]

@@ -137,6 +137,7 @@ async function* entries(
   const follow = options.follow ?? false;
   const only = options.attempt ?? 0;
   let part: FeedPart | undefined;
+  let end: FeedPart | undefined;
   for (;;) {
     part &&= await poller?.next(part, options.signal);
     part ??= await (follow ? waitForPart : readPart)(caller, request, options.signal);
@@ -153,19 +154,41 @@ async function* entries(
       if (only > 0 && part.attempt > only) {
         return;
       }
+      if (!follow) {
+        end ??= await findEnd(caller, { ...request, attempt: only }, options.signal);
+      }
       const restarts =
         !part.continues && (part.attempt !== request.attempt || request.after === 0n);
       for (const [index, entry] of FeedEntries.decode(part.entries).entries.entries()) {
         options.signal?.throwIfAborted();
+        if (end !== undefined && hasRead(request, end)) {
+          return;
+        }
         yield [positionOf(part, index, entry), entry, restarts && index === 0];
+        request.attempt = part.attempt;
+        request.after = part.first + BigInt(index);
       }
-      request.attempt = part.attempt;
-      request.after = part.first + BigInt(part.count - 1);
     }
     if (part.ended !== TaskStatus.UNSPECIFIED || (!follow && part.count === 0)) {
       return;
     }
   }
+}
+
+/** The newest entry. A reader that is slower than the handler never gets an empty part. */
+async function findEnd(
+  caller: Caller,
+  request: ReadFeedRequest,
+  signal?: AbortSignal,
+): Promise<FeedPart | undefined> {
+  const part = await readPart(caller, { ...request, after: 0n, last: 1 }, signal);
+  return part.count > 0 ? part : undefined;
+}
+
+function hasRead({ attempt, after }: ReadFeedRequest, part: FeedPart): boolean {
+  return attempt === part.attempt
+    ? after >= part.first + BigInt(part.count - 1)
+    : attempt > part.attempt;
 }
 
 function positionOf(

@@ -129,7 +129,7 @@ def _request(
 
 def _numbered(part: Part) -> Iterator[tuple[int, task_pb2.FeedEntry]]:
     entries = task_pb2.FeedEntries.FromString(part.entries).entries[:]  # a list iterates faster
-    return enumerate(entries, part.first)
+    return enumerate(entries[: part.count], part.first)
 
 
 async def _parts(
@@ -141,6 +141,7 @@ async def _parts(
     follow: bool,
 ) -> AsyncIterator[Part]:
     """Each part that has entries, and perhaps an empty one at the end."""
+    end: tuple[int, int] | None = None
     while True:
         read = await (_wait_for_part if follow else _read_part)(caller, request)
         task_id = request.task.id = read.task_id
@@ -157,9 +158,16 @@ async def _parts(
         attempt = read.attempt
         if 0 < only_attempt < attempt:
             return
+        if not (follow or end or read.ended):
+            end = await _find_end(caller, request, only_attempt)
+        if end and (request.attempt, request.after) >= end:
+            return
+        count = read.count
+        if end and attempt == end[0]:
+            count = min(count, max(end[1] - read.first + 1, 1))  # one entry reports a gap
         restarts = not read.continues and (attempt != request.attempt or not request.after)
         is_last = bool(read.ended)
-        part = Part(attempt, read.first, read.count, read.entries, is_last, read.missed, restarts)
+        part = Part(attempt, read.first, count, read.entries, is_last, read.missed, restarts)
         yield part
         while poller and not part.is_last and (polled := await poller.next(task_id, part)):
             part = polled
@@ -167,6 +175,15 @@ async def _parts(
         if part.is_last:
             return
         request.attempt, request.after = attempt, part.first + part.count - 1
+
+
+async def _find_end(
+    caller: Caller, request: tasks_pb2.ReadFeedRequest, attempt: int
+) -> tuple[int, int] | None:
+    """The newest position. A reader that is slower than the handler never gets an empty part."""
+    tail = tasks_pb2.ReadFeedRequest(task=request.task, feed=request.feed, attempt=attempt, last=1)
+    part = await _read_part(caller, tail)
+    return (part.attempt, part.first + part.count - 1) if part.count else None
 
 
 async def _read_part(caller: Caller, request: tasks_pb2.ReadFeedRequest) -> tasks_pb2.FeedPart:

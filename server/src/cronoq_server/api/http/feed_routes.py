@@ -71,6 +71,7 @@ class _Cursor:
         self.size = 0
         self._read_feed = backend[calls.READ_FEED]
         self._only = query.attempt
+        self._end: tuple[int, int] | None = None
         levels = list(shapes.LEVELS.values())
         self._hidden = levels[: levels.index(query.level)] if isinstance(query, LogQuery) else []
         self.missed = 0  # dropped entries that no returned entry has reported yet
@@ -84,6 +85,16 @@ class _Cursor:
         request = self.request
         request.attempt, request.after = max((self._only, 0), (int(found[1]), int(found[2])))
         request.last = 0
+
+    async def stop_at_newest(self) -> None:
+        """Leaves out later entries, which the handler may write faster than they are read."""
+        if not self.has_more:
+            return
+        tail = tasks_pb2.ReadFeedRequest(
+            task=self.request.task, feed=self.request.feed, attempt=self._only, last=1, wait_s=0
+        )
+        if (part := await self._read_feed(tail)).count:
+            self._end = (part.attempt, part.first + part.count - 1)
 
     def end_with(self, status: int) -> None:
         """Notes that the task has ended and everything was read, unless the status is 0."""
@@ -100,11 +111,14 @@ class _Cursor:
             request.task.id, request.last = part.task_id, 0
         self.incomplete.update(one for one in part.incomplete_attempts if self._only in (0, one))
         self.may_poll = False
-        if not part.count or 0 < self._only < part.attempt:
+        is_at_end = self._end is not None and (request.attempt, request.after) >= self._end
+        if not part.count or is_at_end or 0 < self._only < part.attempt:
             self.is_done, self.has_more = bool(part.count), False
             if not part.count:
                 self.end_with(part.ended)
             return []
+        if self._end is not None and part.attempt == self._end[0]:
+            limit = min(limit, max(self._end[1] - part.first + 1, 1))  # one entry reports a gap
         entries = shapes.entries_of(
             part.attempt, part.first, part.entries, limit, is_log=self.is_log
         )
@@ -198,7 +212,9 @@ async def _serve(pollers: Pollers, call: HttpCall) -> Response:
         return answers.json(await _page(cursor, query))
     form, follow = (_SSE, True) if wanted == "sse" else (_TEXT, query.follow)
     first = await cursor.read(0)  # before the headers, so that a refusal has its status
-    if follow and not cursor.request.task.id:
+    if not follow:
+        await cursor.stop_at_newest()
+    elif not cursor.request.task.id:
         first = await cursor.read(0.001)  # an outbox row refuses only reads that wait
     return _FeedStream(
         form.media, partial(_stream, call, pollers, cursor, form, first, follow=follow)
@@ -208,11 +224,12 @@ async def _serve(pollers: Pollers, call: HttpCall) -> Response:
 async def _before_last(cursor: _Cursor, count: int) -> str:
     """The position before the last entries that a cursor lets through; they may lie anywhere."""
     positions = deque(["0-0"], count + 1)
-    while True:
-        positions.extend(entry.position for entry in await cursor.read(0))
-        if not cursor.has_more:
-            return positions[0]
+    positions.extend(entry.position for entry in await cursor.read(0))
+    await cursor.stop_at_newest()
+    while cursor.has_more:
         await asyncio.sleep(0)
+        positions.extend(entry.position for entry in await cursor.read(0))
+    return positions[0]
 
 
 def _accepted(accept: str) -> str:
