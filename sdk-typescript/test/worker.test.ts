@@ -1,6 +1,8 @@
 /** Tests a running worker against a scripted server. */
 
 import assert from "node:assert/strict";
+import http2 from "node:http2";
+import type { AddressInfo } from "node:net";
 import { afterEach, beforeEach, describe, it } from "node:test";
 
 import { status as Code } from "@grpc/grpc-js";
@@ -1205,4 +1207,25 @@ it("a stop between concurrent branches suspends the task and rejects nothing unh
   await stream.endOfWorker();
   stream.end();
   await soon(stopping);
+});
+
+it("a worker reconnects after a proxy's error page that no reset follows", async (test) => {
+  const streams: http2.ServerHttp2Stream[] = [];
+  const proxy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {
+    streams.push(stream);
+    stream.on("error", () => undefined).resume(); // Node resets a stream that nobody reads.
+    const headers = streams.length === 1 ? { "content-type": "text/html" } : {};
+    stream.respond({ ":status": 502, ...headers });
+    stream.end("<html>Bad Gateway</html>");
+  });
+  await new Promise<void>((resolve) => proxy.listen(0, "127.0.0.1", resolve));
+  const endpoint = `127.0.0.1:${(proxy.address() as AddressInfo).port}`;
+  const proxied = new Worker({ endpoint, backoff: QUICK });
+  test.after(async () => {
+    await proxied.stop();
+    proxy.close();
+  });
+  proxied.handler("job", () => undefined);
+  proxied.start();
+  await until(() => streams.length > 2);
 });

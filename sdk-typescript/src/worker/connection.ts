@@ -247,6 +247,10 @@ export class WorkerConnection {
       }, NO_ANSWER_MS);
       stream.on("metadata", (received: Metadata) => {
         initial = received;
+        if (!received.get("content-type")[0]?.toString().startsWith("application/grpc")) {
+          // A proxy's error page: grpc-js reports its status only once both sides have ended.
+          stream.end();
+        }
       });
       stream.on("data", (message: ServerMessage) => {
         if (isRegistered) {
