@@ -374,6 +374,16 @@ class Inbox:
             return await self._with_redriven_parents(answer, build)
         return answer
 
+    async def ask_gated(self, build: Callable[[int], Event], gate: asyncio.Semaphore) -> Answer:
+        """Like `ask` for an output, but holds `gate` while the store reads it.
+
+        The engine's answer may wait for a commit, so the gate is not held until then.
+        """
+        part = await self.ask_raw(build)
+        assert not isinstance(part, Watching), part
+        async with gate:
+            return await self._loaded(part, build)
+
     def note_changes(self, mutations: Sequence[Mutation]) -> None:
         """Tells the open listings of a step's redrives; call it before they are committed."""
         if self._listings and (ids := redriven_ids(mutations)):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
@@ -43,12 +44,26 @@ class Read(NamedTuple):
 
 
 class PayloadReader:
-    """The queued leases of a session that lack their payloads, in lease order."""
+    """The queued leases of a session that lack their payloads, in lease order.
 
-    __slots__ = ("_alarm", "_asked", "_clock", "_loader", "_reading", "_unread", "_wake")
+    Attributes:
+        bytes_max: Larger payloads are not read.
+    """
+
+    __slots__ = (
+        "_alarm",
+        "_asked",
+        "_clock",
+        "_loader",
+        "_reading",
+        "_unread",
+        "_wake",
+        "bytes_max",
+    )
 
     def __init__(self, loader: Loader, clock: Clock, wake: Callable[[], None]) -> None:
         """`wake` is called when `poll` has something to return."""
+        self.bytes_max = sys.maxsize
         self._loader = loader
         self._clock = clock
         self._wake = wake
@@ -63,7 +78,7 @@ class PayloadReader:
 
     def add(self, leases: Iterable[Lease]) -> None:
         """Notes those of these leases that lack their payloads."""
-        if evicted := [lease for lease in leases if lease.evicted_bytes]:
+        if evicted := [lease for lease in leases if 0 < lease.evicted_bytes <= self.bytes_max]:
             mono = self._clock.now().mono
             self._unread |= {lease.lease: (lease, mono + lease.ttl // 3) for lease in evicted}
 

@@ -162,7 +162,7 @@ class StreamSession:
             payloads = read.payloads
             self._withdraw(read.failed, Unsent)
             self._withdraw(read.missing, PayloadsMissing)
-        taken, self._queue = _complete(self._queue, payloads)
+        taken, self._queue = _complete(self._queue, payloads, self._payloads.bytes_max)
         self._leases_queued -= sum(len(leases_of(effect)) for effect in taken)
         self._aborts_queued = 0
         return taken
@@ -191,6 +191,14 @@ class StreamSession:
         if not self._over:
             self._slots = max(self._slots, slots)
             self._inbox.tell(SlotsSet(self.number, slots, outage))
+
+    def limit_payload_reads(self, bytes_max: int) -> None:
+        """Leaves larger evicted payloads for the caller to read; call it before the first lease."""
+        self._payloads.bytes_max = bytes_max
+
+    def lacks_payload(self, lease: int) -> None:
+        """Passes on that the store has lost such a payload."""
+        self._inbox.tell(PayloadsMissing(self.number, (lease,)))
 
     def began_request(self, lease: int) -> None:
         """Passes on that a webhook's request is being sent."""
@@ -326,7 +334,7 @@ class StreamSession:
         if self._payloads:
             # The worker does not name these leases when it resumes, so they are offered again.
             self._payloads.close()
-            self._queue, _ = _complete(self._queue, {})
+            self._queue, _ = _complete(self._queue, {}, self._payloads.bytes_max)
         self._queue += last
         self._wake()
 
@@ -367,7 +375,7 @@ def _overdue(queue: list[Outbound], wall: Instant) -> tuple[int, ...]:
 
 
 def _complete(
-    queue: list[Outbound], payloads: dict[int, bytes]
+    queue: list[Outbound], payloads: dict[int, bytes], bytes_max: int
 ) -> tuple[list[Outbound], list[Outbound]]:
     """Adds payloads, by lease, and splits a queue at the first lease that still lacks its own."""
     ready: list[Outbound] = []
@@ -378,7 +386,7 @@ def _complete(
             continue
         whole: list[Lease] = []
         for lease in effect.leases:
-            if not lease.evicted_bytes:
+            if not lease.evicted_bytes or lease.evicted_bytes > bytes_max:
                 whole.append(lease)
             elif lease.lease in payloads:
                 spec = replace(lease.spec, payload=payloads[lease.lease])

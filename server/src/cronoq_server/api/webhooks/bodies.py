@@ -59,6 +59,17 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
     return body, content_type
 
 
+def inflates_beyond(response: Response, size: int) -> bool:
+    """Whether a success has a compressed body whose output exceeds this size."""
+    body = response.body
+    if not (200 <= response.status < 300 and body and (codings := codings_of(response))):
+        return False
+    try:
+        return len(decompress(body, _window_of(body, codings[0]), size)) > size
+    except (EOFError, ValueError, zlib.error):
+        return False
+
+
 def _window_of(body: bytes, coding: str) -> int:
     """The `wbits` with which zlib reads a body."""
     # Some servers omit zlib's wrapper. The first byte tells: neither header begins a raw stream.

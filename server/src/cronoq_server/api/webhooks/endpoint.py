@@ -8,12 +8,13 @@ import os
 import socket
 import ssl
 from asyncio import sleep
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
+from cronoq_server.api.webhooks.budget import SMALL_BYTES
 from cronoq_server.config import WebhookConfig, client_context, read_pem, signing_keys
 from cronoq_server.runtime.scaler import import_http_client
 
@@ -67,6 +68,30 @@ class NoResponse(Exception):
         self.was_sent = was_sent
 
 
+class Upload:
+    """A large body, which is freed once it is written, so that a slow handler holds no memory."""
+
+    def __init__(self, content: bytes, on_close: Callable[[], None]) -> None:
+        self.content = content
+        self._size = len(content)
+        self._on_close = on_close
+
+    def __len__(self) -> int:
+        """The body's size, also after it was freed."""
+        return self._size
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        """The parts to write; they can be taken only once."""
+        for start in range(0, self._size, WRITE_BYTES):
+            yield self.content[start : start + WRITE_BYTES]
+        self.close()
+
+    def close(self) -> None:
+        """Frees the body."""
+        self.content = b""
+        self._on_close()
+
+
 @dataclass(slots=True)
 class Transmission:
     """How far one request has come.
@@ -79,6 +104,7 @@ class Transmission:
         on_begin: Called when it begins to be sent.
         has_connected: Whether it has opened a connection, rather than reused one.
         may_repeat: Whether it may be sent again although its handler may have run.
+        reserve: Awaited with the most that a large response may take, before that is read.
     """
 
     awaits_tunnel: bool = False
@@ -88,6 +114,7 @@ class Transmission:
     on_begin: Callable[[], None] = lambda: None
     has_connected: bool = False
     may_repeat: bool = True
+    reserve: Callable[[int], Awaitable[None]] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,12 +230,17 @@ class Connections:
         self._is_closed = False
 
     async def post(
-        self, headers: dict[str, str], body: bytes, bytes_max: int, transmission: Transmission
+        self,
+        headers: dict[str, str],
+        body: bytes | Upload,
+        bytes_max: int,
+        transmission: Transmission,
     ) -> Response:
         """Sends one request; the caller bounds its time by cancelling it.
 
         If it crosses the 408 that closes an idle connection, it is repeated once on a new one
-        (RFC 9110, 15.5.9), if `transmission` allows that.
+        (RFC 9110, 15.5.9), if `transmission` allows that. An `Upload` can't be repeated, so it
+        always gets a new connection.
 
         Args:
             headers: Headers beyond those of every request.
@@ -219,7 +251,9 @@ class Connections:
         Raises:
             NoResponse: The connection could not be made, or broke.
         """
-        if self._idle:
+        if self._idle and isinstance(body, Upload):
+            await self._idle.pop(0).aclose()  # the new one takes its place
+        elif self._idle:
             response = await self._send(self._idle.pop(), headers, body, bytes_max, transmission)
             has_crossed = not transmission.has_connected and _is_idle_timeout(response)
             if not (has_crossed and transmission.may_repeat):
@@ -231,7 +265,7 @@ class Connections:
         self,
         transport: httpx.AsyncHTTPTransport,
         headers: dict[str, str],
-        body: bytes,
+        body: bytes | Upload,
         bytes_max: int,
         transmission: Transmission,
     ) -> Response:
@@ -242,14 +276,14 @@ class Connections:
             "POST",
             self._url,
             headers=httpx.Headers(headers, encoding="utf-8"),
-            content=_parts(body),
+            content=body if isinstance(body, Upload) else _parts(body),
             extensions=self._extensions(transmission),
         )
         is_reusable = has_head = False
         try:
             async with aclosing(await transport.handle_async_request(request)) as response:
                 has_head = True
-                content = await _read(response, bytes_max)
+                content = await _read(response, bytes_max, transmission)
             is_reusable = not self._is_closed and not _has_surplus(response)
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError) as error:
             message = f"cannot connect to the endpoint: {_cause(error)}"
@@ -370,15 +404,20 @@ def _has_surplus(response: Any) -> bool:
         return True
 
 
-async def _read(response: httpx.Response, bytes_max: int) -> bytes:
+async def _read(response: httpx.Response, bytes_max: int, transmission: Transmission) -> bytes:
     """The body. That of an error is only quoted, so its status counts even if it is cut off."""
     import httpx
 
     limit = bytes_max if response.is_success else ERROR_BODY_MAX
     body = bytearray()
     chunks = 0
+    stated = _stated_size(response)
+    reserve = transmission.reserve if response.is_success else None
     try:
         async for chunk in response.aiter_raw():
+            if reserve is not None and max(stated, len(body) + len(chunk)) > SMALL_BYTES:
+                await reserve(min(stated or limit, limit))
+                reserve = None
             body += chunk[: limit + 1 - len(body)]
             if len(body) > limit:
                 break
@@ -387,8 +426,20 @@ async def _read(response: httpx.Response, bytes_max: int) -> bytes:
                 await sleep(0)
     except httpx.TransportError:
         if response.is_success:
+            body.clear()
             raise
+    except BaseException:
+        body.clear()  # a traceback may keep it until the next garbage collection
+        raise
     return bytes(body)
+
+
+def _stated_size(response: httpx.Response) -> int:
+    """The size of the decoded body, or 0 if the headers do not tell."""
+    headers = response.headers
+    if "transfer-encoding" in headers or "content-encoding" in headers:
+        return 0
+    return int(headers.get("content-length", 0))
 
 
 def _cause(error: BaseException) -> str:

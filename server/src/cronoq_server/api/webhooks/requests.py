@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import base64
 import hmac
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from cronoq_server.api.http import payload
+from cronoq_server.api.webhooks.budget import SMALL_BYTES
 from cronoq_server.engine import (
     ErrorReason,
     Get,
@@ -25,12 +27,23 @@ from cronoq_server.runtime import Refused
 from cronoq_server.runtime.inbox import Inbox
 
 PARENTS_AT_ONCE: Final = 8
-"""Parents that are read together, and so outputs in memory beyond those that are sent."""
+"""Parents that are read together for one request."""
+
+OUTPUTS_AT_ONCE: Final = 8
+"""Outputs that are read together for all requests. Only the read tells their sizes."""
 
 UNKNOWN_PARENT: Final = {"kind": "", "key": "", "status": "unknown", "message": ""}
 
 BYTES_TYPE: Final = "application/octet-stream"
 TRACE_HEADERS: Final = ("traceparent", "tracestate")
+
+
+class _Parent(NamedTuple):
+    """A parent and its latest end; `dropped_bytes` is the size of an output that was not kept."""
+
+    view: TaskView
+    result: Result
+    dropped_bytes: int = 0
 
 
 def message_id_of(lease: Lease) -> str:
@@ -80,13 +93,27 @@ def _fits_header(text: str) -> bool:
     return text.isascii() and text.isprintable() and text == text.strip()
 
 
-async def task_body(lease: Lease, inbox: Inbox, outputs_bytes_max: int) -> bytes:
+async def task_body(
+    lease: Lease,
+    inbox: Inbox,
+    outputs_bytes_max: int,
+    reads: asyncio.Semaphore,
+    reserve: Callable[[], Awaitable[None]],
+) -> bytes:
     """The JSON that describes an attempt.
+
+    Args:
+        lease: The attempt.
+        inbox: Is asked for the parents.
+        outputs_bytes_max: The most that their outputs may add up to.
+        reads: Is held while the store reads an output.
+        reserve: Is awaited before more than `SMALL_BYTES` of the parents are kept.
 
     Raises:
         Refused: The outcome of a parent can't be read.
     """
     spec = lease.spec
+    parents = await _parents(lease, inbox, outputs_bytes_max, reads, reserve)
     return msgspec.json.encode(
         {
             "id": str(lease.task_id),
@@ -97,22 +124,37 @@ async def task_body(lease: Lease, inbox: Inbox, outputs_bytes_max: int) -> bytes
             "tenant": spec.tenant,
             "tags": dict(spec.tags),
             **_content("payload", spec.payload, spec.content_type),
-            "parents": await _parents(lease, inbox, outputs_bytes_max),
+            "parents": parents,
         }
     )
 
 
-async def _parents(lease: Lease, inbox: Inbox, bytes_left: int) -> list[dict[str, Any]]:
+async def _parents(
+    lease: Lease,
+    inbox: Inbox,
+    bytes_left: int,
+    reads: asyncio.Semaphore,
+    reserve: Callable[[], Awaitable[None]],
+) -> list[dict[str, Any]]:
     """The parents' outcomes; an output is left out if it exceeds what the earlier ones leave."""
     parents = []
+    kept_bytes = 0
     for start in range(0, len(lease.parents), PARENTS_AT_ONCE):
         ids = lease.parents[start : start + PARENTS_AT_ONCE]
-        found = await asyncio.gather(*(_parent(lease, one, inbox) for one in ids))
+        share = SMALL_BYTES // len(ids)
+        found = await asyncio.gather(*(_parent(lease, one, inbox, reads, share) for one in ids))
         for task_id, known in zip(ids, found, strict=True):
+            if known is not None:
+                unread_bytes = known.dropped_bytes if known.dropped_bytes <= bytes_left else 0
+                kept_bytes += _size_of(known.result) + unread_bytes
+                if kept_bytes > SMALL_BYTES:
+                    await reserve()
+                if unread_bytes:
+                    known = await _parent(lease, task_id, inbox, reads, bytes_left)
             if known is None:
                 parents.append({"id": str(task_id), **UNKNOWN_PARENT})
                 continue
-            view, result = known
+            view, result, _ = known
             parent = _outcome(view, result)
             if result.output is not None and len(result.output) <= bytes_left:
                 bytes_left -= len(result.output)
@@ -123,8 +165,15 @@ async def _parents(lease: Lease, inbox: Inbox, bytes_left: int) -> list[dict[str
     return parents
 
 
-async def _parent(lease: Lease, task_id: int, inbox: Inbox) -> tuple[TaskView, Result] | None:
-    """A parent and its latest end; None if it was deleted or pruned.
+def _size_of(result: Result) -> int:
+    details = 0 if result.failure is None else len(result.failure.details_json)
+    return len(result.output or b"") + len(result.message) + details
+
+
+async def _parent(
+    lease: Lease, task_id: int, inbox: Inbox, reads: asyncio.Semaphore, bytes_max: int
+) -> _Parent | None:
+    """A parent, with an output of at most `bytes_max`; None if it was deleted or pruned.
 
     The end before a redrive is also unknown if a server up to 0.5.1 made that redrive, or if the
     store keeps no journals.
@@ -139,7 +188,9 @@ async def _parent(lease: Lease, task_id: int, inbox: Inbox) -> tuple[TaskView, R
             return None
         assert isinstance(view, TaskView), view
         try:
-            result = await inbox.ask(lambda call: GetOutput(call, None, lease.lease, task_id))
+            result = await inbox.ask_gated(
+                lambda call: GetOutput(call, None, lease.lease, task_id), reads
+            )
         except Refused as refused:
             is_unknown = refused.refusal.reason is ErrorReason.TASK_UNKNOWN
             if is_unknown and view.finished_at is None:
@@ -149,7 +200,9 @@ async def _parent(lease: Lease, task_id: int, inbox: Inbox) -> tuple[TaskView, R
             asked_again = True  # a redrive or a deletion may have come between the two calls
         else:
             assert isinstance(result, Result), result
-            return view, result
+            if (size := len(result.output or b"")) > bytes_max:
+                return _Parent(view, replace(result, output=None), size)
+            return _Parent(view, result)
 
 
 def _outcome(view: TaskView, result: Result) -> dict[str, Any]:

@@ -13,16 +13,21 @@ from msgspec.structs import replace
 
 from cronoq_server.api.http.payload import JSON_TYPE
 from cronoq_server.api.webhooks import requests
+from cronoq_server.api.webhooks.bodies import inflates_beyond
+from cronoq_server.api.webhooks.budget import SMALL_BYTES, Budget, Reservation, Withdrawn
 from cronoq_server.api.webhooks.circuit import Circuit
 from cronoq_server.api.webhooks.endpoint import (
     NO_TUNNEL,
     Connections,
     Endpoint,
     NoResponse,
+    Response,
     Transmission,
+    Upload,
 )
 from cronoq_server.api.webhooks.responses import Outcome, Result, classify
 from cronoq_server.engine import (
+    NEVER,
     SECOND,
     CancelAttempt,
     CancelledByWorker,
@@ -36,11 +41,12 @@ from cronoq_server.engine import (
     Joined,
     Lease,
     NotJoined,
+    Now,
     Report,
     WorkerJoined,
 )
 from cronoq_server.runtime import Driver, Refused, StreamSession, after
-from cronoq_server.runtime.clock import Alarm
+from cronoq_server.runtime.clock import Alarm, Clock
 from cronoq_server.runtime.sessions import ShutdownNotice
 
 SDK: Final = "webhook"
@@ -82,11 +88,19 @@ class Term:
         driver: Its driver.
         output_bytes_max: The size of the largest output.
         on_defect: Called with each background task that has ended.
+        request_budget: The room for large requests.
+        response_budget: The room for large responses.
+        output_reads: Limits the reads of parents' outputs.
     """
 
     driver: Driver
     output_bytes_max: int
     on_defect: Callable[[asyncio.Task[None]], object]
+    request_budget: Budget = field(default_factory=Budget)
+    response_budget: Budget = field(default_factory=Budget)
+    output_reads: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(requests.OUTPUTS_AT_ONCE)
+    )
 
 
 @dataclass(slots=True, eq=False)
@@ -94,9 +108,56 @@ class _Delivery:
     """An attempt that has not been reported."""
 
     lease: Lease
+    request_room: Reservation
+    response_room: Reservation
     task: asyncio.Task[None] | None = None
     transmission: Transmission = field(default_factory=Transmission)
     is_aborted: bool = False
+
+    def abort(self) -> None:
+        self.is_aborted = True
+        self.request_room.withdraw()
+        self.response_room.withdraw()
+
+
+class _PayloadUnread(Exception):
+    """The store can't be reached for an evicted payload."""
+
+
+class _PayloadLost(Exception):
+    """An evicted payload is damaged or missing."""
+
+
+class _Timeout:
+    """Cancels a request that has used up its time."""
+
+    def __init__(
+        self, clock: Clock, request: asyncio.Task[Response], transmission: Transmission
+    ) -> None:
+        self._clock = clock
+        self._request = request
+        self._transmission = transmission
+        self._deadline: Instant = 0
+        self._alarm: Alarm | None = None
+
+    def start(self, left: Duration) -> None:
+        at = after(self._clock.now(), left)
+        self._deadline, self._alarm = at.mono, self._clock.call_at(at, self._ring)
+
+    def stop(self) -> Duration:
+        """Returns the time that is left."""
+        if self._alarm is not None:
+            self._alarm.cancel()
+            self._alarm = None  # a cycle would keep the response until a garbage collection
+        return self._deadline - self._clock.now().mono
+
+    def _ring(self) -> None:
+        now = self._clock.now()
+        grace = min(now.mono - self._deadline, STALL_GRACE_MAX)
+        if grace > 0 and self._transmission.has_begun:  # a timely response may be unread
+            self._alarm = self._clock.call_at(after(now, grace), lambda: _cancel(self._request))
+        else:
+            _cancel(self._request)
 
 
 class WebhookWorker:
@@ -129,6 +190,7 @@ class WebhookWorker:
         self._lease_ttl: Duration = 0
         self._lingering = 0  # deliveries in `_await_timeout`, which must not hold up probes
         self._session: StreamSession = term.driver.sessions.open(self._registration)
+        self._session.limit_payload_reads(SMALL_BYTES)
 
     @property
     def endpoint(self) -> Endpoint:
@@ -174,7 +236,7 @@ class WebhookWorker:
                         case CancelAttempt():
                             for lease, _ in effect.aborts:
                                 if lease in self._deliveries:
-                                    self._deliveries[lease].is_aborted = True
+                                    self._deliveries[lease].abort()
                         case Joined():
                             self._lease_ttl = effect.lease_ttl
                             self._timers.append(self._start(self._keep_beating(effect.lease_ttl)))
@@ -219,7 +281,13 @@ class WebhookWorker:
         """Takes no more attempts, and ends the session when the running ones have ended."""
         self._is_retired = True
         self._offer_slots()
+        self._withdraw_waiting()
         self._leave_if_done()
+
+    def _withdraw_waiting(self) -> None:
+        """Has the leases go back whose requests wait for room."""
+        for delivery in self._deliveries.values():
+            delivery.request_room.withdraw()
 
     def _leave_if_done(self) -> None:
         if self._is_retired and not self._deliveries:
@@ -259,6 +327,8 @@ class WebhookWorker:
         if (slots, circuit.outage) != self._offered:
             if bool(circuit.outage) != bool(self._offered[1]):
                 self._log_health()
+                if circuit.outage:
+                    self._withdraw_waiting()
             self._offered = (slots, circuit.outage)
             self._session.set_slots(slots, circuit.outage)
         if self._alarm is not None:
@@ -282,21 +352,40 @@ class WebhookWorker:
         """Starts the requests. Leases that were on their way when the slots shrank go back."""
         room = max(0, self._offered[0] - len(self._deliveries))
         for lease in leases[:room]:
-            delivery = self._deliveries[lease.lease] = _Delivery(lease)
+            delivery = self._deliveries[lease.lease] = _Delivery(
+                lease,
+                Reservation(self._term.request_budget, self._pool),
+                Reservation(self._term.response_budget, self._pool),
+            )
             delivery.task = self._start(self._deliver(delivery))
         self._session.give_back([lease.lease for lease in leases[room:]])
 
     async def _deliver(self, delivery: _Delivery) -> None:
+        try:
+            await self._attempt(delivery)
+        except Withdrawn:
+            self._end_without_result(delivery)
+        except _PayloadUnread:
+            await self._give_back_later(delivery)
+        except _PayloadLost:
+            del self._deliveries[delivery.lease.lease]
+            self._session.lacks_payload(delivery.lease.lease)
+            self._leave_if_done()
+        finally:
+            delivery.request_room.release()
+            delivery.response_room.release()
+
+    async def _attempt(self, delivery: _Delivery) -> None:
         lease = delivery.lease
         try:
-            content_type, body = await self._content(lease)
+            content_type, body = await self._body(delivery)
         except Refused as refused:
             message = f"the outcomes of its parents can't be read: {refused}"
             counts = refused.refusal.reason not in _TRANSIENT
             if counts or not _must_stay_unstarted(lease):
                 self._report(Failed(lease.lease, message, uses_attempt=counts, is_unsent=True))
             else:
-                await self._give_back_later(lease)
+                await self._give_back_later(delivery)
             return
         # The body has the payload now, so one that was read from the store can be freed.
         lease = delivery.lease = replace(lease, spec=replace(lease.spec, payload=b""))
@@ -311,10 +400,13 @@ class WebhookWorker:
             if not transmission.is_abandoned:  # that would say nothing about the endpoint
                 await self._settle(delivery, outcome, began)
                 return
+        self._end_without_result(delivery)
+
+    def _end_without_result(self, delivery: _Delivery) -> None:
         if delivery.is_aborted:
-            self._report(CancelledByWorker(lease.lease))
+            self._report(CancelledByWorker(delivery.lease.lease))
         else:
-            self._give_back(lease.lease)
+            self._give_back(delivery.lease.lease)
 
     def _is_late(self, lease: Lease) -> bool:
         return lease.send_by is not None and lease.send_by < self._clock.now().wall
@@ -324,7 +416,9 @@ class WebhookWorker:
         lease, (result, report) = delivery.lease, outcome
         self._results[result] += 1
         may_run_twice = delivery.transmission.may_repeat
-        is_excused = self._circuit.record(
+        # An endpoint may close a connection whose response the server leaves unread.
+        was_held_up = result is Result.DISCONNECTED and delivery.response_room.was_short
+        is_excused = not was_held_up and self._circuit.record(
             lease.task_id, outcome, began, self._clock.now().mono, may_run_twice=may_run_twice
         )
         if is_excused and isinstance(report, Failed):
@@ -335,7 +429,11 @@ class WebhookWorker:
             report = replace(report, uses_attempt=False, retry_after=wait, is_unsent=is_unsent)
         may_run_on = isinstance(report, Failed) and report.still_running
         if may_run_on and (lease.spec.sequence or lease.spec.resources):
+            delivery.response_room.release()
             await self._await_timeout(began)
+        elif delivery.response_room.size:
+            self._offer_slots()
+            await self._session.room()  # or outputs would pile up before a slow store
         self._offer_slots()  # before the report, which frees a slot
         if delivery.is_aborted and not may_run_on:
             self._report(CancelledByWorker(lease.lease))
@@ -356,36 +454,85 @@ class WebhookWorker:
             finally:
                 self._lingering -= 1
 
-    async def _content(self, lease: Lease) -> tuple[str, bytes]:
-        if self.endpoint.sends_payload_only:
-            return requests.payload_type(lease.spec), lease.spec.payload
-        term = self._term
-        return JSON_TYPE, await requests.task_body(lease, term.driver.inbox, term.output_bytes_max)
+    async def _body(self, delivery: _Delivery) -> tuple[str, bytes | Upload]:
+        """The content type and the body of a request, once there is room for it."""
+        room = delivery.request_room
+        while True:
+            content_type, body = await self._content(delivery)
+            if room.resize(size := len(body)):
+                return content_type, Upload(body, room.release) if room.size else body
+            del body  # base64 or escapes made it larger than its room
+            await self._reserve(delivery, size)
 
-    async def _post(self, delivery: _Delivery, content_type: str, body: bytes) -> Outcome:
+    async def _reserve(self, delivery: _Delivery, size: int) -> None:
+        """Waits for room for a request, as long as that may still be sent."""
+        room, send_by = delivery.request_room, delivery.lease.send_by
+        if not room.try_acquire(size):
+            late = Now(NEVER if send_by is None else send_by + 1, NEVER)
+            alarm = self._clock.call_at(late, room.withdraw)
+            try:
+                await room.acquire(size)
+            finally:
+                alarm.cancel()
+
+    async def _content(self, delivery: _Delivery) -> tuple[str, bytes]:
+        lease, term = delivery.lease, self._term
+        is_payload_only = self.endpoint.sends_payload_only
+        size = payload_bytes = lease.evicted_bytes or len(lease.spec.payload)
+        if lease.parents and not is_payload_only:
+            size += term.output_bytes_max
+        if payload_bytes > SMALL_BYTES:
+            await self._reserve(delivery, size)
+        if lease.evicted_bytes:
+            lease = replace(lease, spec=replace(lease.spec, payload=await self._payload(lease)))
+        if is_payload_only:
+            return requests.payload_type(lease.spec), lease.spec.payload
+        return JSON_TYPE, await requests.task_body(
+            lease,
+            term.driver.inbox,
+            term.output_bytes_max,
+            term.output_reads,
+            lambda: self._reserve(delivery, size),
+        )
+
+    async def _payload(self, lease: Lease) -> bytes:
+        loader = self._term.driver.inbox.loader
+        try:
+            found = await loader.payloads({lease.task_id: lease.evicted_bytes})
+        except Refused as refused:
+            text = "a payload could not be read, its task is offered again: %s"
+            log.warning(text, refused.refusal.message, extra={"action": "store_late"})
+            raise _PayloadUnread from None
+        if not found:
+            raise _PayloadLost
+        return found[lease.task_id]
+
+    async def _post(self, delivery: _Delivery, content_type: str, body: bytes | Upload) -> Outcome:
         lease, transmission = delivery.lease, delivery.transmission
         connections, now = self._connections, self._clock.now()
         endpoint, bytes_max = connections.endpoint, self._term.output_bytes_max
         message_id = requests.message_id_of(lease)
         headers = {
             "content-type": content_type,
-            **requests.signature_headers(endpoint.keys, message_id, now.wall // SECOND, body),
+            **requests.signature_headers(
+                endpoint.keys,
+                message_id,
+                now.wall // SECOND,
+                body.content if isinstance(body, Upload) else body,
+            ),
             **requests.trace_headers(lease.spec),
         }
-        deadline = after(now, round(endpoint.timeout_s * SECOND))
         posting = asyncio.create_task(connections.post(headers, body, bytes_max, transmission))
-        alarm: Alarm
+        timeout = _Timeout(self._clock, posting, transmission)
 
-        def time_out() -> None:
-            nonlocal alarm
-            rung = self._clock.now()
-            grace = min(rung.mono - deadline.mono, STALL_GRACE_MAX)
-            if grace > 0 and transmission.has_begun:  # a timely response may be unread
-                alarm = self._clock.call_at(after(rung, grace), lambda: _cancel(posting))
-            else:
-                _cancel(posting)
+        async def reserve(size: int) -> None:
+            if not delivery.response_room.try_acquire(size):
+                left = timeout.stop()
+                await delivery.response_room.acquire(size)
+                timeout.start(max(left, STALL_GRACE_MAX))
 
-        alarm = self._clock.call_at(deadline, time_out)
+        transmission.reserve = reserve
+        timeout.start(round(endpoint.timeout_s * SECOND))
         try:
             await asyncio.wait({posting})
         except asyncio.CancelledError:
@@ -393,7 +540,10 @@ class WebhookWorker:
             await asyncio.gather(posting, return_exceptions=True)
             raise
         finally:
-            alarm.cancel()
+            timeout.stop()
+            transmission.reserve = None
+            if isinstance(body, Upload):
+                body.close()
         if posting.cancelled():
             if transmission.awaits_tunnel:
                 return Outcome(Result.UNREACHABLE, Failed(lease.lease, f"{NO_TUNNEL}: timed out"))
@@ -407,11 +557,13 @@ class WebhookWorker:
         except NoResponse as error:
             result = Result.DISCONNECTED if error.was_sent else Result.UNREACHABLE
             return Outcome(result, Failed(lease.lease, str(error), still_running=error.was_sent))
+        if inflates_beyond(response, SMALL_BYTES):
+            await delivery.response_room.acquire(bytes_max)  # only an abort withdraws it
         return classify(lease.lease, response, bytes_max, self._clock.now().wall, endpoint.redact)
 
-    async def _give_back_later(self, lease: Lease) -> None:
+    async def _give_back_later(self, delivery: _Delivery) -> None:
         await self._clock.sleep_until(after(self._clock.now(), REREAD_PAUSE))
-        self._give_back(lease.lease)
+        self._give_back(delivery.lease.lease)
 
     def _give_back(self, lease: int) -> None:
         if self._deliveries.pop(lease, None) is not None:
