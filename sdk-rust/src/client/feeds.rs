@@ -43,4 +43,25 @@ mod tests {
         assert!(soon(client.follow::<String>(1).next()).await.is_none());
         assert_eq!(server.requests::<proto::ReadFeedRequest>("read_feed").len(), 2);
     }
+
+    /// Otherwise a reader that is slower than the handler would never finish.
+    #[tokio::test]
+    async fn a_read_without_follow_leaves_out_later_lines() {
+        let server = ScriptedServer::start().await;
+        // The second answer is the log's last line when the read begins.
+        for (first, count) in [(1, 2), (3, 1), (3, 2)] {
+            let entries = (0..count).map(|_| proto::FeedEntry::default()).collect();
+            let entries = prost::Message::encode_to_vec(&proto::FeedEntries { entries }).into();
+            let part = proto::FeedPart { attempt: 1, first, count, entries, ..Default::default() };
+            server.reply("read_feed", Ok(part));
+        }
+        let options = ClientOptions { endpoint: server.endpoint(), ..Default::default() };
+        let client = Client::new(options).unwrap();
+        let mut lines = client.logs(1);
+        for number in 1..=3 {
+            assert_eq!(soon(lines.next()).await.unwrap().unwrap().position.number, number);
+        }
+        assert!(soon(lines.next()).await.is_none());
+        assert_eq!(server.requests::<proto::ReadFeedRequest>("read_feed")[1].last, 1);
+    }
 }

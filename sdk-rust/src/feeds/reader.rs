@@ -100,6 +100,8 @@ pub struct Feed<T> {
     /// The last answer; `first` and `missed` are those of the next entry.
     part: proto::FeedPart,
     entries: std::vec::IntoIter<proto::FeedEntry>,
+    /// The attempt and number of the last entry to read, unless it follows.
+    end: Option<(u32, u64)>,
     is_over: bool,
 }
 
@@ -176,6 +178,7 @@ impl<T> Feed<T> {
             call: None,
             part: proto::FeedPart::default(),
             entries: Vec::new().into_iter(),
+            end: None,
             is_over: false,
         }
     }
@@ -214,6 +217,26 @@ impl<T> Feed<T> {
         Ok(())
     }
 
+    /// Finds the newest entry. A reader that is slower than the handler never gets an empty part.
+    fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        if self.follows || self.is_over || self.end.is_some() {
+            return Poll::Ready(Ok(()));
+        }
+        let begin = || {
+            let mut tail = self.request.clone();
+            (tail.attempt, tail.after, tail.last) = (self.only_attempt, 0, 1);
+            fetch(Arc::clone(&self.caller), self.deadline, tail, false, None).boxed()
+        };
+        let part = ready!(self.call.get_or_insert_with(begin).poll_unpin(context));
+        self.call = None;
+        let part = part?;
+        self.end = Some(match part.count.checked_sub(1) {
+            Some(more) => (part.attempt, part.first.saturating_add(more.into())),
+            None => (u32::MAX, u64::MAX),
+        });
+        Poll::Ready(Ok(()))
+    }
+
     fn advance(&mut self, value: proto::FeedEntry) -> Result<T> {
         let Self { part, request, .. } = self;
         let raw = Chunk {
@@ -248,6 +271,12 @@ impl<T> Stream for Feed<T> {
                 this.is_over = true;
                 return Poll::Ready(Some(Err(error)));
             }
+        }
+        let error = ready!(this.poll_end(context)).err();
+        let position = (this.request.attempt, this.request.after);
+        if error.is_some() || this.end.is_some_and(|end| position >= end) {
+            (this.is_over, this.entries) = (true, Vec::new().into_iter());
+            return Poll::Ready(error.map(Err));
         }
         Poll::Ready(this.entries.next().map(|entry| this.advance(entry)))
     }
