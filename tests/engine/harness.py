@@ -114,6 +114,8 @@ class World:
         scaled: The last number of slots each pool was said to want.
         releases: Whether the engine is told at once that its effects are out.
         reads: Journals that the engine has asked for, until `read_journals` answers.
+        finds_keys: Whether the keys that schedules ask for are looked up at once.
+        key_lookups: Those that are not answered yet.
     """
 
     def __init__(
@@ -141,6 +143,8 @@ class World:
         self.scaled: dict[str, int] = {}
         self.releases = True
         self.reads: list[effects.ReadJournal] = []
+        self.finds_keys = True
+        self.key_lookups: list[effects.FindKeys] = []
         self.checks = checks
         self._rng = rng or Highest()
         self._calls = 0
@@ -168,7 +172,27 @@ class World:
         self._take(happened, step)
         if self.releases and any(isinstance(e, effects.Dispatch) for e in step.effects):
             self.release(step.number)
+        if self.finds_keys and self.key_lookups:
+            self.find_keys()
         return step
+
+    def keys_found(self) -> list[events.KeysFound]:
+        """The store's answers to the open lookups of schedules."""
+        asked, self.key_lookups = self.key_lookups, []
+        return [
+            events.KeysFound(
+                one.schedule,
+                one.number,
+                {str(key): task.task_id for key, task in self.ledger.find((), one.keys).items()},
+            )
+            for one in asked
+        ]
+
+    def find_keys(self) -> None:
+        """Answers those lookups, and lets the schedules that have waited fire."""
+        self.step(*self.keys_found())
+        if self.engine._state.schedules.has_due:
+            self.step()
 
     def release(self, number: int) -> Step:
         """Tells the engine that the effects of all steps up to this one are out."""
@@ -224,6 +248,8 @@ class World:
                 self.watching[effect.call] = effect
             case effects.ReadJournal():
                 self.reads.append(effect)
+            case effects.FindKeys():
+                self.key_lookups.append(effect)
             case effects.Scaled(pool, desired):
                 self.scaled[pool] = desired
 
@@ -555,6 +581,7 @@ class World:
             **changed,
         )
         self.reads = []
+        self.key_lookups = []
         self.out.clear()
         self.leases.clear()
         self.joined.clear()

@@ -135,10 +135,13 @@ def test_catching_up_is_spread_over_steps() -> None:
     for number in range(20):
         put(world, f"s{number}", catch_up=CatchUp.ALL)
     world.crash(gap=TO_MINUTE + 179 * MINUTE + 30 * SECOND)
+    world.finds_keys = False
     put(world, "punctual", cron="* * * * * *")
+    world.step(*world.keys_found())
     world.leap(SECOND)
     assert any(made.key.startswith("punctual") for made in occurrences(world))
-    assert len(occurrences(world)) < 10 * 180
+    assert 180 < len(occurrences(world)) < 10 * 180
+    world.finds_keys = True
     world.crash()
     world.advance(SECOND // 2)
     assert len(occurrences(world)) == 20 * 180 + 1

@@ -514,6 +514,7 @@ def test_large_schedules_wait_for_room_in_the_batch() -> None:
     world = World()
     for name in "abcdef":
         put(world, name, template=spec(payload=bytes(3 << 20)))
+    world.finds_keys = False
     world.leap(TO_MINUTE)
     assert len(occurrences(world)) == 3
     world.engine.is_batch_full = True
@@ -638,8 +639,10 @@ def test_thousand_schedules_due_at_once_are_created_once_over_a_failover() -> No
     """EN-126: what is committed has advanced; what is not fires again, under the same key."""
     world = World(checks=False)
     world.step(*(putting(world, name=f"{n:04d}") for n in range(1000)))
+    world.finds_keys = False
     world.advance(TO_MINUTE)
     assert 0 < len(world.ledger.rows) < 1000
+    world.finds_keys = True
     world.crash()
     world.advance(SECOND)
     assert len(world.ledger.rows) == 1000

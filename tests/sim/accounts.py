@@ -481,6 +481,9 @@ class Accounts:
         ):
             if name in state.schedules.held and (wakes_at_once or is_overdrawn(state)):
                 continue
+            check = state.schedules.key_checks.by_name.get(name)
+            if check and check.as_of is not None and (wakes_at_once or not check.is_answered):
+                continue
             at = None if wakes_at_once and name in changed else schedule.due_at
             if at is not None and at <= now.wall and state.settings.catch_up_max > CUT:
                 self._broken("what is due happens", f"schedule {name}, at {at}")

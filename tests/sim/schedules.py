@@ -67,6 +67,11 @@ class ScheduleProgress:
             put = {event.spec.name for event in happened if type(event) is PutSchedule}
             self._replaced |= removed & put
 
+    def note_submitted(self, key: str) -> None:
+        """Notes that a caller may take the key of an occurrence."""
+        name, _, instant = key.partition("@")
+        self._instants.setdefault(name, set()).add(instant)
+
     def after(self, batch: Batch) -> None:
         """Checks the schedules that a committed batch has saved."""
         saved: dict[str, None] = {}

@@ -789,6 +789,14 @@ class MissPolicyIgnored(msgspec.Struct, frozen=True, gc=False):
     kind: str
 
 
+class FindKeys(msgspec.Struct, frozen=True, gc=False):
+    """Asks which of a schedule's keys finished tasks have; the event `KeysFound` answers."""
+
+    schedule: str
+    number: int
+    keys: tuple[str, ...]
+
+
 class ReadJournal(msgspec.Struct, frozen=True, gc=False):
     """Asks for a journal's first rows; the event `JournalRead` with this number brings them."""
 
@@ -837,5 +845,6 @@ Effect: TypeAlias = (
     | DelayIgnored
     | MissPolicyIgnored
     | ReadJournal
+    | FindKeys
     | Watching
 )

@@ -90,6 +90,9 @@ from cronoq_server.engine.workers import attempts, numbering, reports, sessions
 LISTENING_GAP: int = SECOND
 """A longer gap between steps counts as a stall of the leader, during which leases do not age."""
 
+SCHEDULE_STALL: int = 5 * SECOND
+"""After a longer gap between steps, a wait for the store no longer explains a schedule's delay."""
+
 CLOCK_DRIFT_MAX: int = SECOND
 """Drift between wall and monotonic clock at which deadlines are recomputed.
 
@@ -176,6 +179,7 @@ class Engine:
             events.PauseSchedule: recurring.pause,
             events.TriggerSchedule: recurring.trigger,
             events.BackfillSchedule: recurring.backfill,
+            events.KeysFound: recurring.keys_found,
             events.SetPoolPaused: changes.set_pool_paused,
             events.DeclareCapacity: declared.declare_capacity,
             events.DeclareKinds: declaring.declare,
@@ -361,9 +365,12 @@ class Engine:
         assert gap >= 0, "the monotonic clock went back"
         if self._number and gap > LISTENING_GAP:
             state.workers.note_stall(gap - LISTENING_GAP)
+            if gap > SCHEDULE_STALL:
+                state.schedules.key_checks.note_time_skipped()
         offset = now.wall - now.mono
         if self._offset is None or abs(offset - self._offset) > CLOCK_DRIFT_MAX:
             readiness.clock_moved(state, now)
+            state.schedules.key_checks.note_time_skipped()
             self._offset = offset
 
     def _finish(self, unit: UnitOfWork) -> Step:
@@ -408,7 +415,8 @@ class Engine:
             if due != NEVER:
                 # While leases are out the engine is woken often enough to notice a pause.
                 mono = min(mono, due + state.workers.stalled, unit.now.mono + LISTENING_GAP)
-        if state.workers.expects_idle_heartbeats:  # Otherwise idle time would count as a pause.
+        if state.workers.expects_idle_heartbeats or state.schedules.key_checks.behind_since:
+            # Otherwise idle time would count as a pause.
             mono = min(mono, unit.now.mono + LISTENING_GAP)
         mono = min(mono, state.workers.timeouts.next(), changes.next_sample(state))
         if state.capacity.is_sampling_suspended and not state.settings.store_remembers:

@@ -577,6 +577,14 @@ class JournalUnreadable(msgspec.Struct, frozen=True, gc=False):
     lease: int
 
 
+class KeysFound(msgspec.Struct, frozen=True, gc=False):
+    """The ids, by key, of the tasks that the effect `FindKeys` with this number found."""
+
+    schedule: str
+    number: int
+    owners: dict[str, int]
+
+
 class JournalRead(msgspec.Struct, frozen=True, gc=False):
     """The rows that the effect `ReadJournal` with this number asked for; None if damaged."""
 
@@ -996,6 +1004,7 @@ Event: TypeAlias = (
     | GetJournal
     | JournalUnreadable
     | JournalRead
+    | KeysFound
     | WorkerJoined
     | WorkerLost
     | AttemptsReported

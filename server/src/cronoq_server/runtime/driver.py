@@ -169,7 +169,11 @@ class Driver:
         self._engine = engine
         self._lookups = Lookups(engine, store, self.inbox, clock)
         self._delivery = EffectDelivery(
-            self.inbox, self.sessions, self.watchers, self._lookups.read_journal
+            self.inbox,
+            self.sessions,
+            self.watchers,
+            self._lookups.read_journal,
+            self._lookups.find_keys,
         )
         self._writer = Writer(store, leadership, clock, settings.commit_timeout, self._wakeup)
         self._open_batch = Batch(leadership.position + 1)
@@ -326,7 +330,7 @@ class Driver:
         ending: Ending | None = None
         self.recovering.go_on(self._wakeup.set)
         if len(self._lookups):
-            self._wakeup.set()  # a journal that recovery asked for may have been read already
+            self._wakeup.set()  # what recovery asked for may have been read already
         try:
             while not self._is_done():
                 await self._rest()

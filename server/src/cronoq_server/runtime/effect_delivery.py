@@ -18,6 +18,7 @@ from cronoq_server.engine.effects import (
     Dispatch,
     Dropped,
     Effect,
+    FindKeys,
     Joined,
     JournalNearlyFull,
     KindDeclared,
@@ -57,6 +58,7 @@ class EffectDelivery:
         sessions: Sessions,
         watchers: Watchers,
         read_journal: Callable[[ReadJournal], None],
+        find_keys: Callable[[FindKeys], None],
     ) -> None:
         self.on_scaled: Callable[[str, int], object] | None = None
 
@@ -78,6 +80,7 @@ class EffectDelivery:
             ParentForgotten: functools.lru_cache(1024)(_warn_of_parent),  # once for a fan-out
             Publish: watchers.publish,
             ReadJournal: read_journal,
+            FindKeys: find_keys,
             Receipt: to_session,
             Reply: lambda effect: inbox.resolve(effect.call, effect.answer),
             Results: inbox.push,

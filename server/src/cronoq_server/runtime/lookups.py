@@ -3,8 +3,8 @@
 A store may know finished tasks by keys and ids that the engine has forgotten, and only it has their
 payloads. An event that needs such a one (`Engine.wants`) waits here while the steps go on; one
 query asks for all that wait. A redrive is looked up only after all earlier steps are durable, so
-that it finds any outcome that a caller may have seen. The journals that the engine asks for are
-read here too, and enter as events.
+that it finds any outcome that a caller may have seen. The journals and the keys of schedules that
+the engine asks for are read here too, and enter as events.
 
 The engine may forget a task before its end is durable. A query for its name that began before that
 commit is repeated after it, and so is one that has missed it as the parent of a task to redrive.
@@ -28,7 +28,7 @@ from typing import Any, Final, TypeAlias, TypeVar, get_args
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.effects import ReadJournal
+from cronoq_server.engine.effects import FindKeys, ReadJournal
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.events import (
     Bulk,
@@ -36,6 +36,7 @@ from cronoq_server.engine.events import (
     Event,
     Histories,
     JournalRead,
+    KeysFound,
     Prune,
     Redrive,
     Submit,
@@ -72,6 +73,8 @@ AFTER_COMMIT: Final = frozenset({Bulk, Delete, Redrive})
 """Event types whose lookup must wait until all earlier steps are durable."""
 
 JOURNALS_AT_ONCE: Final = 20
+
+KEYS_AT_ONCE: Final = 1000
 
 
 class _Lines:
@@ -117,6 +120,8 @@ class Lookups:
         self._pages: dict[asyncio.Task[Bulk], int] = {}  # the durable position when each began
         self._unread: deque[ReadJournal] = deque()
         self._reading: asyncio.Task[list[JournalRead]] | None = None
+        self._unchecked: deque[FindKeys] = deque()
+        self._checking: asyncio.Task[list[KeysFound]] | None = None
         self._pruned_before: Instant = 0
         self._pruned_at: int | None = 0  # the last prune's position; None until its step is made
         self._rereading: set[int] = set()  # the calls that a prune has overtaken
@@ -129,6 +134,7 @@ class Lookups:
     def __len__(self) -> int:
         """How many events are held back or being read."""
         reads = len(self._unread) + (self._reading is not None)
+        reads += len(self._unchecked) + (self._checking is not None)
         return len(self._held) + len(self._asked) + len(self._pages) + reads
 
     def note_forgotten(self, names: Sequence[TaskRef], made: int) -> None:
@@ -157,6 +163,31 @@ class Lookups:
             for one in some
         ]
 
+    def find_keys(self, wanted: FindKeys) -> None:
+        """Begins to look up a schedule's keys, after those that the engine asked for earlier."""
+        self._unchecked.append(wanted)
+        if self._checking is None:
+            self._check_on()
+
+    def _check_on(self) -> None:
+        some: list[FindKeys] = []
+        keys = 0
+        while self._unchecked and keys < KEYS_AT_ONCE:
+            some.append(self._unchecked.popleft())
+            keys += len(some[-1].keys)
+        self._checking = self._begin(partial(self._check, some)) if some else None
+
+    async def _check(self, some: list[FindKeys]) -> list[KeysFound]:
+        found = await find_outlines(self._store, {key: None for one in some for key in one.keys})
+        return [
+            KeysFound(
+                one.schedule,
+                one.number,
+                {key: found[key].task_id for key in one.keys if key in found},
+            )
+            for one in some
+        ]
+
     def hold_back(self, events: list[Event], made: int, durable: int) -> list[Event]:
         """Removes events that need a lookup, and prepends those whose lookup is done.
 
@@ -180,6 +211,9 @@ class Lookups:
         if self._reading is not None and self._reading.done():
             entering += self._reading.result()
             self._read_on()
+        if self._checking is not None and self._checking.done():
+            entering += self._checking.result()
+            self._check_on()
         for event in events:
             if self._is_held(event):
                 self._inbox.set_entered(event.call, False)  # type: ignore[union-attr]
@@ -403,9 +437,11 @@ class Lookups:
     async def abandon(self) -> None:
         """Forgets everything that is held back."""
         running: list[asyncio.Task[Any]] = [*self._pages]
-        running += [task for task in (self._query, self._reading) if task is not None]
+        running += [task for task in (self._query, self._reading, self._checking) if task]
         self._unread.clear()
         self._reading = None
+        self._unchecked.clear()
+        self._checking = None
         self._held.clear()
         self._asked.clear()
         self._rereading.clear()

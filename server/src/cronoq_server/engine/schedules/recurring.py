@@ -3,7 +3,7 @@
 An occurrence is created when it is due, never ahead, in the same step as the schedule's advance.
 It is a fixed-start task that books nothing, tagged with its schedule, under a key made of the
 schedule's name (or its template's key) and its instant: an instant whose key is live or retained
-is not created again.
+is not created again. `key_checks` covers the keys that only the store retains.
 
 Overlap is checked against every live task of the schedule, also across a failover:
 
@@ -38,6 +38,7 @@ from cronoq_server.engine.effects import Backfilled, Done, ScheduleView, Trigger
 from cronoq_server.engine.events import (
     BackfillSchedule,
     GetSchedule,
+    KeysFound,
     ListSchedules,
     PauseSchedule,
     PutSchedule,
@@ -184,6 +185,27 @@ def _save(unit: UnitOfWork, schedule: Schedule) -> None:
     unit.state.schedules.put(schedule)
     unit.saved[name] = schedule
     arm(unit.state, schedule)
+    _look_ahead(unit, schedule)
+
+
+def _look_ahead(unit: UnitOfWork, schedule: Schedule) -> None:
+    """Has the store asked for the next key of a schedule that is not due yet."""
+    checks, name, at = unit.state.schedules.key_checks, schedule.stored.spec.name, schedule.due_at
+    if at is None or schedule.timetable is None:
+        checks.remove(name)
+    elif at > unit.now.wall and unit.state.settings.store_remembers:
+        key = occurrence_key(_key_base(schedule), schedule.timetable.nominal_of(at))
+        check = checks.by_name.get(name)
+        if check is None or check.as_of is not None or key not in check.owners:
+            checks.remove(name)
+            unit.effects.append(checks.begin(name, [key], None))
+
+
+def keys_found(unit: UnitOfWork, event: KeysFound) -> None:
+    """Takes the store's answer, and queues the schedule if it has waited for that."""
+    schedules = unit.state.schedules
+    if schedules.key_checks.answer(event.schedule, event.number, event.owners):
+        schedules.enqueue_checked(event.schedule)
 
 
 def arm(state: State, schedule: Schedule) -> None:
@@ -349,14 +371,20 @@ def fire_due(unit: UnitOfWork, *, is_batch_full: bool) -> None:
     if _has_room_for_held(state):
         state.schedules.release_held()
     budget, room = STEP_OCCURRENCES_MAX, 0 if is_batch_full else STEP_PAYLOAD_BYTES
-    while budget > 0 and room > 0 and has_backlog(state):
+    while budget > 0 and room > 0 and state.schedules.has_due and has_backlog(state):
         name, seen_at = state.schedules.take_due(wall)
         schedule = state.schedules.by_name.get(name)
         if schedule is None or schedule.timetable is None or schedule.due_at is None:
             continue
+        check = state.schedules.key_checks.by_name.get(name)
+        if check is not None and check.as_of is not None:
+            if not check.is_answered:
+                continue
+            seen_at = max(check.as_of, schedule.due_at)  # a put may have moved it
         as_of = min(seen_at, wall)
         if schedule.due_at > as_of:
             arm(state, schedule)  # the clock was set back, or it was put anew
+            _look_ahead(unit, schedule)
         elif schedule.stored.spec.catch_up != CatchUp.NONE and is_overdrawn(state):
             state.schedules.hold(name)  # it catches up once there is room
         else:
@@ -375,22 +403,28 @@ def _has_room_for_held(state: State) -> bool:
 
 
 def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant) -> int:
-    """Creates the occurrences due at `as_of`; returns how many instants it looked at."""
+    """Creates the occurrences due at `as_of`, or first has their keys looked up.
+
+    Returns:
+        How many instants it looked at.
+    """
     settings, stored = unit.state.settings, schedule.stored
-    spec = stored.spec
+    spec, checks = stored.spec, unit.state.schedules.key_checks
+    waited = max(0, as_of - checks.behind_since.get(spec.name, as_of))
+    tolerance = tolerance_of(spec.template) + waited
     due = decide_due(
         times,
         stored.processed_at,
         as_of,
-        tolerance_of(spec.template),
+        tolerance,
         CatchUp(spec.catch_up),
         settings.catch_up_max,
-        settings.catch_up_window,
+        settings.catch_up_window + waited,
     )
     skipped, reason, latest_at = due.skipped, _SKIPPED_AS_MISSED, stored.latest_at
     passed: list[Instant] = []  # includes the first and the last skipped due instant
     if skipped:
-        kept_from = due.late[0] if due.late else as_of - tolerance_of(spec.template)
+        kept_from = due.late[0] if due.late else as_of - tolerance
         missed = stored.processed_at + 1, kept_from - 1
         passed = times.between(*missed, 1) + times.latest(*missed, 1)
     skips, behind = spec.overlap == Overlap.SKIP, None
@@ -399,13 +433,20 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         skips, behind = False, EdgeCondition.ON_COMPLETE
     if not skips:
         due = _first_part(due, occurrences_per_step(spec))
-    for instant in (*due.late, *due.on_time):
-        nominal = times.nominal_of(instant)
-        key = occurrence_key(_key_base(schedule), nominal)
+    instants = (*due.late, *due.on_time)
+    nominals = [times.nominal_of(instant) for instant in instants]
+    keys = [occurrence_key(_key_base(schedule), nominal) for nominal in nominals]
+    tasks, owners = unit.state.tasks, checks.owners(spec.name)
+    if settings.store_remembers and not all(key in owners or key in tasks.keys for key in keys):
+        unit.effects.append(checks.begin(spec.name, keys, as_of))
+        return len(instants)
+    checks.discard(spec.name)
+    for instant, nominal, key in zip(instants, nominals, keys, strict=True):
         is_latest = latest_at in (nominal, instant)  # older servers stored the due instant
         if is_latest or not unit.state.ids.left():
             continue
-        if (known := unit.state.tasks.keys.get(key)) is not None:
+        known = tasks.keys.get(key) or owners.get(key)
+        if known and known not in tasks.deleted:
             if _is_of_another(unit.state, stored, known):
                 skipped, reason = skipped + 1, _SKIPPED_FOR_KEY
                 passed.append(instant)
@@ -442,7 +483,7 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         latest_at=latest_at,
     )
     _save(unit, schedule)
-    return len(due.late) + len(due.on_time)
+    return len(instants)
 
 
 def _first_part(due: Due, most: int) -> Due:
@@ -639,6 +680,7 @@ def restore_schedules(unit: UnitOfWork, chunks: Iterable[RecoveredChunk]) -> Non
             unit.state.schedules.put(schedule)
             unit.state.capacity.keep_orphan(spec.template)
             arm(unit.state, schedule)
+            _look_ahead(unit, schedule)
     clock_set(unit, CLOCK_SKEW_MAX)
 
 

@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 from cronoq_server.engine.core.records import Pool, Task
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import StoredSchedule
+from cronoq_server.engine.schedules.key_checks import KeyChecks
 from cronoq_server.engine.schedules.timetable import Timetable
 from cronoq_server.engine.schedules.versions import Versions
 from cronoq_server.engine.sequences.options import SequenceId, sequence_of
@@ -47,6 +48,7 @@ class Schedules:
         redriven: The ids of the redriven ones among them.
         held: Names of those that are due, and wait for memory.
         versions: What the connected workers declare.
+        key_checks: What the store knows of their keys.
     """
 
     def __init__(self) -> None:
@@ -57,9 +59,11 @@ class Schedules:
         self._in_sequence: Counter[tuple[str, SequenceId]] = Counter()
         self._redriven: set[int] = set()
         self._due: deque[tuple[str, Instant]] = deque()
+        self._checked: deque[str] = deque()
         self._late: deque[str] = deque()
         self._held: dict[str, None] = {}
         self.versions: Final = Versions()
+        self.key_checks: Final = KeyChecks()
         self.held: Final[Mapping[str, None]] = self._held
         self.by_name: Final[Mapping[str, Schedule]] = self._by_name
         self.occurrences: Final[Mapping[str, Reversible[int]]] = self._occurrences
@@ -78,6 +82,7 @@ class Schedules:
         """Removes a schedule; its occurrences stay."""
         self._count_key(self._by_name.pop(name), -1)
         self._held.pop(name, None)
+        self.key_checks.remove(name)
 
     def _count_key(self, schedule: Schedule, change: int) -> None:
         if key := schedule.stored.spec.template.key:
@@ -133,9 +138,14 @@ class Schedules:
         else:
             self._due.append((name, wall))
 
+    def enqueue_checked(self, name: str) -> None:
+        """Queues a schedule that has waited for a lookup, ahead of the late ones."""
+        self._checked.append(name)
+
     def hold(self, name: str) -> None:
         """Sets aside a due schedule until `release_held`."""
         self._held[name] = None
+        self.key_checks.remove(name)
 
     def release_held(self) -> None:
         """Queues the schedules that were set aside."""
@@ -144,15 +154,17 @@ class Schedules:
 
     @property
     def has_due(self) -> bool:
-        """Whether any schedule is queued."""
-        return bool(self._due or self._late)
+        """Whether any queued schedule can be taken up."""
+        return bool(self._due or self._checked or (self._late and not self.key_checks.is_full))
 
     def take_due(self, wall: Instant) -> tuple[str, Instant]:
         """The next queued schedule, punctual ones first, and the instant to decide it as of.
 
         Waiting for its turn does not make a punctual schedule late.
         """
-        return self._due.popleft() if self._due else (self._late.popleft(), wall)
+        if self._due:
+            return self._due.popleft()
+        return (self._checked or self._late).popleft(), wall
 
 
 class Starts:

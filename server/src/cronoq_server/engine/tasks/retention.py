@@ -32,6 +32,7 @@ def forget_expired(state: State, mono: Instant) -> list[TaskRef]:
             forgotten.append(ended.task_id)
             if ended.key:
                 forgotten.append(ended.key)
+                state.schedules.key_checks.note_forgotten(ended.key, ended.task_id)
     return forgotten
 
 

@@ -1,0 +1,125 @@
+"""SC-30, SC-32: a schedule respects the keys that only the store knows."""
+
+from __future__ import annotations
+
+import pytest
+
+from cronoq_server.engine.events import PauseSchedule, RemoveSchedule
+from cronoq_server.engine.model import SECOND, Overlap
+from cronoq_server.engine.schedules import key_checks
+from cronoq_server.engine.schedules.cron import CatchUp, occurrence_key
+from tests.engine.harness import WALL_ZERO, World, spec
+from tests.engine.test_schedules import HOUR, MINUTE, TO_MINUTE, put, putting, stored
+
+KEYS = [occurrence_key("s", WALL_ZERO + TO_MINUTE + n * MINUTE) for n in range(3)]
+
+
+def keys(world: World) -> list[str]:
+    """The keys of all stored tasks."""
+    return sorted(row.spec.key for row in world.ledger.rows.values())
+
+
+def waiting() -> World:
+    """A schedule without catch-up, whose first occurrence waits for the store."""
+    world = World(finished_max=0)
+    world.finds_keys = False
+    put(world, overlap=Overlap.ALLOW, catch_up=CatchUp.NONE)
+    world.advance(TO_MINUTE)
+    assert keys(world) == []
+    return world
+
+
+def answer(world: World) -> None:
+    """The store answers from now on."""
+    world.finds_keys = True
+    world.advance(2 * SECOND)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("paused", [False, True])
+@pytest.mark.parametrize("taken", KEYS[:2])
+def test_a_stored_key_is_not_created_again(taken, paused, restarts) -> None:
+    """On time or caught up, and whether it was taken before or after its lookup."""
+    world = World(finished_max=0)
+    put(world, paused=paused, overlap=Overlap.ALLOW, catch_up=CatchUp.ALL)
+    world.cancel(world.add(spec(key=taken)))
+    if restarts:
+        world.crash()
+    world.advance(TO_MINUTE + 2 * MINUTE)
+    world.ask(PauseSchedule(world.call(), "s", False))
+    world.advance(SECOND)
+    assert (keys(world), stored(world).skipped) == (KEYS, 0)
+
+
+def test_an_ordinary_occurrence_does_not_wait() -> None:
+    """Its key was looked up ahead, once."""
+    world = World()
+    put(world)
+    world.finds_keys = False
+    put(world)
+    world.leap(TO_MINUTE)
+    assert keys(world) == KEYS[:1]
+    assert [one.keys for one in world.key_lookups] == [(KEYS[1],)]
+
+
+def test_a_key_that_is_free_again_is_used() -> None:
+    """The store has dropped the task that the lookup ahead found."""
+    world = World(finished_max=0)
+    world.cancel(by_hand := world.add(spec(key=KEYS[0])))
+    put(world)
+    del world.ledger.ends[by_hand]
+    world.advance(TO_MINUTE)
+    assert stored(world).last_task
+
+
+def test_a_key_that_is_forgotten_during_its_lookup_counts() -> None:
+    """The store's answer is outdated when it arrives."""
+    world = waiting()
+    outdated = world.keys_found()
+    world.cancel(world.add(spec(key=KEYS[0])))
+    world.step(*outdated)
+    answer(world)
+    assert keys(world) == KEYS[:1]
+
+
+@pytest.mark.parametrize("is_put", [False, True])
+def test_waiting_for_the_store_misses_nothing(is_put) -> None:
+    """Also if an application puts the schedule again meanwhile."""
+    world = waiting()
+    world.advance(2 * MINUTE + 30 * SECOND)
+    if is_put:
+        put(world, overlap=Overlap.ALLOW, catch_up=CatchUp.NONE)
+    answer(world)
+    assert (keys(world), stored(world).skipped) == (KEYS, 0)
+
+
+@pytest.mark.parametrize("skip_time", [World.leap, World.jump_wall])
+def test_a_stall_or_a_clock_jump_is_no_wait_for_the_store(skip_time) -> None:
+    """`catch_up` decides on that time."""
+    world = waiting()
+    skip_time(world, HOUR + 30 * SECOND)
+    answer(world)
+    assert (keys(world), stored(world).skipped) == (KEYS[:1], 60)
+
+
+@pytest.mark.parametrize("event", [PauseSchedule(99, "s", True), RemoveSchedule(99, "s")])
+def test_a_pause_or_a_removal_ends_the_wait(event) -> None:
+    """The answer is ignored, and nothing is left behind."""
+    world = waiting()
+    world.ask(event)
+    answer(world)
+    checks = world.engine._state.schedules.key_checks
+    assert (keys(world), checks.by_name, checks.behind_since) == ([], {}, {})
+
+
+def test_late_schedules_take_turns(monkeypatch) -> None:
+    """The keys that wait for the store are bounded."""
+    monkeypatch.setattr(key_checks, "AWAITED_KEYS_MAX", 3)
+    world = World()
+    world.step(*(putting(world, name, catch_up=CatchUp.ALL) for name in "abc"))
+    world.finds_keys = False
+    world.leap(TO_MINUTE + 2 * MINUTE)
+    world.advance(SECOND)
+    assert len(world.key_lookups) == 1
+    answer(world)
+    assert len(keys(world)) == 9
