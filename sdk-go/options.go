@@ -333,6 +333,9 @@ func (o connectOptions) filled(configured string) (connectOptions, error) {
 		return o, errors.New("cronoq: keepalive: timeout must be positive")
 	case o.tls != nil && (o.tls.Cert == "") != (o.tls.Key == ""):
 		return o, errors.New("cronoq: tls: cert and key must be set together")
+	case o.tls != nil && strings.Contains(o.tls.CA+o.tls.Cert+o.tls.Key, "-----BEGIN"):
+		// The key would otherwise be logged as the name of a missing file.
+		return o, errors.New("cronoq: tls: ca, cert and key are paths of files, not their contents")
 	}
 	parsed, err := parseConfigured(or(configured, defaultEndpoint), o.tls != nil)
 	if err != nil {

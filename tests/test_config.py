@@ -119,6 +119,7 @@ def test_malformed_toml_names_the_line() -> None:
         ("[store]\nkind = 'sqlite'", "store.path", "must be given"),
         ("[store]\npath = 'q.db'", "store.path", "memory"),
         ("[store]\nkind = 'sqlite'\npath = ''", "store.path", "path of a file"),
+        ("[server.tls]\nkey = '-----BEGIN secret'", "server.tls.key", "not its contents"),
         ("[store]\nkeep_finished_s = 60", "store.keep_finished_s", "at least retention_s"),
         ("[store]\nlease_ttl_s = 3", "store.lease_renew_s", "at most half"),
         ("[server]\ngrpc_addr = '7070'", "server.grpc_addr", "host:port"),

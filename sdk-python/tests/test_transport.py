@@ -295,6 +295,14 @@ async def test_certificate_files_that_are_being_replaced_keep_the_connection(
         assert client._caller.connection.channel() is not first
 
 
+@pytest.mark.parametrize("key", ["-----BEGIN secret", b"-----BEGIN secret"])
+def test_pem_contents_are_refused_without_quoting_them(key: Any) -> None:
+    """The key would otherwise be logged as the name of a missing file."""
+    with pytest.raises(ValueError, match="not their contents") as caught:
+        TlsOptions(cert="c.pem", key=key)
+    assert "secret" not in str(caught.value)
+
+
 @pytest.mark.parametrize("given", [{"cert": "c.pem"}, {"key": "k.pem"}])
 def test_a_certificate_without_its_key_is_a_mistake(given: dict[str, str]) -> None:
     """And the other way round."""

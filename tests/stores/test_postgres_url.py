@@ -95,6 +95,7 @@ async def test_a_silent_host_does_not_hide_the_next(hosted: Cluster) -> None:
         ("port=70000", "65535"),
         ("work_mem=much", "work_mem"),
         ("gssencmode=require", "not supported"),
+        ("sslkey=-----BEGIN%20secret", "not file contents"),
         ("sslrootcert=system&sslmode=require", "verify-full"),
         ("sslmode=verify-full&sslrootcert={data}/none.pem", "cannot read .*none.pem"),
         ("sslmode=verify-full&sslrootcert={data}/PG_VERSION", "file is invalid"),

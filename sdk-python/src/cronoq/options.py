@@ -64,6 +64,9 @@ class TlsOptions:
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
             raise ValueError("tls: cert and key go together")
+        # The key would otherwise be logged as the name of a missing file.
+        if any("-----BEGIN" in repr(path) for path in (self.ca, self.cert, self.key)):
+            raise ValueError("tls: ca, cert and key are paths of files, not their contents")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -45,6 +45,12 @@ impl ConnectOptions {
     pub(crate) fn checked(mut self) -> Result<Self> {
         if let Some(tls) = &self.tls {
             require(tls.cert.is_some() == tls.key.is_some(), "tls: cert and key go together")?;
+            // The key would otherwise be logged as the name of a missing file.
+            let mut paths = [&tls.ca, &tls.cert, &tls.key].into_iter().flatten();
+            require(
+                !paths.any(|path| path.to_string_lossy().contains("-----BEGIN")),
+                "tls: ca, cert and key are paths of files, not their contents",
+            )?;
         }
         let Backoff { initial, maximum } = self.backoff;
         require(

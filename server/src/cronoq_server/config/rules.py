@@ -308,6 +308,8 @@ def path(value: object) -> str:
     """The path of a file."""
     if not isinstance(value, str) or not value or "\0" in value:
         raise ValueError("must be the path of a file")
+    if "-----BEGIN" in value:  # A key would otherwise be quoted as the name of a missing file.
+        raise ValueError("must be the path of a file, not its contents")
     return value
 
 

@@ -152,6 +152,8 @@ def parse_url(url: str) -> Target:
     keepalives = _integer(params, "keepalives", default=1) != 0
     tcp = {option: n for name, option in _TCP_OPTIONS.items() if (n := _integer(params, name))}
     files = [params[n] for n in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if n in params]
+    if any("-----BEGIN" in file for file in files):  # A key must not be quoted as a missing file.
+        raise ValueError("sslrootcert, sslcert, sslkey and sslcrl are paths, not file contents")
     wants_writes = _translate_session_attrs(params, service)
     names = params.get("host", "").split(",") if "hostaddr" in params else []
     addresses = _addresses(params)
