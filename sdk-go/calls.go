@@ -175,8 +175,8 @@ func call[Request, Response any](
 		if ctx.Err() != nil || (lastError != nil && errors.Is(err, ErrDeadline)) {
 			return nil, outOfTime(ctx, name, lastError)
 		}
-		if lastError != nil && !lastError.NotExecuted {
-			err.NotExecuted = false // A refused retry says nothing about a lost try.
+		if lastError != nil && lastError.isLost() {
+			err = err.afterLostTry()
 		}
 		deadline, _ := ctx.Deadline()
 		left := time.Until(deadline)

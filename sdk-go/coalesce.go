@@ -56,6 +56,7 @@ type member struct {
 	failuresBefore int    // The batcher's count of failures when this member joined.
 	queueFull      *Error // Set while that refusal is the last word on the task.
 	mayExist       bool   // A request with the task is unanswered, or was lost.
+	wasLost        bool   // An earlier try may have admitted the task.
 	place          *sequencePlace
 	isOrdered      bool // It has a sequence, or may get one from its kind.
 	foundNoRoom    bool // It was refused itself, and not for a task before it.
@@ -296,6 +297,9 @@ func (c *poolBatcher) settle(waiting *member, id uint64, duplicate bool, err err
 	}
 	waiting.isSettled = true
 	waiting.place.noteFailure(err)
+	if failed, isOurs := errors.AsType[*Error](err); isOurs && waiting.wasLost {
+		err = failed.afterLostTry()
+	}
 	waiting.id, waiting.duplicate, waiting.err = id, duplicate, err
 	close(waiting.done)
 }
@@ -465,6 +469,7 @@ func (c *poolBatcher) fail(sending *batch, err *Error) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		waiting.mayExist = waiting.isKeyed // Without a key, only the unexecuted is repeated.
+		waiting.wasLost = waiting.wasLost || err.isLost()
 		return true
 	})
 }
@@ -511,6 +516,9 @@ func (c *poolBatcher) take(sending *batch, answer *pb.SubmitManyResponse) (again
 		if mayRepeat(err, waiting.isKeyed) {
 			again = err
 			c.record(err)
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			waiting.wasLost = waiting.wasLost || err.isLost()
 			return true
 		}
 		c.settle(waiting, 0, false, err)

@@ -82,6 +82,25 @@ func (e *Error) Unwrap() []error {
 	return []error{e.kind, e.cause}
 }
 
+// isLost reports whether the call got no verdict, and so may have been executed.
+func (e *Error) isLost() bool {
+	isUnanswered := errors.Is(e.kind, ErrUnavailable) || errors.Is(e.kind, ErrDeadline)
+	return isUnanswered && !e.NotExecuted && e.Details["executed"] != "false"
+}
+
+// afterLostTry returns the refusal of a retry, adding that an earlier try may have been executed.
+func (e *Error) afterLostTry() *Error {
+	if e.isLost() || e.Details["executed"] == "unknown" {
+		return e
+	}
+	marked := *e // The tasks of a request share its error.
+	marked.Message += "; an earlier try may have been executed"
+	marked.Details, marked.NotExecuted = map[string]string{}, false
+	maps.Copy(marked.Details, e.Details)
+	marked.Details["executed"] = "unknown"
+	return &marked
+}
+
 // TaskFailedError is what Result returns for a task that ended without success. It wraps
 // ErrTaskFailed. [FailureOf] reads the code and details of the failure.
 type TaskFailedError struct {
@@ -155,7 +174,7 @@ func callError(err error, headers ...metadata.MD) *Error {
 		strings.Contains(from.Message(), "larger than max") {
 		made.kind, made.Reason, made.NotExecuted = ErrTooLarge, ReasonTooLarge, true
 	}
-	if made.Reason == "" && from.Code() != codes.DeadlineExceeded && isCutOff(from.Message()) {
+	if made.Reason == "" && isCutOff(from.Code(), from.Message()) {
 		made.kind = ErrUnavailable
 	}
 	made.cause = err
@@ -163,9 +182,14 @@ func callError(err error, headers ...metadata.MD) *Error {
 }
 
 // isCutOff recognizes gRPC's texts for the ways in which a proxy ends a stream whose server has died.
-// A proxy's 400 and invalid framing have the same code and no typed cause, so a test pins the texts.
-func isCutOff(message string) bool {
-	return strings.HasPrefix(message, "stream terminated by RST_STREAM") || message == "unexpected EOF" ||
+// A proxy's 400 or 403, invalid framing and the size limit have the same codes, and also neither
+// trailers nor a typed cause, so a test pins the texts.
+func isCutOff(code codes.Code, message string) bool {
+	isReset := strings.HasPrefix(message, "stream terminated by RST_STREAM")
+	if code != codes.Internal {
+		return isReset && (code == codes.ResourceExhausted || code == codes.PermissionDenied)
+	}
+	return isReset || message == "unexpected EOF" ||
 		message == "server closed the stream without sending trailers"
 }
 

@@ -164,6 +164,44 @@ func TestCall_ARefusedRetryLeavesTheOutcomeUnknown(t *testing.T) {
 	}
 }
 
+// The task may exist, unless the earlier try was refused too.
+func TestSubmit_AFinalRefusalReportsALostTry(t *testing.T) {
+	for reason, want := range map[string]string{"STORE_UNAVAILABLE": "unknown", "NOT_LEADER": ""} {
+		var requests atomic.Int32
+		client := newTestClient(t, &scriptedTasks{submitMany: func(
+			context.Context, *pb.SubmitManyRequest,
+		) (*pb.SubmitManyResponse, error) {
+			if requests.Add(1)%2 == 1 {
+				return nil, refusal(t, codes.Unavailable, reason, "first", nil)
+			}
+			return nil, status.Error(codes.Unauthenticated, "revoked")
+		}}, ClientOptions{})
+		_, batched := client.Submit(within(t), TaskSpec{Key: "k"})
+		_, single := call(within(t), client.caller, "submit", client.caller.submitMany, &pb.SubmitManyRequest{}, true)
+		for _, err := range []error{batched, single} {
+			failed, _ := errors.AsType[*Error](err)
+			if !errors.Is(err, ErrUnauthenticated) || failed.Details["executed"] != want {
+				t.Errorf("after %s: got %#v", reason, err)
+			}
+		}
+	}
+}
+
+// A gateway that cannot parse a token may use the words of a cut answer.
+func TestCall_ARefusalKeepsItsKind(t *testing.T) {
+	if err := callError(status.Error(codes.Unauthenticated, "unexpected EOF")); !errors.Is(err, ErrUnauthenticated) {
+		t.Errorf("got %#v", err)
+	}
+}
+
+// The key would otherwise be logged as the name of a missing file.
+func TestClient_RefusesPEMContents(t *testing.T) {
+	_, err := NewClient(ClientOptions{TLS: &TLSOptions{Cert: "c.pem", Key: "-----BEGIN secret"}})
+	if err == nil || strings.Contains(err.Error(), "secret") {
+		t.Errorf("got %v", err)
+	}
+}
+
 // A call on a connection that broke may have been executed, unless the server has disowned it.
 func TestCall_IsUnsentOnlyIfItsStreamWasUnprocessed(t *testing.T) {
 	goAway := "\x00\x00\x08\x07" + strings.Repeat("\x00", 13)

@@ -104,10 +104,11 @@ async def test_an_unreachable_leader_is_named(
         Scheduler(pools=pools, store=store, forward=sys.executable)
 
 
+@pytest.mark.parametrize("reason", [ErrorReason.NOT_LEADER, ErrorReason.POOL_UNKNOWN])
 async def test_a_refused_retry_leaves_the_outcome_unknown(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: ErrorReason
 ) -> None:
-    """NOT_LEADER would claim that the lost first try had no effect."""
+    """The refusal alone would claim that the lost first try had no effect."""
     requests = []
 
     async def submit(request: bytes, context: Any) -> None:
@@ -115,7 +116,7 @@ async def test_a_refused_retry_leaves_the_outcome_unknown(
         if len(requests) == 1:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "lost")
         monkeypatch.setattr("cronoq_server.embedded.forwarding.LEADER_WAIT_S", 0)
-        await context.write(msgpack.encode((Refusal(ErrorReason.NOT_LEADER, "deposed"), None)))
+        await context.write(msgpack.encode((Refusal(reason, "refused"), None)))
 
     class Leader(grpc.GenericRpcHandler):
         def service(self, _details: Any) -> Any:
@@ -131,10 +132,15 @@ async def test_a_refused_retry_leaves_the_outcome_unknown(
                 Scheduler(pools=pools, store=store),
                 Scheduler(pools=pools, store=store, forward=f"{short}/socket") as standby,
             ):
-                with pytest.raises(errors.StoreUnavailableError):
+                with pytest.raises(errors.CronoqError) as caught:
                     await standby.submit(key="k")
         finally:
             await leader.stop(None)
+    if reason is ErrorReason.NOT_LEADER:
+        assert isinstance(caught.value, errors.StoreUnavailableError)
+    else:
+        assert isinstance(caught.value, errors.PoolUnknownError)
+        assert caught.value.details["executed"] == "unknown"
 
 
 @pytest.mark.parametrize("is_whole_folder", [False, True])

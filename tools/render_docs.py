@@ -235,6 +235,7 @@ def errors() -> str:
             "",
             "`NOT_LEADER`, `STOPPING` and a refused connection mean that nothing was executed.",
             "So does any error whose detail `executed` is `false`.",
+            "An SDK sets that detail to `unknown` on a refusal that follows a lost try.",
             "After any other UNAVAILABLE a change may have been made: try again with the same",
             "key.",
             "",

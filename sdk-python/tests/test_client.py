@@ -23,6 +23,7 @@ from cronoq import (
     EdgeCond,
     Priority,
     TaskFilter,
+    TaskSpec,
     TaskStatus,
 )
 from cronoq._proto import task_pb2, tasks_pb2
@@ -32,6 +33,7 @@ from cronoq.errors import (
     DeadlineError,
     NotLeaderError,
     StoppingError,
+    UnauthenticatedError,
     UnavailableError,
     UnsupportedError,
     WatchTooSlowError,
@@ -207,6 +209,27 @@ async def test_a_refused_retry_leaves_the_outcome_unknown(
     with pytest.raises(UnavailableError, match="standby") as caught:
         await client.cancel(1)
     assert caught.value.executed is None
+
+
+@pytest.mark.parametrize("method", ["SubmitMany", "SubmitBatch"])
+@pytest.mark.parametrize("reason", ["store_unavailable", "not_leader"])
+async def test_a_final_refusal_reports_a_lost_try(
+    server: ScriptedServer, client: Client, method: str, reason: str
+) -> None:
+    """The task may exist, unless the earlier try was refused too."""
+
+    async def submit(_request: Any) -> Any:
+        if len(server.requests(method)) == 1:
+            raise Refusal(UNAVAILABLE, "first", reason=reason)
+        raise Refusal(grpc.StatusCode.UNAUTHENTICATED, "revoked")
+
+    server.on(method, submit)
+    spec = TaskSpec(key="k")
+    with pytest.raises(UnauthenticatedError) as caught:
+        await (client.submit(spec) if method == "SubmitMany" else client.submit_batch([spec]))
+    was_lost = reason == "store_unavailable"
+    assert caught.value.details.get("executed") == ("unknown" if was_lost else None)
+    assert ("earlier try" in str(caught.value)) == was_lost
 
 
 async def test_a_refused_connection_is_tried_until_the_deadline(server: ScriptedServer) -> None:

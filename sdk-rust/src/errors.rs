@@ -252,9 +252,33 @@ impl Error {
     pub(crate) fn for_sequences(self) -> Self {
         if self.is_unsupported() && self.reason().is_none() {
             let text = "sequences need server 0.5 or newer";
-            return Self::of(ErrorReason::Unsupported, text).never_executed().caused_by(self);
+            let was_lost = self.executed_detail() == Some("unknown");
+            let error = Self::of(ErrorReason::Unsupported, text).never_executed().caused_by(self);
+            return if was_lost { error.after_lost_try() } else { error };
         }
         self
+    }
+
+    /// Whether the call got no verdict, and so may have been executed.
+    pub(crate) fn is_lost(&self) -> bool {
+        (self.is_unavailable() || self.is_deadline())
+            && self.executed().is_none()
+            && self.executed_detail() != Some("false")
+    }
+
+    /// Adds to the refusal of a retry that an earlier try may have been executed.
+    pub(crate) fn after_lost_try(self) -> Self {
+        if self.is_lost() || self.executed_detail() == Some("unknown") {
+            return self;
+        }
+        self.with_advice("an earlier try may have been executed").changed(|inner| {
+            inner.executed = None;
+            inner.details.insert("executed".to_owned(), "unknown".to_owned());
+        })
+    }
+
+    fn executed_detail(&self) -> Option<&str> {
+        self.details().get("executed").map(String::as_str)
     }
 
     /// Says that the server may have done it, whatever the reason suggests.

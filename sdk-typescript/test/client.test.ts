@@ -807,6 +807,34 @@ describe("calls", () => {
     await soon(assert.rejects(client.cancel(5n), { executed: undefined, message: /standby/ }));
   });
 
+  for (const reason of ["STORE_UNAVAILABLE", "NOT_LEADER"]) {
+    it(`report a lost try in a final refusal only if there was one: ${reason}`, async () => {
+      let tries = 0;
+      const refuse = (): never => {
+        throw tries++ % 2 === 0
+          ? new Refusal(Code.UNAVAILABLE, "first", reason)
+          : new Refusal(Code.UNAUTHENTICATED, "revoked");
+      };
+      server.on("submitMany", refuse);
+      server.on("cancel", refuse);
+      const expected = {
+        name: "UnauthenticatedError",
+        ...(reason === "NOT_LEADER"
+          ? { details: {}, message: "revoked" }
+          : { details: { executed: "unknown" }, message: /earlier try/ }),
+      };
+      await soon(assert.rejects(client.submit({ key: "k" }), expected));
+      await soon(assert.rejects(client.cancel(5n), expected));
+    });
+  }
+
+  it("keep the class of a refusal that is worded like a broken answer", async () => {
+    server.on("retry", () => {
+      throw new Refusal(Code.PERMISSION_DENIED, "Protocol not secure enough");
+    });
+    await soon(assert.rejects(client.retry(5n), { name: "PermissionDeniedError" }));
+  });
+
   it("that were not executed are repeated, whatever they do", async () => {
     let standby = 3;
     server.on("retry", () => {

@@ -261,6 +261,7 @@ impl PoolBatcher {
             kind_defaults,
             is_ordered: is_sequenced(&task),
             goes_alone: false,
+            was_lost: false,
             place: None,
         };
         let failures_before = self.state().failures;
@@ -365,7 +366,8 @@ fn resendable(entries: Vec<(Member, proto::TaskSpec)>) -> Batch {
             member.settle(Err(lost.clone().with_advice(MAY_EXIST)));
         } else {
             batch.size += task.encoded_len() + TASK_ROOM;
-            batch.entries.push((Member { goes_alone: false, ..member }, task));
+            let was_lost = member.was_lost || member.may_exist();
+            batch.entries.push((Member { goes_alone: false, was_lost, ..member }, task));
         }
     }
     batch

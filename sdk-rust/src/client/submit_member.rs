@@ -55,6 +55,8 @@ pub(crate) struct Member {
     pub(crate) is_ordered: bool,
     /// Has a sequence, and is to be sent by itself before the rest of its request.
     pub(crate) goes_alone: bool,
+    /// An earlier try may have admitted the task.
+    pub(crate) was_lost: bool,
     pub(crate) place: Option<SequencePlace>,
 }
 
@@ -71,10 +73,16 @@ impl Member {
         matches!(*self.stage.lock(), Stage::Refused(_))
     }
 
+    /// Adds to an error that an earlier try was lost, if one was.
+    pub(crate) fn explain(&self, error: Error) -> Error {
+        if self.was_lost { error.after_lost_try() } else { error }
+    }
+
     pub(crate) fn settle(self, outcome: Result<Admitted>) {
         if let (Some(place), Err(error)) = (&self.place, &outcome) {
             place.note_failure(error);
         }
+        let outcome = outcome.map_err(|error| self.explain(error));
         // The caller may have given up.
         let _ = self.reply.send(outcome);
     }

@@ -178,9 +178,8 @@ impl Caller {
                 Err(error) if error.is_deadline() && last_error.is_some() => {
                     return Err(out_of_time(name, last_error.as_ref()));
                 }
-                // A refused retry says nothing about a lost try.
-                Err(error) if last_error.as_ref().is_some_and(|last| last.executed().is_none()) => {
-                    error.maybe_executed()
+                Err(error) if last_error.as_ref().is_some_and(Error::is_lost) => {
+                    error.after_lost_try()
                 }
                 Err(error) => error,
             };

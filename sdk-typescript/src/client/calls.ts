@@ -63,6 +63,26 @@ export function mayRepeat(error: CronoqError, idempotent: boolean): boolean {
   return error instanceof UnavailableError && (idempotent || error.executed === false);
 }
 
+/** True if the call got no verdict, and so may have been executed. */
+export function isLost(error: CronoqError): boolean {
+  const isUnanswered = error instanceof UnavailableError || error instanceof DeadlineError;
+  return isUnanswered && error.executed !== false && error.details.executed !== "false";
+}
+
+/** Returns the refusal of a retry, adding that an earlier try may have been executed. */
+export function afterLostTry(error: CronoqError): CronoqError {
+  if (isLost(error) || error.details.executed === "unknown") {
+    return error;
+  }
+  // A copy, since the tasks of a request share its error.
+  const kind = error.constructor as typeof CronoqError;
+  return new kind(`${error.message}; an earlier try may have been executed`, {
+    reason: error.reason,
+    details: { ...error.details, executed: "unknown" },
+    cause: error.cause,
+  });
+}
+
 /** Rethrows anything that is not a call's error: a bug, or an aborted signal's reason. */
 export function cronoqErrorOf(error: unknown): CronoqError {
   if (error instanceof CronoqError) {
@@ -153,7 +173,8 @@ export class Caller {
         }
         this.#hasColumns = false; // An older server, which executed nothing.
         if (hasNewer) {
-          throw new UnsupportedError(NEEDS_SEQUENCES, { cause: error });
+          const refusal = new UnsupportedError(NEEDS_SEQUENCES, { cause: error });
+          throw error.details.executed === "unknown" ? afterLostTry(refusal) : refusal;
         }
       }
     }
@@ -189,13 +210,12 @@ export class Caller {
         const bounds = { timeoutMs: left, signal };
         return await this.connection.unary(prepared, request, bounds);
       } catch (thrown) {
-        const error = cronoqErrorOf(thrown);
+        let error = cronoqErrorOf(thrown);
         if (error instanceof DeadlineError && lastError !== undefined) {
           throw outOfTime(method, lastError);
         }
-        if (lastError !== undefined && lastError.executed !== false) {
-          // A refused retry says nothing about a lost try.
-          Object.assign(error, { executed: undefined });
+        if (lastError !== undefined && isLost(lastError) && error !== signal?.reason) {
+          error = afterLostTry(error);
         }
         left = endsAt - monotonicMs();
         if (!mayRepeat(error, idempotent) || left < LAST_TRY_MS) {

@@ -145,6 +145,7 @@ export class SubmitCoalescer {
 
   /** Ends one caller's wait. */
   forget(member: Member, reason: unknown): void {
+    member.wasLost = false; // The caller gets its own reason back unchanged.
     member.batcher.forget(member, reason);
   }
 

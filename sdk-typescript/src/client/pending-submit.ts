@@ -1,7 +1,8 @@
 /** One task on its way to the server, and whether it may have arrived. */
 
-import type { CronoqError } from "../errors.js";
+import { CronoqError } from "../errors.js";
 import type { SplitTask } from "../transport/submit-columns.js";
+import { afterLostTry } from "./calls.js";
 import type { SequencePlace } from "./gaps.js";
 
 // What a field of a message takes beside its bytes.
@@ -32,6 +33,8 @@ export class PendingSubmit<Batcher> {
   foundNoRoom = false;
   /** A request with the task is unanswered, or was lost. */
   mayExist = false;
+  /** An earlier try may have admitted the task. */
+  wasLost = false;
   place: SequencePlace | undefined;
   /** Its kind gives it a sequence, or may do so. */
   isOrdered = false;
@@ -71,7 +74,7 @@ export class PendingSubmit<Batcher> {
     if (!this.isDone) {
       this.isDone = true;
       this.place?.noteFailure(error);
-      this.#reject(error);
+      this.#reject(this.wasLost && error instanceof CronoqError ? afterLostTry(error) : error);
       this.#ending?.abort(error);
     }
   }

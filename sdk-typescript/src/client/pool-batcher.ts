@@ -38,7 +38,7 @@ import {
 } from "../transport/submit-columns.js";
 import { clamped, monotonicMs } from "../util/clock.js";
 import { Bypass } from "./bypass.js";
-import { BackoffSeries, type Caller, cronoqErrorOf, mayRepeat } from "./calls.js";
+import { BackoffSeries, type Caller, cronoqErrorOf, isLost, mayRepeat } from "./calls.js";
 import { type Part, PendingSubmit, type Resend } from "./pending-submit.js";
 import { findOrder, hasSequence, orderedResend, sendInOrder } from "./sequence-order.js";
 
@@ -457,6 +457,7 @@ export class PoolBatcher {
     const isRepeated = mayRepeat(error, member.isKeyed);
     if (isRepeated) {
       member.mayExist = member.isKeyed; // Without a key, only the unexecuted is repeated.
+      member.wasLost ||= isLost(error);
     } else {
       this.forget(member, final);
     }

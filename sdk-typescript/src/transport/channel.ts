@@ -38,7 +38,7 @@ import { clamped, monotonicMs } from "../util/clock.js";
 import type { Endpoint } from "./endpoint.js";
 import { NO_ANSWER_MS, OutageLog } from "./outage.js";
 import { defaultRoots } from "./roots.js";
-import { callError, codeOf, isConnectFailure, type StatusLike } from "./status.js";
+import { callError, codeOf, isBrokenAnswer, isConnectFailure, type StatusLike } from "./status.js";
 import { lacksCall, needInPath, pathFor, tooOld } from "./versions.js";
 
 const UNLIMITED = -1;
@@ -277,11 +277,20 @@ export class Channel {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
       let initial: Metadata | undefined;
+      let wasServed = false;
       const need = needInPath(method.path, request);
+      const fail = (status: StatusLike): void => {
+        const code = isBrokenAnswer(status, initial, wasServed) ? Code.UNAVAILABLE : status.code;
+        const failed = this.#failed({ ...status, code }, initial);
+        reject(need !== undefined && lacksCall(failed) ? tooOld(need, failed) : failed);
+      };
       const call = this.#client.makeUnaryRequest(
         pathFor(method.path, need),
         method.requestSerialize,
-        method.responseDeserialize,
+        (bytes) => {
+          wasServed = true;
+          return method.responseDeserialize(bytes);
+        },
         request,
         this.#metadata(),
         callOptions(bounds),
@@ -289,9 +298,10 @@ export class Channel {
           this.#open.delete(call);
           removeAbortCallback(signal, onAbort);
           if (error !== null || answer === undefined) {
-            const status = error ?? { code: Code.INTERNAL, details: "no answer" };
-            const failed = this.#failed(status, initial);
-            reject(need !== undefined && lacksCall(failed) ? tooOld(need, failed) : failed);
+            // The status event follows this callback.
+            queueMicrotask(() => {
+              fail(error ?? { code: Code.INTERNAL, details: "no answer" });
+            });
           } else {
             this.onAnswer();
             resolve(answer);
@@ -301,6 +311,9 @@ export class Channel {
       this.#open.add(call);
       call.on("metadata", (received: Metadata) => {
         initial = received;
+      });
+      call.on("status", ({ code }: StatusObject) => {
+        wasServed ||= code === Code.OK;
       });
       const onAbort = (): void => {
         reject(signal?.reason as Error);

@@ -26,13 +26,6 @@ const NEVER_SENT = [
 const CONNECTION_ENDED =
   /^(Received RST_STREAM|Bandwidth exhausted|Write error|Failed to start HTTP\/2 stream)/;
 
-// What grpc-js says, with the code of a refusal, about a call that may have been executed.
-const BROKEN_ANSWERS: ReadonlySet<string> = new Set([
-  "UNIMPLEMENTED: No message received",
-  "UNIMPLEMENTED: Too many responses received",
-  "PERMISSION_DENIED: Protocol not secure enough",
-]);
-
 /** The fields of a status, from any source. */
 export interface StatusLike {
   readonly code: number;
@@ -45,14 +38,31 @@ export function codeName(code: number): string {
   return (Code as Record<number, string | undefined>)[code] ?? "UNKNOWN";
 }
 
-/** Returns the name of a call's status code; UNAVAILABLE if its connection or answer broke. */
+/** Returns the name of a call's status code; UNAVAILABLE if its connection ended. */
 export function codeOf(status: StatusLike): string {
   const code = codeName(status.code);
-  if (BROKEN_ANSWERS.has(`${code}: ${status.details}`)) {
-    return "UNAVAILABLE";
-  }
   const isAmbiguous = code === "INTERNAL" || code === "RESOURCE_EXHAUSTED";
   return isAmbiguous && CONNECTION_ENDED.test(status.details) ? "UNAVAILABLE" : code;
+}
+
+/**
+ * True if grpc-js gave the code of a refusal to a unary call that nobody refused.
+ *
+ * @param wasServed A message or an OK status arrived.
+ */
+export function isBrokenAnswer(
+  status: StatusLike,
+  initial: Metadata | undefined,
+  wasServed: boolean,
+): boolean {
+  const code = codeName(status.code);
+  if (code !== "PERMISSION_DENIED") {
+    return code === "UNIMPLEMENTED" && wasServed; // No message, or several.
+  }
+  // A reset with INADEQUATE_SECURITY has no trailers. Nor has a proxy's 403 page, but it is not gRPC.
+  const isPage =
+    initial !== undefined && !String(initial.get("content-type")[0]).startsWith("application/grpc");
+  return !isPage && Object.keys(status.metadata?.getMap() ?? {}).length === 0;
 }
 
 /** True if a call failed because no connection could be made. */

@@ -9,10 +9,12 @@ from google.rpc import status_pb2
 
 from cronoq._proto import tasks_pb2
 from cronoq.errors import (
+    CronoqError,
     QueueFullError,
 )
 from cronoq.transport._calls import (
     Caller,
+    after_lost_try,
 )
 
 from ._columns import NOTHING, EncodedTask
@@ -37,6 +39,7 @@ class Member(EncodedTask, eq=False):
     queue_full: QueueFullError | None = None  # Set while that refusal is the last word on the task.
     found_no_room: bool = False  # It was refused itself, and not for a task before it.
     may_exist: bool = False  # A request with the task is unanswered, or was lost.
+    was_lost: bool = False  # An earlier try may have admitted the task.
     place: SequencePlace | None = None
     is_ordered: bool = False  # Its kind gives it a sequence, or may do so.
 
@@ -47,6 +50,8 @@ class Member(EncodedTask, eq=False):
 
     def settle(self, outcome: int | Exception) -> None:
         if self.outcome is None:
+            if self.was_lost and isinstance(outcome, CronoqError):
+                outcome = after_lost_try(outcome)
             self.outcome = outcome
             if type(outcome) is int:
                 self.payload, self.own = b"", NOTHING  # Members stay until the list is through.

@@ -41,6 +41,7 @@ from cronoq.transport._calls import (
     SUBMIT_TASKS,
     BackoffSeries,
     Caller,
+    is_lost,
     may_repeat,
     no_answer,
     no_sequences,
@@ -418,6 +419,7 @@ class PoolBatcher:
         for member in batch.members:
             if may_repeat(error, idempotent=bool(member.key)):
                 member.may_exist = bool(member.key)  # Without one, only the unexecuted is repeated.
+                member.was_lost |= is_lost(error)
             else:
                 member.settle(final)
         batch.keep_open()
@@ -443,6 +445,7 @@ class PoolBatcher:
                 batch.needs_backoff |= index == 0  # No server says that of the first; do not spin.
                 again.append(member)
             elif may_repeat(error, idempotent=bool(member.key)):
+                member.was_lost |= is_lost(error)
                 batch.needs_backoff = True
                 again.append(member)
             else:

@@ -7,6 +7,7 @@ Backoff uses full jitter, and the deadline covers all tries.
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
 from typing import Any, TypeVar
 
@@ -84,6 +85,28 @@ def may_repeat(error: CronoqError, *, idempotent: bool) -> bool:
     return isinstance(error, UnavailableError) and (idempotent or error.executed is False)
 
 
+def is_lost(error: CronoqError) -> bool:
+    """True if the call got no verdict, and so may have been executed."""
+    return (
+        isinstance(error, UnavailableError | DeadlineError)
+        and error.executed is not False
+        and error.details.get("executed") != "false"
+    )
+
+
+def after_lost_try(error: CronoqError) -> CronoqError:
+    """Returns the refusal of a retry, adding that an earlier try may have been executed."""
+    if is_lost(error) or error.details.get("executed") == "unknown":
+        return error
+    marked = copy.copy(error)  # The tasks of a request share its error.
+    marked.message += "; an earlier try may have been executed"
+    marked.args = (marked.message,)
+    marked.details = {**error.details, "executed": "unknown"}
+    marked.executed = None
+    marked.__cause__ = error.__cause__
+    return marked
+
+
 class Caller:
     """Makes single calls for a client, with deadline and repetition."""
 
@@ -107,7 +130,6 @@ class Caller:
         loop = asyncio.get_running_loop()
         backoff = BackoffSeries(self.options)
         last_error: CronoqError | None = None
-        may_have_executed = False
         while (left := ends_at - loop.time()) > 0:
             try:
                 return await self.connection.channel().unary(method, request, left)
@@ -116,13 +138,11 @@ class Caller:
                     raise
                 raise _out_of_time(method, last_error) from last_error
             except CronoqError as error:
-                if may_have_executed:
-                    error.executed = None  # A refused retry says nothing about a lost try.
-                may_have_executed = error.executed is not False
+                was_lost = last_error is not None and is_lost(last_error)
+                last_error = after_lost_try(error) if was_lost else error
                 left = ends_at - loop.time()
                 if not may_repeat(error, idempotent=idempotent) or left < LAST_TRY_S:
-                    raise
-                last_error = error
+                    raise last_error from error.__cause__
             # Near its end the delays shrink, so that the deadline is used up.
             await asyncio.sleep(min(backoff.next_delay(last_error), left / 2))
         raise _out_of_time(method, last_error)
@@ -152,11 +172,12 @@ def no_answer(operation: str, cause: CronoqError) -> UnavailableError:
     return error
 
 
-def no_sequences(cause: UnsupportedError | None = None) -> UnsupportedError:
+def no_sequences(cause: UnsupportedError | None = None) -> CronoqError:
     """The error of a call about sequences at an older server, unless `cause` says more."""
     if cause is not None and "field" in cause.details:
         return cause
     text = "sequence: this server has no sequences; they need version 0.5 or later"
     error = UnsupportedError(text, details={"field": "sequence"}, executed=False)
     error.__cause__ = cause
-    return error
+    was_lost = cause is not None and cause.details.get("executed") == "unknown"
+    return after_lost_try(error) if was_lost else error

@@ -14,7 +14,8 @@ from cronoq.errors import CronoqError, ErrorReason, error_for
 
 _STATUS_KEY = "grpc-status-details-bin"
 _ERROR_DOMAIN = "cronoq"
-# gRPC derives these from the HTTP/2 error code of a stream reset.
+# gRPC derives these from the HTTP/2 error code of a stream reset. It hides whether headers or
+# trailers arrived, so a reset differs from a proxy's refusal only in its text.
 _RESET_CODES = ("INTERNAL", "RESOURCE_EXHAUSTED", "PERMISSION_DENIED")
 
 

@@ -139,7 +139,7 @@ impl PoolBatcher {
     ) -> bool {
         let (count, mut is_unavailable, mut is_full) = (entries.len(), false, false);
         let mut outcomes = outcomes.into_iter();
-        for (index, (member, task)) in entries.into_iter().enumerate() {
+        for (index, (mut member, task)) in entries.into_iter().enumerate() {
             match outcomes.next().and_then(|outcome| outcome.outcome) {
                 Some(SubmitOutcome::Response(admitted)) => {
                     member.settle(Ok((admitted.id, admitted.duplicate)));
@@ -147,7 +147,7 @@ impl PoolBatcher {
                 Some(SubmitOutcome::Error(status)) => {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
-                        member.reached(Stage::Refused(error));
+                        member.reached(Stage::Refused(member.explain(error)));
                         if member.is_ordered {
                             // The first waits for room, and then the others try again together.
                             again.push((Member { goes_alone: !is_full, ..member }, task));
@@ -159,6 +159,7 @@ impl PoolBatcher {
                         member.will_resend();
                         again.push((Member { is_ordered: true, ..member }, task));
                     } else if may_repeat(&error, member.is_keyed) {
+                        member.was_lost |= error.is_lost();
                         again.push((member, task));
                         self.state().record(&error);
                         is_unavailable = true;
@@ -198,11 +199,12 @@ fn fail(entries: Vec<(Member, proto::TaskSpec)>, error: &Error) -> Vec<(Member, 
         last = last.with_advice(MAY_EXIST);
     }
     let mut again = Vec::new();
-    for (member, task) in entries {
+    for (mut member, task) in entries {
         if !may_repeat(error, member.is_keyed) {
             member.settle(Err(last.clone()));
             continue;
         }
+        member.was_lost |= error.is_lost();
         member.will_resend();
         again.push((member, task));
     }

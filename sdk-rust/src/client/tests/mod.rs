@@ -244,6 +244,33 @@ async fn a_refused_retry_leaves_the_outcome_unknown() {
     assert_eq!(soon(client.cancel(1)).await.unwrap_err().executed(), None);
 }
 
+/// The task may exist, unless the earlier try was refused too.
+#[tokio::test]
+async fn a_final_refusal_reports_a_lost_try() {
+    for (reason, expected) in [("STORE_UNAVAILABLE", Some("unknown")), ("NOT_LEADER", None)] {
+        let server = ScriptedServer::start().await;
+        for status in [refusal(Code::Unavailable, reason), Status::unauthenticated("revoked")] {
+            server.reply::<proto::SubmitManyResponse>("submit_many", Err(status.clone()));
+            server.reply::<proto::CancelResponse>("cancel", Err(status));
+        }
+        let client = client_of(&server);
+        let batched = soon(client.submit_tasks([TaskSpec::of("a").key("k")])).await.remove(0);
+        for error in [batched.unwrap_err(), soon(client.cancel(1)).await.unwrap_err()] {
+            assert_eq!(error.kind(), ErrorKind::Unauthenticated);
+            assert_eq!(error.details().get("executed").map(String::as_str), expected);
+        }
+    }
+}
+
+/// The key would otherwise be logged as the name of a missing file.
+#[tokio::test]
+async fn pem_contents_are_refused_without_quoting_them() {
+    let (cert, key) = (Some("c.pem".into()), Some("-----BEGIN secret".into()));
+    let tls = Some(crate::options::TlsOptions { ca: None, cert, key });
+    let made = Client::new(ClientOptions { tls, ..ClientOptions::default() });
+    assert!(made.is_err_and(|error| !error.message().contains("secret")));
+}
+
 /// What a standby refused was not executed, so it is sent again whatever it is.
 #[tokio::test]
 async fn refusals_by_standbys_are_repeated() {

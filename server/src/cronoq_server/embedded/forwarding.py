@@ -296,7 +296,11 @@ class Forwarder:
                 refusal = refused.refusal
                 is_lost = refusal.reason is ErrorReason.STORE_UNAVAILABLE
                 if refusal.reason not in _NOT_EXECUTED and not (is_lost and idempotent):
-                    raise
+                    if lost is None:
+                        raise
+                    text = f"{refusal.message}; an earlier try may have been executed"
+                    details = (*refusal.details, ("executed", "unknown"))
+                    raise Refused(Refusal(refusal.reason, text, details)) from refused
                 began = began or time.monotonic()
                 if is_lost:
                     lost = refusal  # A refused retry says nothing about this try.
