@@ -48,12 +48,12 @@ def _not_recovered(**lost):
 
 
 def _not_loaded(kind):
-    load = loading.Loader._entries
+    load = loading._fold
 
     async def without(*args, **kwargs):
         return tuple(entry for entry in await load(*args, **kwargs) if entry.kind != kind)
 
-    return lambda patch: patch(loading.Loader, "_entries", without)
+    return lambda patch: patch(loading, "_fold", without)
 
 
 def _subtasks_outlive_starter(patch):
