@@ -20,11 +20,15 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable
-from typing import Final, get_args
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, get_args
+
+from msgspec.structs import replace
 
 from cronoq_server.engine.effects import (
     Answer,
+    Page,
+    PartPage,
     Result,
     Results,
     Watching,
@@ -36,6 +40,7 @@ from cronoq_server.engine.events import (
     Failed,
     Forget,
     HeartbeatsRead,
+    ListTasks,
     Recorded,
     Report,
     Restarted,
@@ -47,6 +52,11 @@ from cronoq_server.engine.events import (
     Watch,
 )
 from cronoq_server.engine.model import Duration, Instant, Refusal, TaskRef
+from cronoq_server.engine.mutations import Mutation
+from cronoq_server.runtime import rereads
+from cronoq_server.runtime.clock import Clock
+from cronoq_server.runtime.listings import Listing, has_both_halves, redriven_ids
+from cronoq_server.runtime.loading import Loader
 from cronoq_server.runtime.refusals import TOO_MANY, TOO_MANY_BYTES, UNKNOWN_OUTCOME
 from cronoq_server.runtime.refusals import Refused as Refused
 
@@ -230,6 +240,149 @@ class ResultStream:
         refusals = tuple(self._refusals)
         self._refusals.clear()
         return Results(self._number, taken, refusals, tuple(unknown), self._scope)
+
+    async def _completed(self, taken: Results) -> Results:
+        """Adds what the engine does not hold: ends that only the store knows, and outputs."""
+        loader, results, refusals = self._inbox.loader, taken.results, taken.refusals
+        if taken.unknown:
+            found, missing = await loader.ends_of(taken.unknown, taken.scope)
+            results = results + found
+            refusals = (*refusals, *(each for each in missing if each[0] in self._again))
+            self._ask_again([target for target, _ in missing if target not in self._again])
+        if self._with_outputs:
+            results = await self._with_small_outputs(await self._with_first_outputs(results))
+        last = self._last and not (self._results or self._unknown or self._refusals)
+        if last:
+            self._last = False
+            self._over = True
+        timed_out = last and self._timed_out
+        return Results(self._number, results, refusals, last=last, timed_out=timed_out)
+
+    async def _with_first_outputs(self, results: list[Result]) -> list[Result]:
+        """Those results whose outputs fit one read; the others come first in the next pull."""
+        filled, rest = await self._inbox.loader.with_outputs(results)
+        self._results[:0] = rest
+        return filled
+
+    async def _with_small_outputs(self, results: list[Result]) -> list[Result]:
+        """Adds further results while outputs are small: a message costs more than loading them."""
+        added, size = results, 0
+        while self._results and len(results) + PULL_MAX <= PULL_LOADED_MAX:
+            size += sum([len(result.output or b"") for result in added])
+            if size >= PULL_BYTES:
+                break
+            some = self._results[:PULL_MAX]
+            del self._results[:PULL_MAX]
+            added = await self._with_first_outputs(some)
+            results = results + added
+        return results
+
+    def _ask_again(self, targets: list[TaskRef]) -> None:
+        """Asks the engine once more for tasks that the store does not know either."""
+        if not targets:
+            return
+        self._again.update(targets)
+        ids = tuple(target for target in targets if isinstance(target, int))
+        keys = tuple(target for target in targets if isinstance(target, str))
+        build: Any = self._build
+        number = self._inbox.post(self, lambda call: replace(build(call), ids=ids, keys=keys))
+        self._numbers.append(number)
+        self._last = False
+
+    async def aclose(self) -> None:
+        """Gives up waiting; the engine forgets the call."""
+        self._over = True
+        self._last = False
+        self._results.clear()
+        for number in self._numbers:
+            self._inbox.forget(number)
+
+
+class Inbox:
+    """The bounded queue of one leadership.
+
+    Attributes:
+        wakeup: Set whenever something arrives; the driver waits for it.
+        loader: Loads bytes that answers lack.
+        clock: The leadership's clock.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        loader: Loader,
+        queued_max: int = 100_000,
+        submitted_bytes_max: int = sys.maxsize,
+    ) -> None:
+        self.wakeup = asyncio.Event()
+        self.loader = loader
+        self.clock = clock
+        self._queued_max = queued_max
+        self._queue: deque[Event] = deque()
+        self._submitted_bytes_max = submitted_bytes_max
+        self._submitted_bytes = 0
+        self._asked = 0
+        self._event_weight = 0
+        self._report_sizes: deque[int] = deque()  # of the queued messages of reports
+        self._reported_bytes = 0
+        self._reported_bytes_max = submitted_bytes_max // 4
+        self._number = 0
+        self._calls: dict[int, _Call | ResultStream] = {}
+        self._listings: set[Listing] = set()
+        self._refusal: Refusal | None = None
+        self._closed = False
+        self._room = asyncio.Event()
+        self._room.set()
+
+    def __len__(self) -> int:
+        """How many events wait."""
+        return len(self._queue)
+
+    async def ask(self, build: Callable[[int], Event]) -> Answer:
+        """Asks the engine and waits for its answer.
+
+        Args:
+            build: Makes the event of the call number it is given.
+
+        Raises:
+            Refused: The engine, the store or the end of this leadership refused it.
+        """
+        listing: Listing | None = None
+
+        def tracked(number: int) -> Event:
+            nonlocal listing
+            event = build(number)
+            if type(event) is ListTasks and has_both_halves(event):
+                listing = Listing(event.scope, self.ask)
+                self._listings.add(listing)
+            return event
+
+        try:
+            part = await self.ask_raw(tracked)
+            assert not isinstance(part, Watching), part
+            answer = await rereads.complete(self.loader, part, lambda: self.ask_raw(build))
+        finally:
+            if listing is not None:
+                self._listings.remove(listing)
+        if listing is not None and type(part) is PartPage and type(answer) is Page:
+            return await listing.complete(part, answer)
+        return answer
+
+    async def ask_gated(self, build: Callable[[int], Event], gate: asyncio.Semaphore) -> Answer:
+        """Like `ask` for an output, but holds `gate` while the store reads it.
+
+        The engine's answer may wait for a commit, so the gate is not held until then.
+        """
+        part = await self.ask_raw(build)
+        assert not isinstance(part, Watching), part
+        async with gate:
+            return await rereads.complete(self.loader, part, lambda: self.ask_raw(build))
+
+    def note_changes(self, mutations: Sequence[Mutation]) -> None:
+        """Tells the open listings of a step's redrives; call it before they are committed."""
+        if self._listings and (ids := redriven_ids(mutations)):
+            for listing in self._listings:
+                listing.changed.update(ids)
 
     async def ask_raw(self, build: Callable[[int], Event]) -> Answer | Watching:
         """Like `ask`, for answers that need nothing from the store.
