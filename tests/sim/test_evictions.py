@@ -38,7 +38,7 @@ def test_oracle_sees_a_lease_without_its_payload():
     """Every lease is compared with what was stored."""
 
     def mutant(patch):
-        patch(sessions, "_complete", lambda queue, _payloads: (queue, []))
+        patch(sessions, "_complete", lambda queue, *_: (queue, []))
 
     caught = mutants.catch(mutant, 1, 3, evicting)
     assert caught.violations[0].invariant == "a worker gets the payload that was submitted"
@@ -48,8 +48,8 @@ def test_oracle_sees_a_lease_that_overtakes_a_read():
     """Its worker would read leases out of order, and get one twice."""
     complete = sessions._complete
 
-    def overtaking(queue, payloads):
-        parts = [complete([effect], payloads) for effect in queue]
+    def overtaking(queue, *args):
+        parts = [complete([effect], *args) for effect in queue]
         return [e for ready, _ in parts for e in ready], [e for _, rest in parts for e in rest]
 
     caught = mutants.catch(lambda patch: patch(sessions, "_complete", overtaking), 1, 8, evicting)
