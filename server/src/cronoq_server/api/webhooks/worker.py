@@ -458,7 +458,11 @@ class WebhookWorker:
         """The content type and the body of a request, once there is room for it."""
         room = delivery.request_room
         while True:
+            is_payload_only = self.endpoint.sends_payload_only
             content_type, body = await self._content(delivery)
+            if is_payload_only != self.endpoint.sends_payload_only:  # reloaded meanwhile
+                del body
+                continue
             if room.resize(size := len(body)):
                 return content_type, Upload(body, room.release) if room.size else body
             del body  # base64 or escapes made it larger than its room
