@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,11 +12,13 @@ import pytest
 
 from cronoq_server.api.webhooks import service
 from cronoq_server.api.webhooks.budget import BUDGET_BYTES, SMALL_BYTES, Budget, Reservation
+from cronoq_server.api.webhooks.requests import OUTPUTS_AT_ONCE
 from cronoq_server.api.webhooks.worker import Term
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.loading import Loader
 from cronoq_server.runtime.manual_clock import settle
 from cronoq_server.runtime.refusals import STORE_LATE, Refused
+from cronoq_server.stores.memory import MemoryStore
 from tests.api.webhooks.receiver import answer_all, receiving
 from tests.api.webhooks.servers import eventually, pool, served
 
@@ -158,3 +161,49 @@ async def test_an_evicted_payload_is_read_once_it_has_room(
             delivery.answer()
             assert delivery.task["payload"] == LARGE
             await server.reaches(task_id, "succeeded", 1)
+
+
+async def test_a_waiting_request_follows_a_reload(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new address does not get the old kind of body."""
+    full = Full(monkeypatch, "request_budget")
+    async with receiving() as receiver, served(pool(receiver.url)) as server:
+        await server.submit(payload_text=LARGE)
+        await full.holds_up(1)
+        server.reload(pool(f"{receiver.origin}/new", "body = 'payload'"))
+        await settle()
+        full.room.release()
+        delivery = await receiver.next()
+        delivery.answer()
+        assert (delivery.target, len(delivery.body)) == ("/new", len(LARGE))
+
+
+async def test_of_a_parent_only_the_output_is_read_under_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise small requests leave a few at a time, and their reports share few commits."""
+    running, peaks = Counter[str](), Counter[str]()
+
+    def slowed(name: str) -> None:
+        read = getattr(MemoryStore, name)
+
+        async def slow(store: MemoryStore, wanted: object) -> object:
+            running[name] += 1
+            peaks[name] = max(peaks[name], running[name])
+            peaks[f"last {name}"] = running[name]
+            for _ in range(20):
+                await asyncio.sleep(0)
+            running[name] -= 1
+            return await read(store, wanted)
+
+        monkeypatch.setattr(MemoryStore, name, slow)
+
+    count = 2 * OUTPUTS_AT_ONCE
+    async with receiving() as receiver, served(pool(receiver.url, "concurrency = 32")) as server:
+        parent = await server.submit()
+        for _ in range(count):
+            await server.submit(deps=[{"id": parent}])
+        slowed("find_finished")
+        slowed("load_outputs")
+        (await receiver.next()).answer(body=b"1")
+        answer_all(await receiver.take(count))
+    assert (peaks["last find_finished"], peaks["load_outputs"]) == (count, OUTPUTS_AT_ONCE)

@@ -371,12 +371,11 @@ class Inbox:
     async def ask_gated(self, build: Callable[[int], Event], gate: asyncio.Semaphore) -> Answer:
         """Like `ask` for an output, but holds `gate` while the store reads it.
 
-        The engine's answer may wait for a commit, so the gate is not held until then.
+        It is not held for the engine's answer or the task's row, so cached outputs never fill it.
         """
         part = await self.ask_raw(build)
         assert not isinstance(part, Watching), part
-        async with gate:
-            return await rereads.complete(self.loader, part, lambda: self.ask_raw(build))
+        return await rereads.complete(self.loader.gated(gate), part, lambda: self.ask_raw(build))
 
     def note_changes(self, mutations: Sequence[Mutation]) -> None:
         """Tells the open listings of a step's redrives; call it before they are committed."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import cast
 
 from msgspec.structs import replace
@@ -65,7 +66,7 @@ class Loader:
     Every method raises `Refused` with `store_unavailable` when the store can't be reached.
     """
 
-    __slots__ = ("_notify", "_relatives", "_store")
+    __slots__ = ("_notify", "_output_gate", "_relatives", "_store")
 
     def __init__(
         self,
@@ -77,6 +78,13 @@ class Loader:
         self._store = store
         self._relatives = relatives
         self._notify = notify
+        self._output_gate: asyncio.Semaphore | None = None
+
+    def gated(self, gate: asyncio.Semaphore) -> Loader:
+        """A loader that holds `gate` while it reads the bytes of a parent's output."""
+        loader = Loader(self._store, self._relatives, self._notify)
+        loader._output_gate = gate
+        return loader
 
     @property
     def searches(self) -> bool:
@@ -268,7 +276,8 @@ class Loader:
     async def _output(self, task: StoredTask) -> Result:
         """The result of a live task's parent. Only the memory store evicts such an output."""
         ended = stored_result(task)
-        (result,), _ = await self.with_outputs([ended])
+        async with self._output_gate or nullcontext():
+            (result,), _ = await self.with_outputs([ended])
         if ended.fetch and result.output is None and self._store.capabilities.survives_restart:
             raise _damaged("output", task.task_id)
         return result
