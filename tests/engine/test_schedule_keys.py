@@ -123,3 +123,15 @@ def test_late_schedules_take_turns(monkeypatch) -> None:
     assert len(world.key_lookups) == 1
     answer(world)
     assert len(keys(world)) == 9
+
+
+@pytest.mark.parametrize("catch_up", [CatchUp.NONE, CatchUp.LATEST, CatchUp.ALL])
+def test_an_overlap_during_an_outage_is_skipped(catch_up) -> None:
+    """It does not run late because its predecessor has ended by the time the store answers."""
+    world = World()
+    put(world, overlap=Overlap.SKIP, catch_up=catch_up)
+    world.finds_keys = False
+    world.advance(TO_MINUTE + 2 * MINUTE + 30 * SECOND)
+    world.cancel(stored(world).last_task)
+    answer(world)
+    assert (keys(world), stored(world).skipped) == (KEYS[:1], 2)

@@ -34,3 +34,20 @@ async def test_only_the_occurrence_with_a_stored_key_is_left_out(fault: str) -> 
 
         stored = (await done(rig.ask(lambda call: GetSchedule(call, "s")))).stored
         assert (stored.last_task - by_hand, stored.skipped) == (2, 0)
+
+
+async def test_outdated_lookups_do_not_pile_up() -> None:
+    """A schedule goes on skipping overlaps while the store answers no lookup."""
+    async with real(remembers=True, engine={"store_remembers": True}) as rig:
+        spec = ScheduleSpec("s", "* * * * * *", task(), overlap=Overlap.SKIP)
+        calendar = parse(spec.cron, spec.zone, Gap(spec.gap), Fold(spec.fold))
+        await done(rig.ask(lambda call: PutSchedule(call, spec, calendar)))
+        await rig.clock.advance(SECOND)
+        rig.store.hold_searches()
+
+        await rig.clock.advance(10 * SECOND)
+
+        pending = len(rig.driver._lookups)
+        stored = (await done(rig.ask(lambda call: GetSchedule(call, "s")))).stored
+        rig.store.let_go()
+        assert (stored.skipped, pending) == (10, 2)

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, get_args
@@ -120,7 +120,7 @@ class Lookups:
         self._pages: dict[asyncio.Task[Bulk], int] = {}  # the durable position when each began
         self._unread: deque[ReadJournal] = deque()
         self._reading: asyncio.Task[list[JournalRead]] | None = None
-        self._unchecked: deque[FindKeys] = deque()
+        self._unchecked: OrderedDict[str, FindKeys] = OrderedDict()
         self._checking: asyncio.Task[list[KeysFound]] | None = None
         self._pruned_before: Instant = 0
         self._pruned_at: int | None = 0  # the last prune's position; None until its step is made
@@ -164,8 +164,8 @@ class Lookups:
         ]
 
     def find_keys(self, wanted: FindKeys) -> None:
-        """Begins to look up a schedule's keys, after those that the engine asked for earlier."""
-        self._unchecked.append(wanted)
+        """Begins to look up a schedule's keys, in place of its lookup that is still queued."""
+        self._unchecked[wanted.schedule] = wanted
         if self._checking is None:
             self._check_on()
 
@@ -173,7 +173,7 @@ class Lookups:
         some: list[FindKeys] = []
         keys = 0
         while self._unchecked and keys < KEYS_AT_ONCE:
-            some.append(self._unchecked.popleft())
+            some.append(self._unchecked.popitem(last=False)[1])
             keys += len(some[-1].keys)
         self._checking = self._begin(partial(self._check, some)) if some else None
 

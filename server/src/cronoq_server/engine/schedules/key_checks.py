@@ -87,6 +87,11 @@ class KeyChecks:
         for name in self._names_by_key.get(key, ()):
             self._by_name[name].owners[key] = task_id
 
+    def is_pending(self, name: str) -> bool:
+        """Whether a schedule has a lookup that the store has not answered."""
+        check = self._by_name.get(name)
+        return check is not None and not check.is_answered
+
     def owners(self, name: str) -> Mapping[str, int]:
         """The `KeyCheck.owners` that a due schedule can rely on."""
         check = self._by_name.get(name)
