@@ -188,6 +188,8 @@ type connectOptions struct {
 	backoff        Backoff
 	connectTimeout time.Duration
 	keepalive      Keepalive
+
+	registerTimeout time.Duration // A worker's first wait for Registered.
 }
 
 const (
@@ -318,6 +320,7 @@ func (o connectOptions) filled(configured string) (connectOptions, error) {
 	o.backoff.Initial = durationOr(o.backoff.Initial, defaultBackoffInitial)
 	o.backoff.Maximum = durationOr(o.backoff.Maximum, max(defaultBackoffMax, o.backoff.Initial))
 	o.connectTimeout = durationOr(o.connectTimeout, defaultConnectTimeout)
+	o.registerTimeout = registerTimeout
 	o.keepalive.Interval = durationOr(o.keepalive.Interval, defaultKeepalive)
 	o.keepalive.Timeout = durationOr(o.keepalive.Timeout, defaultKeepaliveWait)
 	switch {

@@ -23,6 +23,9 @@ import (
 const (
 	// streamEndTime is how long the server gets to end a stream that this side has half-closed.
 	streamEndTime = 2 * time.Second
+	// RR-08: the wait for Registered doubles after each expiry, so that a slow server gets through.
+	registerTimeout    = 20 * time.Second
+	registerTimeoutMax = 320 * time.Second
 )
 
 // listener receives the connection's events; called on the connection's goroutines, and never
@@ -49,6 +52,9 @@ type workerConnection struct {
 	cuts          cutCounter
 	wantsPrefetch bool // False again once it has warned that a server does not prefetch.
 	clock         func() instant
+
+	expiry        *time.Timer   // Cancels a stream that gets no Registered.
+	longerTimeout time.Duration // Replaces options.registerTimeout after an expiry.
 
 	slow       *time.Timer   // Logs a connection attempt that stays unanswered.
 	wake       chan struct{} // The connection's goroutine has something to look at.
@@ -196,7 +202,13 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 		defer close(writing)
 		writeAll(stream, sendQueue)
 	}()
+	timeout := max(c.options.registerTimeout, c.longerTimeout)
+	c.expiry = time.AfterFunc(timeout, cancel)
+	defer c.expiry.Stop()
 	what := c.follow(stream, sendQueue, to.String())
+	if ctx.Err() != nil {
+		c.longerTimeout = min(2*timeout, registerTimeoutMax)
+	}
 	cancel()
 	sendQueue.close()
 	<-writing
@@ -238,6 +250,9 @@ func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.Worker
 		if err != nil {
 			what, reason := c.endOf(stream, err)
 			if !isRegistered {
+				if !c.expiry.Stop() {
+					what = ended{code: codes.Unavailable, message: noAnswerYet}
+				}
 				c.declarations.notRegistered(err)
 				return c.notConnected(at, what)
 			}
@@ -263,6 +278,8 @@ func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.Worker
 }
 
 func (c *workerConnection) accepted(answer *pb.Registered, sendQueue *queue[*pb.WorkerMessage], at string) {
+	c.expiry.Stop()
+	c.longerTimeout = 0
 	c.policy.decide(registered{}, c.clock())
 	c.declarations.registered(answer, c.logger)
 	if c.wantsPrefetch && answer.GetPrefetch() == 0 { // WP-100

@@ -510,3 +510,22 @@ func TestWorker_ComesOverMutualTLS(t *testing.T) {
 	stream.finish <- nil
 	server.register(t, &pb.Registered{Slots: 1})
 }
+
+// A proxy answers keepalive pings itself, so nothing else would end the stream.
+func TestWorker_RetriesARegistrationWithoutAnAnswer(t *testing.T) {
+	server := newScriptedServer(t)
+	worker, err := NewWorker(WorkerOptions{
+		Endpoint: server.endpoint, Logger: quiet, Backoff: swift, DrainTimeout: time.Millisecond,
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	worker.connection.registerTimeout = time.Millisecond
+	Handle(worker, "gate", newGate().handle)
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer worker.Stop(within(t))
+	server.next(t)
+	server.next(t)
+}

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import threading
 
 import grpc
 from scripted_server import PATIENCE_S
@@ -71,3 +72,27 @@ async def test_grpc_redials_late_and_resolves_soon(server, monkeypatch):
         tasks.create_task(stream.end_of_worker()).add_done_callback(lambda _: stream.end())
     assert given["grpc.initial_reconnect_backoff_ms"] == given["grpc.max_reconnect_backoff_ms"]
     assert given["grpc.dns_min_time_between_resolutions_ms"] == 1000
+
+
+async def test_a_worker_retries_a_registration_without_an_answer(server, monkeypatch):
+    """A proxy answers keepalive pings itself, so nothing else would end the stream."""
+    worker = Worker(endpoint=server.endpoint, backoff=QUICK, connect_timeout=PATIENCE_S)
+    worker.handler("any")(lambda _: None)
+    loop, deadlines = asyncio.get_running_loop(), asyncio.Queue()
+
+    def record(timer):
+        if timer.interval > PATIENCE_S:
+            loop.call_soon_threadsafe(deadlines.put_nowait, timer)
+
+    monkeypatch.setattr(threading.Timer, "start", record)
+    async with asyncio.TaskGroup() as tasks, worker, asyncio.timeout(PATIENCE_S):
+        await server.stream()
+        first = await deadlines.get()
+        first.function()
+        stream = await server.stream()
+        await stream.accept()
+        await worker.wait_ready()
+        second = await deadlines.get()
+        assert second.finished.is_set()
+        tasks.create_task(stream.end_of_worker()).add_done_callback(lambda _: stream.end())
+    assert (first.interval, second.interval) == (PATIENCE_S + 20, PATIENCE_S + 40)

@@ -1229,3 +1229,18 @@ it("a worker reconnects after a proxy's error page that no reset follows", async
   proxied.start();
   await until(() => streams.length > 2);
 });
+
+it("a worker retries a registration without an answer, and then waits longer", async (test) => {
+  const timers = test.mock.method(globalThis, "setTimeout");
+  const worker = workerOf({ connectTimeoutMs: 7_000 });
+  test.after(() => worker.stop({ drainTimeoutMs: 0 }));
+  worker.handler("job", () => undefined).start();
+  for (const ms of [27_000, 47_000]) {
+    await server.stream();
+    const deadline = timers.mock.calls.find((call) => call.arguments[1] === ms);
+    assert.ok(deadline);
+    deadline.arguments[0]();
+  }
+  (await server.stream()).accept();
+  await soon(worker.waitReady());
+});

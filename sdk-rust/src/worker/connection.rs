@@ -4,6 +4,7 @@
 //! connection of its own (RR-08, RR-09).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, pending};
 use tokio::sync::mpsc;
@@ -13,9 +14,10 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::clock::Moment;
+use crate::clock::{Moment, end_of};
 use crate::errors::{Error, ErrorReason};
 use crate::proto;
+use crate::proto::server_message::Message as FromServer;
 use crate::transport::calls::clients;
 use crate::transport::connection::{
     SHARD_ENDPOINT_KEY, bearer, call_error, dial, is_broken_connection, request_of,
@@ -25,6 +27,10 @@ use crate::transport::options::ConnectOptions;
 use crate::worker::fetch::{Fetcher, Route};
 use crate::worker::reconnect::Event;
 use crate::worker::session::SendQueue;
+
+/// RR-08: the wait for `Registered` doubles after each expiry, so that a slow server gets through.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(20);
+const REGISTER_TIMEOUT_MAX: Duration = Duration::from_secs(320);
 
 /// An event of the connection's current state.
 pub(crate) enum ConnectionEvent {
@@ -65,6 +71,9 @@ pub(crate) struct WorkerConnection {
     send_queue: Option<SendQueue>,
     fetcher: Arc<Fetcher>,
     was_too_large: bool,
+    register_timeout: Duration,
+    /// Set while a stream awaits `Registered`.
+    register_by: Option<Instant>,
 }
 
 impl WorkerConnection {
@@ -79,6 +88,8 @@ impl WorkerConnection {
             send_queue: None,
             fetcher,
             was_too_large: false,
+            register_timeout: REGISTER_TIMEOUT,
+            register_by: None,
         }
     }
 
@@ -132,6 +143,8 @@ impl WorkerConnection {
         self.endpoint = endpoint.clone();
         self.credential.clone_from(&credential);
         let options = self.options.clone();
+        let timeout = options.connect_timeout.saturating_add(self.register_timeout);
+        self.register_by = Some(end_of(timeout));
         self.state = State::Opening(Box::pin(async move {
             let channel = dial(&options, &endpoint).await.map_err(Failed::Unreachable)?;
             let request = request_of(UnboundedReceiverStream::new(messages), credential.as_ref());
@@ -153,11 +166,28 @@ impl WorkerConnection {
     fn leave(&mut self) {
         self.state = State::Over;
         self.send_queue = None;
+        self.register_by = None;
         self.fetcher.set(None);
     }
 
     /// Waits for what comes next. The future may be dropped and called for again.
     pub(crate) async fn next(&mut self) -> ConnectionEvent {
+        let Some(deadline) = self.register_by else { return self.next_event().await };
+        let Ok(event) = tokio::time::timeout_at(deadline, self.next_event()).await else {
+            self.register_timeout = (2 * self.register_timeout).min(REGISTER_TIMEOUT_MAX);
+            self.leave();
+            let (code, message) = (Code::Unavailable, "no answer in time".to_owned());
+            return ConnectionEvent::Ended(Event::Ended { code, not_leader: false, message });
+        };
+        if let ConnectionEvent::Message(message) = &event
+            && matches!(message.message, Some(FromServer::Registered(_)))
+        {
+            (self.register_by, self.register_timeout) = (None, REGISTER_TIMEOUT);
+        }
+        event
+    }
+
+    async fn next_event(&mut self) -> ConnectionEvent {
         loop {
             let event = match &mut self.state {
                 State::Waiting(until) => {
@@ -228,5 +258,42 @@ fn event_of(status: &Status, initial: Option<&MetadataMap>) -> Event {
             not_leader: error.reason() == Some(ErrorReason::NotLeader),
             message: error.message().to_owned(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::WorkerOptions;
+    use crate::proto::worker_message::Message as FromWorker;
+    use crate::scripted::{ScriptedServer, soon};
+
+    /// A proxy answers keepalive pings itself, so nothing else would end the stream.
+    #[tokio::test]
+    async fn only_a_stream_without_registered_expires() {
+        let mut server = ScriptedServer::start().await;
+        let mut options = WorkerOptions { endpoint: server.endpoint(), ..Default::default() };
+        options.keepalive.interval = Duration::from_secs(3600);
+        let options = ConnectOptions::of_worker(&options).unwrap();
+        let mut connection = WorkerConnection::new(options, Instant::now(), Arc::default());
+        // The deadline doubles after an expiry, and starts over after an answer.
+        for (is_answered, wait_s, expires) in
+            [(false, 26, true), (false, 26, false), (true, 99, false), (false, 26, true)]
+        {
+            let message = Some(FromWorker::Register(proto::Register::default()));
+            connection.open(connection.endpoint.clone(), true, proto::WorkerMessage { message });
+            let stream = tokio::select! {
+                stream = server.stream() => stream,
+                _ = connection.next() => panic!("the stream did not open"),
+            };
+            if is_answered {
+                stream.accept();
+                soon(connection.next()).await;
+            }
+            tokio::time::pause();
+            let event = tokio::time::timeout(Duration::from_secs(wait_s), connection.next()).await;
+            tokio::time::resume();
+            assert_eq!(matches!(event, Ok(ConnectionEvent::Ended(_))), expires);
+        }
     }
 }

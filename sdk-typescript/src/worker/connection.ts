@@ -31,6 +31,9 @@ import type { Session } from "./session.js";
 // RR-08: outlasts a failing try. gRPC would otherwise open a connection that is closed unused, and so
 // skip every second server of a round-robin balancer: of two, the live one.
 const REDIAL_AFTER_MS = 60_000;
+// RR-08: the wait for Registered doubles after each expiry, so that a slow server gets through.
+const REGISTER_TIMEOUT_MS = 20_000;
+const REGISTER_TIMEOUT_MAX_MS = 320_000;
 const JOURNAL_TIMEOUT_MS = 20_000;
 const JOURNAL_PAUSE_MS = 250;
 const OUTPUT_TIMEOUT_MS = 30_000;
@@ -98,6 +101,7 @@ export class WorkerConnection {
   #stream: WorkStream | undefined;
   #channel: Channel | undefined;
   #heartbeatTimer: NodeJS.Timeout | undefined;
+  #registerTimeoutMs = REGISTER_TIMEOUT_MS;
   #tickAt = 0;
   #beatIntervalMs = 0;
   #writes = new Writes();
@@ -232,14 +236,25 @@ export class WorkerConnection {
     return new Promise((resolve) => {
       let initial: Metadata | undefined;
       let isRegistered = false;
-      let isLate = false;
+      let lateness: string | undefined;
       // RR-08: a connection that does not come about in time is none.
       const connecting = setTimeout(() => {
         if (!channel.isConnected) {
-          isLate = true;
+          lateness = `no connection to ${endpoint} within ${this.#connectTimeoutMs} ms`;
           stream.cancel();
         }
       }, clamped(this.#connectTimeoutMs));
+      const expire = (): void => {
+        if (!isRegistered) {
+          this.#registerTimeoutMs = Math.min(2 * this.#registerTimeoutMs, REGISTER_TIMEOUT_MAX_MS);
+          lateness = "no answer";
+          stream.cancel();
+        }
+      };
+      const registering = setTimeout(
+        () => setImmediate(expire), // First reads what arrived while the event loop was blocked.
+        clamped(this.#connectTimeoutMs + this.#registerTimeoutMs),
+      );
       const unanswered = setTimeout(() => {
         if (!isRegistered && !this.#isClosing) {
           this.#outage.unreachable(endpoint, "no answer");
@@ -266,12 +281,14 @@ export class WorkerConnection {
       stream.on("status", (status: StatusObject) => {
         clearTimeout(connecting);
         clearTimeout(unanswered);
-        const event = isLate
-          ? this.#noConnection(endpoint)
-          : this.#eventOf(status, initial ?? undefined);
+        clearTimeout(registering);
+        const event: ReconnectEvent =
+          lateness === undefined
+            ? this.#eventOf(status, initial ?? undefined)
+            : { type: "ended", code: "UNAVAILABLE", notLeader: false, message: lateness };
         if (!isRegistered && event.type === "ended" && !this.#mayEnd()) {
           const cause = event.message === "" ? "the server ended the stream" : event.message;
-          if (isLate || isConnectFailure(status)) {
+          if (lateness !== undefined || isConnectFailure(status)) {
             this.#outage.unreachable(endpoint, cause);
           } else {
             this.#outage.failed(endpoint, cause);
@@ -285,11 +302,6 @@ export class WorkerConnection {
       });
       stream.write(this.#session.opening(monotonicMs(), this.#declarations.fields));
     });
-  }
-
-  #noConnection(endpoint: string): ReconnectEvent {
-    const message = `no connection to ${endpoint} within ${this.#connectTimeoutMs} ms`;
-    return { type: "ended", code: "UNAVAILABLE", notLeader: false, message };
   }
 
   #closed(event: ReconnectEvent, wasRegistered: boolean, endpoint: string): void {
@@ -309,6 +321,7 @@ export class WorkerConnection {
   #accepted(stream: WorkStream, answer: Registered, endpoint: string): void {
     const now = monotonicMs();
     this.#policy.decide({ type: "registered" }, now);
+    this.#registerTimeoutMs = REGISTER_TIMEOUT_MS;
     this.#declarations.registered(answer);
     const writes = (this.#writes = new Writes());
     const write = (message: WorkerMessage): void => {

@@ -66,6 +66,9 @@ TICK_MAX_S = 1.0
 SLOW_FAILURE_S = 0.05
 REDIAL_S = 1.0
 REDIAL_POLL_S = 0.01
+# RR-08: the wait for Registered doubles after each expiry, so that a slow server gets through.
+REGISTER_TIMEOUT_S = 20.0
+REGISTER_TIMEOUT_MAX_S = 320.0
 OUTPUT_TIMEOUT_S = 30.0
 # Pauses between tries to fetch a parent's output, about 20 s together.
 OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
@@ -141,6 +144,7 @@ class WorkerConnection:
         token: str | None,
         listener: Listener,
         declarations: Declarations,
+        connect_timeout_s: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._session = session
@@ -149,6 +153,8 @@ class WorkerConnection:
         self._token = token
         self._listener = listener
         self._declarations = declarations
+        self._connect_timeout_s = connect_timeout_s
+        self._register_timeout_s = REGISTER_TIMEOUT_S
         self._clock = clock
         self._reachability = Reachability(logger)
         self._cuts = CutWarning()
@@ -269,23 +275,28 @@ class WorkerConnection:
         send_queue.put(opening)
         self._send_queue = send_queue
         self._channel = channel
-        self._call = channel.exchange(WORK, iter(send_queue.get, None))
+        call = self._call = channel.exchange(WORK, iter(send_queue.get, None))
         if self._is_over:
             self._call.cancel()  # It was ended while dialing, when there was no call to end.
-        silence = threading.Timer(
-            NO_ANSWER_S, self._reachability.failed, (str(endpoint), NO_ANSWER)
-        )
-        silence.daemon = True
+        timeout_s = min(self._connect_timeout_s + self._register_timeout_s, threading.TIMEOUT_MAX)
+        timers = [
+            threading.Timer(NO_ANSWER_S, self._reachability.failed, (str(endpoint), NO_ANSWER)),
+            threading.Timer(timeout_s, call.cancel),
+        ]
         try:
-            silence.start()
-            return self._follow(str(endpoint), silence), _was_sent(self._call)
+            for timer in timers:
+                timer.daemon = True
+                timer.start()
+            return self._follow(str(endpoint), timers), _was_sent(call)
         finally:
-            silence.cancel()
+            for timer in timers:
+                timer.cancel()
             self._session.broken()
             send_queue.put(None)  # Ends the thread that writes.
             self._call = self._channel = self._send_queue = None
 
-    def _follow(self, endpoint: str, silence: threading.Timer) -> Event:
+    def _follow(self, endpoint: str, timers: list[threading.Timer]) -> Event:
+        """Reads the stream to its end; Registered cancels the timers."""
         call = self._call
         is_registered = False
         reason = "the server ended the stream"
@@ -297,13 +308,17 @@ class WorkerConnection:
                     if message.WhichOneof("message") != "registered":
                         continue
                     is_registered = True
-                    silence.cancel()
+                    for timer in timers:
+                        timer.cancel()
                     self._accepted(message.registered, endpoint)
                 else:
                     self._take(message)
         except grpc.RpcError:
             pass  # The status is read from the call.
         event = self._event_of(call)
+        if call.cancelled() and not self._is_over:  # by the timer
+            self._register_timeout_s = min(2 * self._register_timeout_s, REGISTER_TIMEOUT_MAX_S)
+            event = Ended("UNAVAILABLE", message=NO_ANSWER)
         if isinstance(event, Ended) and event.message:
             reason = event.message
         if is_registered:
@@ -321,6 +336,7 @@ class WorkerConnection:
 
     def _accepted(self, answer: workers_pb2.Registered, endpoint: str) -> None:
         self._policy.decide(Registered(), self._clock())
+        self._register_timeout_s = REGISTER_TIMEOUT_S
         self._declarations.registered(answer)
         assert self._send_queue is not None
         lost = self._session.registered(answer, self._send_queue.put, self._clock())

@@ -183,6 +183,7 @@ class WorkerRun:
             options.token,
             self,
             declarations,
+            min(seconds(options.connect_timeout), FOREVER_S),
         )
         if self._children is None:
             self._connect()
