@@ -368,6 +368,32 @@ describe("statuses", () => {
     });
   }
 
+  it("of a reset do not end a watch that was accepted, but a refusal does", async (test) => {
+    let count = 0;
+    const proxy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {
+      stream.on("error", () => undefined).resume();
+      if (++count > 1) {
+        stream.respond({ ":status": 403 }, { endStream: true });
+        return;
+      }
+      stream.respond({ "content-type": "application/grpc" }, { waitForTrailers: true });
+      stream.write(Buffer.alloc(5)); // An empty message.
+      stream.session?.ping(() => {
+        stream.close(http2.constants.NGHTTP2_INADEQUATE_SECURITY);
+      });
+    });
+    await new Promise<void>((resolve) => proxy.listen(0, "127.0.0.1", resolve));
+    const endpoint = `127.0.0.1:${(proxy.address() as AddressInfo).port}`;
+    const client = new Client({ endpoint, backoff: QUICK });
+    test.after(() => {
+      client.close();
+      proxy.close();
+    });
+    const events = client.watch({ ids: [1n] })[Symbol.asyncIterator]();
+    await soon(assert.rejects(events.next(), { name: "PermissionDeniedError" }));
+    assert.equal(count, 2);
+  });
+
   it("that cannot be read say nothing", () => {
     assert.deepEqual(readErrorInfo(Buffer.from([255, 255])), { reason: undefined, details: {} });
     assert.equal(statusError(undefined).message, "the server gave no reason");

@@ -38,7 +38,14 @@ import { clamped, monotonicMs } from "../util/clock.js";
 import type { Endpoint } from "./endpoint.js";
 import { NO_ANSWER_MS, OutageLog } from "./outage.js";
 import { defaultRoots } from "./roots.js";
-import { callError, codeOf, isBrokenAnswer, isConnectFailure, type StatusLike } from "./status.js";
+import {
+  callError,
+  codeOf,
+  isBrokenAnswer,
+  isConnectFailure,
+  mayBeSecurityReset,
+  type StatusLike,
+} from "./status.js";
 import { lacksCall, needInPath, pathFor, tooOld } from "./versions.js";
 
 const UNLIMITED = -1;
@@ -360,15 +367,22 @@ export class Channel {
     };
     addAbortCallback(signal, onAbort);
     this.#open.add(call);
+    let wasServed = false;
     try {
       signal?.throwIfAborted();
       for await (const message of call as AsyncIterable<Response>) {
+        wasServed = true;
         this.onAnswer();
         yield message;
       }
     } catch (error) {
       signal?.throwIfAborted();
-      throw isStatus(error) ? this.#failed(error, initial) : error;
+      if (!isStatus(error)) {
+        throw error;
+      }
+      // Only after a message: a refusal that looks like a reset would be retried without end.
+      const code = wasServed && mayBeSecurityReset(error, initial) ? Code.UNAVAILABLE : error.code;
+      throw this.#failed({ ...error, code }, initial);
     } finally {
       this.#open.delete(call);
       removeAbortCallback(signal, onAbort);

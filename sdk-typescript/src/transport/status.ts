@@ -55,11 +55,16 @@ export function isBrokenAnswer(
   initial: Metadata | undefined,
   wasServed: boolean,
 ): boolean {
-  const code = codeName(status.code);
-  if (code !== "PERMISSION_DENIED") {
-    return code === "UNIMPLEMENTED" && wasServed; // No message, or several.
+  const isMiscounted = codeName(status.code) === "UNIMPLEMENTED" && wasServed; // Not one message.
+  return isMiscounted || mayBeSecurityReset(status, initial);
+}
+
+/** True if the status looks like what grpc-js makes of a reset with INADEQUATE_SECURITY. */
+export function mayBeSecurityReset(status: StatusLike, initial: Metadata | undefined): boolean {
+  if (codeName(status.code) !== "PERMISSION_DENIED") {
+    return false;
   }
-  // A reset with INADEQUATE_SECURITY has no trailers. Nor has a proxy's 403 page, but it is not gRPC.
+  // A reset has no trailers. Nor has a proxy's 403 page, but it is not gRPC.
   const isPage =
     initial !== undefined && !String(initial.get("content-type")[0]).startsWith("application/grpc");
   return !isPage && Object.keys(status.metadata?.getMap() ?? {}).length === 0;
