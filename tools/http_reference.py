@@ -46,9 +46,8 @@ form that the content type calls for, and base64 if the bytes are not what it sa
 **Bodies** are JSON with `Content-Type: application/json`, at most `limits.max_http_body_bytes`, and
 may be compressed (`Content-Encoding: gzip`; the limit holds for what comes out, too). A field or a
 part of a query that is not known is refused. Answers are compressed for whoever accepts gzip.
-Messages above 64 KiB share the memory that the server had at its start: a sixteenth for the bodies
-of unanswered requests, and a sixth for answers that are being sent. Beyond that, a large body or a
-`GET` with a large answer is refused with 429 and can be repeated.
+While [memory is short](../memory.md#large-messages), a body above 64 KiB or a `GET` with such an
+answer is refused with 429 and can be repeated.
 
 **Errors** have one form; the [reference of errors](errors.md) has the reasons. What only HTTP can
 refuse: a path that is not there (404) or a method (405), reason `unsupported`; a body that is too

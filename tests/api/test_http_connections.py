@@ -9,11 +9,11 @@ import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from cronoq_server import process_memory
 from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.addresses import AddressInUse
 from cronoq_server.api.http import connection, middleware
@@ -756,9 +756,17 @@ async def test_tls_buffers_no_more_than_plain_connections(
     assert high == connection.WRITE_BYTES_MAX
 
 
-async def test_bodies_count_against_the_cap_until_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A large body that does not fit beside another is refused for now; small ones go on."""
-    monkeypatch.setattr(process_memory, "available_bytes", lambda: 1)
+@pytest.fixture
+def memory(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The memory reading of the HTTP port alone, which has no allowance; full at first."""
+    reading = [10**9, 10**9, 0]
+    system = SimpleNamespace(available_bytes=lambda: 1, MemoryGauge=lambda: lambda: reading)
+    monkeypatch.setattr(middleware, "process_memory", system)
+    return reading
+
+
+async def test_bodies_count_against_the_cap_until_answered(memory: list[int]) -> None:
+    """A second large body is refused only while memory is short; small ones go on."""
     stage, large = Stage(), b"x" * 100_000
     await stage.listener.start()
     try:
@@ -766,7 +774,8 @@ async def test_bodies_count_against_the_cap_until_answered(monkeypatch: pytest.M
         slow = await stage.line()
         slow.send("POST", "/slow", large)
         await until(lambda: stage.asked == 1)
-        for body, status in ((large, 429), (b"small", 200)):
+        for taken, body, status in ((0, large, 200), (10**9, large, 429), (10**9, b"small", 200)):
+            memory[0] = taken
             line = await stage.line()
             line.send("POST", "/a", body)
             assert (await line.answer()).status == status
@@ -778,9 +787,8 @@ async def test_bodies_count_against_the_cap_until_answered(monkeypatch: pytest.M
         await stage.close()
 
 
-async def test_unsent_answers_count_against_the_cap(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A large answer is refused until the slow reader of another has left; small ones go on."""
-    monkeypatch.setattr(process_memory, "available_bytes", lambda: 1)
+async def test_unsent_answers_count_against_the_cap(memory: list[int]) -> None:
+    """While memory is short, a large answer is refused until another's slow reader has left."""
     async with serving() as edge:
         address = edge.server.http_address
         line = await Line.open(address)
@@ -795,7 +803,8 @@ async def test_unsent_answers_count_against_the_cap(monkeypatch: pytest.MonkeyPa
         try:
             slow.send("GET", large)
             assert (await slow.answer(head_only=True)).status == 200
-            for path, status in ((large, 429), (small, 200)):
+            for taken, path, status in ((0, large, 200), (10**9, large, 429), (10**9, small, 200)):
+                memory[0] = taken
                 line.send("GET", path)
                 assert (await line.answer()).status == status
         finally:

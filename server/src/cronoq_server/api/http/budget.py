@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from cronoq_server.engine import ErrorReason, Refusal
@@ -10,6 +11,12 @@ from cronoq_server.runtime.refusals import Refused
 SMALL_BYTES_MAX: Final = 64 * 1024
 """Messages up to this size are not counted, so that large ones cannot lock them out."""
 
+BODY_COPIES: Final = 4
+"""A request holds its body as bytes, as decoded JSON, as a message and as a task's payload."""
+
+CAP_SHARE_MAX: Final = 0.95
+"""How much of its memory cap the process may take for the sake of large messages."""
+
 EXHAUSTED: Final = Refusal(
     ErrorReason.TOO_MANY_REQUESTS,
     "the server has too many large messages in flight; try again later",
@@ -17,15 +24,29 @@ EXHAUSTED: Final = Refusal(
 
 
 class Budget:
-    """Bytes that requests share. A message that is alone always fits."""
+    """Memory that requests share: a fixed allowance, and beyond it whatever is really free.
 
-    def __init__(self, bytes_max: int) -> None:
-        self.bytes_max = bytes_max
+    The gauge alone would not do, because it counts freed memory that the process has kept.
+    """
+
+    def __init__(
+        self, allowance_bytes: int, gauge: Callable[[], tuple[int, int, int] | None]
+    ) -> None:
         self.used_bytes = 0
+        self._allowance_bytes = allowance_bytes
+        self._gauge = gauge
+
+    def has_room(self, size: int) -> bool:
+        """Whether so many further bytes fit."""
+        if self.used_bytes + size <= self._allowance_bytes or (reading := self._gauge()) is None:
+            return True
+        taken, cap, _ = reading
+        reserve = self.used_bytes // BODY_COPIES  # the store may still have to copy each body
+        return taken + reserve + size <= cap * CAP_SHARE_MAX
 
 
 class Reservation:
-    """One request's part of a budget."""
+    """One message's part of a budget."""
 
     __slots__ = ("_budget", "_size")
 
@@ -33,19 +54,19 @@ class Reservation:
         self._budget = budget
         self._size = 0
 
-    def take(self, size: int, *, may_refuse: bool = True) -> None:
-        """Counts a message until `release`.
+    def resize(self, size: int, *, copies: int = 1, may_refuse: bool = True) -> None:
+        """Counts the message at this size until `release`. One that is alone always fits.
 
         Raises:
             Refused: It does not fit.
         """
         if size <= SMALL_BYTES_MAX:
             return
-        budget = self._budget
-        if may_refuse and budget.used_bytes and budget.used_bytes + size > budget.bytes_max:
+        budget, growth = self._budget, size * copies - self._size
+        if may_refuse and budget.used_bytes > self._size and not budget.has_room(growth):
             raise Refused(EXHAUSTED)
-        budget.used_bytes += size
-        self._size += size
+        budget.used_bytes += growth
+        self._size += growth
 
     def release(self) -> None:
         """Returns what was taken."""

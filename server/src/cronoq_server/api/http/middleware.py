@@ -21,7 +21,7 @@ from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.api.compression import MEMBERS_MAX, decompress
 from cronoq_server.api.http import answers
 from cronoq_server.api.http.answers import Reply
-from cronoq_server.api.http.budget import Budget, Reservation
+from cronoq_server.api.http.budget import BODY_COPIES, Budget, Reservation
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
 from cronoq_server.api.messages import validators
 from cronoq_server.config import MIB, Address, Config
@@ -89,10 +89,7 @@ class Middleware:
         """Wraps an application; `is_public` says whether a path needs no credential."""
         self.body_bytes_max = config.limits.max_http_body_bytes
         self.held_bytes = 0
-        available = process_memory.available_bytes()
-        self._arriving_bytes_max = available // 8
-        self._bodies = Budget(available // 16)  # each is copied several times until it is stored
-        self._responses = Budget(available // 6)
+        self._budget = Budget(process_memory.available_bytes() // 4, process_memory.MemoryGauge())
         self._inner = inner
         self._replica = replica
         self._authenticator = authenticator
@@ -114,8 +111,8 @@ class Middleware:
             return
         scope[HEADERS] = headers = by_name(scope["headers"])
         audit.origin.set(_origin(scope))
-        body_room = Reservation(self._bodies)
-        scope[RESPONSE_ROOM] = response_room = Reservation(self._responses)
+        body_room = Reservation(self._budget)
+        scope[RESPONSE_ROOM] = response_room = Reservation(self._budget)
         try:
             if self._is_loopback and not self._authenticator.is_on:  # against DNS rebinding
                 check_local(headers, scope["method"])
@@ -127,8 +124,8 @@ class Middleware:
             scope[WHO] = self._authenticator.identify(authorization, names)
             scope[AUTHENTICATOR] = self._authenticator
             current.set(CallContext(scope[WHO], authorization))
-            scope[BODY] = await self._body(headers, receive)
-            body_room.take(len(scope[BODY]))
+            scope[BODY] = await self._body(headers, receive, body_room)
+            body_room.resize(len(scope[BODY]), copies=BODY_COPIES)
             if change_id := headers.get("cronoq-change-id"):
                 self._admit_once(change_id[:CHANGE_ID_LENGTH])
         except Refused as refused:
@@ -154,7 +151,7 @@ class Middleware:
             raise Refused(Refusal(ErrorReason.KEY_IN_USE, text, (("cause", "repeated_change"),)))
         self._change_ids.append(change_id)
 
-    async def _body(self, headers: Mapping[str, str], receive: Receive) -> bytes:
+    async def _body(self, headers: Mapping[str, str], receive: Receive, room: Reservation) -> bytes:
         """The whole body.
 
         Raises:
@@ -172,13 +169,13 @@ class Middleware:
             raise Unreadable(415, ErrorReason.INVALID_FIELD, text)
         try:
             async with asyncio.timeout(BODY_TIMEOUT_S):
-                body = await self._read(receive, most)
+                body = await self._read(receive, most, room)
         except TimeoutError as error:
             text = f"the body did not arrive within {BODY_TIMEOUT_S:g} s"
             raise Unreadable(408, ErrorReason.INVALID_FIELD, text) from error
         return body if encoding == "identity" else await unpacked(body, most)
 
-    async def _read(self, receive: Receive, most: int) -> bytes:
+    async def _read(self, receive: Receive, most: int, room: Reservation) -> bytes:
         parts: list[bytes] = []
         size = 0
         try:
@@ -191,13 +188,15 @@ class Middleware:
                 self.held_bytes += len(part)
                 if size > most:
                     raise too_large(size, most)
-                if self.held_bytes > max(min(HELD_BYTES_MAX, self._arriving_bytes_max), most):
+                if self.held_bytes > max(HELD_BYTES_MAX, most):
                     raise Refused(TOO_MUCH_HELD)
+                room.resize(size)
                 parts.append(part)
                 if not message.get("more_body", False):
                     return b"".join(parts)
         finally:
             self.held_bytes -= size
+            room.release()
             parts.clear()  # a refusal's traceback lives until the rest of the body is discarded
 
 

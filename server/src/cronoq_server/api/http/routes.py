@@ -221,7 +221,7 @@ class Route:
             response = await self.serve(HttpCall(scope, backend, self.query))
             if isinstance(response, answers.Reply):
                 # A change has been made by now, so its caller must learn the outcome.
-                scope[RESPONSE_ROOM].take(len(response.body), may_refuse=self.method == "GET")
+                scope[RESPONSE_ROOM].resize(len(response.body), may_refuse=self.method == "GET")
         except Refused as refused:
             refusal = parse.renamed(refused.refusal)
             response = answers.refusal(refusal, submitting=self.submits)
