@@ -346,15 +346,15 @@ describe("connections", () => {
 });
 
 describe("statuses", () => {
-  for (const fault of ["OK without a message", "INADEQUATE_SECURITY"]) {
-    it(`that grpc-js makes of ${fault} are no refusal`, async (test) => {
+  for (const [answer, headers, name] of [
+    ["OK without a message", { "grpc-status": "0" }, "UnavailableError"],
+    ["a bare 403", { ":status": 403 }, "PermissionDeniedError"],
+  ] as const) {
+    it(`that grpc-js makes of ${answer} become ${name}`, async (test) => {
       const proxy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {
         stream.on("error", () => undefined).resume();
-        if (fault === "INADEQUATE_SECURITY") {
-          stream.close(http2.constants.NGHTTP2_INADEQUATE_SECURITY);
-        } else {
-          stream.respond({ "grpc-status": "0" }, { endStream: true });
-        }
+        const options = { endStream: true, sendDate: false }; // A date would count as a trailer.
+        stream.respond(headers, options);
       });
       await new Promise<void>((resolve) => proxy.listen(0, "127.0.0.1", resolve));
       const client = new Client({ endpoint: `127.0.0.1:${(proxy.address() as AddressInfo).port}` });
@@ -362,9 +362,7 @@ describe("statuses", () => {
         client.close();
         proxy.close();
       });
-      await soon(
-        assert.rejects(client.retry(1n), { name: "UnavailableError", executed: undefined }),
-      );
+      await soon(assert.rejects(client.retry(1n), { name, executed: undefined }));
     });
   }
 

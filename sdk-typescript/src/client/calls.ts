@@ -63,7 +63,7 @@ export function mayRepeat(error: CronoqError, idempotent: boolean): boolean {
   return error instanceof UnavailableError && (idempotent || error.executed === false);
 }
 
-/** True if the call got no verdict, and so may have been executed. */
+/** True if the call got no answer, and so may have been executed. */
 export function isLost(error: CronoqError): boolean {
   const isUnanswered = error instanceof UnavailableError || error instanceof DeadlineError;
   return isUnanswered && error.executed !== false && error.details.executed !== "false";

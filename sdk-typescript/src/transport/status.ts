@@ -55,8 +55,9 @@ export function isBrokenAnswer(
   initial: Metadata | undefined,
   wasServed: boolean,
 ): boolean {
-  const isMiscounted = codeName(status.code) === "UNIMPLEMENTED" && wasServed; // Not one message.
-  return isMiscounted || mayBeSecurityReset(status, initial);
+  const isMiscounted = codeName(status.code) === "UNIMPLEMENTED"; // Not one message.
+  // Before a message, a reset cannot be told from a proxy's bare 403.
+  return wasServed && (isMiscounted || mayBeSecurityReset(status, initial));
 }
 
 /** True if the status looks like what grpc-js makes of a reset with INADEQUATE_SECURITY. */
