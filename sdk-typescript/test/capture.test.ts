@@ -60,3 +60,10 @@ it("warns once of winston beside other transports, and keeps its line ending", a
   );
   assert.deepEqual(other, ["", "", ["a"]]);
 });
+
+/** Unlike `table`, Node's `dir` and `dirxml` do not call `console.log`. */
+it("stores what the console prints of objects, once", async () => {
+  const body = "console.dir({ a: { b: 1 } }, { depth: 0 }); console.dirxml([1]); console.table(2)";
+  const [, , stored] = await captured("captureConsole()", body);
+  assert.deepEqual(stored, ["{ a: [Object] }", "[ 1 ]", "2"]);
+});

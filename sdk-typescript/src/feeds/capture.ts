@@ -9,10 +9,13 @@ import type { LogLevel } from "../spec.js";
 import { shared } from "../util/shared.js";
 import { type Attempt, insideOf } from "../worker/attempt.js";
 
+// Node's other methods, such as `table` and `trace`, print through these.
 const CONSOLE_LEVELS = [
   ["debug", "debug"],
   ["log", "info"],
   ["info", "info"],
+  ["dir", "info"],
+  ["dirxml", "info"],
   ["warn", "warning"],
   ["error", "error"],
 ] as const;
@@ -48,7 +51,7 @@ export function capturing(attempt: Attempt, handler: () => unknown): unknown {
 }
 
 /**
- * Copies what `console.log`, `debug`, `info`, `warn` and `error` print inside an attempt to its log.
+ * Copies what the methods of `console` print inside an attempt to its log.
  * The console still prints it, and what a wrapper of these methods redacts or drops is not stored.
  *
  * @returns A function that undoes it.
@@ -56,13 +59,13 @@ export function capturing(attempt: Attempt, handler: () => unknown): unknown {
 export function captureConsole(): () => void {
   const current = (capture.current ??= new AsyncLocalStorage<WeakRef<Attempt>>());
   if (capture.restoreConsole === undefined) {
-    const originals: Record<(typeof CONSOLE_LEVELS)[number][0], (...args: unknown[]) => void> = {
+    const originals: Record<(typeof CONSOLE_LEVELS)[number][0], (...args: never[]) => void> = {
       ...console,
     };
     for (const [method, level] of CONSOLE_LEVELS) {
       console[method] = (...args: unknown[]) => {
         const print = (): void => {
-          originals[method].apply(console, args);
+          Reflect.apply(originals[method], console, args);
         };
         const attempt = current.getStore()?.deref();
         if (attempt === undefined || isPrinting) {
@@ -80,7 +83,7 @@ export function captureConsole(): () => void {
     capture.restoreConsole = () => {
       capture.restoreConsole = undefined;
       for (const [method] of CONSOLE_LEVELS) {
-        console[method] = originals[method];
+        Reflect.set(console, method, originals[method]);
       }
     };
   }
