@@ -9,7 +9,8 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from playwright.async_api import expect
 
-from cronoq import ScheduleSpec, TaskSpec, TaskStatus
+from cronoq import Client, ScheduleSpec, TaskSpec, TaskStatus, Worker
+from cronoq.cli.operating import worker_state
 from tests.console.incident import working
 from tests.console.test_stories import DEVICES, Operator
 
@@ -187,3 +188,28 @@ async def test_refused_listing_shows_no_progress(visit):
     card = tab.page.locator("section").filter(has_text="Latest occurrences")
     await expect(card).to_contain_text("must have")
     await expect(card).not_to_contain_text(re.compile("Searching|Loading|No tasks"))
+
+
+async def test_a_stopping_worker_is_shown_as_draining(visit):
+    """It offers no slots, so its attempts are not shown as a share of them."""
+    tab = await visit()
+    address = str(tab.edge.server.address)
+    worker, started, may_return = Worker(endpoint=address), asyncio.Event(), asyncio.Event()
+
+    @worker.handler("slow")
+    async def slow(_: None) -> None:
+        started.set()
+        await may_return.wait()
+
+    async with worker, Client(address) as client:
+        await client.submit("slow")
+        await started.wait()
+        stopping = asyncio.create_task(worker.stop(drain_timeout=600))
+        try:
+            await tab.go("workers", "Workers")
+            await expect(tab.page.get_by_role("cell", name="draining")).to_be_visible()
+            await expect(tab.page.locator("td[data-label=Slots]")).to_have_text("1 busy")
+            assert [worker_state(one) for one in await client.workers()] == ["draining"]
+        finally:
+            may_return.set()
+            await stopping

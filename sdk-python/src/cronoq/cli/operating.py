@@ -479,7 +479,11 @@ def worker_state(worker: WorkerInfo) -> str:
         return "down"
     if worker.hung:
         return f"{worker.hung} hung"
-    return "unresponsive" if worker.unresponsive else "working" if worker.busy else "idle"
+    if worker.unresponsive:
+        return "unresponsive"
+    if not worker.busy:
+        return "idle"
+    return "working" if worker.slots else "draining"
 
 
 @app.command()

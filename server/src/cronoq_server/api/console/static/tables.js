@@ -24,7 +24,7 @@ export function Counted({ value, filter, what }) {
   return value ? html`<${Link} href=${to.tasks(filter)} label=${`${count(value)} ${what}`}>${count(value)}<//>` : "0";
 }
 
-const Slots = ({ busy, of }) => html`${busy} of ${of}<${Meter} value=${busy} of=${of} label=${`${busy} of ${of} slots busy`}/>`;
+const Slots = ({ busy, of }) => (busy && !of ? `${busy} busy` : html`${busy} of ${of}<${Meter} value=${busy} of=${of} label=${`${busy} of ${of} slots busy`}/>`);
 export const pending = (pool) => Object.values(pool.pending_by_class).reduce((a, b) => a + b, 0);
 
 export function Tags({ tags, pool }) {
@@ -113,10 +113,18 @@ export function TenantTable({ tenants, most, missing }) {
   ]}/>`;
 }
 
+function workerState({ outage, unresponsive, hung, busy, slots }) {
+  if (outage) return "down";
+  if (unresponsive) return "unresponsive";
+  if (hung) return `${hung} hung`;
+  if (!busy) return "idle";
+  return slots ? "working" : "draining";
+}
+
 export function WorkerTable({ workers, missing }) {
   return html`<${Table} label="Workers" missing=${missing} rows=${workers} id=${(one) => `${one.pool}/${one.id}`} empty="No such worker is connected." columns=${[
     ["Name", (one) => html`<${Named} of="worker" name=${one.name} pool=${one.pool}/>`, "text bare"],
-    ["State", (one) => html`<span class=${`badge status ${one.unresponsive ? "bad" : one.hung ? "warn" : one.busy ? "good" : ""}`}>${one.outage ? "down" : one.unresponsive ? "unresponsive" : one.hung ? `${one.hung} hung` : one.busy ? "working" : "idle"}</span>${one.outage && html`<div class="dim">${visible(one.outage)}</div>`}`, "bare"],
+    ["State", (one) => html`<span class=${`badge status ${one.unresponsive ? "bad" : one.hung ? "warn" : one.busy ? "good" : ""}`}>${workerState(one)}</span>${one.outage && html`<div class="dim">${visible(one.outage)}</div>`}`, "bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
     ["Slots", (one) => html`<${Slots} busy=${one.busy} of=${one.slots}/>${one.ahead > 0 && html`<div class="dim">${one.ahead} prefetched</div>`}`],
     ["Labels", (one) => pairs(one.labels).map((text) => html`<span class="badge tag" title=${visible(text)}>${text}</span>${" "}`), "text"],
