@@ -186,7 +186,14 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 		c.sendQueue, c.cancel, c.conn = nil, nil, nil
 		c.mu.Unlock()
 	}()
+	timeout := max(c.options.registerTimeout, c.longerTimeout)
+	// Work blocks while a name is being resolved or the peer allows no stream.
+	opening := time.AfterFunc(c.options.connectTimeout+timeout, cancel)
 	stream, err := pb.NewWorkersClient(conn).Work(withToken(ctx, token))
+	if !opening.Stop() {
+		c.longerTimeout = min(2*timeout, registerTimeoutMax)
+		err = status.Error(codes.Unavailable, noAnswerYet)
+	}
 	if err != nil {
 		failed := status.Convert(err)
 		return c.notConnected(to.String(), ended{code: failed.Code(), message: failed.Message()})
@@ -202,7 +209,6 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 		defer close(writing)
 		writeAll(stream, sendQueue)
 	}()
-	timeout := max(c.options.registerTimeout, c.longerTimeout)
 	c.expiry = time.AfterFunc(timeout, cancel)
 	defer c.expiry.Stop()
 	what := c.follow(stream, sendQueue, to.String())

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"net"
 	"runtime"
 	"strings"
 	"testing"
@@ -528,4 +529,30 @@ func TestWorker_RetriesARegistrationWithoutAnAnswer(t *testing.T) {
 	defer worker.Stop(within(t))
 	server.next(t)
 	server.next(t)
+}
+
+// gRPC waits for as long as the peer allows no stream.
+func TestWorker_RetriesAStreamThatCannotOpen(t *testing.T) {
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	context.AfterFunc(within(t), func() { _ = listener.Close() })
+	worker := must(NewWorker(WorkerOptions{
+		Endpoint: listener.Addr().String(), Logger: quiet, Backoff: swift,
+		ConnectTimeout: 100 * time.Millisecond, DrainTimeout: time.Millisecond,
+		Keepalive: Keepalive{Interval: time.Hour},
+	}))
+	worker.connection.registerTimeout = time.Millisecond
+	Handle(worker, "gate", newGate().handle)
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer worker.Stop(within(t))
+	for range 2 {
+		conn, err := listener.Accept()
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = conn.Close() })
+		// SETTINGS with MAX_CONCURRENT_STREAMS = 0.
+		_, _ = io.WriteString(conn, "\x00\x00\x06\x04\x00\x00\x00\x00\x00\x00\x03\x00\x00\x00\x00")
+	}
 }
