@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import subprocess
 import sys
 from pathlib import Path
@@ -148,3 +149,18 @@ def test_buffers_are_not_reused_under_a_limit_that_leaves_nothing():
         f"resource.setrlimit(resource.RLIMIT_DATA, ({90 * MIB}, -1)); reuse_large_buffers()"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_the_gauge_works_without_a_free_descriptor(tmp_path: Path) -> None:
+    """A burst of connections uses up descriptors and memory at the same time."""
+    write_cgroup(tmp_path, 2, {"memory.stat": {"active_anon": 200}})
+    gauge = MemoryGauge(tmp_path)
+    pages = 300 * MIB // os.sysconf("SC_PAGE_SIZE")
+    (tmp_path / "proc/self/statm").write_text(f"{pages} {pages} 0 0 0 0 0")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        reading = gauge()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert reading == (300 * MIB, 412 * MIB, 100 * MIB)

@@ -8,6 +8,7 @@ the limit. Version 1 counts those apart, and does not say which kernel memory is
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Iterator
@@ -127,7 +128,10 @@ def _number(path: Path) -> int | None:
 
 
 def _read(path: Path) -> str:
+    """Empty if unreadable. Raises for lack of descriptors, which must not look like no limit."""
     try:
         return path.read_text(errors="replace")
-    except OSError:
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE):
+            raise
         return ""

@@ -6,7 +6,9 @@ import math
 import os
 import sys
 import time
+import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -62,7 +64,10 @@ def available_bytes(root: Path = Path("/")) -> int:
         for kind in unused
         if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY
     ]
-    return min([machine, *(group.limit for group in cgroups.limiting(root)), *mapped])
+    limits = [machine, *mapped]
+    with suppress(OSError):  # no free descriptor
+        limits += [group.limit for group in cgroups.limiting(root)]
+    return min(limits)
 
 
 class MemoryGauge:
@@ -70,39 +75,47 @@ class MemoryGauge:
 
     What a cgroup charges to others comes off the cap, and is not added to what is taken. So a
     small server has no pressure in a large cgroup that others fill to 90 %.
+
+    While the process has no free descriptor, the cgroups' last figures apply.
     """
 
     def __init__(self, root: Path = Path("/"), clock: Callable[[], float] = time.monotonic) -> None:
         self._root = root
         self._clock = clock
         self._statm = str(root / "proc/self/statm")
+        self._descriptor: int | None = None
         self._caps: list[tuple[int, int]] = []
         self._cgroups: list[cgroups.Cgroup] = []
         self._others: list[int] = []
         self._caps_until = self._others_until = -math.inf
+        self()  # while descriptors are free; these figures are only a fallback
+        self._caps_until = -math.inf
 
     def __call__(self) -> tuple[int, int, int] | None:
         """Bytes taken, left to this process, and charged to others; None without Linux's /proc."""
         try:
-            with open(self._statm, "rb", buffering=0) as file:
-                pages = [int(field) for field in file.read(256).split()]
+            if self._descriptor is None:
+                self._descriptor = os.open(self._statm, os.O_RDONLY)
+                weakref.finalize(self, os.close, self._descriptor)
+            pages = [int(field) for field in os.pread(self._descriptor, 256, 0).split()]
         except OSError:
             return None
         # Pages of files, such as the code of libraries, can be reclaimed.
         pages[_RESIDENT] -= pages[_SHARED]
         page, now = os.sysconf("SC_PAGE_SIZE"), self._clock()
         own = pages[_RESIDENT] * page
-        if now >= self._caps_until:
-            self._read_caps()
-            self._caps_until, self._others_until = now + CAPS_VALID_S, now
-        if self._cgroups and now >= self._others_until:
-            swap = cgroups.free_swap_bytes(self._root)
-            self._others = [group.charged_to_others(own, swap) for group in self._cgroups]
-            self._others_until = now + OTHERS_VALID_S
+        with suppress(OSError):
+            if now >= self._caps_until:
+                self._read_caps()
+                self._caps_until, self._others_until = now + CAPS_VALID_S, now
+            if self._cgroups and now >= self._others_until:
+                swap = cgroups.free_swap_bytes(self._root)
+                self._others = [group.charged_to_others(own, swap) for group in self._cgroups]
+                self._others_until = now + OTHERS_VALID_S
         readings = [(pages[field] * page, cap, 0) for field, cap in self._caps]
         for group, others in zip(self._cgroups, self._others, strict=False):
             readings.append((own, max(min(own, group.limit), group.limit - others), others))
-        return max(readings, key=lambda reading: reading[0] / max(1, reading[1]))
+        return max(readings, key=lambda reading: reading[0] / max(1, reading[1]), default=None)
 
     def _read_caps(self) -> None:
         """Finds the cgroups that matter, and each other cap with its field of statm."""
