@@ -135,3 +135,30 @@ def test_an_overlap_during_an_outage_is_skipped(catch_up) -> None:
     world.cancel(stored(world).last_task)
     answer(world)
     assert (keys(world), stored(world).skipped) == (KEYS[:1], 2)
+
+
+@pytest.mark.parametrize("catch_up", [CatchUp.NONE, CatchUp.LATEST])
+def test_an_overlap_after_a_late_answer_is_skipped(catch_up) -> None:
+    """The store stays slow, and the schedule is too far behind to look ahead."""
+    world = World()
+    world.finds_keys = False
+    put(world, overlap=Overlap.SKIP, catch_up=catch_up)
+    world.advance(TO_MINUTE + MINUTE + 30 * SECOND)
+    world.step(*world.keys_found())
+    world.advance(MINUTE)
+    world.cancel(stored(world).last_task)
+    answer(world)
+    assert (keys(world), stored(world).skipped) == (KEYS[:1], 2)
+
+
+def test_an_overlap_after_a_stored_key_is_skipped() -> None:
+    """The stored key starts no wait during an outage, and is not counted as skipped."""
+    world = World(finished_max=0)
+    world.cancel(world.add(spec(key=KEYS[1])))
+    put(world, overlap=Overlap.SKIP)
+    world.advance(TO_MINUTE + 30 * SECOND)
+    world.finds_keys = False
+    world.advance(2 * MINUTE)
+    world.cancel(stored(world).last_task)
+    answer(world)
+    assert (keys(world), stored(world).skipped) == (KEYS[:2], 1)

@@ -87,10 +87,10 @@ class KeyChecks:
         for name in self._names_by_key.get(key, ()):
             self._by_name[name].owners[key] = task_id
 
-    def is_pending(self, name: str) -> bool:
-        """Whether a schedule has a lookup that the store has not answered."""
+    def last_known_owners(self, name: str) -> Mapping[str, int]:
+        """A schedule's `KeyCheck.owners`, even if they are incomplete or outdated."""
         check = self._by_name.get(name)
-        return check is not None and not check.is_answered
+        return {} if check is None else check.owners
 
     def owners(self, name: str) -> Mapping[str, int]:
         """The `KeyCheck.owners` that a due schedule can rely on."""

@@ -436,10 +436,11 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
     instants = (*due.late, *due.on_time)
     nominals = [times.nominal_of(instant) for instant in instants]
     keys = [occurrence_key(_key_base(schedule), nominal) for nominal in nominals]
-    tasks, owners = unit.state.tasks, checks.owners(spec.name)
-    # An overlap is skipped at once if the store is late: by its answer, the overlap may be over.
+    # An overlap is skipped without asking the store: by its answer, the overlap may be over.
     overlaps = skips and bool(unit.state.schedules.occurrences.get(spec.name))
-    needs_keys = settings.store_remembers and not (overlaps and checks.is_pending(spec.name))
+    tasks = unit.state.tasks
+    owners = checks.last_known_owners(spec.name) if overlaps else checks.owners(spec.name)
+    needs_keys = settings.store_remembers and not overlaps
     if needs_keys and not all(key in owners or key in tasks.keys for key in keys):
         unit.effects.append(checks.begin(spec.name, keys, as_of))
         return len(instants)
