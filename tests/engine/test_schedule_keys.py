@@ -112,6 +112,24 @@ def test_a_pause_or_a_removal_ends_the_wait(event) -> None:
     assert (keys(world), checks.by_name, checks.behind_since) == ([], {}, {})
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("catch_up", "skipped"), [(CatchUp.NONE, 3), (CatchUp.LATEST, 2), (CatchUp.ALL, 0)]
+)
+def test_catch_up_decides_after_an_interrupted_wait(catch_up, skipped, restarts) -> None:
+    """What waited before a pause or a restart is either created or counted as skipped."""
+    world = waiting()
+    put(world, overlap=Overlap.ALLOW, catch_up=catch_up)
+    world.advance(2 * MINUTE + 30 * SECOND)
+    if restarts:
+        world.crash()
+    else:
+        world.ask(PauseSchedule(world.call(), "s", True))
+        world.ask(PauseSchedule(world.call(), "s", False))
+    answer(world)
+    assert (keys(world), stored(world).skipped) == (KEYS[skipped:], skipped)
+
+
 def test_late_schedules_take_turns(monkeypatch) -> None:
     """The keys that wait for the store are bounded."""
     monkeypatch.setattr(key_checks, "AWAITED_KEYS_MAX", 3)
