@@ -190,7 +190,7 @@ async def test_refused_listing_shows_no_progress(visit):
     await expect(card).not_to_contain_text(re.compile("Searching|Loading|No tasks"))
 
 
-async def test_a_stopping_worker_is_shown_as_draining(visit):
+async def test_a_stopping_worker_is_shown_as_finishing(visit):
     """It offers no slots, so its attempts are not shown as a share of them."""
     tab = await visit()
     address = str(tab.edge.server.address)
@@ -207,9 +207,9 @@ async def test_a_stopping_worker_is_shown_as_draining(visit):
         stopping = asyncio.create_task(worker.stop(drain_timeout=600))
         try:
             await tab.go("workers", "Workers")
-            await expect(tab.page.get_by_role("cell", name="draining")).to_be_visible()
+            await expect(tab.page.get_by_role("cell", name="finishing")).to_be_visible()
             await expect(tab.page.locator("td[data-label=Slots]")).to_have_text("1 busy")
-            assert [worker_state(one) for one in await client.workers()] == ["draining"]
+            assert [worker_state(one) for one in await client.workers()] == ["finishing"]
         finally:
             may_return.set()
             await stopping

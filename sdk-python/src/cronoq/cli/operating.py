@@ -483,7 +483,7 @@ def worker_state(worker: WorkerInfo) -> str:
         return "unresponsive"
     if not worker.busy:
         return "idle"
-    return "working" if worker.slots else "draining"
+    return "working" if worker.slots else "finishing"
 
 
 @app.command()

@@ -118,7 +118,7 @@ function workerState({ outage, unresponsive, hung, busy, slots }) {
   if (unresponsive) return "unresponsive";
   if (hung) return `${hung} hung`;
   if (!busy) return "idle";
-  return slots ? "working" : "draining";
+  return slots ? "working" : "finishing";
 }
 
 export function WorkerTable({ workers, missing }) {
