@@ -278,14 +278,14 @@ func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.Worker
 		}
 		if answer := message.GetRegistered(); answer != nil {
 			isRegistered = true
+			c.expiry.Stop()
+			c.longerTimeout = 0
 			c.accepted(answer, sendQueue, at)
 		}
 	}
 }
 
 func (c *workerConnection) accepted(answer *pb.Registered, sendQueue *queue[*pb.WorkerMessage], at string) {
-	c.expiry.Stop()
-	c.longerTimeout = 0
 	c.policy.decide(registered{}, c.clock())
 	c.declarations.registered(answer, c.logger)
 	if c.wantsPrefetch && answer.GetPrefetch() == 0 { // WP-100
