@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from cronoq import Client, TaskFilter, TaskStatus
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import serving
+from tests.api.webhooks.servers import eventually
 from tests.released.stores.conftest import STORES, Restored
 from tests.released.stores.record_trees import read_previews, suspended
 from tests.released.stores.trees import Trees
@@ -134,6 +136,11 @@ async def test_schedules_keep_their_timing(restored: Restored) -> None:
     ):
         for name, instants in previews.items():
             due = sum(datetime.fromisoformat(at).timestamp() <= later / 10**9 for at in instants)
+            # SC-32: catching up waits for a read of the store.
+            await eventually(
+                partial(client.schedule, name),
+                lambda detail: detail.schedule.next_at.timestamp() > later / 10**9,
+            )
             keys = [task.key async for task in client.list(TaskFilter(schedule=name))]
             assert len(keys) == before.count(name) + due > due > 0
             nominal = [datetime.fromisoformat(key.partition("@")[2]) for key in keys]

@@ -194,7 +194,12 @@ def _look_ahead(unit: UnitOfWork, schedule: Schedule) -> None:
     if at is None or schedule.timetable is None:
         checks.remove(name)
     elif at > unit.now.wall and unit.state.settings.store_remembers:
-        key = occurrence_key(_key_base(schedule), schedule.timetable.nominal_of(at))
+        # As in `_fire`, the timetable decides: a stored due instant need not be one of its own.
+        coming = schedule.timetable.next_after(schedule.stored.processed_at)
+        if coming is None:
+            checks.remove(name)
+            return
+        key = occurrence_key(_key_base(schedule), schedule.timetable.nominal_of(coming))
         check = checks.by_name.get(name)
         if check is None or check.as_of is not None or key not in check.owners:
             checks.remove(name)
