@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -552,6 +553,31 @@ async def test_leases_that_may_have_arrived_are_not_offered_again(arrives: bool)
         for task_id in admitted.ids:
             view = await done(rig.ask(partial(Get, target=task_id)))
             assert view.status == (Status.RUNNING if arrives else Status.READY)
+
+
+async def test_idle_stream_holds_no_message() -> None:
+    """Each worker would pin its last payloads and outputs."""
+    unread = [workers_pb2.WorkerMessage(complete={"lease": 99})]
+    messages: list[object] = [workers_pb2.WorkerMessage(), *unread]
+
+    class Transport:
+        async def read(self) -> Any:
+            return unread.pop() if unread else await asyncio.Future()
+
+        async def write(self, message: workers_pb2.ServerMessage) -> None:
+            messages.append(message)
+
+    async with real() as rig:
+        registration = worker_frames.Registration("default", 1, "w", (), (), 4, "", None)
+        stream = WorkerStream(rig.join(), registration, Transport(), ReportReader(1 << 22), 1 << 22)
+        running = asyncio.create_task(stream.run())
+        await done(rig.submit(task()))
+        await settle()
+        unused, *counts = map(sys.getrefcount, messages)
+        running.cancel()
+        await asyncio.wait([running])
+    assert len(counts) >= 3
+    assert set(counts) == {unused}
 
 
 async def test_no_lease_is_written_after_a_half_close() -> None:

@@ -109,6 +109,21 @@ async def test_reported_subtasks_stop_the_reading_of_streams() -> None:
     await room
 
 
+async def test_waiting_streams_take_only_the_room_that_was_freed() -> None:
+    """They go in order; together they would add a large message each, and read another."""
+    inbox = Inbox(SystemClock(), Loader(open_store(StoreSettings())), submitted_bytes_max=400)
+    sent = [events.AttemptsReported(n, [events.Completed(n, bytes(101), "")]) for n in range(4)]
+
+    async def stream(event: events.AttemptsReported) -> None:
+        await inbox.room()
+        inbox.tell(event)
+
+    streams = [asyncio.create_task(stream(event)) for event in sent]
+    for event, reading in zip(sent, streams, strict=True):
+        await reading
+        assert inbox.drain(100) == [event]
+
+
 def test_readings_are_spaced_and_pressure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     """Steps come far more often than memory needs to be read."""
     watch = MemoryWatch(lambda: (90, 100, 0))

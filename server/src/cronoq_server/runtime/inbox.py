@@ -471,6 +471,8 @@ class Inbox:
     async def room(self) -> None:
         """Returns once the queue takes reports again; a stream reads nothing before."""
         await self._room.wait()
+        while self._reported_bytes > self._reported_bytes_max:  # an earlier waiter took the room
+            await self._room.wait()
 
     def forget(self, number: int) -> None:
         """Drops a call whose caller is gone."""

@@ -294,6 +294,7 @@ class WorkerStream:
             elif which is not None:
                 await session.room()
                 session.reported(0, [self._single(which, message)])
+            del message  # or it stays in memory beside the next one
         self._is_half_closed = True
 
     def _read_reports(self, message: workers_pb2.Reports) -> None:
@@ -327,32 +328,35 @@ class WorkerStream:
 
     async def _write(self) -> None:
         """Writes what the engine has for the worker until the session ends."""
-        session = self._session
-        while True:
-            effects = await session.outbound()
-            unwritten = self._unwritten
-            unwritten += [lease for effect in effects for lease in leases_of(effect)]
-            messages = self._messages(effects)
-            if self._registration.attached_receipts:
-                messages = self._attach_receipt(messages)
-            if self._registration.keepalives:
-                messages = self._keepalive.add_to(messages)
-            for message in messages:
-                # What was handed on may have arrived, however the writing ends: from here on the
-                # worker alone can say that it did not.
-                count = _leases_in(message)
-                if count:
-                    if self._is_half_closed:
-                        continue  # the worker could not report on them
-                    del unwritten[:count]
-                await self._context.write(message)
-            for effect in effects:
-                if isinstance(effect, NotJoined):
-                    raise Refused(effect.refusal)
-                if isinstance(effect, Dropped):
-                    return
-                if isinstance(effect, ShutdownNotice) and effect.not_leader:
-                    return
+        while await self._write_effects(await self._session.outbound()):
+            pass  # no variable pins the last payloads while the stream is idle
+
+    async def _write_effects(self, effects: Sequence[Outbound]) -> bool:
+        """Returns whether the session goes on."""
+        unwritten = self._unwritten
+        unwritten += [lease for effect in effects for lease in leases_of(effect)]
+        messages = self._messages(effects)
+        if self._registration.attached_receipts:
+            messages = self._attach_receipt(messages)
+        if self._registration.keepalives:
+            messages = self._keepalive.add_to(messages)
+        for message in messages:
+            # What was handed on may have arrived, however the writing ends: from here on the
+            # worker alone can say that it did not.
+            count = _leases_in(message)
+            if count:
+                if self._is_half_closed:
+                    continue  # the worker could not report on them
+                del unwritten[:count]
+            await self._context.write(message)
+        for effect in effects:
+            if isinstance(effect, NotJoined):
+                raise Refused(effect.refusal)
+            if isinstance(effect, Dropped):
+                return False
+            if isinstance(effect, ShutdownNotice) and effect.not_leader:
+                return False
+        return True
 
     def _attach_receipt(self, messages: Iterator[ServerMessage]) -> Iterator[ServerMessage]:
         """Sends a receipt with the leases before it, which saves both sides a wake-up."""
