@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterable
 from contextvars import ContextVar
 
-from cronoq_server.api.access.auth import ANONYMOUS, Principal
+from cronoq_server.api.access.auth import ANONYMOUS, Authenticator, Principal
 
 FORWARDED_KEY = "cronoq-forwarded"
 """Metadata key of forwarded calls: the shard that forwarded."""
@@ -36,6 +36,7 @@ class CallContext:
 
     Attributes:
         who: The caller.
+        authenticator: Rechecks the caller after a wait; None = nothing does.
         authorization: The credential as the caller sent it; None = none, or a certificate.
         forwarded: Whether another server forwarded the call.
         until: Loop time of the caller's deadline, in seconds; None = it has none.
@@ -46,6 +47,7 @@ class CallContext:
     """
 
     __slots__ = (
+        "authenticator",
         "authorization",
         "barred",
         "forwarded",
@@ -64,8 +66,10 @@ class CallContext:
         *,
         forwarded: bool = False,
         omits_forgotten: bool = False,
+        authenticator: Authenticator | None = None,
     ) -> None:
         self.who = who
+        self.authenticator = authenticator
         self.authorization = authorization
         self.forwarded = forwarded
         self.omits_forgotten = omits_forgotten

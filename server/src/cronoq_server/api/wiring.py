@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -11,9 +11,9 @@ import grpc
 
 from cronoq_server._proto import admin_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api import calls
-from cronoq_server.api.access.auth import PERMISSIONS, Authenticator, Role
+from cronoq_server.api.access.auth import INSPECTION, PERMISSIONS, Authenticator, Operation, Role
 from cronoq_server.api.backend import Backend, Call, Stream
-from cronoq_server.api.call_context import caller
+from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.grpc.pacing import Pacing
 from cronoq_server.api.grpc.servicer import bodies_of, service_handler
@@ -36,7 +36,7 @@ from cronoq_server.api.services.servers import Servers
 from cronoq_server.api.services.submits import Admission
 from cronoq_server.api.services.tasks import TaskCalls
 from cronoq_server.api.shards.client import ShardClient
-from cronoq_server.api.shards.remote import Method
+from cronoq_server.api.shards.remote import Method, Request, Response
 from cronoq_server.config import LimitsConfig
 from cronoq_server.feeds.service import Feeds
 from cronoq_server.outbox.registry import Outboxes
@@ -148,7 +148,7 @@ def build_api(
         kinds=KindCalls(engine, DeclarationReader(reader, partial(_is_foreign, shards))),
         shards=shards,
     )
-    backend = _redacting(OutboxTaskCalls(inner, lookup, engine).backend())
+    backend = _rechecking(_redacting(OutboxTaskCalls(inner, lookup, engine).backend()))
     return Api(engine, reader, backend, outboxes, feeds, SubmitStreams(engine, backend), rows)
 
 
@@ -166,3 +166,22 @@ def _redacting(backend: Backend) -> Backend:
             elif isinstance(rpc, Stream):
                 functions[rpc] = redacting_stream(backend[rpc])
     return replace(backend, functions=functions)
+
+
+def _rechecking(backend: Backend) -> Backend:
+    """The backend in which no read of tasks outlives its credential, however long it waits.
+
+    Changes are exempt, since their callers must learn the outcome. A submit's wait is a read.
+    """
+    functions = dict(backend.functions)
+    for rpc in calls.BY_NAME.values():
+        if isinstance(rpc, Call) and rpc.operation in (*INSPECTION, Operation.GET_OUTPUT):
+            functions[rpc] = partial(_rechecked, backend[rpc])
+    return replace(backend, functions=functions)
+
+
+async def _rechecked(call: Callable[[Request], Awaitable[Response]], request: Request) -> Response:
+    response, context = await call(request), call_context()
+    if context.authenticator is not None:
+        context.authenticator.recheck(context.who)
+    return response

@@ -191,7 +191,7 @@ UNAUTHENTICATED: Final = Refusal(
 )
 
 _CHANGED: Final = Refusal(ErrorReason.STOPPING, "the credential's settings have changed; reconnect")
-"""Ends a stream whose credential is still valid, with a reason that every released SDK retries."""
+"""Ends a call whose credential is still valid, with a reason that every released SDK retries."""
 
 
 class Authenticator:
@@ -200,6 +200,7 @@ class Authenticator:
     def __init__(self, config: AuthConfig) -> None:
         self._tokens: tuple[tuple[bytes, Principal], ...] = ()
         self._certificates: dict[str, Principal] = {}
+        self._by_id: dict[str, Principal] = {}
         self._is_on = False
         self._streams: dict[object, tuple[Principal, asyncio.Task[object]]] = {}
         self.replace(config)
@@ -212,7 +213,7 @@ class Authenticator:
     def replace(self, config: AuthConfig) -> None:
         """Applies new credentials.
 
-        Short calls in flight continue. Streams whose credential was removed or changed are revoked.
+        Streams whose credential was removed or changed are revoked; other calls use `recheck`.
         """
         tokens = []
         for token in config.tokens:
@@ -224,14 +225,25 @@ class Authenticator:
             cert.dns_name: _principal(cert, f"cert-{cert.dns_name}") for cert in config.certs
         }
         self._is_on = config.is_on
-        known = self._principals()
+        known = self._principals() if self._is_on else [ANONYMOUS]
+        self._by_id = {who.credential_id: who for who in known}
         for stream, (who, task) in list(self._streams.items()):
-            if who not in (known if self._is_on else [ANONYMOUS]):
+            if who not in known:
                 del self._streams[stream]
                 task.cancel()
 
     def _principals(self) -> list[Principal]:
         return [*(principal for _, principal in self._tokens), *self._certificates.values()]
+
+    def recheck(self, who: Principal) -> None:
+        """Checks a caller again after a wait.
+
+        Raises:
+            Refused: Its credential was removed or changed since `identify`.
+        """
+        current = self._by_id.get(who.credential_id)
+        if current != who:
+            raise Refused(UNAUTHENTICATED if current is None else _CHANGED)
 
     @contextmanager
     def until_revoked(self, who: Principal) -> Iterator[None]:
@@ -247,7 +259,7 @@ class Authenticator:
                 raise
             task.uncancel()
             extra = {"action": "stream_revoked", "who": who.name}
-            if any(each.credential_id == who.credential_id for each in self._principals()):
+            if who.credential_id in self._by_id:
                 log.info("a stream of %s ended: its credential was changed", who.name, extra=extra)
                 raise Refused(_CHANGED) from None
             log.info("a stream of %s ended: its credential was revoked", who.name, extra=extra)

@@ -232,14 +232,15 @@ def _guarded(
         try:
             who = identify(authenticator, context)
             require(who, operation)
-            call_context = _call_context(who, context, shard)
+            call_context = _call_context(who, context, shard, authenticator)
             current.set(call_context)
             audit.origin.set(peer := context.peer())
             if pacing is not None and is_download:
                 answer_room.current.set(Room(pacing, pacing.answers, peer))
             if pacing is not None and is_upload:
                 request = await Room(pacing, pacing.requests, peer).read(context)
-                require(identify(authenticator, context), operation)  # it may be revoked by now
+                call_context.who = identify(authenticator, context)  # it may have changed by now
+                require(call_context.who, operation)
             message = request if method.client_streaming else parse(request)
             request = None
             if isinstance(message, Refusal):
@@ -284,7 +285,9 @@ def identify(authenticator: Authenticator, context: Context) -> Principal:
     return authenticator.identify(authorization, [name.decode("latin-1") for name in names])
 
 
-def _call_context(who: Principal, context: Context, shard: str) -> CallContext:
+def _call_context(
+    who: Principal, context: Context, shard: str, authenticator: Authenticator
+) -> CallContext:
     """The context of a call that reached a server of `shard`; also sets `audit.forwarded_for`.
 
     Raises:
@@ -310,4 +313,5 @@ def _call_context(who: Principal, context: Context, shard: str) -> CallContext:
         context.time_remaining(),
         forwarded=forwarded,
         omits_forgotten=omits_forgotten,
+        authenticator=authenticator,
     )

@@ -122,10 +122,11 @@ class Middleware:
                 return
             authorization = headers.get("authorization")
             names = scope.get(CERTIFICATE_NAMES, ())
-            scope[WHO] = self._authenticator.identify(authorization, names)
+            self._authenticator.identify(authorization, names)  # no stranger's body is read
             scope[AUTHENTICATOR] = self._authenticator
-            current.set(CallContext(scope[WHO], authorization))
             scope[BODY] = await self._body(headers, receive, body_room)
+            scope[WHO] = self._authenticator.identify(authorization, names)  # it may have changed
+            current.set(CallContext(scope[WHO], authorization, authenticator=self._authenticator))
             body_room.resize(len(scope[BODY]), copies=BODY_COPIES)
             if change_id := headers.get("cronoq-change-id"):
                 self._admit_once(change_id[:CHANGE_ID_LENGTH])
