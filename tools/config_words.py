@@ -170,6 +170,9 @@ WORDS = {
     "outboxes.url_env": "environment variable with that address, instead of `url`",
     "outboxes.pools": "the only pools that its rows may name; all if not set",
     "outboxes.tenant": "the tenant of all its tasks; any if not set",
+    "outboxes.key_prefix": (
+        "while it is down, unknown keys that begin with this give `store_unavailable`"
+    ),
     "outboxes.poll_s": "pause after a poll that found no rows",
     "shards.name": "what it is called; part of its store's path or schema",
     "shards.number": "1 to 255, the top 8 bits of its task ids; never changed, never reused",

@@ -10,7 +10,8 @@ from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.outbox import bulk
 from tests.api.web import browsing
 from tests.cli.test_cli import Terminal
-from tests.outbox.rig import POOLS, relaying, task_keys
+from tests.outbox.rig import POOLS, eventually, relaying, task_keys
+from tests.outbox.test_deletion import DENY_READS
 from tests.sharding.conftest import sharded
 
 
@@ -143,3 +144,55 @@ async def test_shards_take_their_own_pools_and_know_all_keys(shop, hold):
         assert (await client.bulk(BulkAction.CANCEL, TaskFilter(), dry_run=True)).warnings
         assert await client.cancel(waiting)
         assert (await shop.count(), await shop.count("refused")) == (0, 0)
+
+
+async def test_a_wait_that_has_seen_its_row_does_not_lose_it_in_an_outage(shop):
+    """The key is the caller's own, so its form tells nothing."""
+    await shop.submit(pool="small")
+    await shop.submit(pool="small", key="own")
+    async with relaying(POOLS + shop.outbox()) as (edge, _), browsing(edge) as web:
+        await shop.drained(left=1)
+        waiting = asyncio.create_task(web.get("/v1/task-by-key/wait", params={"key": "own"}))
+        await eventually(lambda: edge.server.api.engine.limiter.inside("waiters"))
+        await shop.admin.execute(DENY_READS)
+        assert (await waiting).json()["error"]["reason"] == "store_unavailable"
+
+
+@pytest.mark.parametrize(
+    ("setting", "limit", "statuses"),
+    [
+        ("", "", [404, 404]),
+        ("key_prefix = 'order:'", "", [503, 404]),
+        ("key_prefix = ''", "", [503, 503]),
+        ("key_prefix = ''\ntenant = 'acme'", "tenant = 'other'", [404, 404]),
+        ("key_prefix = ''\npools = ['small']", "pools = ['default']", [404, 404]),
+    ],
+)
+async def test_an_outage_leaves_keys_with_the_prefix_in_doubt(shop, setting, limit, statuses):
+    """Unless they have a task, or the caller could not see the outbox's rows anyway."""
+    token = "t" * 16
+    auth = f"[[auth.tokens]]\ntoken = '{token}'\nrole = 'client'\n{limit}\n"
+    await shop.submit(key="order:1")
+    await shop.admin.execute(DENY_READS)
+    async with (
+        relaying(POOLS + auth + shop.outbox() + setting, token) as (edge, client),
+        browsing(edge, authorization=f"Bearer {token}") as web,
+    ):
+        await client.cancel(await client.submit("job", key="order:2"))
+        for path in "/v1/task-by-key", "/v1/task-by-key/wait":
+            answers = [await web.get(path, params={"key": k}) for k in ("order:1", "x", "order:2")]
+            assert [answer.status_code for answer in answers] == [*statuses, 200]
+
+
+async def test_a_wait_finds_a_task_that_got_its_key_before_the_outage(shop):
+    """The relay has not deleted the row by then."""
+    await shop.submit(pool="small")
+    key = await shop.submit(pool="small", key="own")
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        await shop.drained(left=1)
+        waiting = edge.tasks.Wait(tasks_pb2.WaitRequest(task={"key": key}))
+        await eventually(lambda: edge.server.api.engine.limiter.inside("waiters"))
+        async with edge.server.api.outboxes.running["shop"].relay.batch_lock:
+            await client.cancel(task := await client.submit("job", key=key))
+            await shop.admin.execute(DENY_READS)
+            assert (await waiting).id == task.id

@@ -356,6 +356,7 @@ class OutboxConfig:
     url_env: str | None = rules.entry(rules.set_variable, None)
     pools: frozenset[str] | None = rules.entry(rules.names, None)
     tenant: str | None = rules.entry(rules.name, None)
+    key_prefix: str | None = rules.entry(rules.line, None)
     poll_s: float = rules.entry(rules.number(0.01, 60), 0.1)
 
     def database(self) -> str:

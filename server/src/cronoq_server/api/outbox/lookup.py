@@ -7,7 +7,7 @@ the engine afterwards cannot miss a key.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple, TypeAlias
 
 from cronoq_server.api.call_context import call_context, caller
@@ -17,6 +17,7 @@ from cronoq_server.api.messages.submission import Specs
 from cronoq_server.api.outbox.admission import parent_keys
 from cronoq_server.api.services import tenancy
 from cronoq_server.api.services.outboxes import unreachable
+from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import ErrorReason, Refusal, TaskSpec
 from cronoq_server.outbox.database import GENERATED_KEY, Entry
 from cronoq_server.outbox.registry import Outbox, Outboxes
@@ -52,10 +53,10 @@ class KeyLookup:
         self._engine = engine
         self._reader = reader
 
-    async def find(self, keys: Collection[str]) -> Found:
-        """The rows that the caller may see.
+    async def find(self, keys: Collection[str], seen: Found | None = None) -> Found:
+        """The rows that the caller may see; `seen` is this call's previous answer.
 
-        While an outbox is down, only keys of the form that outboxes generate are in doubt.
+        While an outbox is down, only the keys that `_may_have` selects are in doubt.
         """
         self._engine.leader()
         outboxes, who = list(self.outboxes.running.values()), caller()
@@ -64,7 +65,7 @@ class KeyLookup:
         for outbox, entries in zip(outboxes, answers, strict=True):
             name = outbox.config.name
             if entries is None:
-                for key in filter(GENERATED_KEY.fullmatch, keys):
+                for key in _may_have(outbox.config, keys, seen or {}):
                     found.setdefault(key, unreachable(name))
             for entry in entries or ():
                 is_own = who.tenant in (None, outbox.config.tenant or entry.tenant)
@@ -88,7 +89,7 @@ class KeyLookup:
             with self._engine.limiter.waiter():
                 await asyncio.sleep(min(pause_s, until - loop.time()))
             pause_s = min(2 * pause_s, _POLL_MAX_S)
-            found = await self.find(found)
+            found = await self.find(found, found)
         return found
 
     async def await_parents(self, specs: Specs) -> Specs:
@@ -103,9 +104,33 @@ class KeyLookup:
         if not parents:
             return specs
         parents -= {spec.key for spec in tasks}
-        ids = await tenancy.own_ids(self._engine, caller(), list(parents))
-        found = await self.settle([str(k) for k, id_ in ids if isinstance(id_, Refusal)], HOLD_S)
+        found = await self.settle(await self._without_task(parents), HOLD_S)
+        if found:  # a row may have been admitted just before an outage
+            found = {key: found[key] for key in await self._without_task(found)}
         return [_unless_parent_in(found, spec) for spec in specs]
+
+    async def _without_task(self, keys: Collection[str]) -> list[str]:
+        ids = await tenancy.own_ids(self._engine, caller(), list(keys))
+        return [str(key) for key, id_ in ids if isinstance(id_, Refusal)]
+
+
+def _may_have(config: OutboxConfig, keys: Collection[str], seen: Found) -> Iterator[str]:
+    """The keys that may wait in an outbox that is down: generated, seen there, or with its prefix.
+
+    Any other key may too, but doubting all would fail the lookups of programs that use no outbox.
+    """
+    who, down = caller(), unreachable(config.name)
+    shares_tenant = config.tenant is None or who.tenant in (None, config.tenant)
+    shares_pool = config.pools is None or any(map(who.may_use, config.pools))
+    prefix = config.key_prefix if shares_tenant and shares_pool else None
+    for key in keys:
+        row = seen.get(key)
+        was_seen = (
+            row.outbox.config.name == config.name if isinstance(row, Waiting) else row == down
+        )
+        has_prefix = prefix is not None and key.startswith(prefix)
+        if was_seen or has_prefix or GENERATED_KEY.fullmatch(key):
+            yield key
 
 
 def _unless_parent_in(found: Found, spec: TaskSpec | Refusal) -> TaskSpec | Refusal:

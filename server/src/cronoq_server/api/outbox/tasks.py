@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -87,7 +87,7 @@ class OutboxTaskCalls:
         if method is calls.WAIT:
             found = await self._settle_within(request, [key])
         else:
-            found = await self._lookup.settle([key], HOLD_S)
+            found = await self._settle([key], HOLD_S)
         row = found.get(key)
         if isinstance(row, Refusal):
             raise Refused(row)
@@ -191,7 +191,7 @@ class OutboxTaskCalls:
         self, method: Stream[Any, Any], request: Any, keys: Sequence[str]
     ) -> AsyncIterator[AsyncIterator[Any]]:
         late = await self._only_in_outboxes(keys)
-        found = await self._lookup.settle(late, self._engine.limits.max_wait_s)
+        found = await self._settle(late, self._engine.limits.max_wait_s)
         for _, refusal in _refusals(found, ErrorReason.STORE_UNAVAILABLE):
             raise Refused(refusal)
         async with self._inner[method](request) as messages:
@@ -227,16 +227,26 @@ class OutboxTaskCalls:
     async def _settle_within(self, request: Any, keys: Sequence[str]) -> Found:
         """Waits for admission, and deducts that time from the request's timeout."""
         timeout_s, began = self._reader.timeout(request) / SECOND, time.monotonic()
-        found = await self._lookup.settle(keys, timeout_s)
+        found = await self._settle(keys, timeout_s)
         if keys:
             request.timeout_s = max(0.0, timeout_s - (time.monotonic() - began))
         return found
 
+    async def _settle(self, keys: Collection[str], timeout_s: float) -> Found:
+        """`KeyLookup.settle`, without refusals of keys that became tasks just before an outage."""
+        found = await self._lookup.settle(keys, timeout_s)
+        refused = [key for key, row in found.items() if isinstance(row, Refusal)]
+        unknown = await self._unknown(refused)
+        return {k: row for k, row in found.items() if isinstance(row, Waiting) or k in unknown}
+
     async def _only_in_outboxes(self, keys: Sequence[str]) -> set[str]:
         """The keys that have a row but no task."""
-        found, late = list(await self._lookup.find(keys)), set[str]()
-        for start in range(0, len(found), LOOKUPS_AT_ONCE):
-            some = found[start : start + LOOKUPS_AT_ONCE]
+        return await self._unknown(list(await self._lookup.find(keys)))
+
+    async def _unknown(self, keys: Sequence[str]) -> set[str]:
+        late = set[str]()
+        for start in range(0, len(keys), LOOKUPS_AT_ONCE):
+            some = keys[start : start + LOOKUPS_AT_ONCE]
             answers = await asyncio.gather(*map(self._is_unknown, some))
             late.update(key for key, is_unknown in zip(some, answers, strict=True) if is_unknown)
         return late
