@@ -100,6 +100,7 @@ WORDS = {
     "limits.max_journal_bytes": "bytes in one task's journal",
     "limits.max_waits": "waits that one task may have open at once",
     "limits.max_unread_signals": "signals sent to one task that it has not received yet",
+    "limits.strict_tenant_keys": "refuse a submit for a tenant if another's task has its key",
     "pools.name": "name of the pool",
     "pools.min": "minimum desired slots, regardless of load",
     "pools.scaler.webhook": "gets a POST when desired slots change: `{pool, desired, number}`",

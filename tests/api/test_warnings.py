@@ -19,6 +19,7 @@ from cronoq import (
     TaskSpec,
     Worker,
     blocking,
+    errors,
 )
 from cronoq.client import _stalled_handlers
 from cronoq_server import config
@@ -332,6 +333,28 @@ async def test_a_duplicate_of_another_tenants_task_is_logged(caplog, tmp_path, i
         await client.submit_batch([TaskSpec("new"), TaskSpec("batch", key="k", tenant="a")])
     lines = [one for one in caplog.records if vars(one).get("action") == "tenant_ignored"]
     assert [line.args for line in lines] == [("one",), ("many",), ("batch",)]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_strict_tenant_keys_refuses_what_would_be_logged(tmp_path, is_stored):
+    """A reload turns it on. An atomic batch admits nothing, and a list its other tasks."""
+    text = f'[store]\nkind = "sqlite"\npath = "{tmp_path}/q.db"\n[limits]\nfinished_max = 1\n'
+    async with serving(text) as edge, Client(str(edge.server.address)) as client:
+        assert not edge.server.reload(config.parse(f"{ANY_PORT}{text}strict_tenant_keys = true"))
+        first = await client.submit("job", key="k", tenant="b")
+        if is_stored:
+            await first.cancel()
+            await client.cancel(await client.submit("evicts"))
+        for tenant in "b", "":
+            assert (await client.submit("job", key="k", tenant=tenant)).id == first.id
+        with pytest.raises(errors.KeyInUseError):
+            await client.submit("job", key="k", tenant="a")
+        specs = [TaskSpec("job", key="new"), TaskSpec("job", key="k", tenant="a")]
+        with pytest.raises(errors.KeyInUseError):
+            await client.submit_batch(specs)
+        new, refused = await client.submit_many(specs)
+        assert not new.duplicate
+        assert isinstance(refused, errors.KeyInUseError)
 
 
 async def test_a_backfill_warns_of_another_tenants_key(client, caplog):

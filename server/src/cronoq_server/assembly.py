@@ -266,6 +266,7 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         max_journal_bytes=limits.max_journal_bytes,
         max_waits=limits.max_waits,
         max_unread_signals=limits.max_unread_signals,
+        strict_tenant_keys=limits.strict_tenant_keys,
         max_memory_bytes=memory,
         payload_budget=memory // 4 if isinstance(store, PayloadStore) else None,
         webhook_timeouts=tuple(

@@ -183,6 +183,7 @@ class LimitsConfig:
     max_journal_bytes: int = rules.entry(rules.whole(1, 1024 * MIB), 16 * MIB)
     max_waits: int = rules.entry(rules.whole(1, 10_000), 1000)
     max_unread_signals: int = rules.entry(rules.whole(1, 100_000), 100)
+    strict_tenant_keys: bool = rules.entry(rules.boolean, False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

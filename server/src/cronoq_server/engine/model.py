@@ -657,6 +657,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
         payload_budget: Bytes of live tasks beyond which new ones leave large payloads to the
             store; None = every payload stays, as the store is in memory too.
         webhook_timeouts: The pools that have a webhook, each with how long a request may take.
+        strict_tenant_keys: Whether a submit for a tenant is refused if another's task has its key.
     """
 
     pools: tuple[PoolSettings, ...]
@@ -691,3 +692,4 @@ class EngineSettings(msgspec.Struct, frozen=True):
     lost_until: Instant | None = None
     store_tombstones: bool = True
     store_children: bool = True
+    strict_tenant_keys: bool = False

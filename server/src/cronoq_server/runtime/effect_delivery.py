@@ -174,7 +174,8 @@ def _warn_of_supersede(effect: SupersedeIgnored) -> None:
 def _warn_of_tenant(effect: TenantIgnored) -> None:
     log.warning(
         "a submit of kind %r created no task and got that of another tenant, which has its key; "
-        "tenants share their keys, so put the tenant into the key",
+        "tenants share their keys, so put the tenant into the key; "
+        "limits.strict_tenant_keys refuses such submits",
         effect.kind,
         extra={"action": "tenant_ignored"},
     )

@@ -97,6 +97,9 @@ def validate_batch(
             if event.tenant is not None and owner.tenant != event.tenant:
                 message = f"key: {spec.key!r} is in use by a task that you may not see"
                 return _at(len(specs), index, ErrorReason.KEY_IN_USE, message)
+            if state.settings.strict_tenant_keys and spec.tenant not in ("", owner.tenant):
+                message = f"key: {spec.key!r} is in use by a task outside tenant {spec.tenant!r}"
+                return _at(len(specs), index, ErrorReason.KEY_IN_USE, message)
             known[index] = task_id
             continue
         planned = plan_edges(state, index, spec, in_batch, event)
