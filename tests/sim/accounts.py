@@ -481,8 +481,9 @@ class Accounts:
         ):
             if name in state.schedules.held and (wakes_at_once or is_overdrawn(state)):
                 continue
-            if wakes_at_once and name in (*dict(state.schedules._due), *state.schedules._late):
-                continue  # the step or its batch is full
+            is_queued = name in (*dict(state.schedules._due), *state.schedules._late)
+            if is_queued and wakes_at_once and self._engine.is_batch_full:
+                continue
             check = state.schedules.key_checks.by_name.get(name)
             if check and check.as_of is not None and (wakes_at_once or not check.is_answered):
                 continue

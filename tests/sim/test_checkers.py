@@ -151,3 +151,20 @@ def test_resumed_schedule_may_fire_in_the_next_step(
     assert bool(world.known.violations) == is_timer_lost
     world.advance(1)
     assert len(occurrences(world)) == (0 if is_timer_lost else 1)
+
+
+@pytest.mark.parametrize("is_batch_full", [False, True])
+def test_due_schedule_may_wait_only_behind_a_full_batch(
+    is_batch_full: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An engine that queues it and asks for another step is not excused by that."""
+    monkeypatch.setattr(accounts, "EVERY", 1)
+    monkeypatch.setattr(recurring, "STEP_OCCURRENCES_MAX", 0)
+    world = Watched(max_pending=9)
+    put(world)
+    world.finds_keys = False
+    world.engine.is_batch_full = is_batch_full
+
+    world.leap(MINUTE)
+
+    assert bool(world.known.violations) != is_batch_full
