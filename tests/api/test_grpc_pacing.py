@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ from cronoq_server.api.grpc import pacing
 from cronoq_server.api.grpc.pacing import Pacing, Room, Turns
 from cronoq_server.runtime.refusals import Refused
 from tests.api.conftest import Edge, reason_of, serving
+from tests.api.test_connections import PREFACE, SETTINGS, frame, raw
 from tests.api.web import until
 
 LARGE = b"x" * 200_000
@@ -67,6 +69,17 @@ async def test_large_messages_take_turns(edge: Edge, shared: Pacing, name: str) 
     assert reason_of(caught.value)[0] == "TOO_MANY_REQUESTS"
     assert await edge.submit()
     await until(lambda: shared.requests.used_bytes == shared.answers.used_bytes == 0)
+
+
+async def test_the_cap_sets_the_flow_control_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server announces 1/8192 of it to a new connection."""
+    initial_window_size = 4
+    monkeypatch.setattr(app, "memory_cap", lambda: 1 << 30)
+    monkeypatch.setattr(app, "process_budget", lambda: Budget(0, lambda: (1, 1, 0)))
+    async with serving() as edge, raw(edge) as peer:
+        peer.say(PREFACE, frame(SETTINGS))
+        settings = dict(struct.iter_unpack("!HI", await peer.first(SETTINGS)))
+    assert settings[initial_window_size] == 128 << 10
 
 
 async def test_stalled_request_loses_its_turn(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import struct
 import subprocess
 import sys
@@ -141,3 +142,9 @@ def test_unknown_zone_is_refused(name: str) -> None:
 def test_every_bundled_zone_can_be_loaded() -> None:
     """Each listed name but the placeholder gives a zone."""
     assert [name for name in NAMES if load_zone(name) is None] == ["Factory"]
+
+
+def test_a_zone_survives_pickling() -> None:
+    """The simulator sends schedules between processes."""
+    zone = pickle.loads(pickle.dumps(load_zone("Asia/Kolkata")))
+    assert (zone.name, zone.offset_at(0)) == ("Asia/Kolkata", 19_800)
