@@ -141,6 +141,9 @@ async def test_own_keys_large_rows_and_limits_of_the_outbox(shop):
             (child, "t", TaskStatus.BLOCKED),
         ]
     assert await refused(shop) == expected
+    messages = dict(await shop.admin.fetch("SELECT reason, message FROM cronoq_outbox.refused"))
+    assert messages["pool_not_allowed"] == "pool: this outbox may not use pool 'small'"
+    assert messages["tenant_not_allowed"] == "tenant: this outbox may not use tenant 'other'"
 
 
 @pytest.mark.parametrize("offset_s", [-3600, 3600])

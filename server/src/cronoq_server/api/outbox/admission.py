@@ -143,6 +143,10 @@ def _gap_refusal(sequence: str) -> Refusal:
 def _rejection(spec: TaskSpec | Refusal, refusal: Refusal) -> Rejection:
     if isinstance(spec, TaskSpec) and refusal.reason is ErrorReason.DEPENDENCY_UNKNOWN:
         return Rejection(refusal, parent_keys(spec))
+    if refusal.reason in (ErrorReason.POOL_NOT_ALLOWED, ErrorReason.TENANT_NOT_ALLOWED):
+        field = "pool" if refusal.reason is ErrorReason.POOL_NOT_ALLOWED else "tenant"
+        message = f"{field}: this outbox may not use {field} {dict(refusal.details).get(field)!r}"
+        return Rejection(msgspec.structs.replace(refusal, message=message))
     return Rejection(refusal)
 
 
