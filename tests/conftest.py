@@ -1,10 +1,11 @@
-"""Settings for all tests: repeatable property tests, and cheap garbage collections.
+"""Settings for all tests: repeatable property tests, and cheap in-process servers.
 
 Warnings are errors, tests have no retries and no time limits of their own; see the root pyproject.
 """
 
 import gc
 import sys
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -32,6 +33,22 @@ def pytest_collection_finish():
 
         gc.set_threshold(*THRESHOLDS)
         app.tune_gc = app.unfreeze_gc = lambda: gc.collect(1)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cgroups_read_once():
+    """Reads this machine's cgroup limits once, since that is most of the cost of building a server.
+
+    Server processes, and tests with a root directory of their own, still read the files.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if cgroups := sys.modules.get("cronoq_server.cgroups"):
+            read, real = cgroups.limiting, Path("/")
+            own = list(read(real))
+            patch.setattr(
+                cgroups, "limiting", lambda root: iter(own) if root == real else read(root)
+            )
+        yield
 
 
 @pytest.fixture
