@@ -223,7 +223,7 @@ func (w *workerRun) writeFeed(to feedKey, entry *pb.FeedEntry) { w.session.feeds
 
 func (w *workerRun) panicked(attempt *Attempt, thrown any, stack []byte) {
 	w.options.Logger.Error("cronoq: handler panicked",
-		"task", attempt.TaskID(), "panic", fmt.Sprint(thrown), "stack", string(stack))
+		"task", attempt.TaskID(), "panic", cleanMessage(fmt.Sprint(thrown)), "stack", string(stack))
 }
 
 // --- running --------------------------------------------------------------------------------------
@@ -286,7 +286,7 @@ func (w *workerRun) ended(attempt *Attempt, how outcome) {
 		}
 	case cancelled:
 		w.options.Logger.Info("cronoq: handler cancels its task",
-			"task", attempt.TaskID(), "reason", how.reason)
+			"task", attempt.TaskID(), "reason", cleanMessage(how.reason))
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -302,7 +302,8 @@ func (w *workerRun) logFailure(attempt *Attempt, how failed) {
 		level = slog.LevelError
 	}
 	w.options.Logger.Log(context.Background(), level, "cronoq: handler failed", "task", attempt.TaskID(),
-		"kind", attempt.Kind(), "attempt", attempt.Number(), "message", how.message, "permanent", how.isPermanent)
+		"kind", attempt.Kind(), "attempt", attempt.Number(), "message", cleanMessage(how.message),
+		"permanent", how.isPermanent)
 }
 
 // end has the end of a run reported; the lock is held.

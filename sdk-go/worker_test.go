@@ -556,3 +556,15 @@ func TestWorker_RetriesAStreamThatCannotOpen(t *testing.T) {
 		_, _ = io.WriteString(conn, "\x00\x00\x06\x04\x00\x00\x00\x00\x00\x00\x03\x00\x00\x00\x00")
 	}
 }
+
+// The log has no more of a message than the server gets.
+func TestWorker_LogsAHugeMessageCut(t *testing.T) {
+	var log strings.Builder
+	run := &workerRun{options: WorkerOptions{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
+	attempt, huge := &Attempt{run: &runningAttempt{}}, strings.Repeat("x", 10*messageBytesMax)
+	run.logFailure(attempt, failed{message: huge, isPermanent: true})
+	run.panicked(attempt, huge, nil)
+	if strings.Count(log.String(), cutMark) != 2 || log.Len() > 3*messageBytesMax {
+		t.Errorf("logged %d bytes", log.Len())
+	}
+}

@@ -89,6 +89,7 @@ async fn only_the_failure_that_ends_a_task_is_an_error() {
         let failures = printed.lines().filter(|line| line.contains("why=busy"));
         let levels: Vec<_> = failures.filter_map(|line| line.split_whitespace().next()).collect();
         assert_eq!(levels, ["WARN", "ERROR"], "{output:?}");
+        assert!(printed.lines().all(|line| line.len() < 40_000), "a huge message is cut");
         return;
     }
     tracing_subscriber::fmt().without_time().with_writer(std::io::stderr).init();
@@ -96,8 +97,9 @@ async fn only_the_failure_that_ends_a_task_is_an_error() {
     let endpoint = server.endpoint().to_owned();
     let mut worker =
         Worker::new(WorkerOptions { endpoint: endpoint.clone(), ..Default::default() }).unwrap();
-    let busy =
-        async |_: Attempt, (): ()| Err::<(), _>(HandlerError::retry_after(Duration::ZERO, "busy"));
+    let busy = async |_: Attempt, (): ()| {
+        Err::<(), _>(HandlerError::retry_after(Duration::ZERO, "busy".repeat(20_000)))
+    };
     worker.handler("busy", busy).unwrap().start().unwrap();
     let client = Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap();
     let retry = Some(RetryPolicy { max_attempts: 2, ..Default::default() });

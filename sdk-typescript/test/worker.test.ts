@@ -1165,6 +1165,19 @@ describe("the worker's log", () => {
     assert.match(logged.join("|"), /^attempt 1 of task 1002 \(echo\) failed: Error: reset\n[^|]*$/);
   });
 
+  it("has the start of a huge message, and its stack", async () => {
+    const worker = workerOf().handler("echo", () => {
+      throw new Error("x".repeat(400_000));
+    });
+    await running(worker, async (stream) => {
+      stream.lease(makeLease(1));
+      await stream.reports(1);
+    });
+    const text = logged.join("|");
+    assert.ok(text.length < 40_000);
+    assert.match(text, /failed: Error: x+ … \(cut\) … x+\n +at /);
+  });
+
   it("has one warning about streams that keep being cut (WP-35)", async () => {
     const worker = workerOf().handler("echo", () => null);
     let stream: WorkStream;

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::attempt::Attempt;
-use crate::attempt::outcome::Outcome;
+use crate::attempt::outcome::{Outcome, clean_message};
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::{Ending, HandlerError, text_of};
@@ -247,7 +247,8 @@ async fn call(
         Ok(Err(unreadable)) => Outcome::permanent(unreadable.message()), // WP-14
         Err(thrown) => {
             let text = format!("panic: {}", text_of(thrown.as_ref()));
-            tracing::error!(task = run.message.task_id, why = text, "handler panicked");
+            let task = run.message.task_id;
+            tracing::error!(task, why = &*clean_message(&text), "handler panicked");
             after_stop(run, Outcome::retryable(text))
         }
     }

@@ -31,6 +31,7 @@ import { usedJournal } from "../steps/journal.js";
 import { describe, textOf } from "../util/thrown.js";
 import type { Attempt, Interceptor } from "./attempt.js";
 import {
+  cleanMessage,
   delayed,
   type Completed,
   type Failed,
@@ -280,7 +281,7 @@ export class Handler {
     }
     started.catch((error: unknown) => {
       this.#logger.error(
-        `the handler of task ${String(attempt.taskId)} failed after its interceptor had returned: ${describe(error)}`,
+        `the handler of task ${String(attempt.taskId)} failed after its interceptor had returned: ${cleanMessage(describe(error))}`,
       );
     });
     return output;

@@ -28,7 +28,13 @@ import { WorkerConnection, type Listener } from "./connection.js";
 import { Declarations } from "./declarations.js";
 import { type Handler, type Handlers, leftRunning } from "./handlers.js";
 import type { Host, JournalLimits } from "./host.js";
-import { type Failed, failedPermanently, nacked, type Outcome } from "./outcome.js";
+import {
+  type Failed,
+  failedPermanently,
+  MESSAGE_BYTES_MAX,
+  nacked,
+  type Outcome,
+} from "./outcome.js";
 import { ReconnectPolicy } from "./reconnect.js";
 import { type RunningAttempt, Stop } from "./running-attempt.js";
 import { type Ended, IDLE_BEAT_MS, PROTOCOL_VERSION, Session, type Stepped } from "./session.js";
@@ -359,7 +365,7 @@ export class WorkerRun implements Listener, Host {
   /** A failure that ends the task is an error, where error trackers look. */
   #logFailure(run: RunningAttempt, { details, message, permanent }: Failed): void {
     const task = `task ${run.taskId} (${run.message.kind})`;
-    const trace = traceOf(run.thrown ?? message);
+    const trace = cutTrace(traceOf(run.thrown ?? message));
     if (permanent || details?.isLast === true) {
       this.logger.error(`${task} failed: ${trace}`);
     } else if (!run.isStopped()) {
@@ -526,4 +532,12 @@ function policySettings(
     backoffMaxMs: settings.backoff.maximumMs,
     sessionResetMs: settings.sessionResetMs,
   };
+}
+
+/** Drops the middle of a huge trace, since the stack follows the message. */
+function cutTrace(trace: string): string {
+  const half = MESSAGE_BYTES_MAX / 2;
+  return trace.length <= MESSAGE_BYTES_MAX
+    ? trace
+    : `${trace.slice(0, half)} … (cut) … ${trace.slice(-half)}`.toWellFormed();
 }

@@ -6,13 +6,14 @@ import asyncio
 import logging
 import traceback
 
+from cronoq._logged_errors import loggable
 from cronoq.attempt import Attempt
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended, failure_of
 from cronoq.steps._journal import StepCancelled
 from cronoq.steps._lease import Stop
 from cronoq.steps._meaning import describe, longest_delay_s, meaning_of, message_of
 from cronoq.steps._running import RunningAttempt
-from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome
+from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome, clean_message
 
 from ._log_handler import LogHandler
 
@@ -65,17 +66,17 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
         return run.stop.failure
     if isinstance(meaning, Cancel):
         reason = message_of(meaning)
-        logger.info("task %d cancels itself: %s", run.task_id, reason)
+        logger.info("task %d cancels itself: %s", run.task_id, clean_message(reason))
         return Cancelled(reason)
     if isinstance(meaning, Reject):
         return Nacked(message_of(meaning))
     if isinstance(meaning, Permanent) or (run.stop is None and attempt.is_last):
         # An integration sets it if its framework has logged the failure already.
         if not getattr(meaning, "is_logged", False):
-            logger.error("task %d failed", run.task_id, exc_info=error)
+            logger.error("task %d failed", run.task_id, exc_info=loggable(error))
     elif run.stop is None and (not isinstance(error, Retryable) or error.__cause__ is not None):
         # A bare `Retryable` has nothing to add to the task's message.
-        logger.warning("handler of task %d failed", run.task_id, exc_info=error)
+        logger.warning("handler of task %d failed", run.task_id, exc_info=loggable(error))
     if isinstance(meaning, Permanent):
         return Failed(message_of(meaning), permanent=True, failure_info=failure_of(meaning))
     if isinstance(meaning, Retryable):

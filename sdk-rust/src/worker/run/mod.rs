@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::attempt::Attempt;
-use crate::attempt::outcome::Outcome;
+use crate::attempt::outcome::{Outcome, clean_message};
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::clock::Moment;
 use crate::errors::{Error, ErrorKind, code_name};
@@ -462,7 +462,8 @@ fn log_end(run: &RunningAttempt, outcome: &Outcome) {
         Outcome::Failed { message, is_permanent, .. }
             if run.stop().is_none() && outcome.snooze().is_none() =>
         {
-            let (why, kind) = (Tracked::new(message), &run.message.kind);
+            let message = clean_message(message);
+            let (why, kind) = (Tracked::new(&message), &run.message.kind);
             // Error trackers look at errors, so those are the failures that end a task.
             let severity = if *is_permanent || run.is_last(None) {
                 tracing::error!(task, kind, %why, permanent = is_permanent, "task failed");
@@ -473,7 +474,9 @@ fn log_end(run: &RunningAttempt, outcome: &Outcome) {
             };
             why.print_if_unread(severity, format_args!("handler of task {task} failed: {message}"));
         }
-        Outcome::Cancelled { reason } => tracing::info!(task, reason, "handler cancels its task"),
+        Outcome::Cancelled { reason } => {
+            tracing::info!(task, reason = &*clean_message(reason), "handler cancels its task");
+        }
         _ => {}
     }
 }
