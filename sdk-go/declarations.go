@@ -35,10 +35,10 @@ func (k Kind[In, Out]) declaration(codec Codec) (*pb.KindDeclaration, error) {
 	if options := k.defaults.declarable(); options != nil {
 		message.Options, err = writeSpec(options, JSONCodec{})
 	}
-	if err == nil {
+	if err == nil && !k.omitsSchemas {
 		message.PayloadSchema, err = schemaText(reflect.TypeFor[In]())
 	}
-	if err == nil {
+	if err == nil && !k.omitsSchemas {
 		message.ResultSchema, err = writtenSchemaText(reflect.TypeFor[Out](), codec)
 	}
 	if err != nil {

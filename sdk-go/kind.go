@@ -22,6 +22,7 @@ type Kind[In, Out any] struct {
 	description   string
 	defaults      TaskOptions
 	hasOwnOptions bool
+	omitsSchemas  bool
 }
 
 // NewKind defines a kind of task. An empty name is "default". If it is given no options but the pool,
@@ -35,6 +36,13 @@ func NewKind[In, Out any](name string, defaults ...TaskOptions) Kind[In, Out] {
 // Describe returns the same kind with a description of what its tasks do, at most 4096 characters.
 func (k Kind[In, Out]) Describe(description string) Kind[In, Out] {
 	k.description = description
+	return k
+}
+
+// NoDeclareSchemas returns the same kind, for which a worker declares no schemas. Generated definitions
+// use it, to keep the schemas that they were made from.
+func (k Kind[In, Out]) NoDeclareSchemas() Kind[In, Out] {
+	k.omitsSchemas = true
 	return k
 }
 

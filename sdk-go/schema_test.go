@@ -149,7 +149,7 @@ func (generatedBytes) MarshalJSON() ([]byte, error) { return []byte("[]"), nil }
 
 func (generatedBytes) CronoqByteList() {}
 
-// A worker with generated types must not replace the declared bytes by any value.
+// A definition that reuses generated types declares their bytes as such.
 func TestSchema_OfAGeneratedByteList(t *testing.T) {
 	const want = `{"type":"array","items":{"type":"integer","format":"uint8","minimum":0,"maximum":255}}`
 	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}} {

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cronoq import App
+from cronoq import App, KindSpec
 from cronoq._codec.schemas import schema_of, schemas_of
 from cronoq._codegen import WRITERS, KindSchemas, generate
 
@@ -31,12 +31,13 @@ def record(title: str = "", /, **properties: Any) -> dict[str, Any]:
 
 @pytest.fixture
 def load(monkeypatch):
-    """Generates Python for a payload, and imports it."""
+    """Generates Python for a payload and a result, and imports it."""
 
-    def imported(schema: Any) -> Any:
+    def imported(schema: Any, result: Any = None) -> Any:
         module = types.ModuleType("generated")
         monkeypatch.setitem(sys.modules, "generated", module)
-        exec(generate([KindSchemas("p", "job", "", schema)], "python").source, vars(module))
+        kind = KindSchemas("p", "job", "", schema, result)
+        exec(generate([kind], "python").source, vars(module))
         return module
 
     return imported
@@ -181,7 +182,7 @@ def test_similar_names_do_not_depend_on_their_positions(language, schema):
     def declarations(keys: list[str]) -> set[frozenset[str]]:
         source = generate([KindSchemas("p", "job", "", schema(keys))], language).source
         blocks = source.replace(")]\n", ")]").split("\n\n")
-        return {frozenset(one.strip().splitlines()) for one in blocks if "= Kind[" not in one}
+        return {frozenset(re.split(r"\n| \| |^JobPayload = |  # ", one.strip())) for one in blocks}
 
     keys = ["+1", "-1", "id", "_id", "userId", "user_id", "user_id_2", "m", "M"]
     assert declarations(keys) == declarations(keys[::-1])
@@ -348,3 +349,19 @@ def test_a_python_union_with_a_raw_member_is_raw_as_a_whole(load):
     """Beside `Any`, msgspec reads every member as a dict, so no `isinstance` would match."""
     members = [record(op={"const": "a"}, **{'5"': STRING}), record(op={"const": "b"})]
     assert load(record(of={"oneOf": members})).JobPayload.__annotations__ == {"of": "Any"}
+
+
+def test_a_python_definition_declares_only_its_name(load):
+    """A schema derived from the generated types would replace the author's, without the pattern."""
+    job = load(record(sku=STRING | {"pattern": "^A"})).JOB
+    assert job.declaration() == job.options(key="k").declaration() == KindSpec("job")
+
+
+@pytest.mark.parametrize("others", [[], [{"type": "null"}]])
+def test_python_names_a_union_that_is_a_result(load, others):
+    """`attempt.output` and a handler's annotation need it. A member may contain the union."""
+    leaf = record("Leaf", type={"const": "leaf"})
+    node = record("Node", type={"const": "node"}, child={"$ref": "#"})
+    made = load(None, {"anyOf": [leaf, node, *others]})
+    value = {"type": "node", "child": {"type": "leaf"}}
+    assert msgspec.convert(value, made.JobResult) == made.Node(child=made.Leaf())

@@ -37,6 +37,7 @@ const NO_DEFAULTS: readonly string[] = [...PER_TASK, "kind"];
 const DEFINITION: AnyShape = {
   ...Object.fromEntries(Object.entries(TASK_SPEC).filter(([name]) => !NO_DEFAULTS.includes(name))),
   description: "string",
+  declareSchemas: "boolean",
   retries: "count",
 };
 
@@ -46,6 +47,11 @@ export type TaskDefaults = Omit<TaskOptions, (typeof PER_TASK)[number]>;
 interface DefinitionOptions {
   /** What the task does, at most 4096 characters; declared by a worker that handles it. */
   readonly description?: string | undefined;
+  /**
+   * Whether such a worker declares the schemas; true. Generated definitions turn it off, to keep the
+   * schemas that they were made from.
+   */
+  readonly declareSchemas?: boolean | undefined;
   /** Attempts after the first: short for `retry: { maxAttempts: retries + 1 }`. */
   readonly retries?: number | undefined;
 }
@@ -71,6 +77,7 @@ export type PayloadArguments<T extends TaskTypes, Options> = undefined extends T
 export interface TaskDefinition<T extends TaskTypes = TaskTypes> {
   readonly kind: string;
   readonly description?: string | undefined;
+  readonly declareSchemas?: boolean | undefined;
   readonly defaults: TaskDefaults;
   readonly schemas: { readonly payload: Schema | undefined; readonly result: Schema | undefined };
   /** For the compiler only. */
@@ -130,6 +137,7 @@ export function defineTask(
   // A schema can be a function, which `copyFields` takes for a method.
   const {
     description,
+    declareSchemas,
     payload = options.payload,
     result = options.result,
     retries,
@@ -137,12 +145,19 @@ export function defineTask(
   } = copyFields(
     options,
     DEFINITION,
-    (field, others) => "description" in field || "retries" in field || isValidOption(field, others),
+    (field, others) =>
+      "description" in field ||
+      "declareSchemas" in field ||
+      "retries" in field ||
+      isValidOption(field, others),
   );
   if (inheritsEntries(given.retry)) {
     given.retry = copyRetry(given.retry);
   }
-  checkFields({ description }, { description: "string" });
+  checkFields(
+    { description, declareSchemas },
+    { description: "string", declareSchemas: "boolean" },
+  );
   // A class may derive a getter `retries` from its own policy.
   const isDerived = given.retry?.maxAttempts !== undefined && !Object.hasOwn(options, "retries");
   const defaults = isDerived ? given : withRetries(given, retries);
@@ -161,6 +176,7 @@ export function defineTask(
   return {
     kind,
     description: description ?? undefined,
+    declareSchemas: declareSchemas ?? true,
     defaults,
     schemas,
     spec: (value, own = {}) => {

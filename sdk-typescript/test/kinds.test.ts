@@ -23,6 +23,13 @@ describe("a declaration", () => {
     assert.deepEqual(payloadSchema, { enum: [1, 9007199254740993n] });
   });
 
+  it("leaves out the schemas on request, and nothing else", () => {
+    const rest = { description: "Ships.", retries: 2 };
+    const options = { ...rest, payload: z.string(), result: z.int(), declareSchemas: false };
+    assert.deepEqual(writeKind(defineTask("k", options)), writeKind(defineTask("k", rest)));
+    assert.throws(() => defineTask("k", { declareSchemas: "no" as never }), /declareSchemas/);
+  });
+
   it("states the JSON forms of 64-bit integers, times and bytes", () => {
     for (const schema of [
       z.object({ id: z.bigint(), at: z.date(), label: z.instanceof(Uint8Array).optional() }),

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from cronoq import TaskSpec, blocking
+from cronoq import KindSpec, TaskSpec, blocking
 from cronoq.cli import app as cli
 from tests.conformance.generated_kinds import awkward
 from tests.processes import ROOT, running_server
@@ -28,6 +28,7 @@ SOURCES = Path(__file__).parent / "generated_kinds"
 PARTICIPANTS = ROOT / "conformance/participants"
 MODULES = ROOT / "sdk-typescript/node_modules"
 LANGUAGES = ("python", "go", "typescript", "rust")
+POOLS = "".join(f'[[pools]]\nname = "{language}"\n' for language in LANGUAGES)
 RECEIPT = "9007199254740994 1772371845123 paid Köln a:gift,b:- 00ff"
 DRAWING = {
     "shape": {"type": "square", "side": 1.5},
@@ -156,9 +157,8 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Command]:
 @pytest.fixture(scope="module")
 def endpoint(programs: dict[str, Command]) -> Iterator[str]:
     """A server with a worker in each language, each of which has handled a task."""
-    pools = "".join(f'[[pools]]\nname = "{language}"\n' for language in LANGUAGES)
     with contextlib.ExitStack() as stack:
-        address = stack.enter_context(running_server(pools, "--grpc-addr", "127.0.0.1:0")).address
+        address = stack.enter_context(running_server(POOLS, "--grpc-addr", "127.0.0.1:0")).address
         variables = os.environ | {"CRONOQ_ENDPOINT": address}
         for command in programs.values():
             worker = stack.enter_context(subprocess.Popen([*command, "work"], env=variables))
@@ -195,3 +195,30 @@ def test_the_workers_declare_what_the_definitions_were_made_from(
         command = ("generate", "--language", language)
         stored = printed(*command, "--from", str(SOURCES / "kinds.json"))
         assert printed(*command) == stored, f"if this is intended, copy {fresh} to {SOURCES}"
+
+
+def test_a_worker_with_a_generated_definition_keeps_the_declaration(
+    programs: dict[str, Command],
+) -> None:
+    """Each language takes over the pool of the one before it, whose author's schemas stay."""
+    records = json.loads((SOURCES / "kinds.json").read_text())["kinds"]
+    parts = ("description", "payload_schema", "result_schema")
+    declared = {
+        one["pool"]: {part: one[part] for part in parts} for one in records if one["name"] == "draw"
+    }
+    with contextlib.ExitStack() as stack:
+        address = stack.enter_context(running_server(POOLS, "--grpc-addr", "127.0.0.1:0")).address
+        client = stack.enter_context(blocking.Client(address))
+        for pool, fields in declared.items():
+            client.declare_kinds(pool, [KindSpec("draw", **fields)])
+        variables = os.environ | {"CRONOQ_ENDPOINT": address}
+        for command in programs.values():
+            worker = stack.enter_context(subprocess.Popen([*command, "take-over"], env=variables))
+            stack.callback(worker.kill)
+        stored = {}
+        for pool in LANGUAGES:
+            task = client.submit(TaskSpec("draw", {"drawing": DRAWING}, pool=pool))
+            assert task.result(timeout=100) == DRAWING
+            kind = client.kind("draw", pool=pool)
+            stored[pool] = {part: getattr(kind, part) for part in parts}
+    assert stored == declared

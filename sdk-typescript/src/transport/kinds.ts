@@ -39,12 +39,13 @@ export function isOfPool({ defaults }: TaskDefinition, pool: string): boolean {
 /** Returns what a worker declares for a definition. */
 export function writeKind(definition: TaskDefinition): wire.KindDeclaration {
   const options = declarableOptions(definition.defaults);
+  const schemas = definition.declareSchemas === false ? undefined : definition.schemas;
   return {
     name: definition.kind,
     description: definition.description,
     options: options && writeSpec(options, new JsonCodec()),
-    payloadSchema: jsonSchemaText(definition.schemas.payload),
-    resultSchema: jsonSchemaText(definition.schemas.result, "result"),
+    payloadSchema: jsonSchemaText(schemas?.payload),
+    resultSchema: jsonSchemaText(schemas?.result, "result"),
   };
 }
 

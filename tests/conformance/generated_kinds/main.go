@@ -83,6 +83,15 @@ func work(endpoint string) error {
 	return worker.RunForever()
 }
 
+// takeOver handles a kind of another language through its generated definition.
+func takeOver(endpoint string) error {
+	worker := must(cronoq.NewWorker(cronoq.WorkerOptions{Endpoint: endpoint, Pool: "python"}))
+	python.Draw.Handle(worker, func(_ context.Context, draw python.DrawArguments) (python.Drawing, error) {
+		return draw.Drawing, nil
+	})
+	return worker.RunForever()
+}
+
 func run[In, Out any](client *cronoq.Client, kind cronoq.Kind[In, Out], payload In) Out {
 	ctx := context.Background()
 	return must(must(kind.Submit(ctx, client, payload)).Result(ctx))
@@ -142,7 +151,11 @@ func forward() {
 
 func main() {
 	endpoint := os.Getenv("CRONOQ_ENDPOINT")
-	if os.Args[1] != "call" {
+	switch os.Args[1] {
+	case "take-over":
+		must(0, takeOver(endpoint))
+		return
+	case "work":
 		must(0, work(endpoint))
 		return
 	}

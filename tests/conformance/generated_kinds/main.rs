@@ -149,6 +149,15 @@ async fn draw<T: Task>(client: &Client, sample: &str) -> anyhow::Result<()> {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let endpoint = std::env::var("CRONOQ_ENDPOINT")?;
+    if std::env::args().nth(1).as_deref() == Some("take-over") {
+        let options = WorkerOptions { endpoint, pool: "typescript".into(), ..Default::default() };
+        let mut worker = Worker::new(options)?;
+        worker.task(async |_: Attempt, draw: typescript_kinds::Draw| {
+            // zod's schemas do not show that the field and the result have one type.
+            Ok::<_, HandlerError>(serde_json::from_value(serde_json::to_value(draw.drawing)?)?)
+        })?;
+        return Ok(worker.run_forever().await?);
+    }
     let Some(sample) = std::env::args().nth(2) else {
         let options = WorkerOptions { endpoint, pool: "rust".into(), ..Default::default() };
         let mut worker = Worker::new(options)?;

@@ -57,6 +57,13 @@ async function work(): Promise<void> {
     await worker.runForever();
 }
 
+/** Handles a kind of another language through its generated definition. */
+async function takeOver(): Promise<void> {
+    const worker = new Worker({ endpoint, pool: "go" });
+    worker.handler(go.draw, ({ drawing }) => drawing);
+    await worker.runForever();
+}
+
 function report(receipt: python.Receipt | go.Receipt | rust.Receipt): void {
     const lines = receipt.lines.map((line) => `${line.sku}:${line.note ?? "-"}`).join(",");
     const seal = Buffer.from(receipt.seal).toString("hex");
@@ -98,4 +105,5 @@ export function wrong(order: go.Order): void {
     go.ship.spec({ ...order, address: {} });
 }
 
-await (process.argv[2] === "call" ? call(JSON.parse(process.argv[3] ?? "")) : work());
+const [mode, sample = ""] = process.argv.slice(2);
+await (mode === "call" ? call(JSON.parse(sample)) : mode === "work" ? work() : takeOver());

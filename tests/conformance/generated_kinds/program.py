@@ -16,7 +16,7 @@ import rust_kinds as rust
 import typescript_kinds as typescript
 from pydantic import BaseModel, Field
 
-from cronoq import App, Client
+from cronoq import App, Client, Worker
 
 app = App()
 
@@ -139,5 +139,11 @@ async def wrong(client: Client) -> str:
 if __name__ == "__main__":
     if sys.argv[1] == "call":
         asyncio.run(call(sys.argv[2]))
+    elif sys.argv[1] == "take-over":
+        worker = Worker(endpoint=os.environ["CRONOQ_ENDPOINT"], pool="rust")
+        rust.DRAW.handle(
+            worker, lambda draw: msgspec.convert(msgspec.to_builtins(draw.drawing), rust.DrawResult)
+        )
+        worker.run_forever()
     else:
         app.worker("python").run_forever()

@@ -217,7 +217,8 @@ class GoWriter(Writer):
             for one in (definition.payload, definition.result)
         )
         options = f"cronoq.TaskOptions{{Pool: {_string(kind.pool)}}}"
-        line = f"var {name} = cronoq.NewKind[{payload}, {result}]({_string(kind.name)}, {options})"
+        call = f"cronoq.NewKind[{payload}, {result}]({_string(kind.name)}, {options})"
+        line = f"var {name} = {call}.NoDeclareSchemas()"
         return "\n".join([*_comment(f"{name} is a kind of task. {about(definition)}"), line])
 
     def _file(self, kinds: list[str]) -> str:

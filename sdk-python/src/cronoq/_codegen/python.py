@@ -89,16 +89,19 @@ class PythonWriter(Writer):
                 return _or_none(self._type(of.item))
             case TupleOf():
                 return f"tuple[{', '.join(map(self._type, of.items))}]"
-            case Union():
+            case Union() if self._unfinished:
+                # An alias is evaluated at once, so it could not name a struct that contains it.
                 return " | ".join(map(self._type, of.members))
             case _:
-                assert isinstance(of, Enumeration | Record)
+                assert isinstance(of, Enumeration | Record | Union)
                 return self._declared(of)
 
     def _declaration(self, name: str, of: Enumeration | Record | Union) -> str:
         if isinstance(of, Record):
             return self._struct(name, of)
-        assert isinstance(of, Enumeration)
+        if isinstance(of, Union):
+            alias = f"{name} = {' | '.join(map(self._type, of.members))}"
+            return "\n".join([_stable(alias), *_docstring(of.description, "")])
         self._imports.add("Literal")
         values = [_string(value) if of.is_text else str(value) for value in of.values]
         line = f"{name} = Literal[{', '.join(values)}]"
@@ -148,7 +151,7 @@ class PythonWriter(Writer):
     def _kind(self, name: str, definition: Definition) -> str:
         head = f"{name} = Kind[{self._type(definition.payload)}, {self._type(definition.result)}]("
         arguments = [_string(definition.kind.name), f"pool={_string(definition.kind.pool)}"]
-        call = _stable(_exploded(head, arguments, ")"))
+        call = _stable(_exploded(head, [*arguments, "declare_schemas=False"], ")"))
         return "\n".join([call, *_docstring(about(definition), "")])
 
     def _file(self, kinds: list[str]) -> str:

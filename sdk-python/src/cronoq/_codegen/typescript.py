@@ -177,6 +177,7 @@ class TypeScriptWriter(Writer):
             f"  pool: {_literal(kind.pool)},",
             f"  payload: {'z.undefined()' if payload is Scalar.NULL else self._schema(payload)},",
             f"  result: {self._schema(result)},",
+            "  declareSchemas: false,",
             "});",
         ]
         return "\n".join([*_comment(about(definition), ""), _stable("\n".join(lines))])

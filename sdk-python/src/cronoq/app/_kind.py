@@ -47,12 +47,21 @@ class Kind(Generic[In, Out]):
         description: What the task does.
     """
 
-    def __init__(self, name: str, *, description: str = "", **options: Unpack[TaskOptions]) -> None:
+    def __init__(
+        self,
+        name: str,
+        *,
+        description: str = "",
+        declare_schemas: bool = True,
+        **options: Unpack[TaskOptions],
+    ) -> None:
         """Defines a kind.
 
         Args:
             name: The task kind.
             description: What the task does; declared by a worker that handles it.
+            declare_schemas: Whether such a worker declares the schemas of the two types. Generated
+                definitions turn it off, to keep the schemas that they were made from.
             options: Default options for its tasks, see `TaskSpec`. With none but the pool, they get
                 those that the kind's workers have declared.
 
@@ -61,6 +70,7 @@ class Kind(Generic[In, Out]):
         """
         self.name: str = enum_values(name)
         self.description = description
+        self._declares_schemas = declare_schemas
         self._options = repeatable_options(options)
         self._declared = declarable_options(TaskSpec(**self._options))
 
@@ -142,7 +152,7 @@ class Kind(Generic[In, Out]):
 
     def declaration(self) -> KindSpec:
         """Returns what a worker declares for this kind."""
-        payload_type, result_type = self._types
+        payload_type, result_type = self._types if self._declares_schemas else (Any, Any)
         return KindSpec(
             self.name,
             description=self.description or None,
