@@ -122,7 +122,7 @@ func (c *Client) DeclareKinds(ctx context.Context, pool string, kinds ...AnyKind
 // PoolSpec is a pool, with the settings of [[pools]] in the server's file. An unset one has its default.
 type PoolSpec struct {
 	Name string
-	// Min is the fewest slots that the autoscaler recommends, and Max the most that are granted.
+	// Min is the fewest slots that the autoscaler recommends, and Max the most that are in use.
 	Min, Max *uint32
 	// MaxPending limits the pending tasks.
 	MaxPending *uint32

@@ -42,7 +42,7 @@ export interface PoolSpec {
   readonly name: string;
   /** Fewest slots that the autoscaler recommends. */
   readonly min?: number | undefined;
-  /** Most slots granted at a time. */
+  /** Most slots in use at a time. */
   readonly max?: number | undefined;
   /** Most pending tasks. */
   readonly maxPending?: number | undefined;

@@ -16,6 +16,7 @@ from cronoq_server.engine.sequences.nesting import is_member
 from cronoq_server.engine.sequences.table import Claim
 from cronoq_server.engine.sequences.undoing import awaited_turn
 from cronoq_server.engine.trees.table import Role, walk
+from cronoq_server.engine.workers.pool_max import slots_taken
 from tests.engine.placement_world import queued
 
 
@@ -138,7 +139,12 @@ def _check_sessions(state: State) -> None:
     for name, pool in state.capacity.pools.items():
         assert pool.ahead == ahead[name]
         assert pool.granted == granted[name]
-        assert pool.settings.max is None or pool.granted <= pool.settings.max
+        if pool.settings.max is not None and pool.granted:
+            taken = sum(slots_taken(s) for s in state.workers.sessions.values() if s.pool == name)
+            held = state.placement.held(name)
+            assert state.placement._by_name[name].taken == taken
+            assert state.placement.is_full(name) == (taken + held >= pool.settings.max)
+            assert not held or taken + held <= pool.settings.max
     assert set(state.workers.holders.values()) <= state.workers.sessions.keys()
 
 

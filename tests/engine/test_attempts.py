@@ -946,13 +946,13 @@ def test_granted_slots_are_the_least_of_all_bounds(
     assert answer.lease_ttl == TTL
 
 
-def test_slots_granted_in_a_pool_never_exceed_its_max() -> None:
-    """EN-60: who comes last gets what is left, and more when it asks again."""
+def test_attempts_in_a_pool_never_exceed_its_max() -> None:
+    """EN-60: although the grants add up to more."""
     world = World(PoolSettings("default", max=5))
     first, second = world.join(slots=4), world.join(slots=4)
     answer = world.joined[second]
     assert isinstance(answer, effects.Joined)
-    assert answer.slots == 1
+    assert answer.slots == 4
     world.add(*(spec() for _ in range(10)))
     assert world.snapshot().running == 5
     world.lose(first, clean=True)
@@ -962,7 +962,7 @@ def test_slots_granted_in_a_pool_never_exceed_its_max() -> None:
 
 @pytest.mark.parametrize(
     ("most", "before", "limit", "granted"),
-    [(None, 4, 2, [2, 2]), (None, 2, 9, [4, 4]), (5, 4, 3, [3, 2]), (5, 2, 9, [3, 2])],
+    [(None, 4, 2, [2, 2]), (None, 2, 9, [4, 4]), (5, 4, 3, [3, 2]), (7, 2, 3, [3, 3])],
 )
 def test_a_reloaded_slot_limit_applies_to_connected_workers(
     most: int | None, before: int, limit: int, granted: list[int]
@@ -1265,23 +1265,6 @@ def test_cancel_and_report_in_one_step() -> None:
     assert world.ledger.outputs == {}
 
 
-def test_slots_given_back_go_to_whoever_asked_for_more() -> None:
-    """EN-66: a worker that joined a full pool takes over when the ones before it leave."""
-    world = World(PoolSettings("default", max=3))
-    first, second, _ = world.join(slots=2), world.join(slots=3), world.join(slots=3)
-    granted = [worker.slots for worker in world.ask(ListWorkers(world.call()))]
-    assert granted == [2, 1, 0]
-    for _ in range(4):
-        world.add(spec())
-    world.lose(first, clean=True)
-    granted = [worker.slots for worker in world.ask(ListWorkers(world.call()))]
-    assert granted == [3, 0]
-    world.step(SlotsSet(second, 1))
-    granted = [worker.slots for worker in world.ask(ListWorkers(world.call()))]
-    assert granted == [1, 2]
-    assert sum(worker.slots for worker in world.ask(ListWorkers(world.call()))) == 3
-
-
 def test_a_handler_whose_lease_expired_stays_hung_when_its_worker_reconnects() -> None:
     """Its time to stop does not begin again."""
     world = World()
@@ -1330,7 +1313,7 @@ def test_attempts_count_against_max_after_their_slots_moved(cause: str, joins_la
         world.lose(old)
     new = new or world.join(slots=3)
     if cause == "resume":
-        old = world.resume(old, *leases)
+        old = world.resume(old, *leases, slots=0)
     assert len(world.out[new]) == 1
     world.complete(new)
     assert len(world.out[new]) == 1

@@ -389,9 +389,11 @@ class TestWaiting:
         assert reason(desk.tasks[desk.push()]) == ("pool p is full (max 1)",)
         assert reason(desk.tasks[desk.push(labels=("gpu",))]) == ("label gpu",)
         desk.placement.slots(1, 1)
+        desk.placement.set_taken("p", 1, 0)
         holder = desk.push(CRITICAL, needs={"r": 1})
         assert desk.run() == [(holder, 1)]
         desk.placement.slots(1, 1)
+        desk.placement.set_taken("p", 1, 0)
         assert reason(desk.tasks[desk.push(needs={"r": 1})]) == ("resource r",)
 
     def test_counts_and_victims_of_a_full_queue(self) -> None:

@@ -220,6 +220,29 @@ def test_a_session_with_fewer_slots_than_it_asked_for_gets_nothing_ahead():
     assert len(world.held()) == 1
 
 
+def test_prefetch_does_not_keep_a_full_pool_from_other_workers():
+    """EN-405: the line runs out, and the slot goes to the oldest task."""
+    world, _, _ = with_one_waiting(PoolSettings("default", max=1))
+    other = world.join(labels=(("gpu", "yes"),))
+    oldest, *_ = world.add(spec(labels=(("gpu", "yes"),)), spec(), spec())
+    world.finish()
+    assert not world.held(other)
+    world.finish()
+    assert (world.held(), world.held(other)) == ([], [oldest])
+
+
+def test_a_lease_that_a_draining_worker_may_have_started_counts_against_max():
+    """EN-66: until the worker gives it back."""
+    world, _, waiting = with_one_waiting(PoolSettings("default", max=1))
+    other = world.join()
+    world.add(spec())
+    world.step(SlotsSet(world.worker, 0))
+    world.finish()
+    assert not world.held(other)
+    world.give_back(waiting)
+    assert world.held(other) == [waiting]
+
+
 def test_a_session_that_could_serve_a_fixed_start_gets_nothing_ahead():
     """EN-405: also while another session keeps the slot."""
     world = Ahead()

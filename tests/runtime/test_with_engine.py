@@ -876,7 +876,7 @@ class TestLostWorkers:
             assert keys == ["b"]
 
     async def test_slots_that_come_later_are_used_without_cutting_the_worker_off(self) -> None:
-        """A worker that found its pool full is given the slots of the one that leaves."""
+        """A worker that shares its pool's `max` takes over from the one that leaves."""
         pools = (PoolSettings("default", max=1),)
         async with real(engine={"pools": pools}) as rig:
             first = rig.join()
@@ -884,7 +884,7 @@ class TestLostWorkers:
             second = rig.join()
             (answer,) = await done(second.outbound())
             assert isinstance(answer, Joined)
-            assert answer.slots == 0
+            assert answer.slots == 1
 
             first.lost(clean=True)
             admitted = await done(rig.submit(task()))

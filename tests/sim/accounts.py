@@ -9,7 +9,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from cronoq_server.engine.capacity.table import WEIGHT_ONE
-from cronoq_server.engine.core.records import Attempt, Task
+from cronoq_server.engine.core.records import Attempt, Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import Dispatch, Lease, Reply
 from cronoq_server.engine.memory.limits import is_overdrawn
@@ -21,6 +21,7 @@ from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import STARTED
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL
 from cronoq_server.engine.tasks.selection import fence_before
+from cronoq_server.engine.workers.pool_max import slots_taken
 from tests.engine.invariants import has_turn, permits_without_attempt
 
 if TYPE_CHECKING:
@@ -204,8 +205,17 @@ class Accounts:
                 )
         for name, pool in state.capacity.pools.items():
             granted = sum(s.granted for s in state.workers.sessions.values() if s.pool == name)
-            if granted != pool.granted or granted > (pool.settings.max or granted):
-                self._broken("slots granted never exceed a pool's max", f"{name}: {granted}")
+            if granted != pool.granted:
+                self._broken("grants add up", f"{name}: {granted}")
+            most = pool.settings.max
+            if most is not None and any(lease.spec.pool == name for _, lease in started):
+                running = sum(
+                    len((s.leases.keys() | filter(s.stuck.get, s.stuck)) - s.waiting.keys())
+                    for s in state.workers.sessions.values()
+                    if s.pool == name and (s.connected or not s.is_webhook)
+                )
+                if running > most:
+                    self._broken("attempts never exceed a pool's max", f"{name}: {running}")
             if pool.paused and any(lease.spec.pool == name for _, lease in started):
                 self._broken("a paused pool starts nothing", name)
 
@@ -496,12 +506,30 @@ class Accounts:
         if state.workers.timeouts.next() <= now.mono:
             self._broken("what is due happens", "a timeout is over")
 
+    def _has_room(self, session: Session) -> bool:
+        """Goes by what the worker asked for, since a grant that is too small starves its kinds."""
+        settings = self._state.capacity.pools[session.pool].settings
+        bounds = (
+            settings.max,
+            settings.max_slots_per_worker,
+            self._state.settings.max_slots_per_worker,
+        )
+        slots = min(session.asked, *filter(None, bounds))
+        if session.lost_requests:
+            slots = min(slots, session.concurrency - session.lost_requests)
+        is_alive = session.connected and not session.unresponsive
+        return is_alive and session.busy + session.withheld < slots
+
     def _check_idle(self, pool: str) -> None:
         """No slot stays empty while a task waits that fits it and lacks no resource."""
         state = self._state
         if state.placement.held(pool):
             return
-        free = [s for s in state.workers.sessions.values() if s.pool == pool and s.free]
+        sessions = [s for s in state.workers.sessions.values() if s.pool == pool]
+        most = state.capacity.pools[pool].settings.max
+        if most is not None and sum(map(slots_taken, sessions)) >= most:
+            return
+        free = [s for s in sessions if self._has_room(s)]
         if not free:
             return
         for task in state.tasks.live.values():
@@ -520,7 +548,7 @@ class Accounts:
                 if fits and (not session.kinds or spec.kind in session.kinds):
                     self._broken(
                         "no slot idles beside a task that fits",
-                        f"{task.id} waits, session {session.number} has {session.free} free",
+                        f"{task.id} waits, session {session.number} has room",
                     )
                     return
 

@@ -218,7 +218,9 @@ class PrefetchOracle:
         accounts = {name for name, _ in task.spec.resources}
         rivals = [each for each in ready if not accounts.isdisjoint(dict(each.spec.resources))]
         for other in state.workers.sessions.values():
-            if other.free <= state.placement.held(other.pool):
+            if other.free <= state.placement.held(other.pool) or state.placement.is_full(
+                other.pool
+            ):
                 continue
             for each in rivals if task.refusals else (task, *rivals):
                 if _fits(state, other, each):

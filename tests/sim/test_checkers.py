@@ -9,9 +9,12 @@ from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import SECOND, PoolSettings, ScheduleSpec
 from cronoq_server.engine.mutations import Mutation, ScheduleSaved, StoredSchedule, TaskInserted
 from cronoq_server.engine.placement.fair_queue import FairQueue
+from cronoq_server.engine.placement.pool_queues import PoolQueues
 from cronoq_server.engine.schedules import recurring
 from cronoq_server.engine.schedules.cron import occurrence_key
+from cronoq_server.engine.workers import sessions
 from cronoq_server.stores.base import Batch
+from tests.engine import invariants
 from tests.engine.harness import WALL_ZERO, World, spec
 from tests.engine.test_schedules import occurrences, put
 from tests.sim import accounts
@@ -98,6 +101,30 @@ def test_tenant_that_runs_out_within_a_step_is_not_compared() -> None:
     assert [lease.spec.tenant for lease in world.leases.values()].count("few") == 1
     assert sum(world.snapshot().pools[0].pending_by_class) == 7
     assert world.known.violations == []
+
+
+def test_attempts_beyond_max_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SM-41: each worker is within its grant, but the pool is not."""
+    monkeypatch.setattr(PoolQueues, "update_full", lambda _pool: False)
+    monkeypatch.setattr(invariants, "_check_sessions", lambda _state: None)
+    world = Watched(max_pending=9, max_slots=1)
+    world.join()
+    world.join()
+    world.add(spec(), spec())
+
+    assert "attempts never exceed a pool's max" in str(world.known.violations)
+
+
+def test_idle_worker_that_keeps_max_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SM-41: the first worker is granted all of it, and another kind waits."""
+    monkeypatch.setattr(sessions, "grantable", lambda _state, pool, _asked: 1 - pool.granted)
+    monkeypatch.setattr(accounts, "EVERY", 1)
+    world = Watched(max_pending=9, max_slots=1)
+    world.join(kinds=("a",))
+    world.join(kinds=("b",))
+    world.add(spec("b"))
+
+    assert "no slot idles beside a task that fits" in str(world.known.violations)
 
 
 def test_fixed_start_counts_as_what_its_tenant_got() -> None:

@@ -52,5 +52,5 @@ def test_oracle_sees_a_lease_that_overtakes_a_read():
         parts = [complete([effect], *args) for effect in queue]
         return [e for ready, _ in parts for e in ready], [e for _, rest in parts for e in rest]
 
-    caught = mutants.catch(lambda patch: patch(sessions, "_complete", overtaking), 1, 8, evicting)
+    caught = mutants.catch(lambda patch: patch(sessions, "_complete", overtaking), 7, 8, evicting)
     assert caught.violations[0].invariant == "leases rise"

@@ -105,7 +105,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
     Attributes:
         name: Its name.
         min: Fewest slots that the autoscaler recommends.
-        max: Most slots granted at a time.
+        max: Most slots in use at a time.
         max_pending: Most pending tasks.
         overflow: What a full queue does.
         lease_ttl: Time without a heartbeat after which a lease is lost.

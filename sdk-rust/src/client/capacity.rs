@@ -25,7 +25,7 @@ impl PoolSpec {
         Self(proto::PoolDeclaration { min: Some(slots), ..self.0 })
     }
 
-    /// Sets the most slots that are granted at a time.
+    /// Sets the most slots that are in use at a time.
     pub fn max(self, slots: u32) -> Self {
         Self(proto::PoolDeclaration { max: Some(slots), ..self.0 })
     }

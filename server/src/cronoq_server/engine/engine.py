@@ -380,8 +380,6 @@ class Engine:
     def _finish(self, unit: UnitOfWork) -> Step:
         """Settles what the events left open, dispatches, and puts the step together."""
         state = self._state
-        if unit.regrant:
-            sessions.top_up(unit)
         while True:
             if state.calls.parked:
                 admission.unpark(unit)

@@ -575,7 +575,7 @@ class PoolSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The pool's name.
-        max: Most slots granted at a time; None = no bound.
+        max: Most slots in use at a time; None = no bound.
         max_pending: Most pending tasks.
         overflow: What a full queue does.
         lease_ttl: How long a lease lives without a heartbeat, nanoseconds.

@@ -320,6 +320,7 @@ def _attempt_ages(state: State, pool: Pool, mono: Instant) -> tuple[int, Duratio
         if attempts:
             newest.append(next(reversed(attempts)).began)
             long_running += sum(1 for _ in takewhile(lambda a: a.began <= long_before, attempts))
+    has_free_slot &= not state.placement.is_full(pool.settings.name)
     return long_running, 0 if has_free_slot else mono - max(newest, default=mono)
 
 

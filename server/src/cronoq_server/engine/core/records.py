@@ -300,6 +300,7 @@ class Session:
         waiting: Those of `leases` and `stuck` that wait in the worker and take no slot yet, in
             order, with the bytes of their payloads. See `workers/prefetch.py`.
         prefetch: Most leases that may wait.
+        prefetch_slots: Its slots when the waiting leases were sent.
         pace: What it has finished lately, if it prefetches.
         named_at: When a heartbeat first named those of `stuck` that expired, on the lease clock.
         unrecorded: Those of `stuck` for which a step was reported and not written.
@@ -313,7 +314,6 @@ class Session:
         granted: Slots it may use.
         concurrency: What it last asked for outside an outage.
         lost_requests: Of a webhook: how much of `concurrency` earlier leaders' requests take.
-        occupied: Granted slots that other sessions' attempts still take of the pool's `max`.
         withheld: Slots that a bulk cancel keeps free until its last page.
         connected: Whether its stream stands; without one it has no capacity.
         reports_requests: Whether its timeouts start with `RequestBegun`, as for a live webhook.
@@ -342,11 +342,11 @@ class Session:
         "name",
         "named_at",
         "number",
-        "occupied",
         "outage",
         "pace",
         "pool",
         "prefetch",
+        "prefetch_slots",
         "protocol",
         "reports_requests",
         "reports_seen",
@@ -387,7 +387,6 @@ class Session:
         self.granted = 0
         self.concurrency = 0
         self.lost_requests = 0
-        self.occupied = 0
         self.withheld = 0
         self.connected = True
         self.reports_requests = False
@@ -397,6 +396,7 @@ class Session:
         self.stuck: dict[int, HeldPermits | None] = {}
         self.waiting: dict[int, int] = {}
         self.prefetch = 0
+        self.prefetch_slots = 0
         self.pace = Pace()
         self.named_at: dict[int, int] = {}
         self.unrecorded: dict[int, None] = {}
@@ -440,7 +440,7 @@ class Session:
         """Slots that can take an attempt now."""
         if not self.connected or self.unresponsive:
             return 0
-        slots = self.granted - self.occupied
+        slots = self.granted
         if self.lost_requests:
             slots = min(slots, self.concurrency - self.lost_requests)
         return max(0, slots - self.busy - self.withheld)
@@ -465,7 +465,7 @@ class Pool:
         configured: Whether the configuration has it; of a pool that it no longer has, recovered
             tasks are kept and wait.
         counts: Tasks by status; of terminal ones, those that ended under this leadership.
-        granted: Slots granted to connected sessions.
+        granted: Slots granted to connected sessions; their sum may exceed `max`.
         mean: Learned mean run time over all kinds, nanoseconds; None = nothing learned.
         quality: Its scheduling metrics.
         parked: Calls that wait for room, in order of arrival.
@@ -526,6 +526,10 @@ class Pool:
         self.retry = effective_retry(settings.retry, DEFAULT_RETRY)
         self.autoscaler = Autoscaler(settings.autoscale, settings.max, 0)
         self.configured = True
+
+    def usable(self, slots: int) -> int:
+        """How many of so many slots its `max` lets run at once."""
+        return slots if self.settings.max is None else min(slots, self.settings.max)
 
 
 class TimerKind(IntEnum):

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from cronoq_server.engine.core.lifecycle import Cause, next_status
-from cronoq_server.engine.core.records import Attempt, Pool, Session, Task
+from cronoq_server.engine.core.records import Attempt, Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import (
     Answer,
@@ -85,7 +85,6 @@ class UnitOfWork:
     | `replaced` | superseded tasks that had not started | admission | the end of each admission |
     | `abandoned` | subtasks to cancel | a starter's end, a `first` | `cancel_abandoned`, 2 and 4 |
     | `aborted` | attempts told to stop | ends from outside | the page of a bulk cancel |
-    | `regrant` | pools with slots given back | sessions | `sessions.top_up`, before 4 |
     | `overdue` | parked calls out of time | timers | `admission.unpark`, 4 |
     | `room_made` | whether a queue shrank | starts and ends | `admission.unpark`, 4 |
     | `to_supersede` | superseded tasks that had started | admission | `settling.settle`, 4 |
@@ -153,7 +152,6 @@ class UnitOfWork:
         "outputs",
         "overdue",
         "receipts",
-        "regrant",
         "replaced",
         "replies",
         "results",
@@ -196,7 +194,6 @@ class UnitOfWork:
         self.others: list[Mutation] = []
         self.due_schedules: list[str] = []
         self.overdue: list[int] = []
-        self.regrant: dict[str, Pool] = {}
         self.waits_changed: dict[int, Task] = {}
         self.abandoned: list[tuple[int, str]] = []
         self.to_supersede: list[tuple[int, str]] = []

@@ -168,6 +168,11 @@ def _start_in(
     ]
     # An aborted handler that still runs may never end, so its slot and permits promise nothing.
     slots = sum(max(0, session.granted - len(session.stuck)) for session in sessions)
+    if is_full := state.placement.is_full(spec.pool):  # any worker's attempt may make room
+        sessions = [one for one in state.workers.sessions.values() if one.pool == spec.pool]
+    if pool.settings.max is not None:
+        stuck = sum(held is not None for one in sessions for held in one.stuck.values())
+        slots = min(slots, max(0, pool.settings.max - stuck))
     if pool.paused or not slots or pool.mean is None or not task.demand.is_possible:
         return None
     if (spec.pool, spec.kind) in state.capacity.paused_kinds:
@@ -176,7 +181,8 @@ def _start_in(
         return None  # the next fixed start may take each slot that comes free
     # Handlers that hang are in no mean yet: a full pool is at best as fast as its newest attempt.
     newest = (next(reversed(one.leases.values())).began for one in sessions if one.leases)
-    stalled = 0 if any(one.free for one in sessions) else mono - max(newest, default=mono)
+    has_free_slot = not is_full and any(one.free for one in sessions)
+    stalled = 0 if has_free_slot else mono - max(newest, default=mono)
     per_start = max(pool.mean, stalled) / slots
     longest = round((ahead + 1) * per_start)
     for account, amount in task.demand.needs:
@@ -219,7 +225,7 @@ def lack_of_slots(state: State, task: Task, silent: SilentWorkers) -> tuple[str,
     name = task.spec.pool
     pool = state.capacity.pools[name]
     running = pool.counts[Status.RUNNING]
-    if running - pool.ahead - silent.attempts < pool.granted - silent.slots:
+    if running - pool.ahead < pool.usable(pool.granted - silent.slots + silent.attempts):
         return ()
     if silent.workers:
         some = "a worker does" if silent.workers == 1 else f"{silent.workers} workers do"

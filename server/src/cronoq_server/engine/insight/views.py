@@ -387,7 +387,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         for priority in (1, 2, 3, 4)
         if (task := state.placement.longest_waiting(name, priority)) is not None
     ]
-    capacity = sum(group[0] for group in groups.values())
+    capacity = pool.usable(sum(group[0] for group in groups.values()))
     busy = sum(group[1] for group in groups.values())
     quality, lease_now = pool.quality, now.mono - state.workers.stalled
     gone = sum(
@@ -407,7 +407,8 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         succeeded=counts[Status.SUCCEEDED],
         failed=counts[Status.FAILED] + counts[Status.DEAD_LETTERED],
         groups=tuple(
-            WorkerGroupView(labels, group[0], group[1]) for labels, group in groups.items()
+            WorkerGroupView(labels, pool.usable(group[0]), group[1])
+            for labels, group in groups.items()
         ),
         paused=pool.paused,
         oldest_ready_at=min(since)[0] - now.mono + now.wall if since else None,

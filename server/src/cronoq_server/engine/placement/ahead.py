@@ -22,7 +22,7 @@ from cronoq_server.engine.placement.starvation import (
 )
 from cronoq_server.engine.placement.urgency import rank_of
 from cronoq_server.engine.placement.waiting import WaitingTask
-from cronoq_server.engine.placement.worker_index import SessionSlots
+from cronoq_server.engine.placement.worker_index import HELD_BIT, SessionSlots
 
 
 def best_tasks(pools: list[PoolQueues], session: SessionSlots, now: int) -> Iterator[WaitingTask]:
@@ -31,6 +31,8 @@ def best_tasks(pools: list[PoolQueues], session: SessionSlots, now: int) -> Iter
     if pool.paused or pool.holds.could_use(session):
         return
     gates = pool.gates
+    if gates.is_full and (pool.workers.free != HELD_BIT or pool.room != 0):
+        return  # it would never free a slot, for other workers or to get back within `max`
     reach = gates.reach_of(session)
     if pool.has_waiters:
         _offer_to_old_waiters(pool, reach, now)

@@ -328,6 +328,9 @@ class Dispatcher:
             session = workers.take(demand.gate.fits, excluding)
             if not session.free:
                 pool.gates.refresh()
+        if pool.rules.max is not None:
+            pool.add_taken(session.number, 1)
+            pool.update_full()
         self.leave(task, pool, True)
         task.queue_position = STARTED
         if demand.needs:

@@ -29,7 +29,13 @@ import msgspec
 
 from cronoq_server.engine.placement.resources import Needs, Resource, Resources
 from cronoq_server.engine.placement.unions import UnionTree
-from cronoq_server.engine.placement.worker_index import HELD_BIT, Profile, SessionSlots, WorkerIndex
+from cronoq_server.engine.placement.worker_index import (
+    HELD,
+    HELD_BIT,
+    Profile,
+    SessionSlots,
+    WorkerIndex,
+)
 
 IDLE_DEMANDS_MAX = 256
 
@@ -132,6 +138,7 @@ class Gates:
         self._connected = 0
         self._connected_bits = 0
         self.paused_kinds: set[str] = set()  # no profile fits their demands
+        self.is_full = False  # the pool is at its `max`, so only held slots are free
         self.must_remask = False
         self.label_count = 0  # of all demands
 
@@ -182,6 +189,8 @@ class Gates:
             free = gate.fits & self._workers.free
             if free and self._workers.without(free, gate.excluding):
                 bits |= gate.bit
+        if self.is_full:
+            bits &= self._workers.reaches[HELD]
         self.free_bits = bits
         self.open_bits = bits & ~self._shut.root
 

@@ -91,14 +91,14 @@ class Holds:
         session.held -= 1
         return session
 
-    def serve(self) -> list[WaitingTask]:
-        """Keeps free slots for the holds that wait; returns the tasks that have one now."""
-        served = []
-        if self._waiting and self._workers.free != HELD_BIT:
+    def serve(self, room: int | None) -> list[WaitingTask]:
+        """Keeps up to `room` free slots for waiting holds; returns the tasks that have one now."""
+        served: list[WaitingTask] = []
+        if self._waiting and room != 0 and self._workers.free != HELD_BIT:
             unserved = []
             for hold in self._waiting:
                 demand = hold.task.demand
-                if demand.fits & self._workers.free:
+                if demand.fits & self._workers.free and (room is None or len(served) < room):
                     session = self._workers.take(demand.fits)
                     session.held += 1
                     hold.session = session
@@ -110,9 +110,16 @@ class Holds:
 
     def suspend(self, kind: str) -> list[WaitingTask]:
         """Frees the slots held for a kind; its holds wait again. Returns the tasks that had one."""
+        return self._free([hold for hold in self.by_task.values() if hold.task.demand.kind == kind])
+
+    def suspend_newest(self, count: int) -> list[WaitingTask]:
+        """Like `suspend`, for the newest holds that have a slot."""
+        return self._free([hold for hold in self.by_task.values() if hold.session][-count:])
+
+    def _free(self, holds: list[Hold]) -> list[WaitingTask]:
         lost = []
-        for hold in self.by_task.values():
-            if (session := hold.session) is not None and hold.task.demand.kind == kind:
+        for hold in holds:
+            if (session := hold.session) is not None:
                 hold.session = None
                 session.held -= 1
                 self._workers.set_free(session, session.free + 1)

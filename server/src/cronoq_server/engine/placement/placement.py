@@ -181,6 +181,21 @@ class Placement:
         if pool.holds.by_task:
             self._serve_holds(pool, lost)
 
+    def set_taken(self, pool_name: str, session: int, slots: int) -> None:
+        """Sets how many slots of its pool's `max` a session takes; `run` adds those that it fills.
+
+        The session need not be connected. Slots that are held for fixed starts are not included.
+        """
+        pool = self._by_name[pool_name]
+        if change := slots - pool.taken_by.get(session, 0):
+            pool.add_taken(session, change)
+            room = pool.room or 0
+            self._serve_holds(pool, pool.holds.suspend_newest(-room) if room < 0 else [])
+
+    def is_full(self, pool_name: str) -> bool:
+        """Returns whether a pool is at its `max`."""
+        return self._by_name[pool_name].gates.is_full
+
     # Tasks
 
     def push(
@@ -471,7 +486,9 @@ class Placement:
 
     def _serve_holds(self, pool: PoolQueues, changed: list[WaitingTask]) -> None:
         """Assigns free slots to waiting holds, and updates queued tasks whose hold changed."""
-        served = pool.holds.serve()
+        served = pool.holds.serve(pool.room)
+        if pool.update_full():
+            self._dispatcher.touch(pool)
         if served:
             pool.gates.refresh()
         for task in [*changed, *served]:
@@ -504,12 +521,14 @@ def _lacking_worker(pool: PoolQueues, demand: Demand) -> list[str]:
             lacks.append(f"kind {demand.kind}: no worker serves it")
         return lacks or ["no worker has these labels and serves this kind"]
     free = fits & workers.free
+    if pool.gates.is_full and demand.excluding != HOLDER:
+        if (free and pool.holds.held) or pool.holds.keep_any_of(fits):
+            return [SLOTS_HELD]
+        return [f"pool {pool.rules.name} is full (max {pool.rules.max})"]
     if demand.excluding == HOLDER or workers.without(free, demand.excluding):
         return []
     if free:
         return ["the workers with a free slot have just refused it"]
     if pool.holds.keep_any_of(fits):
         return [SLOTS_HELD]
-    if pool.rules.max is not None:
-        return [f"pool {pool.rules.name} is full (max {pool.rules.max})"]
     return ["no free slot"]

@@ -36,7 +36,7 @@ class PoolRules(msgspec.Struct, frozen=True):
         fair_share: True if tenants share each class of the pool by weight.
         weights: Weight of each tenant, whole and at least 1.
         default_weight: Weight of a tenant that is not named.
-        max: Slots the pool may grant, None for no limit; enforced by the engine.
+        max: Most slots that are taken or held at a time, None for no limit.
         paused: True if nothing starts for now.
     """
 
@@ -64,6 +64,8 @@ class PoolQueues:
         "paused",
         "queues",
         "rules",
+        "taken",
+        "taken_by",
         "waiters",
         "workers",
         "yields_until",
@@ -77,6 +79,8 @@ class PoolQueues:
         self.holds = Holds(self.workers)
         self.is_dirty = False
         self.has_waiters = False
+        self.taken = 0  # slots that count against `max`, without the held ones
+        self.taken_by: dict[int, int] = {}  # by session, connected or not
         self.set_rules(rules)
 
     def set_rules(self, rules: PoolRules) -> None:
@@ -94,6 +98,26 @@ class PoolQueues:
         self.patience: dict[int, tuple[int, int]] = {}
         # By id of a starved task that could have started: until when it waits for its turn.
         self.yields_until: dict[int, int] = {}
+
+    @property
+    def room(self) -> int | None:
+        """How many more slots `max` allows, which may be negative; None without a `max`."""
+        return None if self.rules.max is None else self.rules.max - self.taken - self.holds.held
+
+    def add_taken(self, session: int, change: int) -> None:
+        """Changes how many slots of `max` a session takes."""
+        self.taken += change
+        if slots := self.taken_by.pop(session, 0) + change:
+            self.taken_by[session] = slots
+
+    def update_full(self) -> bool:
+        """Shuts or opens the gates after `room` has changed; returns True if they opened."""
+        is_full = (room := self.room) is not None and room <= 0
+        if is_full == self.gates.is_full:
+            return False
+        self.gates.is_full = is_full
+        self.gates.refresh()
+        return not is_full
 
     def remask(self) -> None:
         """Rebuilds the masks of all queues after the gates were rebuilt."""

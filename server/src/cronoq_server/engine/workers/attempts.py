@@ -50,7 +50,7 @@ from cronoq_server.engine.placement import score
 from cronoq_server.engine.steps.budget import last_attempt, renew_after_steps
 from cronoq_server.engine.steps.keys import choose_keys
 from cronoq_server.engine.tasks.ending import finish
-from cronoq_server.engine.workers import isolation, prefetch, withholding
+from cronoq_server.engine.workers import isolation, pool_max, prefetch, withholding
 from cronoq_server.engine.workers.aborted import (
     delay_retry,
     handler_ended,
@@ -98,8 +98,8 @@ def dispatch(unit: UnitOfWork) -> None:
                 state.placement.slots(session.number, session.free)
             elif not session.leases and not any(session.stuck.values()):
                 state.workers.remove(session)
-        if state.workers.handovers:
-            _hand_over(unit)
+            if state.capacity.pools[session.pool].settings.max is not None:
+                pool_max.count(state, session)
         unit.touched.clear()
         if not (state.workers.may_dispatch and unit.may_dispatch):
             return
@@ -117,42 +117,6 @@ def dispatch(unit: UnitOfWork) -> None:
         _start(unit, selected, is_ahead=True)
         del unit.events[published:]  # watchers hear of each when it gets its slot
         prefetch.sent_ahead(unit, unit.attempts[-len(selected) :])
-
-
-def _hand_over(unit: UnitOfWork) -> None:
-    """Keeps a pool within its `max` while sessions run more attempts than they are granted.
-
-    A grant moves at once when a worker drains or its stream breaks, but the handlers go on.
-    """
-    state = unit.state
-    for name, most in list(state.workers.handovers.items()):
-        sessions = [one for one in state.workers.sessions.values() if one.pool == name]
-        beyond = sum(_beyond_grant(one) for one in sessions if one.busy > one.granted)
-        if not beyond:
-            del state.workers.handovers[name]
-        excess = state.capacity.pools[name].granted + beyond - most
-        for session in reversed(sessions):
-            if excess <= 0 and not session.occupied:
-                continue
-            occupied = max(0, min(excess, session.granted - session.busy))
-            excess -= occupied
-            if occupied != session.occupied:
-                session.occupied = occupied
-                if session.connected:
-                    state.placement.slots(session.number, session.free)
-
-
-def _beyond_grant(session: Session) -> int:
-    """How many handlers count against the pool's `max` on top of a session's grant.
-
-    Like permits, that ends after a lease TTL of silence: a frozen worker's stream may stay open.
-    """
-    if session.is_webhook:  # it counts its lost requests itself
-        return 0
-    expired = sum(
-        held is None and lease not in session.waiting for lease, held in session.stuck.items()
-    )
-    return max(0, session.busy - expired - session.granted)
 
 
 def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool = False) -> None:

@@ -28,7 +28,7 @@ from cronoq_server.engine.model import SECOND, ErrorReason, Outcome, Refusal
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL, EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.schedules import restoring
 from cronoq_server.engine.steps.journal import CHANGES_PROTOCOL, EXTENDED_PROTOCOL, JOURNAL_PROTOCOL
-from cronoq_server.engine.workers import prefetch
+from cronoq_server.engine.workers import pool_max, prefetch
 from cronoq_server.engine.workers.aborted import handler_ended, handler_left_running, renew_permits
 from cronoq_server.engine.workers.attempts import fail_retryable, give_back
 from cronoq_server.engine.workers.isolation import is_suspect
@@ -67,11 +67,15 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     session.asked = session.concurrency = event.slots
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
-    unit.regrant[session.pool] = pool
     prefetch.fill_slots(unit, session)
     if event.protocol >= RESUMABLE_PROTOCOL and not event.in_process:
         session.holder = _holder(session.token, event)
     state.workers.add(session)
+    if pool.settings.max is not None:
+        if pool.granted == session.granted:  # the first worker may find recovered attempts
+            pool_max.count_all(state, session.pool)
+        else:
+            pool_max.count(state, session)
     labels = [f"{name}={value}" for name, value in session.labels]
     if event.protocol >= JOURNAL_PROTOCOL:
         labels.append(JOURNAL_LABEL)
@@ -99,15 +103,13 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
     )
 
 
-def grantable(state: State, pool: Pool, asked: int, has: int = 0) -> int:
-    """How many slots a session that has `has` can be granted: the least of all bounds."""
+def grantable(state: State, pool: Pool, asked: int) -> int:
+    """How many slots a session can be granted: the least of all bounds."""
     settings = pool.settings
     granted = min(asked, state.settings.max_slots_per_worker)
     if settings.max_slots_per_worker is not None:
         granted = min(granted, settings.max_slots_per_worker)
-    if settings.max is not None:
-        granted = min(granted, settings.max - pool.granted + has)
-    return max(0, granted)
+    return max(0, pool.usable(granted))
 
 
 def _holder(token: bytes, event: WorkerJoined) -> bytes:
@@ -162,12 +164,13 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
             unit.receipts[session.number] = session  # a step may wait for one that was lost
         adopted.append(lease)
     adopted += _resume_aborted(unit, old, session, named)
-    session.waiting = old.waiting
+    session.waiting, session.prefetch_slots = old.waiting, old.prefetch_slots
     if event.slots < old.asked:
         prefetch.slots_lowered(unit, session)
     session.last_lease = max(adopted, default=0)
     unit.touched.pop(old.number, None)
     state.workers.remove(old)
+    state.placement.set_taken(old.pool, old.number, 0)
     return tuple(adopted)
 
 
@@ -251,7 +254,6 @@ def _disconnect(unit: UnitOfWork, session: Session, *, is_clean: bool) -> None:
     pool = unit.state.capacity.pools[session.pool]
     pool.granted -= session.granted
     session.granted = 0
-    unit.regrant[session.pool] = pool
     unit.state.placement.session_left(session.number)
     worker_left(unit, session, is_clean=is_clean)
     restoring.worker_left(unit, session.number)
@@ -285,27 +287,4 @@ def _grant_again(unit: UnitOfWork, session: Session) -> None:
     pool.granted -= session.granted
     session.granted = grantable(unit.state, pool, session.asked)
     pool.granted += session.granted
-    unit.regrant[session.pool] = pool
     unit.touched[session.number] = session
-
-
-def top_up(unit: UnitOfWork) -> None:
-    """Hands slots that were given back to sessions of a bounded pool that asked for more.
-
-    Older sessions go first. The worker is not notified, since it already asked for that many.
-    """
-    for name, pool in unit.regrant.items():
-        if pool.settings.max is None:
-            continue
-        unit.state.workers.handovers[name] = pool.settings.max
-        if pool.granted >= pool.settings.max:
-            continue
-        for session in unit.state.workers.sessions.values():
-            if session.pool != name or not session.connected:
-                continue
-            more = grantable(unit.state, pool, session.asked, session.granted)
-            if more > session.granted:
-                pool.granted += more - session.granted
-                session.granted = more
-                unit.touched[session.number] = session
-    unit.regrant.clear()

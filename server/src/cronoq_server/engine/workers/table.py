@@ -60,7 +60,6 @@ class Workers:
         self._sessions: dict[int, Session] = {}
         self._holders: dict[bytes, int] = {}
         self._with_heartbeat: set[int] = set()
-        self.handovers: dict[str, int] = {}  # the `max` of pools whose grants have moved
         self._lease_lists: dict[Duration, ExpiryList] = {}
         timed: dict[int, Attempt] = {}
         self._timed = timed
