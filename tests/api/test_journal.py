@@ -1,16 +1,20 @@
 """Steps, waits and signals on the wire."""
 
+import grpc
 import pytest
 
+from cronoq_server import app
 from cronoq_server._proto import task_pb2, workers_pb2
 from cronoq_server.api.access.auth import Authenticator
+from cronoq_server.api.budget import Budget, Reservation
 from cronoq_server.api.messages import journal
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.config import AuthConfig, LimitsConfig, TokenConfig
 from cronoq_server.engine import EntryKind, EntryState, JournalEntry
 from cronoq_server.engine.steps.journal import size_of
 from cronoq_server.runtime import inbox
-from tests.api.web import refused
+from tests.api.conftest import reason_of
+from tests.api.web import refused, until
 
 TOKEN = TokenConfig(token="t" * 32, role="worker", subtask_pools=frozenset({"granted"}))
 WORKER = Authenticator(AuthConfig(tokens=(TOKEN,))).identify(f"Bearer {TOKEN.token}")
@@ -147,6 +151,37 @@ async def test_other_journals_come_along_whole_or_not_at_all(serve):
     own, rest = [part async for part in edge.workers.GetJournal(request)]
     assert [entry.name for entry in own.entries] == ["a"]
     assert [(other.lease, other.entries[0].name) for other in rest.others] == [(small, "c")]
+    await worker.close()
+
+
+async def test_journals_count_against_a_memory_cap(serve, monkeypatch):
+    """Others come along only within one message, and a full budget refuses only large ones."""
+    budget = Budget(0, lambda: (1, 1, 0))
+    monkeypatch.setattr(app, "memory_cap", lambda: 1)
+    monkeypatch.setattr(app, "process_budget", lambda: budget)
+    edge = await serve("[limits]\nmax_message_bytes = 262144\n")
+    worker = await edge.worker(protocol_version=5, slots=4)
+    for _ in range(4):
+        await edge.submit()
+    first, second, third, small = (lease.lease for lease in await worker.leases(4))
+    reports = [
+        {"record": {"lease": lease, "name": "a", "output": bytes(1 if lease == small else 150_000)}}
+        for lease in (first, second, third, small)
+    ]
+    await worker.say(reports={"number": 1, "reports": reports})
+    await worker.receipt(1)
+
+    async def others(lease, *wanted):
+        request = workers_pb2.GetJournalRequest(lease=lease, other_leases=wanted)
+        return [one.lease async for part in edge.workers.GetJournal(request) for one in part.others]
+
+    assert await others(first, second, third, small) == [second, small]
+    await until(lambda: not budget.used_bytes)
+    Reservation(budget).resize(150_000)
+    assert await others(small) == []
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await others(first)
+    assert reason_of(caught.value)[0] == "TOO_MANY_REQUESTS"
     await worker.close()
 
 

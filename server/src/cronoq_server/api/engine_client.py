@@ -7,7 +7,7 @@ reached. Nothing here knows messages or shards.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
@@ -23,8 +23,10 @@ from cronoq_server.engine import (
     ErrorReason,
     Event,
     Get,
+    GetJournal,
     GetOutput,
     Instant,
+    JournalView,
     ListTasks,
     Page,
     Redrive,
@@ -131,6 +133,26 @@ class EngineClient:
     async def parent_result(self, lease: int, task_id: int, scope: Scope = None) -> Result:
         """The result of a parent of a leased task."""
         return await self.ask(Result, lambda call: GetOutput(call, None, lease, task_id, scope))
+
+    async def find_journal(self, lease: int, scope: Scope) -> JournalView:
+        """The journal of a leased task, without the entries that only the store has."""
+        with self.limiter.request():
+            inbox = self.leader().inbox
+            return await self._journal(inbox.ask_raw(lambda call: GetJournal(call, lease, scope)))
+
+    async def load_journal(self, view: JournalView) -> JournalView:
+        """Adds the entries that `find_journal` has left out."""
+        with self.limiter.request():
+            return await self._journal(self.leader().inbox.loader.complete(view))
+
+    async def _journal(self, answer: Awaitable[object]) -> JournalView:
+        try:
+            async with asyncio.timeout(self.limits.request_timeout_s):
+                view = await answer
+        except TimeoutError as error:
+            raise Refused(NO_ANSWER) from error
+        assert isinstance(view, JournalView), view
+        return view
 
     def with_resources(self, wanted: TaskFilter) -> TaskFilter:
         """Completes a caller's filter, if it names a resource."""

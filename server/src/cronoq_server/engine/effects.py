@@ -171,6 +171,7 @@ class JournalView(msgspec.Struct, frozen=True, gc=False):
     task_id: int
     rows: int
     entries: tuple[JournalEntry, ...] = ()
+    size: int = 0  # of all rows, as counted against `max_journal_bytes`
 
 
 class Page(msgspec.Struct, frozen=True, gc=False):

@@ -56,7 +56,14 @@ SUBMITTING = (Operation.SUBMIT, Operation.PUT_SCHEDULE)
 UPLOADING = (Operation.SUBMIT, Operation.SIGNAL, Operation.PUT_SCHEDULE)
 """Operations whose requests carry payloads."""
 
-DOWNLOADING = (calls.SUBMIT, calls.WAIT, calls.WAIT_MANY, calls.GET_OUTPUT, calls.DESCRIBE)
+DOWNLOADING = (
+    calls.SUBMIT,
+    calls.WAIT,
+    calls.WAIT_MANY,
+    calls.GET_OUTPUT,
+    calls.GET_JOURNAL,
+    calls.DESCRIBE,
+)
 """Calls that reserve room for their answers."""
 
 

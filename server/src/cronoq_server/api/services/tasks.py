@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
@@ -36,7 +44,6 @@ from cronoq_server.engine import (
     Duration,
     ErrorReason,
     Get,
-    GetJournal,
     JournalView,
     Redriven,
     Refusal,
@@ -61,6 +68,8 @@ BulkPage: TypeAlias = (
 )
 
 _BULK_ACTIONS = (BulkAction.CANCEL, BulkAction.RETRY, BulkAction.DELETE)
+T = TypeVar("T")
+
 OTHER_LEASES_MAX = 100
 SEARCH_FOR_S = 0.02
 """How long a listing goes on past empty pages, which a rare filter gives many of."""
@@ -383,20 +392,15 @@ class TaskCalls:
         """The journal of a leased task, then those of other leases that are not refused."""
         scope = caller().pools
 
-        async def load(lease: int) -> JournalView | Refusal:
-            try:
-                return await self._engine.ask(
-                    JournalView, lambda call: GetJournal(call, lease, scope)
-                )
-            except Refused as refused:
-                return refused.refusal
-
         async def messages() -> AsyncGenerator[task_pb2.Journal, None]:
             leases = dict.fromkeys((request.lease, *request.other_leases[:OTHER_LEASES_MAX]))
-            view, *others = await asyncio.gather(*map(load, leases))
-            if isinstance(view, Refusal):
-                raise Refused(view)
-            loaded = [other for other in others if isinstance(other, JournalView)]
+            views = await _journals(lambda lease: self._engine.find_journal(lease, scope), leases)
+            if answer_room.current.get() is not None:
+                views[1:] = _within(views[1:], self._bytes_max)
+                await answer_room.reserve(sum(view.size for view in views))
+            if not all(view.entries for view in views):
+                views = await _journals(self._engine.load_journal, views)
+            view, *loaded = views
             for message in journal.journal_messages(view.entries, self._bytes_max, loaded):
                 yield message
 
@@ -516,3 +520,28 @@ async def unbatched(
         )
         async with aclosing(events):
             yield events
+
+
+async def _journals(
+    read: Callable[[T], Awaitable[JournalView]], sources: Iterable[T]
+) -> list[JournalView]:
+    """Reads all at once. A refusal of the first is raised; other refused ones are left out."""
+
+    async def outcome(source: T) -> JournalView | Refusal:
+        try:
+            return await read(source)
+        except Refused as refused:
+            return refused.refusal
+
+    views = await asyncio.gather(*map(outcome, sources))
+    if isinstance(views[0], Refusal):
+        raise Refused(views[0])
+    return [view for view in views if isinstance(view, JournalView)]
+
+
+def _within(views: Iterable[JournalView], room: int) -> Iterator[JournalView]:
+    """The journals that fit into so many bytes together."""
+    for view in views:
+        if view.size <= room:
+            room -= view.size
+            yield view

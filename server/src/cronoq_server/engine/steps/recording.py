@@ -100,9 +100,10 @@ def get_journal(unit: UnitOfWork, event: GetJournal) -> None:
         unit.refuse(event.call, ErrorReason.TASK_UNKNOWN, f"lease {event.lease} is not held")
         return
     state, task_id = unit.state, attempt.task.id
-    rows = state.steps.journals[task_id].rows if task_id in state.steps.journals else 0
+    stored = state.steps.journals.get(task_id)
+    rows, size = (0, 0) if stored is None else (stored.rows, stored.size)
     cached = state.steps.cache.entries(task_id)
-    unit.reply(event.call, JournalView(event.lease, task_id, rows, cached))
+    unit.reply(event.call, JournalView(event.lease, task_id, rows, cached, size))
 
 
 def journal_unreadable(unit: UnitOfWork, event: JournalUnreadable) -> None:
