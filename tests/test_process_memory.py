@@ -180,6 +180,25 @@ def test_the_buffers_of_a_burst_are_returned(env: dict[str, str], is_returned: b
     assert (kept_mib < 50) == is_returned
 
 
+SMALL_BUFFERS = """
+import itertools, pathlib, sys
+from cronoq_server.process_memory import CAPS_VALID_S, MIB, MemoryGauge
+gauge = MemoryGauge(pathlib.Path(sys.argv[1]), itertools.count(step=CAPS_VALID_S).__next__)
+buffers = [b"x" * 65536 for _ in range(2200)]
+del buffers[:-1]
+print(gauge()[0] // MIB)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="trims glibc's heap")
+def test_free_heap_does_not_count_against_a_cgroup(tmp_path: Path) -> None:
+    """The small buffers of a burst stay there, and would keep the byte limit low."""
+    write_cgroup(tmp_path, 2, {"memory.stat": {"active_anon": 0}})
+    (tmp_path / "proc/self/statm").unlink()
+    (tmp_path / "proc/self/statm").symlink_to("/proc/self/statm")
+    assert int(subprocess.check_output([sys.executable, "-c", SMALL_BUFFERS, tmp_path])) < 100
+
+
 def test_the_gauge_works_without_a_free_descriptor(tmp_path: Path) -> None:
     """A burst of connections uses up descriptors and memory at the same time."""
     write_cgroup(tmp_path, 2, {"memory.stat": {"active_anon": 200}})

@@ -100,20 +100,18 @@ class MemoryGauge:
     def __call__(self) -> tuple[int, int, int] | None:
         """Bytes taken, left to this process, and charged to others; None without Linux's /proc."""
         try:
-            if self._descriptor is None:
-                self._descriptor = os.open(self._statm, os.O_RDONLY)
-                weakref.finalize(self, os.close, self._descriptor)
-            pages = [int(field) for field in os.pread(self._descriptor, 256, 0).split()]
+            pages = self._read_pages()
         except OSError:
             return None
-        # Pages of files, such as the code of libraries, can be reclaimed.
-        pages[_RESIDENT] -= pages[_SHARED]
         page, now = os.sysconf("SC_PAGE_SIZE"), self._clock()
         own = pages[_RESIDENT] * page
         with suppress(OSError):
             if now >= self._caps_until:
                 self._read_caps()
                 self._caps_until, self._others_until = now + CAPS_VALID_S, now
+                if self._trim(own):
+                    pages = self._read_pages()
+                    own = pages[_RESIDENT] * page
             if self._cgroups and now >= self._others_until:
                 swap = cgroups.free_swap_bytes(self._root)
                 self._others = [group.charged_to_others(own, swap) for group in self._cgroups]
@@ -122,6 +120,22 @@ class MemoryGauge:
         for group, others in zip(self._cgroups, self._others, strict=False):
             readings.append((own, max(min(own, group.limit), group.limit - others), others))
         return max(readings, key=lambda reading: reading[0] / max(1, reading[1]), default=None)
+
+    def _read_pages(self) -> list[int]:
+        if self._descriptor is None:
+            self._descriptor = os.open(self._statm, os.O_RDONLY)
+            weakref.finalize(self, os.close, self._descriptor)
+        pages = [int(field) for field in os.pread(self._descriptor, 256, 0).split()]
+        # Pages of files, such as the code of libraries, can be reclaimed.
+        pages[_RESIDENT] -= pages[_SHARED]
+        return pages
+
+    def _trim(self, own: int) -> bool:
+        """Returns free pages within the heap, if the process takes a quarter of a small cgroup."""
+        is_tight = any(group.limit <= min(4 * own, SMALL_CAP_MAX) for group in self._cgroups)
+        if is_tight:
+            _call_allocator("malloc_trim", REUSED_BLOCK_MAX)
+        return is_tight
 
     def _read_caps(self) -> None:
         """Finds the cgroups that matter, and each other cap with its field of statm."""
@@ -174,11 +188,15 @@ def fit_address_space() -> None:
 
 
 def _mallopt(option: int, value: int) -> None:
-    """Sets an option of glibc's allocator; does nothing with other C libraries."""
+    _call_allocator("mallopt", option, value)
+
+
+def _call_allocator(name: str, *arguments: int) -> None:
+    """Calls a function of glibc's allocator; does nothing with other C libraries."""
     if sys.platform != "linux":
         return
     with suppress(ImportError, OSError):  # Python was built without ctypes, or linked statically
         import ctypes
 
-        if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
-            mallopt(option, value)
+        if function := getattr(ctypes.CDLL(None), name, None):
+            function(*map(ctypes.c_long, arguments))
