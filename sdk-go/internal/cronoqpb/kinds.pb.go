@@ -758,7 +758,7 @@ type PoolDeclaration struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Fewest slots that the autoscaler recommends.
 	Min *uint32 `protobuf:"varint,2,opt,name=min,proto3,oneof" json:"min,omitempty"`
-	// Most slots granted at a time.
+	// Most slots in use at a time.
 	Max *uint32 `protobuf:"varint,3,opt,name=max,proto3,oneof" json:"max,omitempty"`
 	// Most pending tasks.
 	MaxPending *uint32 `protobuf:"varint,4,opt,name=max_pending,json=maxPending,proto3,oneof" json:"max_pending,omitempty"`

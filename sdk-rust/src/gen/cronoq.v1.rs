@@ -1527,7 +1527,7 @@ pub struct PoolDeclaration {
     /// Fewest slots that the autoscaler recommends.
     #[prost(uint32, optional, tag="2")]
     pub min: ::core::option::Option<u32>,
-    /// Most slots granted at a time.
+    /// Most slots in use at a time.
     #[prost(uint32, optional, tag="3")]
     pub max: ::core::option::Option<u32>,
     /// Most pending tasks.

@@ -439,7 +439,7 @@ class PoolDeclaration(_message.Message):
     min: _builtins.int
     """Fewest slots that the autoscaler recommends."""
     max: _builtins.int
-    """Most slots granted at a time."""
+    """Most slots in use at a time."""
     max_pending: _builtins.int
     """Most pending tasks."""
     overflow: _builtins.str

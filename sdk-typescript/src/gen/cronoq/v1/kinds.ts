@@ -176,7 +176,7 @@ export interface PoolDeclaration {
   min?:
     | number
     | undefined;
-  /** Most slots granted at a time. */
+  /** Most slots in use at a time. */
   max?:
     | number
     | undefined;
