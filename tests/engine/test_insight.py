@@ -151,6 +151,33 @@ def test_the_estimate_adds_up_what_others_need(mine: int, theirs: int, backlogs:
     assert detail.queue.start_in == pytest.approx(world.mono - began, rel=0.2)
 
 
+@pytest.mark.parametrize("priority", [Priority.NORMAL, Priority.HIGH])
+@pytest.mark.parametrize(
+    ("my_slots", "their_slots", "count"), [(4, 4, 2), (1, 4, 2), (4, 3, 12), (4, 1, 36), (1, 3, 12)]
+)
+def test_the_estimate_counts_other_workers_tasks_under_a_max(
+    my_slots: int, their_slots: int, count: int, priority: Priority
+) -> None:
+    """They delay a task only as far as their workers can fill the pool."""
+    world = World(PoolSettings("default", max=4))
+    world.add(*[spec("theirs", priority=priority)] * 60)
+    last = world.add(*[spec("mine")] * count)[-1]
+    theirs = world.join(slots=their_slots, kinds=("theirs",))
+    mine = world.join(slots=my_slots, kinds=("mine",))
+
+    def run_for_a_second() -> None:
+        world.advance(SECOND)
+        world.complete(mine)
+        world.complete(theirs)
+
+    run_for_a_second()
+    detail, began = world.detail(last), world.mono
+
+    while world.status(last) is Status.READY:
+        run_for_a_second()
+    assert detail.queue.start_in == pytest.approx(world.mono - began, rel=0.2)
+
+
 def test_a_task_that_nothing_can_run_counts_all_before_it() -> None:
     """Not only those with exactly its resources."""
     world = World(resources=(CALLS,))

@@ -34,13 +34,56 @@ def position(state: State, task: Task, mono: Instant) -> QueuePosition | None:
     def competes(other: WaitingTask) -> bool:
         return other.demand.kind not in paused and _competes(connected, task, other)
 
+    ahead = _ahead(state, task, own_queue, competes)
+    elsewhere = _ahead_elsewhere(state, task, own_queue, ahead)
+    start_in = _start_in(state, task, own_queue, ahead, elsewhere, mono)
+    return QueuePosition(mono - task.since, ahead + elsewhere, start_in)
+
+
+def _ahead(
+    state: State, task: Task, own_queue: TaskQueue, competes: Callable[[WaitingTask], bool]
+) -> int:
+    """About how many competing tasks rank before a task."""
+    queues = state.placement.queues_of(task.spec.pool)
     before, _ = _sum_before(own_queue, task, competes)
     # With fair shares, each other tenant gets about one start for each of this tenant's.
     others = [queue for queue in queues[task.priority].task_queues() if queue is not own_queue]
     higher = [queue for each in queues[1 : task.priority] for queue in each.task_queues()]
     ahead = before + sum(weight * min(count, before) for count, weight in _counts(others, competes))
-    ahead += sum(weight * count for count, weight in _counts(higher, competes))
-    return QueuePosition(mono - task.since, ahead, _start_in(state, task, own_queue, ahead, mono))
+    return ahead + sum(weight * count for count, weight in _counts(higher, competes))
+
+
+def _ahead_elsewhere(state: State, task: Task, own_queue: TaskQueue, ahead: int) -> int:
+    """How many tasks of other workers take the pool's `max` first, besides those `ahead`."""
+    name = task.spec.pool
+    limit = state.capacity.pools[name].settings.max
+    connected = state.placement.connected_profiles(name)
+    fits = task.demand.fits & connected
+    if limit is None or fits in (0, connected):
+        return 0
+    by_workers: dict[int, WaitingTask] = {}
+
+    def is_runnable(other: WaitingTask) -> bool:
+        if not other.demand.fits & connected or _has_own_limit(other, task):
+            return False
+        by_workers[other.demand.fits] = other
+        return True
+
+    count = _ahead(state, task, own_queue, is_runnable) - ahead
+    demands = [other.demand for workers, other in by_workers.items() if not workers & fits]
+    my_slots = their_slots = 0
+    for session in state.workers.sessions.values():
+        if session.pool != name or not session.connected:
+            continue
+        if state.placement.session_fits(session.number, task.demand):
+            my_slots += session.granted
+        elif any(state.placement.session_fits(session.number, one) for one in demands):
+            their_slots += session.granted
+    if my_slots + their_slots <= limit:
+        return 0
+    if their_slots < limit:  # the task passes them through the slots that they cannot use
+        return min(count, ahead * their_slots // (limit - their_slots))
+    return count
 
 
 def _competes(connected: int, task: WaitingTask, other: WaitingTask) -> bool:
@@ -48,11 +91,15 @@ def _competes(connected: int, task: WaitingTask, other: WaitingTask) -> bool:
     mine, theirs = task.demand, other.demand
     if mine is theirs:
         return True
-    closed = (account for account, _ in theirs.needs if account.closed)
     fits = mine.fits & connected
     # While nothing can run the task, as during a pause, its workers are unknown.
     shares_workers = not fits or bool(fits & theirs.fits)
-    return shares_workers and all(_needs(account, task) for account in closed)
+    return shares_workers and not _has_own_limit(other, task)
+
+
+def _has_own_limit(other: WaitingTask, task: WaitingTask) -> bool:
+    """Whether another task is held by a resource that the task does not need."""
+    return any(account.closed and not _needs(account, task) for account, _ in other.demand.needs)
 
 
 def _needs(account: Resource, task: WaitingTask) -> bool:
@@ -153,7 +200,7 @@ def _rivals(state: State, task: Task, own_queue: TaskQueue, account: Resource) -
 
 
 def _start_in(
-    state: State, task: Task, queue: TaskQueue, ahead: int, mono: Instant
+    state: State, task: Task, queue: TaskQueue, ahead: int, elsewhere: int, mono: Instant
 ) -> Duration | None:
     """The longest of the waits for a slot and for each resource."""
     spec = task.spec
@@ -170,9 +217,11 @@ def _start_in(
     slots = sum(max(0, session.granted - len(session.stuck)) for session in sessions)
     if is_full := state.placement.is_full(spec.pool):  # any worker's attempt may make room
         sessions = [one for one in state.workers.sessions.values() if one.pool == spec.pool]
+    pool_slots = slots
     if pool.settings.max is not None:
         stuck = sum(held is not None for one in sessions for held in one.stuck.values())
-        slots = min(slots, max(0, pool.settings.max - stuck))
+        pool_slots = max(0, pool.settings.max - stuck)
+        slots = min(slots, pool_slots)
     if pool.paused or not slots or pool.mean is None or not task.demand.is_possible:
         return None
     if (spec.pool, spec.kind) in state.capacity.paused_kinds:
@@ -184,6 +233,8 @@ def _start_in(
     has_free_slot = not is_full and any(one.free for one in sessions)
     stalled = 0 if has_free_slot else mono - max(newest, default=mono)
     per_start = max(pool.mean, stalled) / slots
+    # Other workers' tasks drain through all of the pool's slots, not only the task's.
+    ahead = max(ahead, (ahead + elsewhere) * slots // pool_slots)
     longest = round((ahead + 1) * per_start)
     for account, amount in task.demand.needs:
         rivals, taken = _rivals(state, task, queue, account)
