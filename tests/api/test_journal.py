@@ -181,7 +181,7 @@ async def test_journals_count_against_a_memory_cap(serve, monkeypatch):
     assert await others(small) == []
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await others(first)
-    assert reason_of(caught.value)[0] == "TOO_MANY_REQUESTS"
+    assert reason_of(caught.value)[0] == "STORE_UNAVAILABLE"
     await worker.close()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import grpc
@@ -15,6 +16,7 @@ from cronoq_server.api.shards.merging import MergedWatch
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.runtime import watchers
 from cronoq_server.runtime.cursors import decode_since
+from cronoq_server.runtime.refusals import Refused
 from tests.sharding.conftest import POOLS, SHARDS, Cluster, by_id, by_key, get
 from tests.sharding.test_forwarding import finish_one, refused
 
@@ -379,6 +381,25 @@ async def test_any_shard_reads_a_parents_output(cluster: Cluster) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await other.workers.GetOutput(request)
         assert caught.value.code() is code
+    await worker.close()
+
+
+@pytest.mark.parametrize("asked", ["gpu", "web"])
+async def test_a_busy_shard_is_unavailable_to_fetches(cluster: Cluster, asked: str) -> None:
+    """Workers retry only that status; any other can cost the attempt."""
+    own, stub = cluster.edges["gpu"], cluster.edges[asked].workers
+    task_id = await own.submit(pool="llm")
+    worker = await own.worker(pool="llm", protocol_version=5)
+    (lease,) = await worker.leases(1)
+    with ExitStack() as requests:
+        with suppress(Refused):
+            while True:
+                requests.enter_context(own.server.api.engine.limiter.request())
+        for call in (
+            stub.GetJournal(workers_pb2.GetJournalRequest(lease=lease.lease)),
+            stub.GetOutput(workers_pb2.GetOutputRequest(lease=lease.lease, task_id=task_id)),
+        ):
+            assert await call.code() is grpc.StatusCode.UNAVAILABLE
     await worker.close()
 
 

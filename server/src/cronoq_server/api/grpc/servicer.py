@@ -258,6 +258,9 @@ def _guarded(
             return answer
         except Refused as refused:
             refusal = refused.refusal
+        if operation is Operation.GET_OUTPUT and refusal.reason is ErrorReason.TOO_MANY_REQUESTS:
+            # Workers of every release retry this reason; the other can cost them the attempt.
+            refusal = Refusal(ErrorReason.STORE_UNAVAILABLE, refusal.message, refusal.details)
         # gRPC keeps the abort's exception in a cycle, and with it this frame: it holds no request.
         request = message = None
         return await abort(context, refusal, submitting=submitting)

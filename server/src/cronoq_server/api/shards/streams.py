@@ -18,7 +18,14 @@ from cronoq_server.api.services import Messages
 from cronoq_server.api.shards.client import LOST, ShardClient
 from cronoq_server.api.shards.merging import MARK, MergedWatch, as_merged, interleaved
 from cronoq_server.api.shards.remote import Method, RemoteShard
-from cronoq_server.engine import SECOND, Instant, Refusal, TaskRef, likely_shard_of_lease
+from cronoq_server.engine import (
+    SECOND,
+    ErrorReason,
+    Instant,
+    Refusal,
+    TaskRef,
+    likely_shard_of_lease,
+)
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.runtime.watchers import first_try_at
 from cronoq_server.sharding import FanOut, OnAll, OnTask, Shard
@@ -28,6 +35,8 @@ LOOKUPS_AT_ONCE: Final = 200
 
 SILENCE_TIMEOUT_S: Final = 30.0
 """Three intervals of bookmarks; another shard's watch is reopened after it."""
+
+BUSY: Final = (ErrorReason.TOO_MANY_REQUESTS, ErrorReason.STORE_UNAVAILABLE)
 
 Names: TypeAlias = dict[int, list[TaskRef]]
 """For each id, the names under which it was asked for and has not been reported yet."""
@@ -254,8 +263,8 @@ def get_journal(
 ) -> Messages[task_pb2.Journal]:
     """This shard answers if it holds the lease, or else the one that the lease's id suggests.
 
-    That is only a hint, so the caller gets this shard's refusal if the other fails too. No third
-    shard is asked: those of older releases share their lease ids.
+    That is only a hint, so the caller gets this shard's refusal if the other fails too, unless
+    that is merely busy. No third shard is asked: those of older releases share their lease ids.
     """
     number = likely_shard_of_lease(request.lease)
     likely = next((shard for shard in shards.topology.shards if shard.number == number), None)
@@ -268,14 +277,18 @@ def get_journal(
                 async for part in parts:
                     yield part
         except Refused:
-            with suppress(Refused), shards.engine.limiter.request():
-                if shards.owner(OnTask(likely.last_id())) is likely:
-                    remote, limits = shards.remotes[likely.name], shards.engine.limits
-                    forwarded = remote.listen(method.name, request, limits.request_timeout_s)
-                    async with aclosing(forwarded):
-                        async for part in forwarded:
-                            yield part
-                    return
+            try:
+                with shards.engine.limiter.request():
+                    if shards.owner(OnTask(likely.last_id())) is likely:
+                        remote, limits = shards.remotes[likely.name], shards.engine.limits
+                        forwarded = remote.listen(method.name, request, limits.request_timeout_s)
+                        async with aclosing(forwarded):
+                            async for part in forwarded:
+                                yield part
+                        return
+            except Refused as refused:
+                if refused.refusal.reason in BUSY:
+                    raise
             raise
 
     return aclosing(messages())
