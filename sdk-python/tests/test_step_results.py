@@ -153,21 +153,15 @@ async def test_a_failure_that_ends_the_task_is_logged_as_an_error(error, is_last
 
 
 @pytest.mark.parametrize("is_last", [False, True])
-@pytest.mark.parametrize("place", ["raised", "cause", "context", "member"])
-async def test_a_huge_message_is_cut_in_the_log(place, is_last, caplog):
-    """Its type and traceback stay, and the exception itself is unchanged."""
-    huge = ValueError("x" * 400_000)
-    error = {"raised": huge, "member": ExceptionGroup("all", [huge])}.get(place, KeyError())
-    if place in ("cause", "context"):
-        setattr(error, f"__{place}__", huge)
+async def test_the_log_gets_the_exception_itself(is_last, caplog):
+    """Even a huge one: error trackers filter by its class and attributes."""
+    error = ValueError("x" * 40_000)
 
     async def handler():
         raise error
 
     await run_handler(handler, is_last=is_last)
-    assert len(caplog.text) < 40_000
-    assert all(part in caplog.text for part in ("raise error", "ValueError: x", "(cut)"))
-    assert len(str(huge)) == 400_000
+    assert [record.exc_info[1] for record in caplog.records] == [error]
 
 
 @pytest.mark.parametrize("options", [{"retries": -1}, {"timeout": 0}, {"retries": 1, "retry": 1}])

@@ -18,7 +18,6 @@ from cronoq._codec.hints import NO_HINT, return_type, warn_if_untyped
 from cronoq._codec.payload import JSON_TYPE, require_decodable
 from cronoq._codec.readers import require_same_fields
 from cronoq._codec.type_parts import record_types
-from cronoq._logged_errors import loggable
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.failures import FailureInfo
 from cronoq.outcomes import (
@@ -387,10 +386,7 @@ class StepExecution:
             if not isinstance(meaning, Permanent):
                 task_id = journal.run.task_id
                 logger.warning(
-                    "task %d: step %r has no try left",
-                    task_id,
-                    self._name,
-                    exc_info=loggable(error),
+                    "task %d: step %r has no try left", task_id, self._name, exc_info=error
                 )
             if journal.host.protocol_version < WORKFLOWS_SINCE:
                 record.error_type = ""  # A replay would not have it.

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import traceback
 
-from cronoq._logged_errors import loggable
 from cronoq.attempt import Attempt
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended, failure_of
 from cronoq.steps._journal import StepCancelled
@@ -73,10 +72,10 @@ def _outcome(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Out
     if isinstance(meaning, Permanent) or (run.stop is None and attempt.is_last):
         # An integration sets it if its framework has logged the failure already.
         if not getattr(meaning, "is_logged", False):
-            logger.error("task %d failed", run.task_id, exc_info=loggable(error))
+            logger.error("task %d failed", run.task_id, exc_info=error)
     elif run.stop is None and (not isinstance(error, Retryable) or error.__cause__ is not None):
         # A bare `Retryable` has nothing to add to the task's message.
-        logger.warning("handler of task %d failed", run.task_id, exc_info=loggable(error))
+        logger.warning("handler of task %d failed", run.task_id, exc_info=error)
     if isinstance(meaning, Permanent):
         return Failed(message_of(meaning), permanent=True, failure_info=failure_of(meaning))
     if isinstance(meaning, Retryable):
