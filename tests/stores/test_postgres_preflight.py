@@ -186,3 +186,39 @@ async def test_an_unfinished_restore_is_refused(postgres: PostgresPlace, table: 
         await acquire(standby)
     await postgres.execute(f"ALTER TABLE {table} ADD PRIMARY KEY (id)")
     await lead_soon(standby)
+
+
+async def test_row_level_security_hides_no_tasks(postgres: PostgresPlace, url: str) -> None:
+    """Recovery would quarantine them. Unless it is forced, it does not apply to the owner."""
+    store = postgres.open_with(url=url)
+    await store.commit(await lead(store), batch(1, inserted(1)))
+    tables = ("cronoq_tasks", "cronoq_tasks_1")
+    for table in tables:
+        await postgres.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")
+    assert await acquire(postgres.open_with(url=url)) is None
+    assert len(await store.load_tasks([1])) == 1
+    for table in tables:
+        await postgres.execute(f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
+    with pytest.raises(Unavailable, match="row-level security"):
+        await store.load_tasks([1])
+    with pytest.raises(Unusable, match="DISABLE ROW LEVEL SECURITY"):
+        await acquire(postgres.open_with(url=url))
+
+
+async def test_a_policy_for_all_rows_allows_large_batches(
+    postgres: PostgresPlace, url: str
+) -> None:
+    """PostgreSQL refuses COPY under any policy."""
+    await lead(postgres.open_with(url=url))
+    await postgres.close()
+    await postgres.execute(
+        "ALTER TABLE cronoq_keys ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+    )
+    await postgres.execute("CREATE POLICY everything ON cronoq_keys TO app USING (true)")
+    store, numbers = postgres.open_with(url=url), range(1, 41)
+    tasks = [inserted(number, key=f"k{number}") for number in numbers]
+    await store.commit(await lead_soon(store), batch(1, *tasks))
+    assert len(await store.load_tasks(numbers)) == len(tasks)
+    await postgres.execute("CREATE POLICY few ON cronoq_keys AS RESTRICTIVE USING (id = 1)")
+    with pytest.raises(Unusable, match="DISABLE ROW LEVEL SECURITY"):
+        await acquire(postgres.open_with(url=url))

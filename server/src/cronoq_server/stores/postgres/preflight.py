@@ -9,6 +9,7 @@ import secrets
 
 from cronoq_server.stores.base import Misconfigured, Unavailable
 from cronoq_server.stores.postgres.leader import LockSession
+from cronoq_server.stores.postgres.policies import secured_tables
 from cronoq_server.stores.postgres.session import Connection, quoted
 
 _READ_WRITE = ("SELECT", "INSERT", "UPDATE", "DELETE")
@@ -81,4 +82,11 @@ async def check_privileges(db: Connection, schema: str) -> None:
         if missing := ", ".join(p for p in needed if p in denied):
             raise Misconfigured(
                 f"a privilege is missing: GRANT {missing} ON {name}.{table} TO {role}"
+            )
+    for table, allows_all in (await secured_tables(db, schema)).items():
+        if not allows_all:
+            raise Misconfigured(
+                f"row-level security may hide rows from role {role}: run ALTER TABLE "
+                f"{name}.{table} DISABLE ROW LEVEL SECURITY, and the same for the other "
+                "cronoq_ tables"
             )

@@ -40,7 +40,7 @@ from cronoq_server.stores.codec import (
 from cronoq_server.stores.declaration_rows import encode_declarations
 from cronoq_server.stores.groups import GROUP_COLUMNS, SPEC_COLUMNS, NewRows, duplicate, new_ids
 from cronoq_server.stores.journals import begun, journal_rows
-from cronoq_server.stores.postgres import reads
+from cronoq_server.stores.postgres import policies, reads
 from cronoq_server.stores.postgres.keys import KeyFilter
 from cronoq_server.stores.postgres.ledger import Ledger
 from cronoq_server.stores.postgres.partitions import begin_segment
@@ -196,7 +196,7 @@ class Plan:
             await _keep_filter(connection, self._ledger)
         await self._take_back(connection)
         for table, columns, rows in self.inserts():
-            if len(rows) >= _COPY_MIN:
+            if len(rows) >= _COPY_MIN and policies.may_copy(connection):
                 await connection.copy_records_to_table(
                     table, records=rows, columns=columns, schema_name=schema
                 )

@@ -29,7 +29,7 @@ import msgspec
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unavailable, Unusable
-from cronoq_server.stores.postgres import proxies
+from cronoq_server.stores.postgres import policies, proxies
 from cronoq_server.stores.postgres.hosts import Instance, Reached, Route, route_to
 from cronoq_server.stores.postgres.login import log_in
 from cronoq_server.stores.postgres.streaming import StreamingConnection
@@ -202,6 +202,7 @@ async def open_session(settings: PostgresSettings, url: str, name: str) -> Store
             route.report_ignored(setting for setting in values if setting in target.settings)
             statements = "; ".join(f"SET {setting} = {value}" for setting, value in values.items())
             await connection.execute(f"{proxies.RESET}; {statements}" if is_proxied else statements)
+            await policies.accept_if_harmless(connection, settings.schema)
             mark = await proxies.mark(connection) if is_proxied else None
             return StoreSession(connection, mark, instance, route)
 
@@ -239,6 +240,7 @@ def _session_settings(settings: PostgresSettings, name: str, major: int) -> dict
         "tcp_keepalives_interval": 1,
         "tcp_keepalives_count": 3,
         "tcp_user_timeout": silent * 1000,
+        "row_security": "off",  # see `policies`
         "jit": "off",
     }
 
