@@ -242,3 +242,15 @@ async def test_max_delay_counts_from_the_oldest_call(shop):
         assert (await client.get("old")).status == TaskStatus.CANCELLED
         task = await client.get("new")
     assert 500 < (task.next_run_at - task.created_at).total_seconds() <= 600
+
+
+@pytest.mark.parametrize("sequence", [None, "s"])
+async def test_rows_with_one_id_do_not_share_a_refusal(shop, sequence):
+    """Logical replication copies rows, but not the counter of their ids."""
+    await submit(shop.app, "invalid", unknown_field=1)
+    await shop.admin.execute("ALTER SEQUENCE cronoq_outbox.ids RESTART")
+    keys = [await submit(shop.app, key, sequence=sequence) for key in ("first", "second")]
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == keys
+    assert await shop.count("refused") == 1

@@ -364,7 +364,7 @@ class Database:
         records = await self._fetch(_LIST, pools, limit)
         [took] = [age for tx, age in records if tx is None]
         positions = [(tx, id_) for tx, id_ in records if tx is not None]
-        return sorted(positions, key=itemgetter(1)), took
+        return sorted(positions, key=itemgetter(1, 0)), took
 
     async def rows_at(self, pools: Sequence[str], positions: Sequence[Position]) -> list[Row]:
         """The rows that are still at these positions, by id."""

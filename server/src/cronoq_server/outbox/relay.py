@@ -26,7 +26,7 @@ from cronoq_server.engine import FAR_FUTURE_DETAIL, SECOND, Duration, ErrorReaso
 from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
 from cronoq_server.outbox.database import Database, Head, InUse, OutboxError, Position, Row
 from cronoq_server.outbox.gaps import Gaps, may_hold
-from cronoq_server.outbox.sequences import Listing, Name, sequences_of
+from cronoq_server.outbox.sequences import Listing, Name, count_until_repeat, sequences_of
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import Refused
 
@@ -254,6 +254,7 @@ class Relay:
             return False
         if self._sequences_of(queue, rows):
             return await self._list_by_id(queue)
+        del rows[count_until_repeat(row.id for row in rows) :]
         if full := await self._submit(queue, rows, {}, ()):
             queue.cursor = (full[0].tx, full[0].id)
             return False
@@ -286,7 +287,7 @@ class Relay:
                 return await self._list_by_id(queue)
             behind_gap = queue.gaps.behind(names)
         again = await self._submit(queue, rows, names, behind_gap)
-        queue.listing.advance(rows[-1].id if rows else positions[-1][1], again)
+        queue.listing.advance((rows[-1].tx, rows[-1].id) if rows else positions[-1], again)
         return time.monotonic() >= queue.resume_at
 
     def _sequences_of(self, queue: _Queue, rows: Sequence[Row]) -> dict[int, Name]:

@@ -60,6 +60,19 @@ def sequences_of(
     return names
 
 
+def count_until_repeat(ids: Iterable[int]) -> int:
+    """How many ids precede the first repeated one, at which a batch must end.
+
+    A batch tells its rows apart by id, but a promoted logical replica gives out old ids again.
+    """
+    seen = set()
+    for id_ in ids:
+        if id_ in seen:
+            break
+        seen.add(id_)
+    return len(seen)
+
+
 class Listing:
     """The rows of one pool that a snapshot showed and that are still to be tried, by id.
 
@@ -92,7 +105,8 @@ class Listing:
         """The next rows, without those that are known to be blocked; empty at the end."""
         while self._ahead and self._is_skipped(self._ahead[0]):
             self._ahead.popleft()
-        return [place for place in islice(self._ahead, limit) if not self._is_skipped(place)]
+        places = [place for place in islice(self._ahead, limit) if not self._is_skipped(place)]
+        return places[: count_until_repeat(id_ for _, id_ in places)]
 
     def _is_skipped(self, position: Position) -> bool:
         return self._stayed.get(position[1]) in self._blocked
@@ -106,8 +120,8 @@ class Listing:
         self._stayed[row.id] = name or row.id
         self._blocked.add(name or row.id)
 
-    def advance(self, last_id: int, again: Sequence[Row] = ()) -> None:
-        """Moves past all rows up to an id, except those that are to be tried `again` next."""
-        while self._ahead and self._ahead[0][1] <= last_id:
+    def advance(self, last: Position, again: Sequence[Row] = ()) -> None:
+        """Moves past all rows up to `last`, except those that are to be tried `again` next."""
+        while self._ahead and self._ahead[0][::-1] <= last[::-1]:  # by id, then transaction
             self._ahead.popleft()
         self._ahead.extendleft((row.tx, row.id) for row in reversed(again))
