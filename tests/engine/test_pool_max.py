@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.events import ListWorkers
-from cronoq_server.engine.model import SECOND, PoolSettings, Status
+from cronoq_server.engine.events import Bulk, ListWorkers, SlotsSet
+from cronoq_server.engine.model import SECOND, BulkAction, PoolSettings, Status, TaskFilter
 from cronoq_server.engine.placement.placement import SLOTS_HELD
 from tests.engine.harness import World, spec
 
@@ -87,3 +87,15 @@ def test_recovered_attempts_count_against_max_once() -> None:
     assert len(world.out[second]) == 1
     world.complete(first, lease)
     assert len(world.out[second]) == 2
+
+
+@pytest.mark.parametrize("slots", [0, 1, 2])
+def test_a_bulk_cancel_frees_nothing_of_max_for_its_later_pages(slots: int) -> None:
+    """EN-240: also if the worker drains, or has given up the slot."""
+    world, first, second = two_kinds()
+    world.add(*(spec(kind) for kind in "aab"))
+    lease = min(world.out[first])
+    world.step(SlotsSet(first, slots))
+    world.ask(Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, limit=1))
+    world.complete(first, lease)
+    assert not world.out.get(second)

@@ -231,6 +231,21 @@ def test_prefetch_does_not_keep_a_full_pool_from_other_workers():
     assert (world.held(), world.held(other)) == ([], [oldest])
 
 
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_a_worker_that_gets_its_slots_back_stays_within_max(reconnects):
+    """EN-405: as after the restart of a child process, which would start a waiting lease."""
+    world = Ahead(PoolSettings("default", max=2), slots=2)
+    if reconnects:
+        world.come_back(world.out[world.worker], slots=1)
+    else:
+        world.step(SlotsSet(world.worker, 1))
+    world.join()
+    world.add(*[spec()] * 4)
+    world.finish()
+    world.step(SlotsSet(world.worker, 2))
+    assert world.snapshot().pools[0].busy == 2
+
+
 def test_a_lease_that_a_draining_worker_may_have_started_counts_against_max():
     """EN-66: until the worker gives it back."""
     world, _, waiting = with_one_waiting(PoolSettings("default", max=1))

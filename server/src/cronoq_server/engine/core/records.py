@@ -300,7 +300,6 @@ class Session:
         waiting: Those of `leases` and `stuck` that wait in the worker and take no slot yet, in
             order, with the bytes of their payloads. See `workers/prefetch.py`.
         prefetch: Most leases that may wait.
-        prefetch_slots: Its slots when the waiting leases were sent.
         pace: What it has finished lately, if it prefetches.
         named_at: When a heartbeat first named those of `stuck` that expired, on the lease clock.
         unrecorded: Those of `stuck` for which a step was reported and not written.
@@ -311,6 +310,7 @@ class Session:
         heartbeat: The interval of its heartbeats, also while it is idle; 0 if it states none.
         heard_at: With that or with aborted handlers, when it was last heard of, on the lease clock.
         asked: Slots its worker asked for; if it is recovered, 0 unless a lease was sent ahead.
+        most_asked: The most that it has asked for, also before it resumed.
         granted: Slots it may use.
         concurrency: What it last asked for outside an outage.
         lost_requests: Of a webhook: how much of `concurrency` earlier leaders' requests take.
@@ -339,6 +339,7 @@ class Session:
         "last_lease",
         "leases",
         "lost_requests",
+        "most_asked",
         "name",
         "named_at",
         "number",
@@ -346,7 +347,6 @@ class Session:
         "pace",
         "pool",
         "prefetch",
-        "prefetch_slots",
         "protocol",
         "reports_requests",
         "reports_seen",
@@ -384,6 +384,7 @@ class Session:
         self.sdk = sdk
         self.connected_at = connected_at
         self.asked = 0
+        self.most_asked = 0
         self.granted = 0
         self.concurrency = 0
         self.lost_requests = 0
@@ -396,7 +397,6 @@ class Session:
         self.stuck: dict[int, HeldPermits | None] = {}
         self.waiting: dict[int, int] = {}
         self.prefetch = 0
-        self.prefetch_slots = 0
         self.pace = Pace()
         self.named_at: dict[int, int] = {}
         self.unrecorded: dict[int, None] = {}

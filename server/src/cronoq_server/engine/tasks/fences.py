@@ -68,7 +68,8 @@ class Fence(msgspec.Struct, gc=False, eq=False):
         """Whether slots that its pages have freed may now belong to other sessions."""
         if self.is_recovered or self.has_waited:
             return True
-        return not all(session.connected for session, _ in self.withheld)
+        # A slot that a worker gives up goes to another one if their pool has a `max`.
+        return any(not one.connected or one.asked < one.most_asked for one, _ in self.withheld)
 
 
 class Fences:

@@ -33,5 +33,5 @@ def slots_taken(session: Session) -> int:
     taken = session.busy - sum(lease not in session.waiting for lease in expired)
     if session.waiting:  # the worker starts these without asking
         unexpired = len(session.leases) + len(session.stuck) - len(expired)
-        taken = max(taken, min(unexpired, session.prefetch_slots))
+        taken = max(taken, min(unexpired, session.most_asked))
     return max(taken, min(session.granted, taken + session.withheld + session.lost_requests))

@@ -73,7 +73,6 @@ def select(unit: UnitOfWork) -> list[tuple[Task, int]]:
         room = _room(unit, session)
         if room <= 0 or not state.capacity.pools[session.pool].counts[Status.READY]:
             continue
-        session.prefetch_slots = session.asked
         number, evicted = session.number, state.memory.evicted
         bytes_left = BYTES_MAX - sum(session.waiting.values())
         for task in cast("Iterable[Task]", state.placement.best_ahead(number)):
@@ -96,9 +95,9 @@ def _room(unit: UnitOfWork, session: Session) -> int:
     if session.unresponsive or not 0 < session.asked == session.granted == session.busy:
         return 0
     if unit.state.capacity.pools[session.pool].settings.max is not None:
-        has_shrunk = session.waiting and session.asked < session.prefetch_slots
+        has_shrunk = session.asked < session.most_asked
         if has_shrunk or None in session.stuck.values():
-            return 0  # another lease would raise what it takes of `max`
+            return 0  # another lease could raise what it takes of `max`
     finished = session.pace.since(unit.now.mono - WINDOW)
     return min(session.prefetch, finished) - len(session.waiting)
 
@@ -287,7 +286,7 @@ def restore_lines(unit: UnitOfWork, slots: Mapping[int, int]) -> None:
     """
     for session in unit.state.workers.sessions.values():
         if ahead := [lease for lease in session.leases if lease in slots]:
-            session.asked = session.prefetch_slots = slots[max(ahead)]
+            session.asked = session.most_asked = slots[max(ahead)]
             last_started = max(session.leases.keys() - ahead, default=0)
             beyond = sorted([*session.leases, *session.stuck])[session.asked :]
             session.waiting = {lease: 0 for lease in beyond if lease > last_started}

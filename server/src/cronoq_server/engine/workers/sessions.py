@@ -65,6 +65,7 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
         session.heartbeat, session.heard_at = event.heartbeat, unit.lease_now
     adopted = _resume(unit, session, event)
     session.asked = session.concurrency = event.slots
+    session.most_asked = max(session.most_asked, event.slots)
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
     prefetch.fill_slots(unit, session)
@@ -164,7 +165,7 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
             unit.receipts[session.number] = session  # a step may wait for one that was lost
         adopted.append(lease)
     adopted += _resume_aborted(unit, old, session, named)
-    session.waiting, session.prefetch_slots = old.waiting, old.prefetch_slots
+    session.waiting, session.most_asked = old.waiting, old.most_asked
     if event.slots < old.asked:
         prefetch.slots_lowered(unit, session)
     session.last_lease = max(adopted, default=0)
@@ -270,6 +271,7 @@ def slots_set(unit: UnitOfWork, event: SlotsSet) -> None:
         prefetch.slots_lowered(unit, session)
     state.workers.set_outage(session, event.outage)
     session.asked = event.slots
+    session.most_asked = max(session.most_asked, event.slots)
     if not event.outage:
         session.concurrency = event.slots
     _grant_again(unit, session)
