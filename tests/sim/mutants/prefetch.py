@@ -60,11 +60,12 @@ def grant_ignored(patch: Patch) -> None:
     room = prefetch._room
 
     def whatever_granted(unit: Any, session: Any) -> int:
-        asked, session.asked = session.asked, session.granted
+        before = session.asked, session.most_asked
+        session.asked = session.most_asked = session.granted
         try:
             return room(unit, session)
         finally:
-            session.asked = asked
+            session.asked, session.most_asked = before
 
     patch(prefetch, "_room", whatever_granted)
 
