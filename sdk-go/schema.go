@@ -33,7 +33,7 @@ type byteList interface {
 	CronoqByteList()
 }
 
-// schemaText returns the schema of a type in JSON, or nil if nothing is known of its values.
+// schemaText returns the schema of a type in JSON, or {} if nothing is known of its values.
 func schemaText(of reflect.Type) (*string, error) {
 	return writtenSchemaText(of, JSONCodec{})
 }
@@ -53,12 +53,7 @@ func writtenSchemaText(of reflect.Type, codec Codec) (*string, error) {
 		schema = orNull(schema)
 	}
 	if reflect.ValueOf(*schema).IsZero() {
-		if builder.isMsgpack {
-			if asJSON, _ := schemaText(of); asJSON != nil {
-				return new("{}"), nil // No schema would leave the one that a JSON worker has stored.
-			}
-		}
-		return nil, nil
+		return new("{}"), nil // Declaring none would keep the schema of a previous type.
 	}
 	if len(builder.defs) > 0 {
 		schema.Defs = builder.defs

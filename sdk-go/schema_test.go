@@ -76,7 +76,7 @@ func TestSchema_OfNothingAndOfAnything(t *testing.T) {
 		t.Errorf("struct{}: got %s", *text)
 	}
 	for _, of := range []reflect.Type{reflect.TypeFor[any](), reflect.TypeFor[*json.RawMessage](), reflect.TypeFor[func()]()} {
-		if text, err := schemaText(of); text != nil || err != nil {
+		if text, err := schemaText(of); text == nil || *text != "{}" || err != nil {
 			t.Errorf("%s: got %v, %v", of, text, err)
 		}
 	}

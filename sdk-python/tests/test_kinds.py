@@ -269,3 +269,16 @@ def test_a_list_of_unique_items_keeps_its_default_order() -> None:
     struct = msgspec.defstruct("Struct", [("languages", hint, ("en", "de"))])
     for schema in (schema_of(Model) or {}, (schema_of(struct) or {})["$defs"]["Struct"]):
         assert list(schema["properties"]["languages"]["default"]) == ["en", "de"]
+
+
+def test_a_type_that_allows_any_value_is_declared():
+    """Otherwise the schema of the kind's previous type would stay stored."""
+
+    @App().task
+    def quote() -> Any: ...
+
+    assert quote.declaration().result_schema == {}
+    declared = Kind[Any, Any]("quote").declaration()
+    assert declared.payload_schema == declared.result_schema == {}
+    untyped = Kind("quote").declaration()
+    assert untyped.payload_schema is untyped.result_schema is None

@@ -95,10 +95,12 @@ describe("a declaration", () => {
     assert.deepEqual(declared(z.object({}))?.["properties"], {});
   });
 
-  it("has no schema where the library gives none", () => {
+  it("allows any value where the library gives no schema, to replace a stored one", () => {
     for (const schema of [plain<number>(), v.string(), z.unknown(), { parse: Number }]) {
-      assert.equal(declared(schema), undefined);
+      assert.deepEqual(declared(schema), {});
     }
+    assert.equal(writeKind(defineTask("k", { payload: z.string() })).resultSchema, "{}");
+    assert.equal(writeKind(defineTask("k")).resultSchema, undefined);
   });
 
   it("has options only if one can be declared, and only then do its tasks skip the defaults", () => {

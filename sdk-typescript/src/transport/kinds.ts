@@ -39,13 +39,15 @@ export function isOfPool({ defaults }: TaskDefinition, pool: string): boolean {
 /** Returns what a worker declares for a definition. */
 export function writeKind(definition: TaskDefinition): wire.KindDeclaration {
   const options = declarableOptions(definition.defaults);
-  const schemas = definition.declareSchemas === false ? undefined : definition.schemas;
+  const { payload, result } = definition.schemas;
+  const hasSchemas = definition.declareSchemas !== false && (payload ?? result) !== undefined;
   return {
     name: definition.kind,
     description: definition.description,
     options: options && writeSpec(options, new JsonCodec()),
-    payloadSchema: jsonSchemaText(schemas?.payload),
-    resultSchema: jsonSchemaText(schemas?.result, "result"),
+    // Declaring none would keep the schema of a previous type.
+    payloadSchema: hasSchemas ? (jsonSchemaText(payload) ?? "{}") : undefined,
+    resultSchema: hasSchemas ? (jsonSchemaText(result, "result") ?? "{}") : undefined,
   };
 }
 

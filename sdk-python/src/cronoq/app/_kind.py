@@ -152,13 +152,18 @@ class Kind(Generic[In, Out]):
 
     def declaration(self) -> KindSpec:
         """Returns what a worker declares for this kind."""
-        payload_type, result_type = self._types if self._declares_schemas else (Any, Any)
+        payload_schema = result_schema = None
+        if self._declares_schemas and hasattr(self, "__orig_class__"):
+            # Declaring none would keep the schema of a previous type.
+            payload_type, result_type = self._types
+            payload_schema = schema_of(payload_type) or {}
+            result_schema = schema_of(result_type, is_result=True) or {}
         return KindSpec(
             self.name,
             description=self.description or None,
             options=self._declared,
-            payload_schema=schema_of(payload_type),
-            result_schema=schema_of(result_type, is_result=True),
+            payload_schema=payload_schema,
+            result_schema=result_schema,
         )
 
 

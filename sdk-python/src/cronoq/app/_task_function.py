@@ -172,7 +172,7 @@ class TaskFunction(Generic[P, T]):
             description=docstring[:DESCRIPTION_MAX] or None,
             options=declarable_options(self._spec),
             payload_schema=self._arguments.schema(),
-            result_schema=schema_of(self.returns, is_result=True),
+            result_schema=schema_of(self.returns, is_result=True) or {},
         )
 
     def handler(self) -> Callable[..., Any]:
