@@ -127,6 +127,7 @@ async def test_a_handler_gets_its_payload_and_its_value_is_reported(server: Scri
         )
     register = stream.register
     assert (register.pool, register.slots, register.worker_name) == ("p", 4, "w")
+    assert register.max_slots == 4
     assert (register.protocol_version, dict(register.labels)) == (8, {"gpu": "1"})
     assert register.sdk.startswith("python/")
     assert list(register.kinds) == ["echo"]

@@ -246,6 +246,17 @@ def test_a_worker_that_gets_its_slots_back_stays_within_max(reconnects):
     assert world.snapshot().pools[0].busy == 2
 
 
+def test_a_worker_that_registers_with_part_of_its_slots_stays_within_max():
+    """EN-405: as with a new leader, while a child process restarts."""
+    world = World(PoolSettings("default", max=1))
+    joined = replace(world.registration(1, protocol=8), prefetch=10, max_slots=2)
+    world.step(joined)
+    world.add(*[spec()] * 4)
+    world.complete(joined.session, *world.out[joined.session])
+    world.step(SlotsSet(joined.session, 2))
+    assert len(world.out[joined.session]) == 1
+
+
 def test_a_lease_that_a_draining_worker_may_have_started_counts_against_max():
     """EN-66: until the worker gives it back."""
     world, _, waiting = with_one_waiting(PoolSettings("default", max=1))

@@ -311,7 +311,10 @@ type Register struct {
 	// Leave these out first if the Register is too large. Empty: none.
 	ScheduleDeclarations []*RecurringRequest `protobuf:"bytes,18,rep,name=schedule_declarations,json=scheduleDeclarations,proto3" json:"schedule_declarations,omitempty"`
 	// Whether the worker reads `ServerMessage.silence_timeout_ms`.
-	Keepalives    bool `protobuf:"varint,19,opt,name=keepalives,proto3" json:"keepalives,omitempty"`
+	Keepalives bool `protobuf:"varint,19,opt,name=keepalives,proto3" json:"keepalives,omitempty"`
+	// The most slots that it may ask for later. It would start prefetched leases in those at once, so a
+	// pool with a `max` sends none while it has fewer. 0: the same as `slots`.
+	MaxSlots      uint32 `protobuf:"varint,20,opt,name=max_slots,json=maxSlots,proto3" json:"max_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -477,6 +480,13 @@ func (x *Register) GetKeepalives() bool {
 		return x.Keepalives
 	}
 	return false
+}
+
+func (x *Register) GetMaxSlots() uint32 {
+	if x != nil {
+		return x.MaxSlots
+	}
+	return 0
 }
 
 // The disconnected session that a worker wants to resume.
@@ -3457,7 +3467,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"heartbeats\x12(\n" +
 	"\x05feeds\x18\n" +
 	" \x01(\v2\x10.cronoq.v1.FeedsH\x00R\x05feedsB\t\n" +
-	"\amessage\"\xd9\x06\n" +
+	"\amessage\"\x80\a\n" +
 	"\bRegister\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x1f\n" +
@@ -3482,7 +3492,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x15schedule_declarations\x18\x12 \x03(\v2\x1b.cronoq.v1.RecurringRequestB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x14scheduleDeclarations\x12(\n" +
 	"\n" +
 	"keepalives\x18\x13 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\n" +
-	"keepalives\x1a9\n" +
+	"keepalives\x12%\n" +
+	"\tmax_slots\x18\x14 \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bmaxSlots\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"E\n" +

@@ -4198,6 +4198,10 @@ pub struct Register {
     /// Whether the worker reads `ServerMessage.silence_timeout_ms`.
     #[prost(bool, tag="19")]
     pub keepalives: bool,
+    /// The most slots that it may ask for later. It would start prefetched leases in those at once, so a
+    /// pool with a `max` sends none while it has fewer. 0: the same as `slots`.
+    #[prost(uint32, tag="20")]
+    pub max_slots: u32,
 }
 /// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -92,6 +92,7 @@ export class WorkerRun implements Listener, Host {
     const register = {
       pool: settings.pool,
       slots: settings.slots,
+      maxSlots: settings.slots,
       workerName: settings.name,
       protocolVersion: PROTOCOL_VERSION,
       labels: new Map(Object.entries(settings.labels)),

@@ -146,9 +146,11 @@ class WorkerRun:
 
     def _register(self) -> workers_pb2.Register:
         options = self._options
+        slots = options.slots if self._budget is None else min(options.slots, self._budget.left)
         return workers_pb2.Register(
             pool=options.pool,
-            slots=options.slots if self._budget is None else min(options.slots, self._budget.left),
+            slots=slots,
+            max_slots=slots,
             prefetch=options.prefetch,
             worker_name=options.name,
             protocol_version=PROTOCOL_VERSION,

@@ -155,6 +155,7 @@ class Register(_message.Message):
     SCHEDULES_FIELD_NUMBER: _builtins.int
     SCHEDULE_DECLARATIONS_FIELD_NUMBER: _builtins.int
     KEEPALIVES_FIELD_NUMBER: _builtins.int
+    MAX_SLOTS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Pool to work for. Empty: "default", or the only pool there is."""
     slots: _builtins.int
@@ -187,6 +188,10 @@ class Register(_message.Message):
     """Whether the worker reads `ServerMessage.attached_receipt`, which halves a busy worker's messages."""
     keepalives: _builtins.bool
     """Whether the worker reads `ServerMessage.silence_timeout_ms`."""
+    max_slots: _builtins.int
+    """The most slots that it may ask for later. It would start prefetched leases in those at once, so a
+    pool with a `max` sends none while it has fewer. 0: the same as `slots`.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels, matched against those that tasks require. Empty: none."""
@@ -250,10 +255,11 @@ class Register(_message.Message):
         schedules: _abc.Iterable[_builtins.str] | None = ...,
         schedule_declarations: _abc.Iterable[_admin_pb2.RecurringRequest] | None = ...,
         keepalives: _builtins.bool = ...,
+        max_slots: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "keepalives", b"keepalives", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "schedule_declarations", b"schedule_declarations", "schedules", b"schedules", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "keepalives", b"keepalives", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "max_slots", b"max_slots", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "schedule_declarations", b"schedule_declarations", "schedules", b"schedules", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -649,6 +649,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
         prefetch: How many leases it can hold beyond its slots.
         is_webhook: Whether it stands for the pool's webhook.
         schedules: The schedules that it declares; no name occurs twice.
+        max_slots: The most slots that it may ask for later; 0 if it states none.
     """
 
     session: int
@@ -671,6 +672,7 @@ class WorkerJoined(msgspec.Struct, frozen=True):
     prefetch: int = 0
     is_webhook: bool = False
     schedules: tuple[ScheduleVersion, ...] = ()
+    max_slots: int = 0
 
 
 class WorkerLost(msgspec.Struct, frozen=True, gc=False):

@@ -157,6 +157,11 @@ export interface Register {
   scheduleDeclarations: RecurringRequest[];
   /** Whether the worker reads `ServerMessage.silence_timeout_ms`. */
   keepalives: boolean;
+  /**
+   * The most slots that it may ask for later. It would start prefetched leases in those at once, so a
+   * pool with a `max` sends none while it has fewer. 0: the same as `slots`.
+   */
+  maxSlots: number;
 }
 
 export interface Register_LabelsEntry {
@@ -1068,6 +1073,7 @@ function createBaseRegister(): Register {
     schedules: [],
     scheduleDeclarations: [],
     keepalives: false,
+    maxSlots: 0,
   };
 }
 
@@ -1129,6 +1135,9 @@ export const Register: MessageFns<Register> = {
     }
     if (message.keepalives !== false) {
       writer.uint32(152).bool(message.keepalives);
+    }
+    if (message.maxSlots !== 0) {
+      writer.uint32(160).uint32(message.maxSlots);
     }
     return writer;
   },
@@ -1301,6 +1310,14 @@ export const Register: MessageFns<Register> = {
             message.keepalives = reader.bool();
             continue;
           }
+          case 20: {
+            if (tag !== 160) {
+              break;
+            }
+
+            message.maxSlots = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1347,6 +1364,7 @@ export const Register: MessageFns<Register> = {
     message.schedules = object.schedules?.map((e) => e) || [];
     message.scheduleDeclarations = object.scheduleDeclarations?.map((e) => RecurringRequest.fromPartial(e)) || [];
     message.keepalives = object.keepalives ?? false;
+    message.maxSlots = object.maxSlots ?? 0;
     return message;
   },
 };

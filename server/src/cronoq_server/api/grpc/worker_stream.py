@@ -166,6 +166,7 @@ class WorkApi:
                 known_kinds=registration.known_kinds,
                 heartbeat=heartbeat_ms * 1_000_000,
                 prefetch=registration.prefetch,
+                max_slots=registration.max_slots,
                 declarations=declarations,
                 schedules=schedules,
                 declarer=declarer(who, registration.name, registration.sdk),

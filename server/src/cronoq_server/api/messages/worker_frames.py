@@ -78,6 +78,7 @@ class Registration(msgspec.Struct, frozen=True):
         prefetch: How many leases it can hold beyond its slots.
         attached_receipts: Whether it reads a receipt that comes with leases.
         keepalives: Whether it reads keepalives.
+        max_slots: The most slots that it may ask for later; 0 if it states none.
     """
 
     pool: str
@@ -95,6 +96,7 @@ class Registration(msgspec.Struct, frozen=True):
     prefetch: int = 0
     attached_receipts: bool = False
     keepalives: bool = False
+    max_slots: int = 0
 
     @property
     def batches(self) -> bool:
@@ -134,6 +136,7 @@ def read_register(
         keepalives=message.keepalives,
         heartbeat_ms=message.heartbeat_ms,
         prefetch=message.prefetch,
+        max_slots=message.max_slots,
     )
 
 

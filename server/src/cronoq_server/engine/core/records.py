@@ -310,7 +310,7 @@ class Session:
         heartbeat: The interval of its heartbeats, also while it is idle; 0 if it states none.
         heard_at: With that or with aborted handlers, when it was last heard of, on the lease clock.
         asked: Slots its worker asked for; if it is recovered, 0 unless a lease was sent ahead.
-        most_asked: The most that it has asked for, also before it resumed.
+        most_asked: The most that it has asked for or announced, also before it resumed.
         granted: Slots it may use.
         concurrency: What it last asked for outside an outage.
         lost_requests: Of a webhook: how much of `concurrency` earlier leaders' requests take.

@@ -65,7 +65,7 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
         session.heartbeat, session.heard_at = event.heartbeat, unit.lease_now
     adopted = _resume(unit, session, event)
     session.asked = session.concurrency = event.slots
-    session.most_asked = max(session.most_asked, event.slots)
+    session.most_asked = max(session.most_asked, event.slots, event.max_slots)
     session.granted = grantable(state, pool, event.slots)
     pool.granted += session.granted
     prefetch.fill_slots(unit, session)
