@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cronoq_server.engine.placement import WaitingTask, fair_queue, fifo_queue
 from cronoq_server.engine.placement.fair_queue import COST_MIN, IDLE_MAX, FairQueue
-from cronoq_server.engine.placement.fifo_queue import FifoQueue
+from cronoq_server.engine.placement.fifo_queue import FifoQueue, ResourceWaiters
 from cronoq_server.engine.placement.gates import NOBODY, Demand, Gate
 from cronoq_server.engine.placement.kinetic import Finals, Tournament
 from cronoq_server.engine.placement.unions import UnionTree
@@ -144,6 +144,23 @@ def test_row_takes_in_a_clock_that_was_set_back() -> None:
         found = row.first_fifo(63)
         assert found is expected
         row.remove(found)
+
+
+@pytest.mark.parametrize("queue_type", [FifoQueue, ResourceWaiters])
+@pytest.mark.parametrize("step", [0, 1])
+def test_row_stays_sorted_after_merging_newer_tasks(queue_type: type[FifoQueue], step: int) -> None:
+    """A returned task can be newer than the whole list, if that was empty in between."""
+    row = queue_type()
+    tasks = [WaitingTask(n, 3, n * step, DEMANDS[0]) for n in range(fifo_queue.BACK_MAX + 4)]
+    *older, between, newer, newest = tasks
+    row.push(newest)
+    row.push(newer)
+    row.remove(newest)
+    for task in (*reversed(older), between):
+        row.push(task)
+    for expected in (*older, between, newer):
+        assert row.oldest_fifo() is expected
+        row.remove(expected)
 
 
 @pytest.mark.parametrize("seed", range(6))

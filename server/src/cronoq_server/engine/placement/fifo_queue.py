@@ -195,6 +195,7 @@ class FifoQueue:
             living.extend(each for _, _, each in self.back)
             living.sort(key=queue_order)
             self.back = []
+            self._last, self._last_id = queue_order(living[-1])  # it may come from `back`
             self._rebuild(living)
 
     def _rebuild(self, living: list[WaitingTask]) -> None:
