@@ -131,6 +131,44 @@ async def test_rows_are_hidden_like_tasks(shop, limit):
         assert not (await client.bulk(BulkAction.CANCEL, TaskFilter())).warnings
 
 
+@pytest.mark.parametrize("limit", ["pools = ['default']", "tenant = 'acme'"])
+async def test_a_hidden_row_hides_no_other_with_its_key(shop, hold, limit):
+    """The caller finds its own row, waiting or refused, and cancels only that."""
+    hold(0)
+    token = "t" * 16
+    config = f"[[auth.tokens]]\ntoken = '{token}'\nrole = 'client'\n{limit}\n"
+    config += "[limits]\nmax_pending_total = 1\n"
+    hidden = {"pool": "small", "tenant": "other"}
+    async with relaying(POOLS + config + shop.outbox(), token) as (_, client):
+        await client.submit("job")
+        for fields in hidden, {"tenant": "acme"}, hidden:
+            await shop.submit_many(1, key="refused", knid="x", **fields)
+        await shop.drained()
+        for fields in hidden, {"tenant": "acme"}:
+            await shop.submit(key="waiting", **fields)
+        with pytest.raises(errors.InvalidFieldError):
+            await client.get("refused")
+        assert (await client.get("waiting")).tenant == "acme"
+        assert await client.cancel("waiting")
+        assert await shop.count() == 1
+
+
+@pytest.mark.parametrize(("setting", "first"), [("", "acme"), ("tenant = 'acme'", "")])
+async def test_a_cancel_deletes_the_duplicates_of_a_row(shop, hold, setting, first):
+    """They would run in its place, however they name their pool and tenant."""
+    hold(0)
+    config = POOLS + "[limits]\nmax_pending_total = 1\n" + shop.outbox() + setting
+    async with relaying(config) as (_, client):
+        await client.submit("job")
+        for pool, tenant in ("", first), ("default", "acme"), ("small", "acme"), ("", ""):
+            await shop.submit(key="own", pool=pool, tenant=tenant)
+        await shop.submit(key="own", tenant="other")
+        assert await client.cancel("own")
+        rows = await shop.admin.fetch("SELECT tenant FROM cronoq_outbox.tasks")
+        assert {tenant for (tenant,) in rows} - {"other"} == set()
+        assert setting or len(rows) == 1
+
+
 async def test_shards_take_their_own_pools_and_know_all_keys(shop, hold):
     """A row at another shard's full pool is cancelled there."""
     hold(0)

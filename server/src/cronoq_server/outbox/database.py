@@ -184,13 +184,16 @@ FROM moved, array_position($2::text[], concat(id, ' ', key)) n
 """
 _FIND: Final = """
 SELECT found.* FROM unnest($1::text[]) wanted, LATERAL (
-  (SELECT key, tx, id, pool, tenant, '' AS reason, '' FROM cronoq_outbox.tasks
-   WHERE key = wanted ORDER BY id LIMIT 1)
+  (SELECT DISTINCT ON (tenant, pool) key, tx, id, pool, tenant, '', ''
+   FROM cronoq_outbox.tasks WHERE key = wanted ORDER BY tenant, pool, id)
   UNION ALL
-  (SELECT key, tx, id, pool, tenant, reason, message FROM cronoq_outbox.refused
-   WHERE key = wanted ORDER BY id DESC LIMIT 1)
-  ORDER BY reason LIMIT 1
-) found
+  (SELECT DISTINCT ON (tenant, pool) key, tx, id, pool, tenant, reason, message
+   FROM cronoq_outbox.refused WHERE key = wanted ORDER BY tenant, pool, id DESC)
+) found ORDER BY id
+"""
+_WITHDRAW: Final = """
+DELETE FROM cronoq_outbox.tasks
+WHERE key = $1 AND (pool, tenant) IN (SELECT * FROM unnest($2::text[], $3::text[]))
 """
 _ANY_WAITING: Final = f"""
 SELECT 1 FROM cronoq_outbox.tasks WHERE {_IN_POOLS}
@@ -429,7 +432,7 @@ class Database:
         )
 
     async def find(self, keys: Collection[str]) -> list[Entry]:
-        """For each key its first waiting row, or else its newest refused one."""
+        """The first waiting and the newest refused row of each key, tenant and pool, by id."""
         return [Entry(*record) for record in await self._fetch(_FIND, await self._storable(keys))]
 
     async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
@@ -454,11 +457,12 @@ class Database:
 
         return await self._run(read)
 
-    async def withdraw(self, entry: Entry) -> bool:
-        """Deletes the waiting rows that would become this entry's task."""
-        query = "DELETE FROM cronoq_outbox.tasks WHERE (key, pool, tenant) = ($1, $2, $3)"
+    async def withdraw(self, entry: Entry, *duplicates: Entry) -> bool:
+        """Deletes the waiting rows with this key, and the pool and tenant of one of the entries."""
+        rows = entry, *duplicates
+        pools, tenants = [row.pool for row in rows], [row.tenant for row in rows]
         try:
-            return await self._change(query, entry.key, entry.pool, entry.tenant) > 0
+            return await self._change(_WITHDRAW, entry.key, pools, tenants) > 0
         except BaseException:
             self._unconfirmed.add(entry.key)
             raise

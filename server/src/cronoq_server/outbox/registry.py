@@ -31,7 +31,7 @@ class Outbox:
         self.database = Database(config.database(), LOOKUP_TIMEOUT_S)
         self._tasks: set[asyncio.Task[Any]] = {asyncio.create_task(self.relay.run())}
         self._wanted: set[str] = set()
-        self._next_lookup: asyncio.Task[dict[str, Entry] | None] | None = None
+        self._next_lookup: asyncio.Task[dict[str, list[Entry]] | None] | None = None
         self._lookup_lock = asyncio.Lock()
         self._next_times = _SharedQuery()
         self._times_lock = asyncio.Lock()
@@ -48,15 +48,19 @@ class Outbox:
             lookup.add_done_callback(self._tasks.discard)
         await asyncio.wait({lookup}, timeout=LOOKUP_TIMEOUT_S)
         found = lookup.result() if lookup.done() and not lookup.cancelled() else None
-        return None if found is None else [found[key] for key in keys if key in found]
+        return None if found is None else [row for key in keys for row in found.get(key, ())]
 
-    async def _look_up(self) -> dict[str, Entry] | None:
+    async def _look_up(self) -> dict[str, list[Entry]] | None:
         async with self._lookup_lock:
             keys, self._wanted, self._next_lookup = self._wanted, set(), None
             try:
-                return {entry.key: entry for entry in await self.database.find(keys)}
+                entries = await self.database.find(keys)
             except OutboxError:
                 return None
+        found: dict[str, list[Entry]] = {}
+        for entry in entries:
+            found.setdefault(entry.key, []).append(entry)
+        return found
 
     async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
         """See `Database.write_times`. Concurrent calls share a query that begins after them."""

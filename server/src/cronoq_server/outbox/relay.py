@@ -373,7 +373,7 @@ class Relay:
         """Sets aside what a retry cannot help; returns the ids of those rows."""
         parents = {key for _, rejection in rejected for key in rejection.parents}
         entries = await self._database.find(parents) if parents else []
-        waiting = {entry.key: entry.id for entry in entries if not entry.reason}
+        waiting = {entry.key: entry.id for entry in reversed(entries) if not entry.reason}
         now, refused = time.monotonic(), []
         for row, (refusal, keys, _) in rejected:
             if any(self._may_come(waiting[key], row) for key in keys if key in waiting):

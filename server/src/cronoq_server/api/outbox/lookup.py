@@ -59,7 +59,7 @@ class KeyLookup:
         While an outbox is down, only the keys that `_may_have` selects are in doubt.
         """
         self._engine.leader()
-        outboxes, who = list(self.outboxes.running.values()), caller()
+        outboxes = list(self.outboxes.running.values())
         answers = await asyncio.gather(*(outbox.find(keys) for outbox in outboxes))
         found: Found = {}
         for outbox, entries in zip(outboxes, answers, strict=True):
@@ -68,13 +68,27 @@ class KeyLookup:
                 for key in _may_have(outbox.config, keys, seen or {}):
                     found.setdefault(key, unreachable(name))
             for entry in entries or ():
-                is_own = who.tenant in (None, outbox.config.tenant or entry.tenant)
-                if not (is_own and who.may_use(entry.pool or self._reader.default_pool)):
+                if not self._is_visible(outbox, entry):
                     continue
                 if not isinstance(found.get(entry.key), Waiting):
                     row = _refusal(name, entry) if entry.reason else Waiting(outbox, entry)
                     found[entry.key] = row
         return found
+
+    async def duplicates(self, waiting: Waiting) -> list[Entry]:
+        """The visible rows that wait with this row's key, except those that name another tenant."""
+        outbox, entry = waiting
+        tenants = "", outbox.config.tenant or entry.tenant
+        return [
+            row
+            for row in await outbox.database.find([entry.key])
+            if not row.reason and row.tenant in tenants and self._is_visible(outbox, row)
+        ]
+
+    def _is_visible(self, outbox: Outbox, entry: Entry) -> bool:
+        who = caller()
+        is_own = who.tenant in (None, outbox.config.tenant or entry.tenant)
+        return is_own and who.may_use(entry.pool or self._reader.default_pool)
 
     async def settle(self, keys: Collection[str], timeout_s: float) -> Found:
         """Waits until none of these keys' rows waits; returns those that are still there."""

@@ -29,7 +29,7 @@ from cronoq_server.api.services.outboxes import unreachable
 from cronoq_server.api.shards.merging import interleaved
 from cronoq_server.api.shards.remote import Method
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskView
-from cronoq_server.outbox.database import OutboxError
+from cronoq_server.outbox.database import Entry, OutboxError
 from cronoq_server.runtime.refusals import Refused
 
 LOOKUPS_AT_ONCE: Final = 50
@@ -147,7 +147,7 @@ class OutboxTaskCalls:
         return detail
 
     async def _cancel(self, request: tasks_pb2.CancelRequest, waiting: Waiting) -> Any:
-        """Deletes the row between two batches of the relay that could admit it."""
+        """Deletes the row and its duplicates between two batches of their relay."""
         if request.if_ended:
             raise Refused(waiting.refusal(ErrorReason.NOT_TERMINAL))
         outbox, entry = waiting
@@ -157,11 +157,16 @@ class OutboxTaskCalls:
                 cancel = Method(calls.CANCEL.name, self._inner.tasks.cancel)
                 return await self._shards.ask(owner, cancel, request)
         async with outbox.relay.batch_lock:
-            is_deleted = await outbox.database.withdraw(entry)
+            duplicates = filter(self._is_relayed_here, await self._lookup.duplicates(waiting))
+            is_deleted = await outbox.database.withdraw(entry, *duplicates)
         # A row may have been admitted and not yet deleted.
         if is_deleted and await self._is_unknown(entry.key):
             return tasks_pb2.CancelResponse(cancelled=True)
         return None
+
+    def _is_relayed_here(self, entry: Entry) -> bool:
+        shards, pool = self._shards, entry.pool or self._reader.default_pool
+        return shards is None or shards.topology.of_pool(pool) is shards.own
 
     # Many tasks
 
