@@ -11,7 +11,7 @@ import pytest
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.blocks import BLOCK
-from cronoq_server.stores.postgres import preflight, reads
+from cronoq_server.stores.postgres import privileges, reads
 from cronoq_server.stores.postgres import session as pg_session
 from cronoq_server.stores.postgres.session import quoted
 from cronoq_server.stores.raise_epoch import raise_store
@@ -164,7 +164,7 @@ async def test_every_table_that_a_leader_needs_is_checked(postgres: PostgresPlac
         "SELECT tablename FROM pg_tables WHERE schemaname = $1 AND tablename !~ '_[0-9]+$'",
         postgres.settings.schema,
     )
-    assert {name for (name,) in tables} == {*preflight._PRIVILEGES, "cronoq_servers"}
+    assert {name for (name,) in tables} == {*privileges.PRIVILEGES, "cronoq_servers"}
 
 
 @pytest.mark.parametrize("table", ["cronoq_trees", "cronoq_tasks_1"])
@@ -222,3 +222,42 @@ async def test_a_policy_for_all_rows_allows_large_batches(
     await postgres.execute("CREATE POLICY few ON cronoq_keys AS RESTRICTIVE USING (id = 1)")
     with pytest.raises(Unusable, match="DISABLE ROW LEVEL SECURITY"):
         await acquire(postgres.open_with(url=url))
+
+
+async def test_only_policies_that_can_hide_rows_are_refused(
+    postgres: PostgresPlace, url: str
+) -> None:
+    """Only the tables and commands that the server uses count."""
+    await lead(postgres.open_with(url=url))
+    force = "ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+    await postgres.execute("CREATE TABLE cronoq_tasks_copy ()")
+    for table in "cronoq_keys", "cronoq_schema_version", "cronoq_tasks_copy":
+        await postgres.execute(f"ALTER TABLE {table} {force}")
+    await postgres.execute("CREATE POLICY reads ON cronoq_schema_version FOR SELECT USING (true)")
+    each = [f"FOR {command} USING (true)" for command in ("SELECT", "UPDATE", "DELETE")]
+    harmless = [
+        [*each, "FOR INSERT WITH CHECK (true)"],
+        ["USING (current_user = 'app')", "USING (current_setting('app.unset') = '')"],
+        ["USING (key = ')' OR (id = 1 OR pg_has_role('app', 'USAGE')))"],
+        ["USING (true)", "AS RESTRICTIVE USING ((SELECT current_user) <> 'guest')"],
+        ["USING (true)", "AS RESTRICTIVE WITH CHECK (id > 0)"],
+    ]
+    hiding = [
+        each[:2],
+        ["USING (current_user = 'guest')"],
+        ["TO cronoq USING (true)", "WITH CHECK (true)"],
+        ["USING (id = 1 AND (id = 2 OR true OR id = 3))"],
+        ["USING (key IS NULL OR key = ' OR true OR ')"],
+        ["USING (CASE WHEN id = 1 OR true OR id = 2 THEN id = 3 END)"],
+        ["USING (true)", "AS RESTRICTIVE FOR DELETE USING (false)"],
+    ]
+    for policies in harmless + hiding:
+        for number, policy in enumerate(policies):
+            await postgres.execute(f"CREATE POLICY p{number} ON cronoq_keys {policy}")
+        if policies in harmless:
+            assert await acquire(postgres.open_with(url=url)) is None
+        else:
+            with pytest.raises(Unusable, match="cronoq_keys DISABLE ROW LEVEL SECURITY"):
+                await acquire(postgres.open_with(url=url))
+        for number in range(len(policies)):
+            await postgres.execute(f"DROP POLICY p{number} ON cronoq_keys")

@@ -10,23 +10,9 @@ import secrets
 from cronoq_server.stores.base import Misconfigured, Unavailable
 from cronoq_server.stores.postgres.leader import LockSession
 from cronoq_server.stores.postgres.policies import secured_tables
+from cronoq_server.stores.postgres.privileges import PRIVILEGES, READ_WRITE
 from cronoq_server.stores.postgres.session import Connection, quoted
 
-_READ_WRITE = ("SELECT", "INSERT", "UPDATE", "DELETE")
-_PRIVILEGES = {
-    "cronoq_schema_version": ("SELECT",),
-    "cronoq_identity": ("SELECT", "INSERT"),
-    "cronoq_forks": ("SELECT", "INSERT", "UPDATE"),
-    "cronoq_leader": ("SELECT", "UPDATE"),
-    **{
-        f"cronoq_{name}": _READ_WRITE
-        for name in (
-            *("blocks", "buckets", "changes", "declarations", "ends", "figures", "holds"),
-            *("journals", "keys", "paused_pools", "resized", "schedules", "segments", "starts"),
-            *("tasks", "trees", "tombstones", "children"),
-        )
-    },
-}
 _TABLES = """
 SELECT c.relname, pg_get_userbyid(c.relowner), pg_has_role(c.relowner, 'USAGE'),
     c.relname ~ '^cronoq_(tasks|keys|changes|starts|ends)(_[0-9]+)?$',
@@ -62,8 +48,8 @@ async def check_same_database(db: Connection, session: LockSession) -> None:
 async def check_privileges(db: Connection, schema: str) -> None:
     """Raises `Misconfigured`, with the statement that helps, if the role lacks a privilege."""
     role, name = quoted(await db.fetchval("SELECT current_user")), quoted(schema)
-    tables = await db.fetch(_TABLES, name, _READ_WRITE)
-    if absent := sorted(_PRIVILEGES.keys() - {row[0] for row in tables}):
+    tables = await db.fetch(_TABLES, name, READ_WRITE)
+    if absent := sorted(PRIVILEGES.keys() - {row[0] for row in tables}):
         raise Misconfigured(f"schema {name} lacks {', '.join(absent)}: restore it from a backup")
     for privilege in ("USAGE", "CREATE"):
         ask = "SELECT has_schema_privilege(to_regnamespace($1)::oid, $2)"
@@ -78,13 +64,18 @@ async def check_privileges(db: Connection, schema: str) -> None:
                 f"partitions: run ALTER TABLE {name}.{table} OWNER TO {role}, and the same for "
                 "the other cronoq_ tables"
             )
-        needed = _READ_WRITE if is_partitioned else _PRIVILEGES.get(table, ())
+        needed = READ_WRITE if is_partitioned else PRIVILEGES.get(table, ())
         if missing := ", ".join(p for p in needed if p in denied):
             raise Misconfigured(
                 f"a privilege is missing: GRANT {missing} ON {name}.{table} TO {role}"
             )
+
+
+async def check_policies(db: Connection, schema: str) -> None:
+    """Raises `Misconfigured` if row-level security may hide rows from the role."""
     for table, allows_all in (await secured_tables(db, schema)).items():
         if not allows_all:
+            role, name = quoted(await db.fetchval("SELECT current_user")), quoted(schema)
             raise Misconfigured(
                 f"row-level security may hide rows from role {role}: run ALTER TABLE "
                 f"{name}.{table} DISABLE ROW LEVEL SECURITY, and the same for the other "

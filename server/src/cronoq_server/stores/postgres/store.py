@@ -82,6 +82,7 @@ from cronoq_server.stores.postgres.leader import (
 from cronoq_server.stores.postgres.ledger import Ledger, Segments
 from cronoq_server.stores.postgres.partitions import index_failures, unindexed
 from cronoq_server.stores.postgres.preflight import (
+    check_policies,
     check_privileges,
     check_same_database,
     check_writable,
@@ -338,11 +339,13 @@ class PostgresStore:
             await end_stalled(db, name, settings.commit_timeout, holding=locks)
             if settings.lock_url:
                 await check_same_database(db, session)
+            await check_policies(db, settings.schema)  # a refused store is not migrated
             # A promoted replica may lack the migration. A store that is gone is not created anew.
             instance, migrated_on = self._instance, self._migrated_on
             if migrated_on is None or (instance != migrated_on and await is_outdated(db)):
                 await session.run(lambda direct: migrate(direct, settings.schema, session.instance))
                 await self._publications.warn_of_new(db)
+                await check_policies(db, settings.schema)  # an event trigger may secure new tables
             self._migrated_on = instance
             await check_privileges(db, settings.schema)
             await read_epoch(db)
