@@ -1,5 +1,7 @@
 """Aborted handlers that do not return are named as the cause of what they block."""
 
+import pytest
+
 from cronoq_server.engine import SECOND
 from cronoq_server.runtime.manual_clock import ManualClock
 from tests.api.conftest import serving
@@ -52,3 +54,25 @@ async def test_a_handler_whose_lease_expired_has_a_lease_ttl_from_its_next_heart
             while (await worker.stream.read()).receipt.heartbeats < number:
                 pass
             assert state in await me.type("workers", "--deadline=60")
+
+
+@pytest.mark.parametrize(("limit", "severity"), [(2, "critical"), (3, "warning")])
+async def test_hung_handlers_that_fill_a_pools_max_are_critical(capsys, limit, severity):
+    """Nothing can start, although each worker has a free slot."""
+    clock, leases = ManualClock(), []
+    config = f"[[pools]]\nname = 'default'\nlease_ttl_s = 3\nmax = {limit}"
+    async with serving(config, clock=clock) as edge:
+        me = Terminal(edge, capsys)
+        for kind in "a", "b":
+            worker = await edge.worker(slots=2, kinds=[kind])
+            task_id = await edge.submit(kind=kind)
+            leases.append((worker, *await worker.leases(1)))
+            await me.type("cancel", str(task_id))
+        for number in 1, 2:
+            await clock.advance(2 * SECOND)
+            for worker, lease in leases:
+                await worker.say(heartbeats={"leases": [lease.lease], "number": number})
+                while (await worker.stream.read()).receipt.heartbeats < number:
+                    pass
+        items = (await me.ask("attention"))["items"]
+        assert [item["severity"] for item in items] == [severity] * 2

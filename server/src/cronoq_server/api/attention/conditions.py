@@ -257,10 +257,22 @@ def of_lost_workers(pool: admin_pb2.PoolSnapshot, since: Instant, now: Instant) 
         yield _critical(Condition.WORKER_LOST, title, holding, pool=pool.name)
 
 
-def of_worker(worker: admin_pb2.WorkerInfo) -> Iterator[Item]:
+def of_workers(
+    workers: Sequence[admin_pb2.WorkerInfo], pools: Iterable[admin_pb2.PoolSnapshot]
+) -> Iterator[Item]:
+    """The items of all workers, whose hung handlers may together fill a pool's `max`."""
+    hung: Counter[str] = Counter()
+    for worker in workers:
+        hung[worker.pool] += worker.hung
+    blocked = {pool.name for pool in pools if hung[pool.name] >= pool.capacity}
+    for worker in workers:
+        yield from _of_worker(worker, is_pool_blocked=worker.pool in blocked)
+
+
+def _of_worker(worker: admin_pb2.WorkerInfo, *, is_pool_blocked: bool) -> Iterator[Item]:
     """A connected worker whose heartbeat is overdue, or whose aborted handlers do not return."""
     if worker.hung:
-        yield (_critical if worker.hung >= worker.slots else _warning)(
+        yield (_critical if is_pool_blocked or worker.hung >= worker.slots else _warning)(
             Condition.HANDLERS_HUNG,
             f"Worker {worker.name or worker.id} has {counted(worker.hung, 'hung handler')}",
             f"Handlers that timed out or were cancelled keep {counted(worker.hung, 'slot')} of "

@@ -164,8 +164,7 @@ class Survey:
             if not is_down or one.paused:
                 items += conditions.of_queue(one, unserved, served.get(one.name), now)
             items += conditions.of_lost_workers(one, since, now)
-        for worker in workers:
-            items += conditions.of_worker(worker)
+        items += conditions.of_workers(workers, pools)
         for schedule in await _listed(self.list_schedules, "schedules", pool, found):
             items += conditions.of_schedule(schedule, since, now)
         retries = [conditions.of_retries(one) for one in pools if one.retrying > one.snoozed]
