@@ -217,6 +217,24 @@ def test_forced_cancel_ends_a_compensation_that_hangs():
 
     assert world.status(world.task) == Status.FAILED
     assert [world.status(each) for each in world.subtasks] == [Status.CANCELLED]
+    totals = world.ask(events.SnapshotQuery(world.call())).totals
+    assert dict(totals.compensations) == {"failed": 1, "skipped": 1}
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_only_a_forced_bulk_cancel_ends_a_redriven_compensation(force):
+    """EN-180: nobody waits for it any more, but it and its subtasks still undo an effect."""
+    world = start("refund")
+    world.give_up()
+    run_all(world, failing=["refund"])
+    refund = world.subtasks[0]
+    world.redrive(task=refund)
+    with world.acting_as(refund):
+        world.suspend(subtask())
+    done = world.ask(events.Bulk(world.call(), TaskFilter(), BulkAction.CANCEL, 10, force=force))
+
+    assert done.matched == (2 if force else 0)
+    assert world.status(refund) == (Status.CANCELLED if force else Status.BLOCKED)
 
 
 def test_bulk_cancel_leaves_running_compensations_alone():

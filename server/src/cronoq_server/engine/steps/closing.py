@@ -56,6 +56,8 @@ def close_journal(unit: UnitOfWork, task: Task) -> None:
     state = unit.state
     journal = state.steps.journals[task.id]
     if journal.waits:
+        if cut_short := sum(wait.compensates for wait in journal.waits.values()):
+            state.totals.compensations["failed"] += cut_short
         drop_waits(unit, task, EntryState.FAILED, f"its starter, task {task.id}, has ended")
     if journal.compensations and task.id in unit.forced:
         state.totals.compensations["skipped"] += journal.compensations

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cronoq_server.engine.core.records import Session, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.filters import passes
+from cronoq_server.engine.filters import is_compensation, passes
 from cronoq_server.engine.model import Status
 from cronoq_server.engine.mutations import RecoveredChunk, StoredFence
 from cronoq_server.engine.placement.resources import Needs
@@ -28,6 +28,7 @@ def fence_before(state: State, task: Task, status: Status = Status.BLOCKED) -> F
     while (link := state.steps.subtasks.get(line[-1].id)) is not None:
         line.append(link[0])
         serves_compensation = serves_compensation or link[1].compensates
+    serves_compensation = serves_compensation or is_compensation(line[-1].spec)  # if redriven
     for fence in state.fences.by_id.values():
         wanted = fence.stored.filter
         if (
