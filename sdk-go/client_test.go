@@ -309,6 +309,34 @@ func TestClient_SteadyWaitsLeaveAStreamOpen(t *testing.T) {
 	}
 }
 
+// TestClient_WaitIgnoresAFailureAskedForEarlier covers a redrive while that answer is in flight.
+func TestClient_WaitIgnoresAFailureAskedForEarlier(t *testing.T) {
+	answers := make(chan chan pb.TaskStatus, 2)
+	first, second := make(chan pb.TaskStatus, 1), make(chan pb.TaskStatus, 1)
+	answers <- first
+	answers <- second
+	opened := make(chan struct{}, 2)
+	tasks := &scriptedTasks{waitMany: func(
+		_ *pb.WaitManyRequest, send func(*pb.TaskResults) error, _ context.Context,
+	) error {
+		answer := <-answers
+		opened <- struct{}{}
+		return send(&pb.TaskResults{Results: []*pb.TaskResult{{Id: 1, Status: <-answer}}})
+	}}
+	waits := newTestClient(t, tasks, ClientOptions{}).waits
+	early := waits.begin(1)
+	<-opened
+	late := waits.begin(1)
+	first <- pb.TaskStatus_TASK_STATUS_FAILED
+	if got, err := waits.result(within(t), 1, early); got.Status != Failed {
+		t.Errorf("the early wait got %v, %v", got.Status, err)
+	}
+	second <- pb.TaskStatus_TASK_STATUS_SUCCEEDED
+	if got, err := waits.result(within(t), 1, late); got.Status != Succeeded {
+		t.Errorf("the late wait got %v, %v", got.Status, err)
+	}
+}
+
 // TestClient_WaitsShareStreamsAndSurviveBreaks answers over a second stream what the first left.
 func TestClient_WaitsShareStreamsAndSurviveBreaks(t *testing.T) {
 	var opened atomic.Int32

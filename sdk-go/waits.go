@@ -20,6 +20,9 @@ import (
 // smallest one, which is reopened. Targets are ids, since answers carry ids only. Waits change
 // nothing, so a stream that ends or breaks is opened again for what is still unanswered, in slices
 // that the server allows.
+//
+// A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
+// an end other than success answers only the waits that began before its request.
 
 const (
 	waitStreamsMax   = 4
@@ -40,6 +43,7 @@ var pinSpans = [...]uint64{216, 36, 6}
 
 // waiter is one caller that waits for a task.
 type waiter struct {
+	number uint64
 	done   chan struct{}
 	result TaskResult
 	err    error
@@ -64,6 +68,7 @@ type sharedWaits struct {
 	fresh       map[uint64]struct{}
 	streams     map[*waitStream]struct{}
 	joins       uint64
+	begun       uint64
 	isScheduled bool
 	gathering   *time.Timer
 	isOld       bool // The server has no WaitMany.
@@ -82,9 +87,11 @@ func (w *sharedWaits) begin(target uint64) *waiter {
 	made := &waiter{done: make(chan struct{})}
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	w.begun++
+	made.number = w.begun
 	already := w.waiting[target]
 	w.waiting[target] = append(already, made)
-	if len(already) > 0 {
+	if len(already) > 0 && w.isOld {
 		return made
 	}
 	w.fresh[target] = struct{}{}
@@ -271,6 +278,7 @@ func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 	defer cancel()
 	w.mu.Lock()
 	stream.cancel = cancel
+	begun := w.begun
 	ids := slices.Collect(maps.Keys(stream.targets))
 	w.mu.Unlock()
 	began := time.Now()
@@ -293,7 +301,7 @@ func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 		if len(results) > 0 {
 			series.reset()
 		}
-		w.deliver(stream, results)
+		w.deliver(stream, results, begun)
 		hasFailedPart = w.noteErrors(message.GetErrors()) || hasFailedPart
 	}
 }
@@ -307,14 +315,27 @@ func headerOf(stream interface{ Header() (metadata.MD, error) }) metadata.MD {
 	return header
 }
 
-func (w *sharedWaits) deliver(stream *waitStream, results []*pb.TaskResult) {
+func (w *sharedWaits) deliver(stream *waitStream, results []*pb.TaskResult, begun uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, message := range results {
 		result := readResult(message)
-		w.settle(result.ID, result, nil)
+		w.answer(result.ID, result, begun)
 		delete(stream.targets, result.ID)
 	}
+}
+
+// answer hands out the result of a request that was sent after begun waits; the lock is held.
+func (w *sharedWaits) answer(target uint64, result TaskResult, begun uint64) {
+	waiters := w.waiting[target]
+	later := slices.IndexFunc(waiters, func(each *waiter) bool { return each.number > begun })
+	if later < 0 || result.Status == Succeeded {
+		w.settle(target, result, nil)
+		return
+	}
+	w.waiting[target] = waiters[:later]
+	w.settle(target, result, nil)
+	w.waiting[target] = waiters[later:]
 }
 
 // settle completes all waits for a task; the lock is held.
@@ -377,6 +398,9 @@ func (w *sharedWaits) waitSingle(target uint64) {
 	series := w.caller.newDelays()
 	slice := w.caller.options.MaxWait
 	for w.isWaiting(target) {
+		w.mu.Lock()
+		begun := w.begun
+		w.mu.Unlock()
 		ctx, cancel := context.WithTimeout(w.caller.life, slice+sliceRoom)
 		request := &pb.WaitRequest{Task: writeRef(ByID(target)), TimeoutS: new(slice.Seconds())}
 		answer, err := call(ctx, w.caller, "wait", w.caller.tasks.Wait, request, true)
@@ -384,7 +408,7 @@ func (w *sharedWaits) waitSingle(target uint64) {
 		switch {
 		case err == nil:
 			w.mu.Lock()
-			w.settle(target, readResult(answer), nil)
+			w.answer(target, readResult(answer), begun)
 			w.mu.Unlock()
 		case errors.Is(err, ErrDeadline) || errors.Is(err, ErrUnavailable):
 			w.caller.pause(context.Background(), series.next(err))

@@ -69,6 +69,28 @@ async def test_steady_waits_leave_a_stream_open(
     await asyncio.gather(*waits)
 
 
+async def test_a_wait_ignores_a_failure_that_was_asked_for_earlier(
+    server: ScriptedServer, client: Client
+) -> None:
+    """The task may have been redriven while that answer was in flight."""
+    opened: asyncio.Queue[asyncio.Queue[task_pb2.TaskResult]] = asyncio.Queue()
+
+    async def wait(_request: Any) -> AsyncIterator[Any]:
+        answers: asyncio.Queue[task_pb2.TaskResult] = asyncio.Queue()
+        opened.put_nowait(answers)
+        yield tasks_pb2.TaskResults(results=[await answers.get()])
+
+    server.on("WaitMany", wait)  # type: ignore[arg-type]
+    early = asyncio.create_task(client.wait(1))
+    first = await opened.get()
+    late = asyncio.create_task(client.wait(1))
+    first.put_nowait(task_pb2.TaskResult(id=1, status=task_pb2.TASK_STATUS_FAILED))
+    assert (await early).status is TaskStatus.FAILED
+    assert not late.done()
+    (await opened.get()).put_nowait(result(1))
+    assert (await late).status is TaskStatus.SUCCEEDED
+
+
 async def test_a_wait_survives_a_broken_stream(client: Client, results: Results) -> None:
     """Across a failover, say."""
     results.failures = [

@@ -639,6 +639,18 @@ describe("waits", () => {
     await soon(assert.rejects(wait, /enough/));
   });
 
+  it("ignore a failure that was asked for earlier, as a redrive may have followed", async () => {
+    const early = client.wait(1n);
+    const first = await results.opened.take();
+    const late = client.wait(1n);
+    first.put({ ...ended(), results: [{ ...makeResult(1n), status: WireStatus.FAILED }] });
+    assert.equal((await soon(early)).status, "failed");
+    void results.opened.takeWhenever().then((second) => {
+      second.put(ended(1n));
+    });
+    assert.equal((await soon(late)).status, "succeeded");
+  });
+
   it("poll with a timeout of zero", async () => {
     let status = WireStatus.SUCCEEDED;
     server.on("get", () => ({ ...WireInfo.create(), id: 1n, status }));

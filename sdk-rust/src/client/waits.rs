@@ -4,6 +4,9 @@
 //! all are in use, new waits gather for a moment and then join the smallest one, which is reopened.
 //! Targets are ids, since answers carry ids only. Waits change nothing, so a stream that ends or
 //! breaks is opened again for what is still unanswered, in slices that the server allows.
+//!
+//! A redrive can overtake an answer. So every wait is sent, even if its task is already awaited,
+//! and an end other than success answers only the waits that began before its request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::FOREVER;
+use crate::enums::TaskStatus;
 use crate::errors::{Error, Result};
 use crate::proto;
 use crate::spec::TaskRef;
@@ -81,6 +85,20 @@ impl State {
         let mut fresh = std::mem::take(&mut self.fresh);
         fresh.retain(|target| self.waiting.contains_key(target));
         fresh
+    }
+
+    /// Hands out an answer to a request that was sent when `asked_at` was the latest number.
+    fn answer(&mut self, target: u64, outcome: &Result<TaskResult>, asked_at: u64) {
+        let mut later = Vec::new();
+        if outcome.as_ref().is_ok_and(|result| result.status != TaskStatus::Succeeded)
+            && let Some(replies) = self.waiting.get_mut(&target)
+        {
+            later = replies.split_off(replies.partition_point(|(number, _)| *number <= asked_at));
+        }
+        self.settle(target, outcome);
+        if !later.is_empty() {
+            self.waiting.insert(target, later);
+        }
     }
 
     /// Notifies all waiters of a task.
@@ -200,7 +218,7 @@ impl SharedWaits {
         let number = state.number();
         let replies = state.waiting.entry(target).or_default();
         replies.push((number, reply));
-        if replies.len() == 1 {
+        if replies.len() == 1 || !state.is_old {
             state.fresh.insert(target);
             self.schedule();
         }
@@ -353,6 +371,7 @@ impl SharedWaits {
         delays: &mut Delays,
     ) -> Result<bool> {
         let slice = self.slice();
+        let asked_at = self.state().numbers;
         let began_at = Instant::now();
         let request = proto::WaitManyRequest {
             ids,
@@ -369,18 +388,18 @@ impl SharedWaits {
             if !message.results.is_empty() {
                 delays.reset();
             }
-            self.deliver(number, message.results);
+            self.deliver(number, message.results, asked_at);
             has_failed_part |= self.note_errors(message.errors);
         }
         // A server that ends slices at once must not be asked again and again without a pause.
         Ok(has_failed_part || began_at.elapsed() < slice / 2)
     }
 
-    fn deliver(&self, number: u64, results: Vec<proto::TaskResult>) {
+    fn deliver(&self, number: u64, results: Vec<proto::TaskResult>, asked_at: u64) {
         let mut state = self.state();
         for message in results {
             let target = message.id;
-            state.settle(target, &read_result(message));
+            state.answer(target, &read_result(message), asked_at);
             if let Some(stream) = state.streams.get_mut(&number) {
                 stream.targets.remove(&target);
             }
@@ -421,9 +440,10 @@ impl SharedWaits {
                 timeout_s: Some(slice.as_secs_f64()),
             };
             let ends_at = Instant::now() + slice + SLICE_ROOM;
+            let asked_at = self.state().numbers;
             let call = self.caller.call("wait", rpc!(tasks, wait), request, true, ends_at);
             match call.await {
-                Ok(answer) => self.state().settle(target, &read_result(answer)),
+                Ok(answer) => self.state().answer(target, &read_result(answer), asked_at),
                 Err(error) if error.is_deadline() || error.is_unavailable() => {
                     tokio::time::sleep(delays.next(Some(&error))).await;
                 }

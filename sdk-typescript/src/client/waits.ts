@@ -6,6 +6,9 @@
  * one, which is reopened. Targets are ids, since answers carry ids only. Waits change nothing, so a
  * stream that ends or breaks is simply opened again for what is still unanswered, in slices that
  * the server allows.
+ *
+ * A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
+ * an end other than success answers only the waits that began before its request.
  */
 
 import { type CronoqError, DeadlineError, UnsupportedError, WaitTimeoutError } from "../errors.js";
@@ -40,6 +43,7 @@ const POLL_LIMIT_MS = 1000;
 
 /** One wait for one task. */
 export interface Waiter {
+  readonly number: number;
   readonly promise: Promise<TaskResult>;
   readonly resolve: (result: TaskResult) => void;
   readonly reject: (error: unknown) => void;
@@ -74,6 +78,7 @@ export class SharedWaits {
   #timer: NodeJS.Timeout | undefined;
   #isScheduled = false;
   #joins = 0;
+  #begun = 0;
   #knowsMany = true;
   readonly #singles: bigint[] = [];
   #singlesBegun = 0;
@@ -87,13 +92,12 @@ export class SharedWaits {
 
   /** Starts a wait for a task. */
   begin(target: bigint): Waiter {
-    const waiter = newWaiter();
+    const waiter = newWaiter(++this.#begun);
     const waiting = this.#waiting.get(target);
-    if (waiting !== undefined) {
-      waiting.add(waiter);
+    this.#waiting.set(target, (waiting ?? new Set<Waiter>()).add(waiter));
+    if (waiting !== undefined && !this.#knowsMany) {
       return waiter;
     }
-    this.#waiting.set(target, new Set([waiter]));
     this.#fresh.add(target);
     this.#schedule();
     if (TEST_CLOCKS.size > 0 && !this.#looksForStalls) {
@@ -171,7 +175,7 @@ export class SharedWaits {
       targets.push(...stream.targets);
       stream.call?.cancel();
     }
-    this.#openStreams(targets, pinSpan);
+    this.#openStreams([...new Set(targets)], pinSpan);
   }
 
   /** Returns those younger than the span, or else the smallest that is not pinned. */
@@ -258,6 +262,7 @@ export class SharedWaits {
       withoutOutput: false,
       columns: true,
     };
+    const begun = this.#begun;
     const bounds = { timeoutMs: this.#sliceMs + SLICE_ROOM_MS };
     const call = this.#caller.connection.channel().stream(TasksService.waitMany, request, bounds);
     stream.call = call;
@@ -268,7 +273,7 @@ export class SharedWaits {
         if (message.results.length > 0 || message.succeeded.length > 0) {
           backoff.reset();
         }
-        this.#settle(message, stream);
+        this.#settle(message, stream, begun);
         hasFailedPart = this.#noteErrors(message) || hasFailedPart;
       }
     } finally {
@@ -279,11 +284,11 @@ export class SharedWaits {
     return hasFailedPart || isShort;
   }
 
-  #settle(message: TaskResults, stream: Stream): void {
+  #settle(message: TaskResults, stream: Stream, begun: number): void {
     for (const item of message.results) {
       const result = readResult(item);
       stream.targets.delete(result.id);
-      this.#deliver(result);
+      this.#deliver(result, begun);
     }
     for (const { contentType, ids, outputs } of message.succeeded) {
       ids.forEach((id, index) => {
@@ -297,6 +302,7 @@ export class SharedWaits {
             message: "",
             outputAvailable: true,
           }),
+          begun,
         );
       });
     }
@@ -316,9 +322,18 @@ export class SharedWaits {
     return hasRetryable;
   }
 
-  #deliver(result: TaskResult): void {
+  /** Hands out an answer to a request that was sent after `begun` waits. */
+  #deliver(result: TaskResult, begun: number): void {
+    let later: Set<Waiter> | undefined;
     for (const waiter of this.#take(result.id)) {
-      waiter.resolve(result);
+      if (waiter.number > begun && result.status !== "succeeded") {
+        (later ??= new Set()).add(waiter);
+      } else {
+        waiter.resolve(result);
+      }
+    }
+    if (later !== undefined) {
+      this.#waiting.set(result.id, later);
     }
   }
 
@@ -379,9 +394,10 @@ export class SharedWaits {
     while (this.#waiting.has(target)) {
       const endsAt = monotonicMs() + this.#sliceMs + SLICE_ROOM_MS;
       try {
+        const begun = this.#begun;
         const plan = { idempotent: true, endsAt };
         const answer = await this.#caller.call(TasksService.wait, request, plan);
-        this.#deliver(readResult(answer));
+        this.#deliver(readResult(answer), begun);
       } catch (thrown) {
         const error: CronoqError = cronoqErrorOf(thrown);
         if (!(error instanceof DeadlineError) && !isUnavailable(error)) {
@@ -400,7 +416,7 @@ export class SharedWaits {
   }
 }
 
-function newWaiter(): Waiter {
+function newWaiter(number: number): Waiter {
   let resolve!: (result: TaskResult) => void;
   let reject!: (error: unknown) => void;
   const promise = new Promise<TaskResult>((onResult, onError) => {
@@ -409,7 +425,7 @@ function newWaiter(): Waiter {
   });
   // A caller that has given up must not cause an unhandled rejection.
   promise.catch(() => undefined);
-  return { promise, resolve, reject };
+  return { number, promise, resolve, reject };
 }
 
 /** Asks the server whether any of the awaited tasks has not ended. */

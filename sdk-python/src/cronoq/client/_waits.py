@@ -5,6 +5,9 @@ at a time: when all are in use, new waits gather for a moment and then join the 
 is reopened. Targets are ids, since answers carry ids only. Waits change nothing, so a stream that
 ends or breaks is simply opened again for what is still unanswered, in slices that the server
 allows.
+
+A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
+an end other than success answers only the waits that began before its request.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from cronoq._context import ATTEMPT
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, DeadlineError, UnsupportedError
 from cronoq.options import checked_seconds
+from cronoq.spec import TaskStatus
 from cronoq.transport._calls import WAIT, WAIT_MANY, BackoffSeries, Caller
 from cronoq.transport._connection import ServerStream, client_closed, is_unavailable
 from cronoq.transport._convert import read_result, read_results
@@ -44,9 +48,10 @@ SINGLE_MAX = 256
 class _Waiter(asyncio.Future[None]):
     """One caller's wait for any number of tasks: done with the last result or the first error."""
 
-    __slots__ = ("count", "results")
+    __slots__ = ("count", "number", "results")
 
     count: int
+    number: int
     results: dict[int, TaskResult]
 
 
@@ -76,6 +81,7 @@ class SharedWaits:
         self._streams: set[_Stream] = set()
         self._timer: asyncio.Handle | None = None
         self._joins = 0
+        self._begun = 0
         self._knows_many = True
         self._is_checking_clock = False
         self._singles = asyncio.Semaphore(SINGLE_MAX)
@@ -89,11 +95,12 @@ class SharedWaits:
         waiter = _Waiter(loop=self._loop)
         fresh = dict.fromkeys(ids, waiter)
         waiter.count, waiter.results = len(fresh), {}
+        waiter.number = self._begun = self._begun + 1
         for target in fresh.keys() & self._waiting.keys():
             self._also_waiting.setdefault(target, set()).add(fresh.pop(target))
         self._waiting.update(fresh)
-        self._fresh.update(fresh)
-        if fresh and self._timer is None:
+        self._fresh.update(ids if self._knows_many else fresh)
+        if self._fresh and self._timer is None:
             self._timer = self._loop.call_soon(self._open_fresh)
         if (attempt := ATTEMPT.get()) is not None:
             wait = HandlerWait(attempt.task_id, ids, waiter.results)
@@ -219,6 +226,7 @@ class SharedWaits:
         """Reads one stream to its end; True if the next should back off."""
         request = tasks_pb2.WaitManyRequest(timeout_s=self._slice, columns=True)
         request.ids.extend(list(stream.targets))
+        begun = self._begun
         channel = self._caller.connection.channel()
         stream.call = channel.stream(WAIT_MANY, request, self._slice + SLICE_ROOM_S)
         has_failed_part = False
@@ -227,7 +235,7 @@ class SharedWaits:
             async for message in stream.call:
                 if results := read_results(message):
                     backoff.reset()
-                    self._deliver(results)
+                    self._deliver(results, begun)
                     stream.targets.difference_update([result.id for result in results])
                 has_failed_part |= self._note_errors(message)
         finally:
@@ -255,9 +263,14 @@ class SharedWaits:
             return ()
         return (first, *self._also_waiting.pop(target, ())) if self._also_waiting else (first,)
 
-    def _deliver(self, results: Iterable[TaskResult]) -> None:
+    def _deliver(self, results: Iterable[TaskResult], begun: int) -> None:
+        """Hands out the answers to a request that was sent after `begun` waits."""
         for result in results:
             for waiter in self._take_waiters(result.id):
+                if waiter.number > begun and result.status is not TaskStatus.SUCCEEDED:
+                    if self._waiting.setdefault(result.id, waiter) is not waiter:
+                        self._also_waiting.setdefault(result.id, set()).add(waiter)
+                    continue
                 waiter.results[result.id] = result
                 waiter.count -= 1
                 if not waiter.count and not waiter.done():
@@ -280,6 +293,7 @@ class SharedWaits:
             while target in self._waiting:
                 request = tasks_pb2.WaitRequest(timeout_s=self._slice)
                 request.task.id = target
+                begun = self._begun
                 ends_at = self._loop.time() + self._slice + SLICE_ROOM_S
                 try:
                     answer = await self._caller.call(
@@ -293,7 +307,7 @@ class SharedWaits:
                 except Exception as error:  # noqa: BLE001 - nobody else would end these waits
                     self._fail((target,), error)
                 else:
-                    self._deliver([read_result(answer)])
+                    self._deliver([read_result(answer)], begun)
 
     async def close(self) -> None:
         """Cancels everything in flight; waiting callers get `ClosedError`."""

@@ -353,6 +353,31 @@ async fn concurrent_waits_share_a_stream() {
     assert_eq!(asked[0].ids.iter().copied().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3]));
 }
 
+/// The task may have been redriven while that answer was in flight.
+#[tokio::test]
+async fn waits_ignore_a_failure_that_was_asked_for_earlier() {
+    let server = ScriptedServer::start().await;
+    let [first, second] = [TaskStatus::Failed, TaskStatus::Succeeded].map(|status| {
+        let gate = tokio_util::sync::CancellationToken::new();
+        let opened = gate.clone().cancelled_owned();
+        let result = proto::TaskResult { id: 1, status: status.number(), ..Default::default() };
+        let answers = futures_util::stream::once(async move {
+            opened.await;
+            Ok::<_, Status>(results(vec![result]))
+        });
+        server.reply("wait_many", Ok(futures_util::StreamExt::boxed(answers)));
+        gate
+    });
+    let client = client_of(&server);
+    let early = client.waits.begin(1).unwrap();
+    soon(first_wait(&server)).await;
+    let late = client.waits.begin(1).unwrap();
+    first.cancel();
+    assert_eq!(soon(early.result()).await.unwrap().status, TaskStatus::Failed);
+    second.cancel();
+    assert_eq!(soon(late.result()).await.unwrap().status, TaskStatus::Succeeded);
+}
+
 /// A stream that breaks is opened again for what is unanswered; waits survive a failover.
 #[tokio::test]
 async fn waits_go_on_after_a_break() {
