@@ -343,8 +343,8 @@ func (s *session) confirm(receipt *pb.Receipt) {
 func (s *session) report(ends []endedAttempt, now instant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hasUnsentProgress := func(end endedAttempt) bool { return end.run.isNewProgress && !end.isStep() }
-	// WP-25: the last progress goes out before the report, in as many as it takes.
+	hasUnsentProgress := func(end endedAttempt) bool { return end.run.isNewProgress }
+	// WP-25: the last progress goes out before a step or report, in as many as it takes.
 	for s.hasProgress && s.write != nil && slices.ContainsFunc(ends, hasUnsentProgress) {
 		s.beat(now)
 	}

@@ -377,3 +377,17 @@
       answer: {tasks: [{id: 8, status: ready, starter: 7}, {id: 9, status: ready}]}
     - await: listed
       expect: {tasks: [{task_id: "8", starter: "7"}]}
+
+- name: progress-before-record
+  title: A step's progress goes out before its record, since no replay reports it again
+  levels: [steps]
+  rules: [WP-25]
+  steps:
+    - script_worker: *v6
+    - script: 1
+      calls: [{op: step, name: a, does: {act: progress, steps: [{data_b64: aGFsZg==}]}}]
+      reports: [{record: {name: a}}, {complete: {}}]
+    - received: s
+      order:
+        - heartbeats: {progress: [{lease: 1, progress: {data: half}}]}
+        - reports: {reports: [{record: {name: a}}]}

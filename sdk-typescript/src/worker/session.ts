@@ -423,11 +423,11 @@ export class Session {
 
   /** Reports steps and how attempts ended, in as few messages as fit (WP-20, WP-21). */
   report(ended: readonly Ended[], now: number, steps: readonly Stepped[] = []): void {
-    // WP-25: the last progress goes out before the report, in as many as it takes.
+    // WP-25: the last progress goes out before a step or report, in as many as it takes.
     while (
       this.#hasProgress &&
       this.#write !== undefined &&
-      ended.some(([run]) => run.progressIsNew)
+      (ended.some(([run]) => run.progressIsNew) || steps.some(([run]) => run.progressIsNew))
     ) {
       this.#beat(now);
     }

@@ -434,13 +434,13 @@ impl Session {
 
     /// Reports how runs ended, in as few messages as fit (WP-20, WP-21).
     pub(crate) fn report(&mut self, ended: Vec<(Arc<RunningAttempt>, Outcome)>, now: Moment) {
-        let finished = || ended.iter().filter(|(_, how)| how.is_final()).map(|(run, _)| &**run);
-        if finished().any(RunningAttempt::has_unsent_progress) {
+        let reporting = || ended.iter().map(|(run, _)| &**run);
+        if reporting().any(RunningAttempt::has_unsent_progress) {
             self.has_progress = true;
-            // WP-25: the last progress goes out before the report, in as many as it takes.
+            // WP-25: the last progress goes out before a step or report, in as many as it takes.
             while self.has_progress
                 && self.send_queue.is_some()
-                && finished().any(RunningAttempt::has_unsent_progress)
+                && reporting().any(RunningAttempt::has_unsent_progress)
             {
                 self.beat(now);
             }
