@@ -10,10 +10,12 @@ from typing import Any
 import grpc
 import pytest
 
+from cronoq_server import process_memory
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.services.history import History
 from cronoq_server.app import Server
 from cronoq_server.config import Address, Config, ServerConfig
+from cronoq_server.runtime import memory_watch
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.testing.faults import Fault, FaultyStore
@@ -112,6 +114,22 @@ async def test_a_leadership_leaves_nothing_in_memory() -> None:
         assert await reason(edge.submit()) == "STORE_UNAVAILABLE"
         await answered(edge, kept)
         assert driver() is None
+
+
+async def test_freed_memory_is_room_in_the_next_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process stays at 80 % of its cap, but has held a large task that has ended."""
+    monkeypatch.setattr(process_memory, "MemoryGauge", lambda: lambda: (8_000_000, 10_000_000, 0))
+    monkeypatch.setattr(memory_watch, "READ_EVERY", 0)
+    store = faulty()
+    async with serving(store=store) as edge:
+        kept = await edge.submit()
+        large = task_pb2.TaskRef(id=await edge.submit(payload=bytes(1_000_000)))
+        await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=large))
+        store.add_faults(Fault.REJECTED)
+        assert await reason(edge.submit()) == "STORE_UNAVAILABLE"
+        await answered(edge, kept)
+        await edge.submit(payload=bytes(400_000))
+        assert await edge.submit()
 
 
 async def test_slow_store_is_reported_and_survived() -> None:

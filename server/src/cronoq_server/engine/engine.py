@@ -65,6 +65,7 @@ from cronoq_server.engine.kinds import declaring, pausing
 from cronoq_server.engine.kinds.defaults import KindDefaults
 from cronoq_server.engine.kinds.views import get_kind, list_kinds
 from cronoq_server.engine.memory import fan_out, guards, limits, payloads, upkeep
+from cronoq_server.engine.memory.pressure import Pressure
 from cronoq_server.engine.memory.recovery import lighten
 from cronoq_server.engine.model import SECOND, EngineSettings, Instant, Now, TaskFilter, TaskRef
 from cronoq_server.engine.mutations import Mutation, RecoveredChunk, StoredTask
@@ -311,6 +312,11 @@ class Engine:
     def memory(self) -> MemoryView:
         """What its tables take."""
         return upkeep.view(self._state)
+
+    @property
+    def pressure(self) -> Pressure:
+        """What it knows of the process's real memory, which outlasts a leadership."""
+        return self._state.memory.pressure
 
     def payload_room(self) -> int:
         """Bytes that are left of the budget for payloads."""

@@ -26,6 +26,7 @@ from typing import Final, NoReturn, Protocol
 import msgspec
 
 from cronoq_server.engine.engine import Engine
+from cronoq_server.engine.memory.pressure import Pressure
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.ha.leadership import Candidate, Keeper, TermSettings, pause
 from cronoq_server.runtime.clock import Clock, after, cancel_and_wait, within
@@ -111,6 +112,7 @@ class Replica:
         self._candidate = Candidate(store, clock)
         self._driver: Driver | None = None
         self._keeper: Keeper | None = None
+        self._pressure = Pressure()
         self._stopping = asyncio.Event()
 
     @property
@@ -189,6 +191,8 @@ class Replica:
         """One leadership, from recovery to its end."""
         keeper = Keeper(leadership, self._clock, self._settings.term)
         engine = self._engine(leadership)
+        engine.pressure.inherit(self._pressure)  # memory that earlier terms freed is still room
+        self._pressure = engine.pressure
         driver = Driver(engine, self._store, leadership, self._clock, self._settings.driver)
         keeping = asyncio.create_task(keeper.run(), name="keeper")
         try:

@@ -49,6 +49,10 @@ class Pressure:
         self._peak = 0
         self._held = 0
 
+    def inherit(self, earlier: Pressure) -> None:
+        """Takes over what this process has held before; bounds follow from the next reading."""
+        self.taken, self._peak, self._held = earlier.taken, earlier._peak, earlier._held
+
     def read(self, taken: int, cap: int, estimate: int) -> None:
         """Takes a reading, and the engine's estimate at that moment."""
         if taken > max(self.taken, min(self._peak, cap * _TRUSTED_PERCENT // 100)):
