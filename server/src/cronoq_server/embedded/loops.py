@@ -7,6 +7,9 @@ import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar, cast
 
+from cronoq_server.embedded.errors import scheduler_error
+from cronoq_server.engine import ErrorReason
+
 Call = TypeVar("Call", bound=Callable[..., Coroutine[Any, Any, Any]])
 Stream = TypeVar("Stream", bound=Callable[..., AsyncGenerator[Any, None]])
 
@@ -27,7 +30,20 @@ def _moved(owner: _Owner, work: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
         )
     if running is None or running.done() or running.get_loop() is asyncio.get_running_loop():
         return work
-    return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, running.get_loop()))
+    return _run_on(running.get_loop(), work)
+
+
+async def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> Any:
+    """A loop that ends cancels its tasks, which must not cancel their callers on other loops."""
+    try:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+    except asyncio.CancelledError:
+        caller = asyncio.current_task()
+        if caller is None or caller.cancelling():
+            raise
+        # `STOPPING` would promise that nothing was executed.
+        text = "the scheduler stopped during the call, which may have been executed"
+        raise scheduler_error(ErrorReason.STORE_UNAVAILABLE, text) from None
 
 
 def on_own_loop(method: Call) -> Call:
@@ -48,6 +64,8 @@ def stream_on_own_loop(method: Stream) -> Stream:
         items = method(self, *args, **kwargs)
 
         async def take() -> Any:
+            if cast(Any, items).ag_frame is None:  # closed with its loop: it would seem complete
+                raise scheduler_error(ErrorReason.STOPPING, "the scheduler has stopped")
             return await anext(items, None)
 
         async def close() -> None:
