@@ -1,6 +1,7 @@
-"""The relay's queries stay cheap when a backlog comes to a table that was analyzed empty."""
+"""Queries stay cheap when the statistics of a backlog mislead the planner."""
 
 import json
+from contextlib import closing
 
 import pytest
 
@@ -28,3 +29,19 @@ async def test_a_batch_does_not_read_the_backlog(shop, has_index_of_ids):
         plan = json.loads(await admin.fetchval(explain, ["", "default"], *arguments))[0]["Plan"]
         assert "tasks_key" not in indexes(plan)
         assert handled(plan) < BACKLOG
+
+
+async def test_a_lookup_does_not_read_the_duplicates_of_another_key(shop):
+    """The planner then expects every key to match the whole table, and would scan it for each."""
+    await shop.submit_many(BACKLOG, key="same")
+    await shop.admin.execute("ANALYZE cronoq_outbox.tasks")
+    # The view fails a query that reads a row, as its cheaper condition is checked first.
+    await shop.admin.execute("""
+        CREATE FUNCTION cronoq_outbox.trap(bigint) RETURNS bool STABLE COST 0.001
+        LANGUAGE plpgsql AS $$ BEGIN RAISE 'read a row'; END $$;
+        ALTER TABLE cronoq_outbox.tasks RENAME TO backlog;
+        CREATE VIEW cronoq_outbox.tasks AS
+        SELECT * FROM cronoq_outbox.backlog WHERE cronoq_outbox.trap(id)
+    """)
+    with closing(database.Database(shop.url("cronoq"), 60)) as outbox:
+        assert await outbox.find(["other"]) == []

@@ -433,7 +433,15 @@ class Database:
 
     async def find(self, keys: Collection[str]) -> list[Entry]:
         """The first waiting and the newest refused row of each key, tenant and pool, by id."""
-        return [Entry(*record) for record in await self._fetch(_FIND, await self._storable(keys))]
+        storable = await self._storable(keys)
+
+        async def read(connection: Connection) -> list[Entry]:
+            await connection.execute(_BEGIN_INDEXED)
+            records = await connection.fetch(_FIND, storable)
+            await connection.execute("COMMIT")
+            return [Entry(*record) for record in records]
+
+        return await self._run(read)
 
     async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
         """Key and `written_at` of all waiting rows with these keys; no crash brings others back."""
