@@ -237,6 +237,30 @@ def test_only_a_forced_bulk_cancel_ends_a_redriven_compensation(force):
     assert world.status(refund) == (Status.CANCELLED if force else Status.BLOCKED)
 
 
+@pytest.mark.parametrize("force", [False, True])
+def test_only_a_forced_paged_cancel_holds_back_a_redriven_compensation(force):
+    """EN-240: the first page cancels the task before it in its sequence."""
+    world = start()
+    head = world.add(spec(sequence="s"))
+    world.end(head, failure="broken")
+    world.add(spec(delay=TTL))
+    register(world, "refund", sequence="s")
+    world.give_up()
+    run_all(world, failing=["refund"])
+    refund = world.subtasks[0]
+    world.redrive(task=head)
+    world.redrive(task=refund)
+    assert world.status(refund) == Status.BLOCKED
+    cancel = TaskFilter(), BulkAction.CANCEL
+    cursor = world.ask(events.Bulk(world.call(), *cancel, 1, force=force)).next_after
+    handlers_return(world)
+
+    assert cursor
+    assert world.status(refund) == (Status.BLOCKED if force else Status.RUNNING)
+    world.ask(events.Bulk(world.call(), *cancel, 10, cursor, force=force))
+    assert world.status(refund) == (Status.CANCELLED if force else Status.RUNNING)
+
+
 def test_bulk_cancel_leaves_running_compensations_alone():
     """EN-180."""
     world = start("undo")
