@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from typing import Any
 
 import grpc
@@ -15,6 +16,7 @@ from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.sharding.answers import read_status
 from tests.api.conftest import reason_of
+from tests.outbox.rig import eventually
 from tests.sharding.conftest import SHARDS, Cluster, by_id, by_key, get, spec
 
 EVERYWHERE = [(server, pool) for server in SHARDS for pool in ("default", "llm", "site")]
@@ -197,6 +199,23 @@ async def test_a_worker_is_sent_to_the_shard_of_its_pool(cluster: Cluster) -> No
     assert (code, reason) == (grpc.StatusCode.FAILED_PRECONDITION, "WRONG_SHARD")
     assert metadata["cronoq-shard"] == "gpu"
     assert metadata["cronoq-shard-endpoint"] == cluster.endpoint("gpu")
+
+
+async def test_a_preview_of_an_edit_has_the_times_after_its_put(cluster: Cluster) -> None:
+    """An interval keeps its anchor, whichever shard is asked. A bare expression edits nothing."""
+    owner, other = cluster.edges["gpu"].admin, cluster.edges["web"].admin
+    put = admin_pb2.RecurringRequest(name="s", every_s=5400, template=spec("llm", kind="x"))
+    await owner.AddRecurring(put)
+    second = int(time.time())
+    await eventually(lambda: int(time.time()) > second)  # Anchors are whole seconds.
+    put.jitter_s = 60
+    edit = admin_pb2.PreviewRecurringRequest(spec=put)
+    shown = [await admin.PreviewRecurring(edit) for admin in (owner, other)]
+    await owner.AddRecurring(put)
+    stored = await owner.PreviewRecurring(admin_pb2.PreviewRecurringRequest(name="s"))
+    assert shown == [stored, stored]
+    edit.spec.template.Clear()
+    assert await owner.PreviewRecurring(edit) != stored
 
 
 async def test_schedules_go_to_the_shard_of_their_pool(cluster: Cluster) -> None:

@@ -159,7 +159,7 @@ PREVIEW_RECURRING = Call[admin_pb2.PreviewRecurringRequest, admin_pb2.PreviewRec
     "PreviewRecurring",
     Operation.PREVIEW_SCHEDULE,
     lambda b: b.operators.preview_schedule,
-    routing.read_schedule,
+    routing.preview_schedule,
 )
 REMOVE_RECURRING = Call[admin_pb2.RemoveRecurringRequest, admin_pb2.RemoveRecurringResponse](
     "RemoveRecurring",

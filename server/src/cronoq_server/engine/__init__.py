@@ -179,9 +179,14 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp, Fold, Gap, read_zone
 from cronoq_server.engine.schedules.cron import parse as parse_cron
 from cronoq_server.engine.schedules.cron_pattern import pitfalls
-from cronoq_server.engine.schedules.progress import new_schedule
+from cronoq_server.engine.schedules.progress import edited_timetable, new_schedule
 from cronoq_server.engine.schedules.recurring import occurrences_per_step
-from cronoq_server.engine.schedules.timetable import EVERY_MIN, stored_timetable, timetable
+from cronoq_server.engine.schedules.timetable import (
+    EVERY_MIN,
+    Timetable,
+    stored_timetable,
+    timetable,
+)
 from cronoq_server.engine.schedules.warnings import backfill_warnings, schedule_warnings
 from cronoq_server.engine.sequences.options import (
     predecessor_refused,
@@ -364,6 +369,8 @@ __all__ = [
     "signature",
     "timetable",
     "new_schedule",
+    "edited_timetable",
+    "Timetable",
     "occurrences_per_step",
     "read_zone",
     "backfill_warnings",

@@ -40,9 +40,11 @@ from cronoq_server.engine import (
     SnapshotQuery,
     SnapshotView,
     StoredSchedule,
+    Timetable,
     Triggered,
     TriggerSchedule,
     backfill_warnings,
+    edited_timetable,
     new_schedule,
     occurrences_per_step,
     schedule_warnings,
@@ -339,9 +341,7 @@ class OperatorCalls:
             text = f"must be at most {PREVIEW_MAX}, not {request.count}"
             raise validators.invalid("count", text, PREVIEW_MAX)
         if request.HasField("spec"):
-            key_max = self._engine.limits.max_key_len
-            spec, calendar = admin.read_schedule(request.spec, self._reader, key_max, "spec.")
-            times = new_schedule(spec, calendar, self._engine.wall()).timetable
+            times = await self._times_after_put(request.spec)
         else:
             stored = await self._stored(request)
             if stored.is_quarantined:
@@ -355,6 +355,21 @@ class OperatorCalls:
             raise Refused(Refusal(ErrorReason.ZONE_UNKNOWN, message))
         instants = times.upcoming(self._engine.wall(), request.count or PREVIEW_DEFAULT)
         return admin_pb2.PreviewRecurringResponse(at_unix_ns=instants)
+
+    async def _times_after_put(self, request: admin_pb2.RecurringRequest) -> Timetable | None:
+        """An edit keeps an interval's anchor, and the occurrences that wait for their jitter."""
+        limits, old = self._engine.limits, None
+        spec, calendar = admin.read_schedule(request, self._reader, limits.max_key_len, "spec.")
+        if request.template.ByteSize():  # a bare expression, as over HTTP, replaces nothing
+            try:
+                old = await self._stored(admin_pb2.GetRecurringRequest(name=spec.name))
+            except Refused as refused:
+                if refused.refusal.reason is not ErrorReason.SCHEDULE_UNKNOWN:
+                    raise
+        new = new_schedule(spec, calendar, self._engine.wall(), old)
+        if old is None or old.is_quarantined:
+            return new.timetable
+        return edited_timetable(old, admin.calendar_of(old.spec), new, limits.catch_up_max)
 
 
 def _schedule(request: ScheduleRequest) -> tuple[str, Scope]:

@@ -214,6 +214,19 @@ async def read_schedule(
     return await shards.ask(owner, method, request)
 
 
+async def preview_schedule(
+    shards: ShardClient,
+    method: Unary[admin_pb2.PreviewRecurringRequest, Response],
+    request: admin_pb2.PreviewRecurringRequest,
+) -> Response:
+    """A spec goes to the shard that would store it, which knows the schedule that it replaces."""
+    template = request.spec.template
+    pool = template.pool or shards.reader.default_pool
+    if template.ByteSize():
+        return await shards.ask(shards.pool_owner(pool), method, request)
+    return await read_schedule(shards, method, request)
+
+
 async def change_schedule(
     shards: ShardClient, method: Unary[OfSchedule, Response], request: OfSchedule
 ) -> Response:

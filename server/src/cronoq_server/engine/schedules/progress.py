@@ -143,6 +143,13 @@ def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
     return _owing(stored, times, edit_at, owed)
 
 
+def edited_timetable(
+    old: StoredSchedule, calendar: Calendar | None, new: Schedule, owed_max: int
+) -> Timetable | None:
+    """The timetable that `new` would have after replacing `old`, which has this calendar."""
+    return edited(Schedule(old, stored_timetable(old, calendar)), new, owed_max).timetable
+
+
 def _past_tenants(before: StoredSchedule, tenant: str) -> tuple[tuple[str, int], ...]:
     """The `past_tenants` after an edit that gives a schedule this tenant."""
     known = (before.spec.template.tenant, before.last_task), *before.past_tenants
