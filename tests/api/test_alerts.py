@@ -540,6 +540,42 @@ def test_an_open_alert_fires_once_more_after_a_loss(lost_at: int, monkeypatch) -
     assert changes(4, [down, loss], again.alert) == []
 
 
+def hung(*severities: str) -> list[Item]:
+    """An item for each of a pool's workers with hung handlers."""
+    return [Item(condition=Condition.HANDLERS_HUNG, severity=one) for one in severities]
+
+
+@pytest.mark.parametrize("restart_s", [None, 620, 930])
+def test_a_warning_escalates_once_it_has_stayed_critical(
+    restart_s: int | None, monkeypatch
+) -> None:
+    """It keeps its id and start, needs no room of its own, and is critical until it clears."""
+    monkeypatch.setattr(alerts, "OPEN_MAX", 1)
+    mild, severe = hung("warning"), hung("warning", "critical")
+    surveys = {0: mild, 300: mild, 310: severe, 600: severe, 610: mild, 620: severe, 920: severe}
+    surveys |= {930: mild, 1300: mild, 1310: severe, 1700: severe, 1710: [], 1770: []}
+    tracker, opened, sent = alerts.Tracker(Now(0, 0)), [], []
+    for at_s, items in surveys.items():
+        now = Now(at_s * SECOND, at_s * SECOND)
+        if at_s == restart_s:
+            tracker = alerts.Tracker(now)
+        for change in tracker.changes(AlertsConfig(), items, opened, now):
+            assert change.alert.since == 0
+            assert all(one.id == change.alert.id for one in opened)
+            opened = [change.alert]
+            sent.append((at_s, change.is_open, change.alert.severity))
+    assert sent == [(300, True, "warning"), (920, True, "critical"), (1770, False, "critical")]
+
+
+def test_an_alert_that_fires_again_after_a_loss_stays_critical() -> None:
+    """Otherwise a receiver of only critical alerts would miss its end."""
+    config, before, after = AlertsConfig(after_s=0), Now(1, 1), Now(3, 3)
+    (first,) = alerts.Tracker(before).changes(config, hung("critical"), [], before)
+    tracker = alerts.Tracker(after, lost_until=2)
+    (again,) = tracker.changes(config, hung("warning"), [first.alert], after)
+    assert again.alert.severity == "critical"
+
+
 async def test_an_alert_names_a_resource_with_a_colon_and_no_value() -> None:
     """Resources that begin alike have an alert each."""
     per_value = {"api:eu": "true", "api:us": "true", "host": "true", "host:own": "false"}

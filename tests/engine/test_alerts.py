@@ -46,6 +46,17 @@ def test_an_open_alert_fires_again_with_a_later_start() -> None:
     assert world.ask(events.ListAlerts(world.call())) == (later,)
 
 
+def test_an_open_alert_escalates_once() -> None:
+    """EN-310. The severity is stored, so a failover does not repeat the escalation."""
+    world, critical = World(), replace(BEHIND, severity="critical")
+    set_alert(world, True)
+    for alert, is_new in ((critical, True), (critical, False), (BEHIND, False)):
+        done = world.ask(events.SetAlert(world.call(), alert, True, spec("alert")))
+        assert done.changed == is_new
+        world.crash()
+    assert world.ask(events.ListAlerts(world.call())) == (critical,)
+
+
 def test_an_alert_without_room_stays_as_it_was() -> None:
     """EN-310. The server's bound does not apply, and the pool's does."""
     world = World(PoolSettings("default"), PoolSettings("few", max_pending=1), max_pending_total=1)

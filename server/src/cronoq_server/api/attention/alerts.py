@@ -62,6 +62,7 @@ class Tracker:
         self._began = began
         self._inherited: set[str] | None = None
         self._present_since: dict[str, Now] = {}
+        self._critical_since: dict[str, Instant] = {}
         self._absent_since: dict[str, Instant] = {}
         self._last_failure: dict[str, Instant] = {}
 
@@ -104,12 +105,17 @@ class Tracker:
             for alert in opened
             if alert.since >= lost_at or alert.condition == Condition.STORE_LOSS
         }
+        critical = {alert.id for alert in opened if alert.severity == "critical"}
         due = [
-            self._firing(*found, lost_at)
+            _firing(
+                *found, max(self._present_since[key].wall, lost_at), was_critical=key in critical
+            )
             for key, found in present.items()
             if key not in told
             and now.mono - self._present_since[key].mono >= config.after_s * SECOND
         ]
+        warnings = [alert for alert in opened if alert.id in told and alert.id not in critical]
+        due += self._escalations(config, present, warnings, now)
         overflow = _with_id(TOO_MANY, "critical", "Too many conditions for an alert each")
         room = max(0, OPEN_MAX - len(open_ids - {overflow.id}))
         due.sort(key=lambda change: change.alert.severity != "critical")
@@ -143,17 +149,44 @@ class Tracker:
                 due.append(Change(alert, False))
         return due
 
-    def _firing(self, alert: OpenAlert, items: list[Item], lost_at: Instant) -> Change:
-        largest = max(items, key=lambda item: (item.severity == "critical", item.count))
-        since = max(self._present_since[alert.id].wall, lost_at)
-        alert = msgspec.structs.replace(alert, severity=largest.severity, since=since)
-        return Change(alert, True, _detail(largest, items), sum(item.count for item in items))
+    def _escalations(
+        self,
+        config: AlertsConfig,
+        present: Mapping[str, tuple[OpenAlert, list[Item]]],
+        warnings: Iterable[OpenAlert],
+        now: Now,
+    ) -> list[Change]:
+        """Fires the open warnings again that have been critical for `after_s`.
+
+        Without that delay, a busy worker that reconnects after a failover could page someone.
+        """
+        self._critical_since = {
+            key: self._critical_since.get(key, now.mono)
+            for key, (_, items) in present.items()
+            if any(item.severity == "critical" for item in items)
+        }
+        return [
+            _firing(*present[alert.id], alert.since)
+            for alert in warnings
+            if alert.id in self._critical_since
+            and now.mono - self._critical_since[alert.id] >= config.after_s * SECOND
+        ]
 
     def _may_be_hidden(self, alert: OpenAlert, config: AlertsConfig, now: Now) -> bool:
         """Whether an alert's failures may only be behind newer ones."""
         last = self._last_failure.get(alert.id, self._began.wall)
         is_recent = now.wall - last < config.window_s * SECOND
         return alert.condition == Condition.TASKS_FAILED and is_recent
+
+
+def _firing(
+    alert: OpenAlert, items: list[Item], since: Instant, *, was_critical: bool = False
+) -> Change:
+    """The severity never falls, so that whoever was paged also gets the `cleared`."""
+    largest = max(items, key=lambda item: (item.severity == "critical", item.count))
+    severity = "critical" if was_critical else largest.severity
+    alert = msgspec.structs.replace(alert, severity=severity, since=since)
+    return Change(alert, True, _detail(largest, items), sum(item.count for item in items))
 
 
 def _id_of(*subject: str | int) -> str:

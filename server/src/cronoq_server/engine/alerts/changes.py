@@ -24,12 +24,14 @@ def list_alerts(unit: UnitOfWork, event: ListAlerts) -> None:
 def set_alert(unit: UnitOfWork, event: SetAlert) -> None:
     """Opens or closes an alert and admits its task, unless the alert is so already.
 
-    An open alert fires again if its `since` is later than the stored one.
+    An open alert fires again if its `since` is later than the stored one, or it becomes critical.
     Only the pool's own bound applies: a server that is full must still be able to say so.
     """
     state, alert = unit.state, event.alert
     stored = state.alerts.open.get(alert.id)
-    is_renewed = stored is not None and alert.since > stored.since
+    is_renewed = stored is not None and (
+        alert.since > stored.since or (stored.severity, alert.severity) == ("warning", "critical")
+    )
     if (stored is not None) == event.is_open and not is_renewed:
         unit.reply(event.call, Done(False))
         return
