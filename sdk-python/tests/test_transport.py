@@ -258,6 +258,22 @@ async def test_certificate_files_are_read_again_when_they_change(
         assert (await client.get(1)).id == 1
 
 
+async def test_a_rotation_closes_the_idle_channels_of_earlier_ones(
+    secure: ScriptedServer, tmp_path: Path
+) -> None:
+    """The latest stays open, since another thread may be about to call on it."""
+    _play_get(secure)
+    ca = shutil.copy(CERTS / "ca.pem", tmp_path)
+    async with Client(secure.url, tls=TlsOptions(ca=ca)) as client:
+        channels = []
+        for modified in range(3):
+            os.utime(ca, (modified, modified))
+            channels.append(client._caller.connection.channel())
+        with pytest.raises(UnavailableError):
+            await channels[0].unary(GET, tasks_pb2.GetRequest(), PATIENCE_S)
+        await channels[1].unary(GET, tasks_pb2.GetRequest(), PATIENCE_S)
+
+
 async def test_a_missing_certificate_file_is_named(tmp_path: Path) -> None:
     """When the connection is made, by the call that needs it."""
     tls = TlsOptions(ca=tmp_path / "none.pem")

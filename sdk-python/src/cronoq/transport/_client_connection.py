@@ -83,7 +83,8 @@ class Connection:
             # The files are being replaced just now; the next call looks again.
             return self._channel
         if self._channel is not None:
-            # Calls under way go on there; it is closed with the connection.
+            self._close_idle()
+            # Calls under way go on there; a later replacement closes it once it is idle.
             self._retired.append(self._channel)
         fresh.reachability = self.reachability
         fresh.observer = self.observer
