@@ -104,6 +104,9 @@ class ThreadPool {
   readonly #size: number;
   readonly #options: ThreadOptions;
   #count = 0;
+  /** Running workers that have used the pool. */
+  #workers = 0;
+  #isReleased = false;
   #logger: Logger = CONSOLE;
   readonly #idle: Thread[] = [];
   readonly #ended = new WeakSet<Thread>();
@@ -116,7 +119,13 @@ class ThreadPool {
   }
 
   async run(attempt: Attempt): Promise<EncodedOutput> {
-    this.#logger = insideOf(attempt).host.logger;
+    const { logger, onStopped } = insideOf(attempt).host;
+    this.#logger = logger;
+    if (onStopped?.has(this.#leave) === false) {
+      onStopped.add(this.#leave);
+      this.#workers += 1;
+      this.#isReleased = false;
+    }
     let thread = await this.#take(attempt.signal);
     thread.ref();
     let isAlive = true;
@@ -146,6 +155,14 @@ class ThreadPool {
       this.#giveBack(thread, isAlive);
     }
   }
+
+  readonly #leave = (): void => {
+    this.#workers -= 1;
+    this.#isReleased = this.#workers === 0;
+    if (this.#isReleased) {
+      this.#idle.forEach(release);
+    }
+  };
 
   #take(signal: AbortSignal): Thread | Promise<Thread> {
     const idle = this.#idle.pop();
@@ -201,6 +218,9 @@ class ThreadPool {
     } else {
       thread.unref(); // An idle thread keeps no program alive.
       this.#idle.push(thread);
+      if (this.#isReleased) {
+        release(thread);
+      }
     }
   }
 
@@ -218,6 +238,11 @@ class ThreadPool {
       }
     }
   }
+}
+
+/** Lets an idle thread exit once its own work is done. Until then it can be used again. */
+function release(thread: Thread): void {
+  thread.postMessage({ type: "release" } satisfies ToThread);
 }
 
 /** The thread ended while it ran an attempt: counts as a failure that another attempt may follow. */
@@ -445,7 +470,11 @@ function serve(
   let current: RunningAttempt | undefined;
   port.on("message", (message: ToThread) => {
     switch (message.type) {
+      case "release":
+        port.unref();
+        break;
       case "run": {
+        port.ref();
         const run = new ThreadAttempt(message.lease, message.flag);
         const host = new ThreadHost(codec, message.limits, post);
         run.aroundStep = message.tracesSteps ? host.aroundStep : undefined;

@@ -1,9 +1,11 @@
 /** Tests a running worker against a scripted server. */
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import http2 from "node:http2";
 import type { AddressInfo } from "node:net";
 import { afterEach, beforeEach, describe, it } from "node:test";
+import type { Worker as Thread } from "node:worker_threads";
 
 import { status as Code } from "@grpc/grpc-js";
 
@@ -1256,4 +1258,21 @@ it("a worker retries a registration without an answer, and then waits longer", a
   }
   (await server.stream()).accept();
   await soon(worker.waitReady());
+});
+
+describe("a handler's thread", () => {
+  /** The next start makes a new thread, which counts its attempts from 1 again. */
+  it("exits once its worker has stopped", async () => {
+    const file = new URL("./loading-thread.js", import.meta.url);
+    const workerData = new Int32Array(new SharedArrayBuffer(4)).fill(1);
+    const worker = workerOf({}).handler("echo", threadHandler(file, { workerData }));
+    for (const lease of [1, 2]) {
+      const exited = once(process, "worker").then(([thread]) => once(thread as Thread, "exit"));
+      await running(worker, async (stream) => {
+        stream.lease(makeLease(lease));
+        assert.equal(outputOf((await stream.reports(1))[0]), "1");
+      });
+      assert.deepEqual(await soon(exited), [0]);
+    }
+  });
 });

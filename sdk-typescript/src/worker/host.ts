@@ -32,6 +32,8 @@ export interface Host {
   readonly codec: Codec;
   readonly logger: Logger;
   readonly limits: JournalLimits;
+  /** Callbacks for when the worker has stopped; absent where there is no worker. */
+  readonly onStopped?: Set<() => void>;
   /** An attempt has new progress. */
   noteProgress(run: RunningAttempt): void;
   /** Fetches a parent's output. */

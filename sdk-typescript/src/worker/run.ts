@@ -59,6 +59,7 @@ export class WorkerRun implements Listener, Host {
   readonly session: Session;
   readonly codec: WorkerSettings["codec"];
   readonly logger: WorkerSettings["logger"];
+  readonly onStopped = new Set<() => void>();
   readonly #backlog = new Backlog((run, reason) => {
     this.#end(run, run.unstarted(reason));
   });
@@ -445,6 +446,9 @@ export class WorkerRun implements Listener, Host {
     await this.#briefly(() => this.session.feeds.isSettled);
     await this.#closeConnection();
     this.isStopped = true;
+    for (const callback of this.onStopped) {
+      callback();
+    }
     this.changed();
   }
 

@@ -28,6 +28,7 @@ export interface Start {
 /** A message from the worker to a thread. */
 export type ToThread =
   | Start
+  | { readonly type: "release" }
   | { readonly type: "stop"; readonly lease: bigint; readonly stop: Stop; readonly reason: string }
   | { readonly type: "answer"; readonly id: number; readonly answer: Answer };
 
