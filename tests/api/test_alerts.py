@@ -576,6 +576,34 @@ def test_an_alert_that_fires_again_after_a_loss_stays_critical() -> None:
     assert again.alert.severity == "critical"
 
 
+async def test_hung_handlers_do_not_clear_while_they_cannot_be_counted() -> None:
+    """Those of a silent worker are unknown, and a new leader needs a lease TTL to find them."""
+    clock, disk = ManualClock(), MemoryDisk()
+    text = POOLS.replace("'default'", "'default'\nlease_ttl_s = 300") + PATIENT
+    settings = "after_s = 0\nclear_after_s = 0\nignore = ['worker_unresponsive', 'leader_changed']"
+    async with serving(text, MemoryStore(disk), clock) as edge:
+        watch, worker = Watch(edge, clock, settings), await edge.worker()
+        task = await edge.submit()
+        (lease,) = await worker.leases(1)
+        await cancel(edge, task)
+        await worker.hear("aborts")
+        for number in (1, 2):
+            await clock.advance(seconds=150)
+            await worker.say(heartbeats={"number": number, "leases": [lease.lease]})
+            await worker.hear("receipt")
+        assert await watch.states(0) == ["firing"]
+        await clock.advance(seconds=150)
+        assert await watch.states(0) == ["firing"], "its heartbeat is overdue"
+    async with serving(text, MemoryStore(disk), clock) as edge:
+        resume = {"session_token": worker.registered.session_token, "leases": [lease.lease]}
+        watch, worker = Watch(edge, clock, settings), await edge.worker(resume=resume)
+        await worker.hear("aborts")
+        assert await watch.states(60) == ["firing"]
+        await worker.say(reports={"number": 1, "reports": [{"fail": {"lease": lease.lease}}]})
+        await worker.receipt(1)
+        assert await watch.states(0) == ["firing", "cleared"]
+
+
 async def test_an_alert_names_a_resource_with_a_colon_and_no_value() -> None:
     """Resources that begin alike have an alert each."""
     per_value = {"api:eu": "true", "api:us": "true", "host": "true", "host:own": "false"}

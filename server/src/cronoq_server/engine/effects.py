@@ -340,7 +340,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
 
 
 class WorkerView(msgspec.Struct, frozen=True, gc=False):
-    """One connected session."""
+    """One connected session. With `may_hide_hung`, the count `hung` may be too low."""
 
     session: int
     name: str
@@ -357,6 +357,7 @@ class WorkerView(msgspec.Struct, frozen=True, gc=False):
     prefetch: int = 0
     ahead: int = 0
     hung: int = 0
+    may_hide_hung: bool = False
 
 
 class WorkerGroupView(msgspec.Struct, frozen=True, gc=False):

@@ -35,6 +35,7 @@ from cronoq_server.engine import (
     ErrorReason,
     Instant,
     ListAlerts,
+    ListWorkers,
     Now,
     SetAlert,
     Status,
@@ -153,6 +154,12 @@ class Alerter:
     async def _check(self, config: Config, pool: str) -> None:
         found = await self._findings(config, pool)
         opened = await self._engine.ask(tuple, ListAlerts)
+        if any(alert.condition == Condition.HANDLERS_HUNG for alert in opened):
+            found.outranked.update(
+                (Condition.HANDLERS_HUNG, worker.pool)
+                for worker in await self._engine.ask(tuple, ListWorkers)
+                if worker.may_hide_hung
+            )
         now = self._engine.leader().clock.now()
         for change in self._tracker.changes(
             config.alerts,

@@ -187,6 +187,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     `released_from` names the branch that no longer waits for it, but stores its permits.
     `attempt` is the number of the handler's attempt, or 0 if that is unknown.
     `since` is when this leader began to hold them, on the lease clock.
+    With `is_inherited`, an earlier leader aborted the handler, at an unknown time.
     With `is_slot`, it holds only a slot of its pool's webhook, for an earlier leader's request.
     """
 
@@ -202,6 +203,7 @@ class HeldPermits(Node, gc=False, eq=False, kw_only=True):
     released_from: int = 0
     attempt: int = 0
     since: int = 0
+    is_inherited: bool = False
     is_slot: bool = False
 
 

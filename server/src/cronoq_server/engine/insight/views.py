@@ -312,7 +312,15 @@ def worker_view(state: State, session: Session, lease_now: int) -> WorkerView:
         prefetch=session.prefetch,
         ahead=len(session.waiting),
         hung=_hung_handlers(state, session, lease_now),
+        may_hide_hung=_may_hide_hung(state, session, lease_now),
     )
+
+
+def _may_hide_hung(state: State, session: Session, lease_now: int) -> bool:
+    """Whether it has aborted handlers of unknown age, or has any and is silent."""
+    if any(held is None or held.is_inherited for held in session.stuck.values()):
+        return True
+    return bool(session.stuck) and _is_unresponsive(state, session, lease_now)
 
 
 def _hung_handlers(state: State, session: Session, lease_now: int) -> int:

@@ -44,6 +44,7 @@ def expect_aborted(
     session = _session_of(unit, held.pool, holder)
     if session.pool == held.pool and lease not in session.stuck:
         held.session, held.lease, held.holder, held.of_task = session.number, lease, holder, task_id
+        held.is_inherited = True
         session.stuck[lease] = held
 
 
