@@ -309,8 +309,14 @@ func TestClient_SteadyWaitsLeaveAStreamOpen(t *testing.T) {
 	}
 }
 
-// TestClient_WaitIgnoresAFailureAskedForEarlier covers a redrive while that answer is in flight.
-func TestClient_WaitIgnoresAFailureAskedForEarlier(t *testing.T) {
+// TestClient_WaitIgnoresAnEndAskedForEarlier covers a redrive or delete that overtakes it.
+func TestClient_WaitIgnoresAnEndAskedForEarlier(t *testing.T) {
+	checkOvertakenEnd(t, Failed)
+	checkOvertakenEnd(t, Succeeded)
+}
+
+func checkOvertakenEnd(t *testing.T, status TaskStatus) {
+	t.Helper()
 	answers := make(chan chan pb.TaskStatus, 2)
 	first, second := make(chan pb.TaskStatus, 1), make(chan pb.TaskStatus, 1)
 	answers <- first
@@ -327,12 +333,12 @@ func TestClient_WaitIgnoresAFailureAskedForEarlier(t *testing.T) {
 	early := waits.begin(1)
 	<-opened
 	late := waits.begin(1)
-	first <- pb.TaskStatus_TASK_STATUS_FAILED
-	if got, err := waits.result(within(t), 1, early); got.Status != Failed {
+	first <- pb.TaskStatus(status)
+	if got, err := waits.result(within(t), 1, early); got.Status != status {
 		t.Errorf("the early wait got %v, %v", got.Status, err)
 	}
-	second <- pb.TaskStatus_TASK_STATUS_SUCCEEDED
-	if got, err := waits.result(within(t), 1, late); got.Status != Succeeded {
+	second <- pb.TaskStatus_TASK_STATUS_CANCELLED
+	if got, err := waits.result(within(t), 1, late); got.Status != Cancelled {
 		t.Errorf("the late wait got %v, %v", got.Status, err)
 	}
 }

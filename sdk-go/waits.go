@@ -21,8 +21,8 @@ import (
 // nothing, so a stream that ends or breaks is opened again for what is still unanswered, in slices
 // that the server allows.
 //
-// A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
-// an end other than success answers only the waits that began before its request.
+// A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task, and
+// an end answers only the waits that began before its request.
 
 const (
 	waitStreamsMax   = 4
@@ -329,7 +329,7 @@ func (w *sharedWaits) deliver(stream *waitStream, results []*pb.TaskResult, begu
 func (w *sharedWaits) answer(target uint64, result TaskResult, begun uint64) {
 	waiters := w.waiting[target]
 	later := slices.IndexFunc(waiters, func(each *waiter) bool { return each.number > begun })
-	if later < 0 || result.Status == Succeeded {
+	if later < 0 {
 		w.settle(target, result, nil)
 		return
 	}

@@ -69,10 +69,11 @@ async def test_steady_waits_leave_a_stream_open(
     await asyncio.gather(*waits)
 
 
-async def test_a_wait_ignores_a_failure_that_was_asked_for_earlier(
-    server: ScriptedServer, client: Client
+@pytest.mark.parametrize("status", [task_pb2.TASK_STATUS_FAILED, task_pb2.TASK_STATUS_SUCCEEDED])
+async def test_a_wait_ignores_an_end_that_was_asked_for_earlier(
+    server: ScriptedServer, client: Client, status: task_pb2.TaskStatus
 ) -> None:
-    """The task may have been redriven while that answer was in flight."""
+    """The task may have been redriven or deleted while that answer was in flight."""
     opened: asyncio.Queue[asyncio.Queue[task_pb2.TaskResult]] = asyncio.Queue()
 
     async def wait(_request: Any) -> AsyncIterator[Any]:
@@ -84,8 +85,8 @@ async def test_a_wait_ignores_a_failure_that_was_asked_for_earlier(
     early = asyncio.create_task(client.wait(1))
     first = await opened.get()
     late = asyncio.create_task(client.wait(1))
-    first.put_nowait(task_pb2.TaskResult(id=1, status=task_pb2.TASK_STATUS_FAILED))
-    assert (await early).status is TaskStatus.FAILED
+    first.put_nowait(task_pb2.TaskResult(id=1, status=status))
+    assert (await early).status is TaskStatus(status)
     assert not late.done()
     (await opened.get()).put_nowait(result(1))
     assert (await late).status is TaskStatus.SUCCEEDED

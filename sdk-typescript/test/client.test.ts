@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, describe, it } from "node:test";
+import { setImmediate } from "node:timers/promises";
 
 import { status as Code } from "@grpc/grpc-js";
 
@@ -649,6 +650,17 @@ describe("waits", () => {
       second.put(ended(1n));
     });
     assert.equal((await soon(late)).status, "succeeded");
+  });
+
+  it("ignore a success that was asked for earlier, as a delete may have followed", async () => {
+    const early = client.wait(1n);
+    const first = await results.opened.take();
+    const late = client.wait(1n);
+    first.put(ended(1n));
+    assert.equal((await soon(early)).status, "succeeded");
+    assert.equal(await Promise.race([late, setImmediate("pending")]), "pending");
+    (await results.opened.take()).put(ended(1n));
+    await soon(late);
   });
 
   it("poll with a timeout of zero", async () => {

@@ -5,8 +5,8 @@
 //! Targets are ids, since answers carry ids only. Waits change nothing, so a stream that ends or
 //! breaks is opened again for what is still unanswered, in slices that the server allows.
 //!
-//! A redrive can overtake an answer. So every wait is sent, even if its task is already awaited,
-//! and an end other than success answers only the waits that began before its request.
+//! A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task,
+//! and an end answers only the waits that began before its request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::FOREVER;
-use crate::enums::TaskStatus;
 use crate::errors::{Error, Result};
 use crate::proto;
 use crate::spec::TaskRef;
@@ -90,7 +89,7 @@ impl State {
     /// Hands out an answer to a request that was sent when `asked_at` was the latest number.
     fn answer(&mut self, target: u64, outcome: &Result<TaskResult>, asked_at: u64) {
         let mut later = Vec::new();
-        if outcome.as_ref().is_ok_and(|result| result.status != TaskStatus::Succeeded)
+        if outcome.is_ok()
             && let Some(replies) = self.waiting.get_mut(&target)
         {
             later = replies.split_off(replies.partition_point(|(number, _)| *number <= asked_at));

@@ -7,8 +7,8 @@
  * stream that ends or breaks is simply opened again for what is still unanswered, in slices that
  * the server allows.
  *
- * A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
- * an end other than success answers only the waits that began before its request.
+ * A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task, and
+ * an end answers only the waits that began before its request.
  */
 
 import { type CronoqError, DeadlineError, UnsupportedError, WaitTimeoutError } from "../errors.js";
@@ -326,7 +326,7 @@ export class SharedWaits {
   #deliver(result: TaskResult, begun: number): void {
     let later: Set<Waiter> | undefined;
     for (const waiter of this.#take(result.id)) {
-      if (waiter.number > begun && result.status !== "succeeded") {
+      if (waiter.number > begun) {
         (later ??= new Set()).add(waiter);
       } else {
         waiter.resolve(result);

@@ -6,8 +6,8 @@ is reopened. Targets are ids, since answers carry ids only. Waits change nothing
 ends or breaks is simply opened again for what is still unanswered, in slices that the server
 allows.
 
-A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
-an end other than success answers only the waits that began before its request.
+A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task, and
+an end answers only the waits that began before its request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from cronoq._context import ATTEMPT
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, DeadlineError, UnsupportedError
 from cronoq.options import checked_seconds
-from cronoq.spec import TaskStatus
 from cronoq.transport._calls import WAIT, WAIT_MANY, BackoffSeries, Caller
 from cronoq.transport._connection import ServerStream, client_closed, is_unavailable
 from cronoq.transport._convert import read_result, read_results
@@ -267,7 +266,7 @@ class SharedWaits:
         """Hands out the answers to a request that was sent after `begun` waits."""
         for result in results:
             for waiter in self._take_waiters(result.id):
-                if waiter.number > begun and result.status is not TaskStatus.SUCCEEDED:
+                if waiter.number > begun:
                     if self._waiting.setdefault(result.id, waiter) is not waiter:
                         self._also_waiting.setdefault(result.id, set()).add(waiter)
                     continue

@@ -353,11 +353,16 @@ async fn concurrent_waits_share_a_stream() {
     assert_eq!(asked[0].ids.iter().copied().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3]));
 }
 
-/// The task may have been redriven while that answer was in flight.
+/// The task may have been redriven or deleted while that answer was in flight.
 #[tokio::test]
-async fn waits_ignore_a_failure_that_was_asked_for_earlier() {
+async fn waits_ignore_an_end_that_was_asked_for_earlier() {
+    check_overtaken_end(TaskStatus::Failed).await;
+    check_overtaken_end(TaskStatus::Succeeded).await;
+}
+
+async fn check_overtaken_end(end: TaskStatus) {
     let server = ScriptedServer::start().await;
-    let [first, second] = [TaskStatus::Failed, TaskStatus::Succeeded].map(|status| {
+    let [first, second] = [end, TaskStatus::Cancelled].map(|status| {
         let gate = tokio_util::sync::CancellationToken::new();
         let opened = gate.clone().cancelled_owned();
         let result = proto::TaskResult { id: 1, status: status.number(), ..Default::default() };
@@ -373,9 +378,9 @@ async fn waits_ignore_a_failure_that_was_asked_for_earlier() {
     soon(first_wait(&server)).await;
     let late = client.waits.begin(1).unwrap();
     first.cancel();
-    assert_eq!(soon(early.result()).await.unwrap().status, TaskStatus::Failed);
+    assert_eq!(soon(early.result()).await.unwrap().status, end);
     second.cancel();
-    assert_eq!(soon(late.result()).await.unwrap().status, TaskStatus::Succeeded);
+    assert_eq!(soon(late.result()).await.unwrap().status, TaskStatus::Cancelled);
 }
 
 /// A stream that breaks is opened again for what is unanswered; waits survive a failover.
