@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from cronoq_server.engine.placement import fifo_queue
+from tests import thresholds
 from tests.engine.placement_world import World
 
 SEEDS = int(os.environ.get("CRONOQ_PLACEMENT_SEEDS", "150"))
@@ -26,7 +27,8 @@ def test_starts_are_those_of_the_definition(first: int) -> None:
     for seed in range(first, first + BATCH):
         world = World(seed)
         try:
-            world.run_events(120)
+            with thresholds.shrunk(thresholds.PLACEMENT if seed % 2 else {}, seed):
+                world.run_events(120)
         except AssertionError as error:
             error.add_note(f"seed {seed}")
             raise

@@ -17,6 +17,7 @@ from cronoq_server.engine.placement.kinetic import Finals, Tournament
 from cronoq_server.engine.placement.unions import UnionTree
 from cronoq_server.engine.placement.urgency import FOREVER, SECOND, deadline_window, score
 from cronoq_server.engine.placement.waiting import OUT
+from tests import thresholds
 from tests.seeds import seeds
 
 GATES = [Gate(index, 0, NOBODY, ()) for index in range(6)]
@@ -113,6 +114,25 @@ class RowMachine(RuleBasedStateMachine):
 
 RowMachine.TestCase.settings = settings(max_examples=25, stateful_step_count=25, deadline=None)
 TestRow = RowMachine.TestCase
+
+
+@pytest.mark.parametrize("queue_type", [FifoQueue, ResourceWaiters])
+def test_short_row_stays_sorted_with_shrunk_thresholds(queue_type: type[FifoQueue]) -> None:
+    """Tasks come and go in any order, so the row is often merged, compacted and emptied."""
+    for seed in range(30):
+        rng, row = random.Random(seed), queue_type()
+        tasks: list[WaitingTask] = []
+        with thresholds.shrunk(thresholds.PLACEMENT, seed):
+            for number in rng.sample(range(500), 500):
+                if rng.randrange(6) < len(tasks):
+                    row.remove(tasks.pop(rng.randrange(len(tasks))))
+                else:
+                    tasks.append(WaitingTask(number, 3, rng.randrange(20), rng.choice(DEMANDS)))
+                    row.push(tasks[-1])
+                listed = [place(task) for task in row.tasks if task is not None]
+                assert listed == sorted(listed), seed
+                assert len(row) == len(tasks), seed
+                assert row.oldest_fifo() is min(tasks, key=place, default=None), seed
 
 
 def test_row_drops_what_has_left_at_its_head(monkeypatch: pytest.MonkeyPatch) -> None:

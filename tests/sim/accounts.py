@@ -20,9 +20,12 @@ from cronoq_server.engine.placement.resources import NANO
 from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import STARTED
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL
+from cronoq_server.engine.schedules import recurring
+from cronoq_server.engine.tasks import readiness
 from cronoq_server.engine.tasks.selection import fence_before
 from cronoq_server.engine.workers.pool_max import slots_taken
 from tests.engine.invariants import has_turn, permits_without_attempt
+from tests.thresholds import SHRUNK_MAX
 
 if TYPE_CHECKING:
     from cronoq_server.engine.engine import Engine, Step
@@ -146,9 +149,23 @@ class Accounts:
                 self._check_order(step, started, now)
         self._check_shares(started, now)
         if self._steps % EVERY == 0:
-            self._count_all()
+            is_behind = self._is_behind(step, now)
+            self._count_all(may_idle=is_behind)
             check_memory(self._state)
-            self._check_timers(step, now)
+            if not is_behind:
+                self._check_timers(step, now)
+
+    def _is_behind(self, step: Step, now: Now) -> bool:
+        """Whether a shrunk budget left due work to the next step, which follows at once."""
+        if step.wake_at.wall > now.wall and step.wake_at.mono > now.mono:
+            return False
+        timers = self._state.timers
+        budgets: list[int] = []
+        if timers.wall.has_due(now.wall) or timers.mono.has_due(now.mono):
+            budgets.append(readiness.STEP_TIMERS_MAX)
+        if self._state.schedules.has_due:
+            budgets += (recurring.STEP_OCCURRENCES_MAX, recurring.STEP_PAYLOAD_BYTES)
+        return any(1 <= budget <= SHRUNK_MAX for budget in budgets)
 
     def _check_ids(self, step: Step) -> None:
         """Before they are written: an id that is there already would never be accepted."""
@@ -411,7 +428,7 @@ class Accounts:
 
     # --- counts ----------------------------------------------------------------------------------
 
-    def _count_all(self) -> None:
+    def _count_all(self, *, may_idle: bool = False) -> None:
         state = self._state
         counts: dict[tuple[str, int], int] = {}
         lined: dict[tuple[str, int], int] = {}
@@ -451,7 +468,7 @@ class Accounts:
                 self._broken("counts are equal", f"{name}: {queued(state.placement, name)} in line")
             if pool.bookings.total != booked.get(name, 0):
                 self._broken("nothing booked leaks", f"{name}: {pool.bookings.total} booked")
-            if not pool.paused and state.workers.may_dispatch:
+            if not pool.paused and state.workers.may_dispatch and not may_idle:
                 self._check_idle(name)
         if state.graph.pinned != pins:
             self._broken("nothing pinned leaks", f"{state.graph.pinned} instead of {pins}")
@@ -493,6 +510,8 @@ class Accounts:
                 continue
             is_queued = name in (*dict(state.schedules._due), *state.schedules._late)
             if is_queued and wakes_at_once and self._engine.is_batch_full:
+                continue
+            if name in state.schedules._late and state.schedules.key_checks.is_full:
                 continue
             check = state.schedules.key_checks.by_name.get(name)
             if check and check.as_of is not None and (wakes_at_once or not check.is_answered):

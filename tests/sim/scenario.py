@@ -33,6 +33,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.schedules.cron import Calendar, Fold, Gap, parse
 from cronoq_server.runtime.driver import DriverSettings
+from tests import thresholds
 from tests.sim.callers import Callers, Watcher
 from tests.sim.kinds import NEW, OLD
 from tests.sim.oracle import Violation
@@ -663,6 +664,7 @@ def simulate(seed: int, kind: type[Scenario] = Scenario) -> Outcome:
     loop = VirtualLoop()
     asyncio.set_event_loop(loop)
     outcome = Outcome(seed)
+    patches = thresholds.for_world(seed)
     try:
         game = kind(loop, seed)
         world = game.world
@@ -685,6 +687,7 @@ def simulate(seed: int, kind: type[Scenario] = Scenario) -> Outcome:
             outcome.violations.append(Violation("no unhandled exceptions", repr(context)))
         loop.run_until_complete(world.close())
     finally:
+        patches.close()
         asyncio.set_event_loop(None)
         loop.close()
         gc.enable()

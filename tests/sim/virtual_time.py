@@ -100,6 +100,9 @@ class VirtualLoop(base_events.BaseEventLoop):
         """Nobody sleeps but through a clock."""
         raise AssertionError(f"in here time passes only through a clock, not until {when}")
 
+    def _write_to_self(self) -> None:
+        """The loop never sleeps, so the finalizer of an async generator need not wake it."""
+
     def _run_once(self) -> None:
         ready: Any = self._ready  # type: ignore[attr-defined]
         if not ready and not self._stopping:  # type: ignore[attr-defined]

@@ -26,6 +26,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.runtime import DriverSettings, Refused
 from cronoq_server.testing.builders import submit
+from tests import thresholds
 from tests.engine.invariants import check
 from tests.sim.journals.oracle import SIGNAL, JournalOracle
 from tests.sim.journals.worker import Worker
@@ -233,6 +234,7 @@ def simulate(seed: int, kind: type[JournalWorld] = JournalWorld) -> Outcome:
     begun, loop = time.process_time(), VirtualLoop()
     asyncio.set_event_loop(loop)
     logging.disable(logging.CRITICAL)
+    patches = thresholds.for_world(seed)
     try:
         world = kind(loop, seed)
         loop.run_until_complete(world.run())
@@ -252,5 +254,6 @@ def simulate(seed: int, kind: type[JournalWorld] = JournalWorld) -> Outcome:
         return outcome
     finally:
         logging.disable(logging.NOTSET)
+        patches.close()
         asyncio.set_event_loop(None)
         loop.close()

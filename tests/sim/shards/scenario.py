@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, ErrorReason, Status
 from cronoq_server.runtime.refusals import Refused
+from tests import thresholds
 from tests.sim.oracle import Violation
 from tests.sim.scenario import COLLECT_EVERY, Outcome
 from tests.sim.shards.callers import Callers
@@ -446,6 +447,7 @@ def simulate(seed: int, count: int = 3) -> Outcome:
     loop = TimedLoop()
     asyncio.set_event_loop(loop)
     outcome = Outcome(seed)
+    patches = thresholds.for_world(seed)
     try:
         game = ShardScenario(loop, seed, count)
         cluster = game.cluster
@@ -460,6 +462,7 @@ def simulate(seed: int, count: int = 3) -> Outcome:
         for world in cluster.worlds:
             loop.run_until_complete(world.close())
     finally:
+        patches.close()
         asyncio.set_event_loop(None)
         loop.close()
         gc.enable()

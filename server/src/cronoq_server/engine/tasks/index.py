@@ -18,9 +18,9 @@ class IdIndex:
 
     __slots__ = ("_block_max", "_blocks", "_dead", "_firsts", "_live", "_living")
 
-    def __init__(self, living: Container[int], block_max: int = _BLOCK_MAX) -> None:
+    def __init__(self, living: Container[int], block_max: int | None = None) -> None:
         """`living` holds the ids that are live; a block has about `block_max` of them."""
-        self._block_max = block_max
+        self._block_max = block_max or _BLOCK_MAX
         self._blocks: list[list[int]] = []
         self._firsts: list[int] = []  # a block has ids from its own first up to the next one's
         self._dead: list[int] = []
