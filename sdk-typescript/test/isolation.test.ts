@@ -69,6 +69,19 @@ describe("a thread", () => {
     assert.equal((await soon(runHandler(numbers, "buffer", { as }))).failure, undefined);
   });
 
+  const edits: Record<string, (output: object) => object> = {
+    wrap: (output) => ({ data: output }),
+    copy: (output) => ({ ...output, unit: "km" }),
+    mutate: (output) => Object.assign(output, { unit: "km" }),
+  };
+  for (const [name, edit] of Object.entries(edits)) {
+    it(`has an output that an interceptor can ${name}`, async () => {
+      const interceptors: Interceptor[] = [async (_, next) => edit((await next()) as object)];
+      const outcome = await soon(runHandler(post, 1, { interceptors }));
+      assert.deepEqual(outcome.value(), edit({ unit: "m" }));
+    });
+  }
+
   it("may post messages of its own", async () => {
     for (const message of [null, { type: "ended" }, { type: "log" }]) {
       assert.equal((await soon(runHandler(post, message))).failure, undefined);

@@ -21,6 +21,7 @@ import {
   type Interceptor,
   JsonCodec,
   type Logger,
+  MsgpackCodec,
   type Parser,
   Permanent,
   Reject,
@@ -438,6 +439,28 @@ describe("work", () => {
       ...["a in echo", "b in echo", "b out", "a out"],
       ...["a in throws", "b in throws", "b saw no", "b out", "a saw no", "a out"],
     ]);
+  });
+
+  it("warns once of an interceptor that drops the output", async () => {
+    const drop: Interceptor = async (_, next) => {
+      await next();
+    };
+    const worker = workerOf({ interceptors: [drop] }).handler("echo", (value) => value);
+    await running(worker, async (stream) => {
+      stream.lease(makeLease(1));
+      stream.lease(makeLease(2));
+      await stream.reports(2);
+    });
+    assert.equal(logged.filter((text) => text.includes("drops the output")).length, 1);
+  });
+
+  it("keeps the encoding of a thread's output that interceptors pass on", async () => {
+    const worker = workerOf({ codec: new MsgpackCodec(), interceptors: [(_, next) => next()] });
+    worker.handler("echo", threadHandler(new URL("./sharing-thread.js", import.meta.url)));
+    await running(worker, async (stream) => {
+      stream.lease(makeLease(1));
+      assert.equal(outputOf((await stream.reports(1))[0]), '{"unit":"m"}');
+    });
   });
 
   // Covers R33.

@@ -6,6 +6,7 @@
  */
 
 import { AsyncResource } from "node:async_hooks";
+import { isDeepStrictEqual } from "node:util";
 
 import type { TaskDefinition, TaskTypes } from "../definition.js";
 import {
@@ -74,6 +75,7 @@ class NextPromise extends Promise<unknown> {
   static override readonly [Symbol.species] = Promise;
   isAwaited = false;
   isSettled = false;
+  hasOutput = false;
 
   static of(result: Promise<unknown>): NextPromise {
     const promise = new NextPromise((resolve) => {
@@ -83,7 +85,10 @@ class NextPromise extends Promise<unknown> {
     const settle = (): void => {
       promise.isSettled = true;
     };
-    promise.then(settle, settle);
+    promise.then((output) => {
+      promise.hasOutput = output !== undefined && output !== null;
+      settle();
+    }, settle);
     promise.isAwaited = false;
     return promise;
   }
@@ -104,8 +109,7 @@ export class Handler {
   readonly #codec: Codec;
   readonly #interceptors: readonly Interceptor[];
   readonly #logger: Logger;
-  #hasWarned = false;
-  #hasWarnedOfDetaching = false;
+  readonly #warnings = new Set<string>();
   /** The schema whose defaults are added to the result. */
   resultSchema: Schema | undefined;
 
@@ -157,6 +161,7 @@ export class Handler {
     try {
       try {
         value = await capturing(attempt, () => this.#call(0, value, attempt, run));
+        value = this.#originalIfUnchanged(value, attempt, run);
         usedJournal(run)?.checkAwaited("the handler returned", true);
         hasReturned = true;
       } catch (thrown) {
@@ -217,12 +222,10 @@ export class Handler {
     copy: { readonly value: unknown } | undefined,
   ): Promise<Outcome | undefined> {
     if (copy === undefined) {
-      if (!this.#hasWarned) {
-        this.#hasWarned = true;
-        this.#logger.warn(
-          `a payload of '${kind}' is not validated, because it cannot be copied from its thread; pass the schema to serveThread`,
-        );
-      }
+      this.#warnOnce(
+        "unvalidated",
+        `a payload of '${kind}' is not validated, because it cannot be copied from its thread; pass the schema to serveThread`,
+      );
       return undefined;
     }
     try {
@@ -247,7 +250,12 @@ export class Handler {
     return this.#intercept(interceptor, attempt, async () => {
       let own: unknown;
       try {
-        return await this.#call(depth + 1, payload, attempt, run);
+        const output = await this.#call(depth + 1, payload, attempt, run);
+        if (!isEncoded(output)) {
+          return output;
+        }
+        run.interceptedOutput = { outcome: output.outcome, value: this.#decoded(output) };
+        return run.interceptedOutput.value;
       } catch (thrown) {
         own = thrown;
         throw thrown;
@@ -255,6 +263,44 @@ export class Handler {
         usedJournal(run)?.throwVerdictOver(own);
       }
     });
+  }
+
+  /** A thread's output as a value, unless only the thread's codec can read it. */
+  #decoded(encoded: EncodedOutput): unknown {
+    const { contentType, output } = encoded.outcome;
+    try {
+      return parsePayload(this.#codec, { contentType, payload: output }, undefined);
+    } catch {
+      return encoded;
+    }
+  }
+
+  /** Keeps a thread's own bytes, since the worker's codec may write the same value differently. */
+  #originalIfUnchanged(value: unknown, { kind }: Attempt, run: RunningAttempt): unknown {
+    const given = run.interceptedOutput;
+    if (given === undefined) {
+      return value;
+    }
+    if (Object.is(value, given.value)) {
+      const original = new EncodedOutput(given.outcome);
+      if (isDeepStrictEqual(value, this.#decoded(original))) {
+        return original;
+      }
+    }
+    if (isEncoded(given.value)) {
+      this.#warnOnce(
+        "unreadable",
+        `an interceptor changes an output of '${kind}' that it cannot read; give the worker the thread's codec`,
+      );
+    }
+    return value;
+  }
+
+  #warnOnce(topic: string, text: string): void {
+    if (!this.#warnings.has(topic)) {
+      this.#warnings.add(topic);
+      this.#logger.warn(text);
+    }
   }
 
   /** Calls an interceptor, and reports the error of a handler that it has only started. */
@@ -266,6 +312,12 @@ export class Handler {
     let started: NextPromise | undefined;
     // An interceptor that throws ends the attempt at once, with its own error.
     const output = await interceptor(attempt, () => (started = NextPromise.of(next())));
+    if (output === undefined && started?.hasOutput === true) {
+      this.#warnOnce(
+        "dropped",
+        `an interceptor drops the output of '${attempt.kind}'; return the result of next(), or null`,
+      );
+    }
     if (started === undefined || started.isAwaited) {
       return output;
     }
@@ -273,12 +325,10 @@ export class Handler {
       await started;
       return output;
     }
-    if (!this.#hasWarnedOfDetaching) {
-      this.#hasWarnedOfDetaching = true;
-      this.#logger.warn(
-        `an attempt of '${attempt.kind}' ends before its handler, because an interceptor does not await next()`,
-      );
-    }
+    this.#warnOnce(
+      "detached",
+      `an attempt of '${attempt.kind}' ends before its handler, because an interceptor does not await next()`,
+    );
     started.catch((error: unknown) => {
       this.#logger.error(
         `the handler of task ${String(attempt.taskId)} failed after its interceptor had returned: ${cleanMessage(describe(error))}`,

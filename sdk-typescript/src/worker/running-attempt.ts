@@ -5,7 +5,7 @@ import { type Encoded, JSON_TYPE, unshared } from "../payloads/codecs.js";
 import { isReplayable } from "../steps/entries.js";
 import type { GrantedLease } from "../transport/columns.js";
 import type { Progress } from "../views.js";
-import type { Outcome } from "./outcome.js";
+import type { Completed, Outcome } from "./outcome.js";
 
 /** Why a handler was asked to stop, as a report says it. */
 export const Stop = {
@@ -50,6 +50,8 @@ export class RunningAttempt {
   replaceStep: ((name: string) => (() => unknown) | undefined) | undefined;
   /** What the journal of a handler in a thread says about its end. */
   threadOutcome: Outcome | undefined;
+  /** A thread's output, and the value that interceptors got for it. */
+  interceptedOutput: { readonly outcome: Completed; readonly value: unknown } | undefined;
   /** In the worker: validates the payload for a thread that has no schema. */
   payloadCheck: PayloadCheck | undefined;
   /** In that thread: has the worker validate the decoded payload; returns the failure, if any. */
