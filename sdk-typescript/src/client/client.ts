@@ -36,7 +36,7 @@ import {
   type Parser,
   signalType,
 } from "../payloads/codecs.js";
-import { validated } from "../payloads/outgoing.js";
+import { validated, withSnapshot, withSnapshots } from "../payloads/outgoing.js";
 import { decodeValidated } from "../payloads/schema.js";
 import {
   type BulkAction,
@@ -230,8 +230,9 @@ export class Client extends KindCalls implements AsyncDisposable {
     endsAt: number,
     signal: AbortSignal | undefined,
   ): Promise<Member> {
+    const kept = ready instanceof Promise ? ready : withSnapshot(ready, this.caller.settings.codec);
     // Bounded twice: a caller that gives up waits for no earlier submit, and holds up no later one.
-    const own = validatedInTime(Promise.resolve(ready), endsAt, signal);
+    const own = validatedInTime(Promise.resolve(kept), endsAt, signal);
     const turn = this.#turns.take(sequence, own, (valid) => {
       signal?.throwIfAborted();
       this.endsAt(undefined); // Throws when the client was closed meanwhile.
@@ -428,7 +429,7 @@ export class Client extends KindCalls implements AsyncDisposable {
     checkFields(options, CALL_OPTIONS);
     const endsAt = this.endsAt(options.callDeadlineMs);
     const valid: TaskSpec[] = [];
-    for (const task of tasks) {
+    for (const task of withSnapshots(tasks, codec)) {
       const ready = validated(task, codec);
       valid.push(
         ready instanceof Promise ? await validatedInTime(ready, endsAt, options.signal) : ready,
@@ -455,7 +456,8 @@ export class Client extends KindCalls implements AsyncDisposable {
       async () => (await this.caller.call(submitBatch, rowsOf(split), plan)).tasks,
     );
     return admitted.map(
-      ({ duplicate, id }, index) => new TaskHandle(this, id, tasks[index]?.key ?? "", duplicate),
+      ({ duplicate, id }, index) =>
+        new TaskHandle(this, id, split[index]?.spec.key ?? "", duplicate),
     );
   }
 
@@ -507,7 +509,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       ids: (options.ids ?? []).map((id) => taskIdOf(id, "ids")),
       keys: [...(options.keys ?? [])],
       allTransitions: options.allTransitions ?? false,
-      afterCursor: options.afterCursor ?? NOTHING,
+      afterCursor: Buffer.from(options.afterCursor ?? NOTHING),
       bookmarks: true,
       ageMs: 0n,
       firstTryUnixNs: 0n,

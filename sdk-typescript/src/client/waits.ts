@@ -12,7 +12,9 @@
  */
 
 import { type CronoqError, DeadlineError, UnsupportedError, WaitTimeoutError } from "../errors.js";
+import { failureField, writeFailure } from "../failure-info.js";
 import { type TaskResults, TasksService } from "../gen/cronoq/v1/tasks.js";
+import { copyOf } from "../payloads/codecs.js";
 import { TEST_CLOCKS } from "../testing/clock.js";
 import { isUnavailable, type ServerStream } from "../transport/channel.js";
 import { readResult } from "../transport/convert.js";
@@ -325,11 +327,13 @@ export class SharedWaits {
   /** Hands out an answer to a request that was sent after `begun` waits. */
   #deliver(result: TaskResult, begun: number): void {
     let later: Set<Waiter> | undefined;
+    let isTaken = false;
     for (const waiter of this.#take(result.id)) {
       if (waiter.number > begun) {
         (later ??= new Set()).add(waiter);
       } else {
-        waiter.resolve(result);
+        waiter.resolve(isTaken ? copyOfResult(result) : result);
+        isTaken = true;
       }
     }
     if (later !== undefined) {
@@ -414,6 +418,15 @@ export class SharedWaits {
     this.#fail(this.#waiting.keys(), reason);
     this.#cancelIdle();
   }
+}
+
+/** Each caller may change its output, or the details of its failure. */
+function copyOfResult(result: TaskResult): TaskResult {
+  return serializable({
+    ...result,
+    output: result.output && copyOf(result.output),
+    ...failureField(writeFailure(result.failure)),
+  });
 }
 
 function newWaiter(number: number): Waiter {

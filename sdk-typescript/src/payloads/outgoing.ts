@@ -72,7 +72,7 @@ export function encodePayload(
     return spec[ENCODED].encoded;
   }
   const schema = spec[SCHEMA];
-  const encoded = spec[SNAPSHOT] ?? encodedOf(spec.payload, codec);
+  const encoded = spec[SNAPSHOT] ?? (schema ? encodedCopyOf : encodedOf)(spec.payload, codec);
   const done = schema && runSync(checked(encoded, spec, schema, codec, isTemplate), syncOf(schema));
   return done ? done.value.encoded : encoded;
 }
@@ -87,7 +87,7 @@ export function validated(
   return schema === undefined || ENCODED in spec
     ? spec
     : validatedAs(
-        spec[SNAPSHOT] ?? encodedOf(spec.payload, codec),
+        spec[SNAPSHOT] ?? encodedCopyOf(spec.payload, codec),
         spec,
         schema,
         codec,
@@ -95,11 +95,27 @@ export function validated(
       );
 }
 
-/** Returns a spec that later changes to its payload do not reach. */
+/** Returns a spec that later changes to its payload or options do not reach. */
 export function withSnapshot(spec: Outgoing, codec: Codec): TaskSpec {
-  const made = encodedOf(spec.payload, codec);
-  const encoded = made && { ...made, payload: Buffer.from(made.payload) };
-  return { ...copyFields(spec, TASK_SPEC), [SNAPSHOT]: encoded } as TaskSpec;
+  const encoded = ENCODED in spec ? undefined : encodedCopyOf(spec.payload, codec);
+  return { ...withOwnOptions(spec), [SNAPSHOT]: encoded } as TaskSpec;
+}
+
+/** Returns specs that later changes do not reach, if a schema may delay their encoding. */
+export function withSnapshots(specs: readonly Outgoing[], codec: Codec): readonly TaskSpec[] {
+  return specs.some((spec) => (spec as Outgoing | null)?.[SCHEMA] !== undefined)
+    ? specs.map((spec) => (Object(spec) === spec ? withSnapshot(spec, codec) : spec))
+    : specs;
+}
+
+function withOwnOptions(spec: TaskSpec): TaskSpec {
+  const { payload, ...options } = copyFields(spec, TASK_SPEC);
+  // Bytes with a content type of their own may be sent without the codec.
+  const isRaw = Boolean(options.contentType) && types.isUint8Array(payload) && payload.length > 0;
+  return {
+    ...(copyForValidator(options) as TaskSpec),
+    payload: isRaw ? Buffer.from(payload) : payload,
+  };
 }
 
 /**
@@ -114,7 +130,7 @@ export function validatedNow(spec: Outgoing, codec: Codec, advice: string): Task
   if (asynchronous.get(schema) === true) {
     asynchronous.delete(schema); // A transform that failed for one payload looks the same.
   }
-  const encoded = encodedOf(spec.payload, codec);
+  const encoded = encodedCopyOf(spec.payload, codec);
   const done = runSync(checked(encoded, spec, schema, codec, false), syncOf(schema));
   if (done !== undefined) {
     return { ...copyFields(spec, TASK_SPEC), [ENCODED]: done.value } as TaskSpec;
@@ -144,8 +160,7 @@ export function validatedLater(
   if (schema === undefined || ENCODED in spec) {
     return [spec];
   }
-  const made = encodedOf(spec.payload, codec);
-  const encoded = made && { ...made, payload: Buffer.from(made.payload) };
+  const encoded = encodedCopyOf(spec.payload, codec);
   const unchecked: Outgoing = { ...copyFields(spec, TASK_SPEC), [ENCODED]: { encoded } };
   return [unchecked, () => validatedAs(encoded, unchecked, schema, codec, false)];
 }
@@ -157,10 +172,11 @@ function validatedAs(
   codec: Codec,
   isTemplate: boolean,
 ): TaskSpec | Promise<TaskSpec> {
-  const withResult = (result: Outgoing[typeof ENCODED]): TaskSpec =>
-    ({ ...copyFields(spec, TASK_SPEC), [ENCODED]: result }) as TaskSpec;
   const steps = (): ReturnType<typeof checked> => checked(encoded, spec, schema, codec, isTemplate);
   const done = runSync(steps(), syncOf(schema));
+  const copy = done ? copyFields(spec, TASK_SPEC) : withOwnOptions(spec);
+  const withResult = (result: Outgoing[typeof ENCODED]): TaskSpec =>
+    ({ ...copy, [ENCODED]: result }) as TaskSpec;
   return done
     ? withResult(done.value)
     : runAsync(steps(), schema as StandardSchemaV1).then(withResult);
@@ -221,6 +237,12 @@ function encodedOf(value: unknown, codec: Codec): Encoded | undefined {
   return value === undefined || isNoStoredPayload(value) ? undefined : encodeWith(codec, value);
 }
 
+/** For bytes that are kept while the caller or the codec may reuse its buffer. */
+function encodedCopyOf(value: unknown, codec: Codec): Encoded | undefined {
+  const made = encodedOf(value, codec);
+  return made && { ...made, payload: Buffer.from(made.payload) };
+}
+
 function* checked(
   encoded: Encoded | undefined,
   { contentType, payload }: TaskSpec,
@@ -262,7 +284,7 @@ function* checked(
       arriving: (each) => arriving(each, codec),
     },
   );
-  const filled = value === arrived ? encoded : encodedOf(value, codec);
+  const filled = value === arrived ? encoded : encodedCopyOf(value, codec);
   return { encoded: filled && withOmitted(filled, lost, codec) };
 }
 
