@@ -113,7 +113,7 @@ func (c TransformingCodec) Encode(value any) ([]byte, string, error) {
 		return nil, "", err
 	}
 	for _, transform := range c.Transforms {
-		wrapped, isWrapped, err := transform.Wrap(payload)
+		wrapped, isWrapped, err := transform.Wrap(slices.Clip(payload)) // An append must not reach the caller's buffer.
 		if err != nil {
 			return nil, "", payloadError(err)
 		}
@@ -136,7 +136,7 @@ func (c TransformingCodec) Decode(payload []byte, contentType string, into any) 
 		if err != nil {
 			return payloadError(err)
 		}
-		payload = plain
+		payload = slices.Clip(plain) // It may be a part of the wrapped bytes.
 	}
 	return c.Inner.Decode(payload, names[0], into)
 }

@@ -123,7 +123,7 @@ func TryHandler[In, Out any](
 	codec := fake.codec()
 	message := fake.lease()
 	if payload != nil {
-		raw, contentType, err := codec.Encode(payload)
+		raw, contentType, err := encodeOwned(codec, payload)
 		if err != nil {
 			return HandlerOutcome{}, payloadError(err)
 		}
@@ -243,7 +243,7 @@ func (h *fakeHost) fetchOutput(_ context.Context, _, taskID uint64) (*pb.Output,
 	if !isThere {
 		return nil, failure(ErrTaskUnknown, "task %d is not a parent of this task", taskID)
 	}
-	output, contentType, err := h.encoding.Encode(value)
+	output, contentType, err := encodeOwned(h.encoding, value)
 	if err != nil {
 		return nil, payloadError(err)
 	}

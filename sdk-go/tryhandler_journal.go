@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"errors"
+	"slices"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -52,7 +53,7 @@ func (h *fakeHost) entryOf(result any) (entry *pb.JournalEntry, err error) {
 	case *StepFailedError:
 		entry.State, entry.Message, entry.ErrorType = pb.EntryState(EntryFailed), result.Message, result.ErrorType
 	case Recorded:
-		entry.Content, entry.ContentType = result.Content, result.ContentType
+		entry.Content, entry.ContentType = slices.Clone(result.Content), result.ContentType
 	case *SubtaskFailedError:
 		entry.State, entry.Status = pb.EntryState(EntryFailed), pb.TaskStatus(or(result.Status, Failed))
 		entry.TaskId, entry.Message, entry.SupersededBy = result.TaskID, result.Message, result.SupersededBy

@@ -345,6 +345,7 @@ func (w *sharedWaits) settle(target uint64, result TaskResult, err error) {
 		waiting.result, waiting.err = result, err
 		if index < len(waiters)-1 { // Each caller owns its bytes.
 			waiting.result.Output = slices.Clone(result.Output)
+			waiting.result.Failure.Details = slices.Clone(result.Failure.Details)
 		}
 		close(waiting.done)
 	}
