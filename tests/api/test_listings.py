@@ -41,6 +41,17 @@ async def test_only_the_busiest_values_are_listed(serve):
         assert (await web.get("/v1/resources")).json()["values_omitted"] == 5
 
 
+@pytest.mark.parametrize("size", ["permits = 1", "kind = 'token_bucket'\nrate = 1\nburst = 1"])
+async def test_values_of_ended_tasks_are_not_in_use(serve, size):
+    """They are neither listed nor counted, although their demands are kept for reuse."""
+    edge = await serve(CALLS.replace("permits = 1", size))
+    await use_values(edge, ["ended", "live"])
+    async with browsing(edge) as web:
+        await web.post("/v1/bulk", json={"action": "cancel", "filter": {"resource": "calls:ended"}})
+    response = await edge.admin.ListResources(EMPTY)
+    assert {one.name: one.values for one in response.resources} == {"calls": 1, "calls:live": 0}
+
+
 async def test_long_values_are_cut_to_the_message_size(serve):
     """Also in the load."""
     edge = await serve(f"{SMALL}max_list = 10000\n{CALLS}")

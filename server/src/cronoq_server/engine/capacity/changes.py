@@ -350,16 +350,19 @@ def resource_views(state: State, scope: Scope, text: str, limit: int) -> tuple[R
     """
     resources = state.capacity.resources
     names = [rules.name for rules in resources.all_rules()]
-    accounts = list(resources.all())
-    if scope is not None:
-        needed = {
-            account.name
-            for pool in scope & state.capacity.pools.keys()
-            for demand in state.placement.demands(pool)
-            if demand.refs
-            for account, _ in demand.needs
-        }
-        accounts = [one for one in accounts if one.name in needed]
+    pools = state.capacity.pools.keys()
+    needed = {
+        account
+        for pool in (pools if scope is None else scope & pools)
+        for demand in state.placement.demands(pool)
+        if demand.refs
+        for account, _ in demand.needs
+    }
+    if scope is None:
+        # A demand that is kept for reuse keeps its accounts open.
+        accounts = [one for one in resources.all() if one in needed or _has_state(state, one)]
+    else:
+        accounts = [one for one in resources.all() if one in needed]
         used = {one.template or one.name for one in accounts}
         names = [name for name in names if name in used]
     values = (one for one in accounts if one.template and text in one.name.casefold())
@@ -370,6 +373,12 @@ def resource_views(state: State, scope: Scope, text: str, limit: int) -> tuple[R
     shown = (*names, *(one.name for one in busiest))
     repeated = _repeated_waiters(state, accounts)
     return tuple(_view(state, name, paused, repeated, accounts) for name in shown)
+
+
+def _has_state(state: State, account: Resource) -> bool:
+    """Whether an account is resized, or lacks permits or tokens."""
+    available = _tokens(state, account) if account.is_bucket else account.available
+    return available < account.capacity or account.name in state.capacity.overrides
 
 
 def _paused_waiters(state: State) -> Counter[Resource]:
