@@ -324,6 +324,10 @@ class Accounts:
         for name, pool in state.capacity.pools.items():
             if not pool.settings.fair_share:
                 continue
+            fences = state.fences.by_id.values()
+            if any(session.pool == name for fence in fences for session, _ in fence.passed_over):
+                # Tasks that a bulk cancel selects have used their tenants' turns without starting.
+                self._forget_idle_tenants(name, {})
             mine = sorted((x.lease, x) for _, x in started if x.spec.pool == name)
             count = (queued(state.placement, name), len(state.tasks.live))
             if not mine and self._counts.get(name) == count:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.events import PauseSchedule
+from cronoq_server.engine.events import Bulk, PauseSchedule
 from cronoq_server.engine.filters import SCHEDULE_TAG
-from cronoq_server.engine.model import SECOND, PoolSettings, ScheduleSpec
+from cronoq_server.engine.model import SECOND, BulkAction, PoolSettings, ScheduleSpec, TaskFilter
 from cronoq_server.engine.mutations import Mutation, ScheduleSaved, StoredSchedule, TaskInserted
 from cronoq_server.engine.placement.fair_queue import FairQueue
 from cronoq_server.engine.placement.pool_queues import PoolQueues
@@ -100,6 +100,22 @@ def test_tenant_that_runs_out_within_a_step_is_not_compared() -> None:
 
     assert [lease.spec.tenant for lease in world.leases.values()].count("few") == 1
     assert sum(world.snapshot().pools[0].pending_by_class) == 7
+    assert world.known.violations == []
+
+
+def test_tenant_whose_tasks_a_bulk_cancel_passes_over_is_not_compared() -> None:
+    """Its tasks are ready and take their turns, but must not start."""
+    world, tags = Watched(max_pending=40), (("batch", "old"),)
+    world.add(*[spec(tenant="cancelled", tags=tags, duration_hint=SECOND) for _ in range(10)])
+    world.wait_in_line("other", 20)
+    world.ask(Bulk(world.call(), TaskFilter(tags=tags), BulkAction.CANCEL, 1, 0))
+    world.crash()
+    world.accounts = Accounts(world.engine, world.known)
+    world.wait_in_line("other", 1)
+
+    world.join(16)
+
+    assert {lease.spec.tenant for lease in world.leases.values()} == {"other"}
     assert world.known.violations == []
 
 
