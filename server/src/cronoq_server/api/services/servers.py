@@ -21,6 +21,7 @@ import msgspec
 from cronoq_server._proto import admin_pb2
 from cronoq_server.config import (
     Config,
+    OutboxConfig,
     PoolConfig,
     ShardConfig,
     TokenConfig,
@@ -39,7 +40,11 @@ FAILURES_BEFORE_WARNING: Final = 3
 """The first report can come before the store is open."""
 PER_HOST: Final = ("server.grpc_addr", "server.http_addr", "server.metrics_addr", "store.path")
 """Settings in which replicas differ as a rule."""
-ADDED_KEYS: Final = ((PoolConfig, "webhook", WebhookConfig()), (ShardConfig, "alert_pool", None))
+ADDED_KEYS: Final = (
+    (PoolConfig, "webhook", WebhookConfig()),
+    (ShardConfig, "alert_pool", None),
+    (OutboxConfig, "key_prefix", None),
+)
 """Keys that lists of tables have gained since 0.5, with their defaults.
 
 A digest leaves them out while they are unset, so that one file agrees across a rolling upgrade.
