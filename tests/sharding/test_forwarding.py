@@ -218,6 +218,16 @@ async def test_a_preview_of_an_edit_has_the_times_after_its_put(cluster: Cluster
     assert await owner.PreviewRecurring(edit) != stored
 
 
+async def test_a_spec_is_previewed_while_its_shard_is_down(cluster: Cluster) -> None:
+    """Both before and after a probe has noticed that."""
+    put = admin_pb2.RecurringRequest(name="s", every_s=60, template=spec("llm"))
+    request = admin_pb2.PreviewRecurringRequest(spec=put)
+    await cluster.stop("gpu")
+    assert (await cluster.edges["web"].admin.PreviewRecurring(request)).at_unix_ns
+    await cluster.agree("gpu")
+    assert (await cluster.edges["web"].admin.PreviewRecurring(request)).at_unix_ns
+
+
 async def test_schedules_go_to_the_shard_of_their_pool(cluster: Cluster) -> None:
     """Put, shown, paused, triggered, previewed and removed through a server that owns none."""
     edge = cluster.edges["web"]

@@ -17,7 +17,7 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2
 
-from cronoq_server._proto import attention_pb2, task_pb2, tasks_pb2
+from cronoq_server._proto import admin_pb2, attention_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import PERMISSIONS, Operation
 from cronoq_server.api.call_context import FORWARDED_KEY
 from tests.api.conftest import Edge, reason_of
@@ -198,6 +198,17 @@ async def test_attention_does_not_call_a_shard_down_that_it_may_not_ask(mtls: Gu
     found = await edge.admin.GetAttention(attention_pb2.GetAttentionRequest())
     (item,) = (one for one in found.items if one.name in found.unavailable_shards)
     assert (item.severity, item.title) == ("warning", f"Shard {item.name} was not checked")
+
+
+async def test_a_certificate_previews_a_spec_for_another_shard(mtls: Guarded) -> None:
+    """The answer names the shard that could not be asked for the stored schedule."""
+    edge = await mtls.edge("here", certificate_of(ADMIN))
+    template = task_pb2.TaskSpec(pool="other")
+    spec = admin_pb2.RecurringRequest(name="s", every_s=60, template=template)
+    call = edge.admin.PreviewRecurring(admin_pb2.PreviewRecurringRequest(spec=spec))
+    assert (await call).at_unix_ns
+    metadata = [*await call.initial_metadata(), *await call.trailing_metadata()]
+    assert ("cronoq-unavailable-shards", OWNERS["other"]) in metadata
 
 
 async def _ended(edge: Edge, task_id: int, token: str | None, *more: tuple[str, str]) -> str:

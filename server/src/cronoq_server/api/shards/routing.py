@@ -19,7 +19,7 @@ from cronoq_server.api.messages.listings import Listing
 from cronoq_server.api.messages.read import is_search, read_selection
 from cronoq_server.api.services.feeds import feed_wait_s
 from cronoq_server.api.services.operators import ScheduleRequest
-from cronoq_server.api.shards.client import ShardClient
+from cronoq_server.api.shards.client import LOST, ShardClient
 from cronoq_server.api.shards.remote import (
     METHODS,
     Method,
@@ -219,12 +219,23 @@ async def preview_schedule(
     method: Unary[admin_pb2.PreviewRecurringRequest, Response],
     request: admin_pb2.PreviewRecurringRequest,
 ) -> Response:
-    """A spec goes to the shard that would store it, which knows the schedule that it replaces."""
+    """A spec goes to the shard that would store it, which knows the schedule that it replaces.
+
+    If that shard can't be asked, it is named as missing, and the spec counts as a new schedule.
+    """
     template = request.spec.template
     pool = template.pool or shards.reader.default_pool
-    if template.ByteSize():
+    if not template.ByteSize():
+        return await read_schedule(shards, method, request)
+    owner = shards.topology.of_pool(pool) or shards.own
+    try:
         return await shards.ask(shards.pool_owner(pool), method, request)
-    return await read_schedule(shards, method, request)
+    except Refused as refused:
+        reasons = (*LOST, ErrorReason.WRONG_SHARD, ErrorReason.UNSUPPORTED)
+        if owner is shards.own or refused.refusal.reason not in reasons:
+            raise
+    call_context().add_missing([owner.name])
+    return await method.local(request)
 
 
 async def change_schedule(
