@@ -104,6 +104,20 @@ async def test_probes_go_on_while_a_certificates_file_is_gone(tmp_path: Path) ->
     await peers.of(shard).close()
 
 
+@pytest.mark.parametrize("name", ["own.pem", "own-key.pem"])
+async def test_probes_go_on_while_a_certificates_file_is_empty(tmp_path: Path, name: str) -> None:
+    """A copy empties it for a moment, and gRPC aborts the process on half a pair."""
+    Place(tmp_path).issue("own", ["localhost"])
+    shard = Shard("far", 2, frozenset({"b"}), endpoint=f"https://localhost:{free_ports(1)[0]}")
+    settings = PeerSettings(cert=str(tmp_path / "own.pem"), key=str(tmp_path / "own-key.pem"))
+    peer = Peer(shard, settings)
+    (tmp_path / name).write_bytes(b"")
+    await peer.probe()
+    await peer.close()
+    with pytest.raises(OSError, match=name):
+        open_channel(shard, settings)
+
+
 METHOD = "/cronoq.test.Shard/Ask"
 NOTHING = task_pb2.Empty()
 

@@ -98,9 +98,10 @@ def open_channel(shard: Shard, settings: PeerSettings) -> grpc.aio.Channel:
     options = [*_options(settings), ("grpc.enable_http_proxy", int(not shard.is_local))]
     if not shard.is_encrypted:
         return grpc.aio.insecure_channel(f"{host}:{port}", options=options)
-    credentials = grpc.ssl_channel_credentials(
-        _content(settings.ca), _content(settings.key), _content(settings.cert)
-    )
+    key, cert = _content(settings.key), _content(settings.cert)
+    if bool(key) != bool(cert):  # gRPC would abort the process
+        raise OSError(f"{settings.cert if key else settings.key} contains no PEM data")
+    credentials = grpc.ssl_channel_credentials(_content(settings.ca), key, cert)
     return grpc.aio.secure_channel(f"{host}:{port}", credentials, options=options)
 
 
