@@ -14,7 +14,7 @@ from cronoq_server.engine.model import (
     TaskFilter,
 )
 from cronoq_server.engine.tasks.fences import FENCE_TTL
-from tests.engine.harness import after, spec
+from tests.engine.harness import World, after, spec
 from tests.engine.sequences import member
 from tests.engine.trees import Trees, follower
 
@@ -328,6 +328,20 @@ def test_task_that_is_held_back_after_a_failover_spends_no_tokens():
     unselected = world.add(spec(resources=(("bank", 3),)))
 
     assert world.running() == [unselected]
+
+
+def test_task_that_is_held_back_after_a_failover_keeps_shares_fair():
+    """It is no short attempt, which would make its tenant's next tasks seem almost free."""
+    world = World(PoolSettings("default", fair_share=True))
+    world.add(*[spec(tenant="a", tags=THEIRS) for _ in range(3)])
+    world.add(*[spec(tenant=tenant) for tenant in "ab" * 10])
+    cursor = page(world)
+    world.crash()
+    world.join(1)
+    other_pages(world, cursor)
+    world.join(9)
+
+    assert sorted(lease.spec.tenant for lease in world.leases.values()) == sorted("ab" * 5)
 
 
 def limited(world, limit, cursor=0):

@@ -196,7 +196,7 @@ class FairQueue:
             cost -= refunded
         return cost
 
-    def settle(self, task: WaitingTask, slot_ns: int) -> None:
+    def settle(self, task: WaitingTask, slot_ns: int, *, has_run: bool = True) -> None:
         """Replaces what a task was charged at its start by the nanoseconds it held its slot."""
         if not self._active:
             self._idle.clear()
@@ -205,7 +205,8 @@ class FairQueue:
             slot_ns = COST_MIN
         active = self._active.get(task.demand.tenant)
         tenant = active or self._recall(task.demand.tenant)
-        tenant.mean = (3 * tenant.mean + slot_ns) // 4 if tenant.mean else slot_ns
+        if has_run:
+            tenant.mean = (3 * tenant.mean + slot_ns) // 4 if tenant.mean else slot_ns
         before = tenant.tag
         tag = before + ((slot_ns - task.fair_share_cost) << _FINENESS) // tenant.weight
         floor = self._time if self._time < before else before

@@ -59,7 +59,7 @@ def undo_placement(unit: UnitOfWork, session: Session, task: Task) -> None:
     """Frees what was taken for a task that has no lease yet. The caller requeues it."""
     state = unit.state
     if state.capacity.pools[task.spec.pool].settings.fair_share:
-        state.placement.settle(task.spec.pool, (task,), (0,))
+        state.placement.refund(task.spec.pool, task)
     state.placement.finished(task)
     state.capacity.resources.refund(task.demand.needs)
     unit.touched[session.number] = session
