@@ -309,14 +309,21 @@ func TestClient_SteadyWaitsLeaveAStreamOpen(t *testing.T) {
 	}
 }
 
-// TestClient_WaitIgnoresAnEndAskedForEarlier covers a redrive or delete that overtakes it.
-func TestClient_WaitIgnoresAnEndAskedForEarlier(t *testing.T) {
-	checkOvertakenEnd(t, Failed)
-	checkOvertakenEnd(t, Succeeded)
+// TestClient_WaitGetsTheEndOfADeletedTask covers a delete by an earlier waiter.
+func TestClient_WaitGetsTheEndOfADeletedTask(t *testing.T) {
+	for _, end := range []TaskStatus{Succeeded, Failed} {
+		late := &waiter{number: 2, done: make(chan struct{})}
+		waits := &sharedWaits{waiting: map[uint64][]*waiter{1: {late}}}
+		waits.answer(1, TaskResult{ID: 1, Status: end}, 1)
+		waits.settle(1, TaskResult{}, ErrTaskUnknown)
+		if late.result.Status != end || late.err != nil {
+			t.Errorf("got %v, %v instead of %v", late.result.Status, late.err, end)
+		}
+	}
 }
 
-func checkOvertakenEnd(t *testing.T, status TaskStatus) {
-	t.Helper()
+// TestClient_WaitIgnoresAFailureAskedForEarlier covers a redrive while that answer is in flight.
+func TestClient_WaitIgnoresAFailureAskedForEarlier(t *testing.T) {
 	answers := make(chan chan pb.TaskStatus, 2)
 	first, second := make(chan pb.TaskStatus, 1), make(chan pb.TaskStatus, 1)
 	answers <- first
@@ -333,12 +340,12 @@ func checkOvertakenEnd(t *testing.T, status TaskStatus) {
 	early := waits.begin(1)
 	<-opened
 	late := waits.begin(1)
-	first <- pb.TaskStatus(status)
-	if got, err := waits.result(within(t), 1, early); got.Status != status {
+	first <- pb.TaskStatus_TASK_STATUS_FAILED
+	if got, err := waits.result(within(t), 1, early); got.Status != Failed {
 		t.Errorf("the early wait got %v, %v", got.Status, err)
 	}
-	second <- pb.TaskStatus_TASK_STATUS_CANCELLED
-	if got, err := waits.result(within(t), 1, late); got.Status != Cancelled {
+	second <- pb.TaskStatus_TASK_STATUS_SUCCEEDED
+	if got, err := waits.result(within(t), 1, late); got.Status != Succeeded {
 		t.Errorf("the late wait got %v, %v", got.Status, err)
 	}
 }

@@ -21,8 +21,9 @@ import (
 // nothing, so a stream that ends or breaks is opened again for what is still unanswered, in slices
 // that the server allows.
 //
-// A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task, and
-// an end answers only the waits that began before its request.
+// A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
+// an end other than success answers only the waits that began before its request. A later wait
+// falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
 
 const (
 	waitStreamsMax   = 4
@@ -43,10 +44,11 @@ var pinSpans = [...]uint64{216, 36, 6}
 
 // waiter is one caller that waits for a task.
 type waiter struct {
-	number uint64
-	done   chan struct{}
-	result TaskResult
-	err    error
+	number   uint64
+	done     chan struct{}
+	result   TaskResult
+	err      error
+	fallback *TaskResult
 }
 
 // waitStream is one open stream and what it still owes.
@@ -329,9 +331,13 @@ func (w *sharedWaits) deliver(stream *waitStream, results []*pb.TaskResult, begu
 func (w *sharedWaits) answer(target uint64, result TaskResult, begun uint64) {
 	waiters := w.waiting[target]
 	later := slices.IndexFunc(waiters, func(each *waiter) bool { return each.number > begun })
-	if later < 0 {
+	if later < 0 || result.Status == Succeeded {
 		w.settle(target, result, nil)
 		return
+	}
+	for _, waiting := range waiters[later:] {
+		own := copyOfResult(result)
+		waiting.fallback = &own
 	}
 	w.waiting[target] = waiters[:later]
 	w.settle(target, result, nil)
@@ -343,13 +349,21 @@ func (w *sharedWaits) settle(target uint64, result TaskResult, err error) {
 	waiters := w.waiting[target]
 	for index, waiting := range waiters {
 		waiting.result, waiting.err = result, err
-		if index < len(waiters)-1 { // Each caller owns its bytes.
-			waiting.result.Output = slices.Clone(result.Output)
-			waiting.result.Failure.Details = slices.Clone(result.Failure.Details)
+		if waiting.fallback != nil && errors.Is(err, ErrTaskUnknown) {
+			waiting.result, waiting.err = *waiting.fallback, nil
+		} else if index < len(waiters)-1 {
+			waiting.result = copyOfResult(result)
 		}
 		close(waiting.done)
 	}
 	delete(w.waiting, target)
+}
+
+// copyOfResult lets each caller own its bytes.
+func copyOfResult(result TaskResult) TaskResult {
+	result.Output = slices.Clone(result.Output)
+	result.Failure.Details = slices.Clone(result.Failure.Details)
+	return result
 }
 
 func (w *sharedWaits) noteErrors(failed []*pb.WaitError) bool {

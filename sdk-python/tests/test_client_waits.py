@@ -69,11 +69,10 @@ async def test_steady_waits_leave_a_stream_open(
     await asyncio.gather(*waits)
 
 
-@pytest.mark.parametrize("status", [task_pb2.TASK_STATUS_FAILED, task_pb2.TASK_STATUS_SUCCEEDED])
-async def test_a_wait_ignores_an_end_that_was_asked_for_earlier(
-    server: ScriptedServer, client: Client, status: task_pb2.TaskStatus
+async def test_a_wait_ignores_a_failure_that_was_asked_for_earlier(
+    server: ScriptedServer, client: Client
 ) -> None:
-    """The task may have been redriven or deleted while that answer was in flight."""
+    """The task may have been redriven while that answer was in flight."""
     opened: asyncio.Queue[asyncio.Queue[task_pb2.TaskResult]] = asyncio.Queue()
 
     async def wait(_request: Any) -> AsyncIterator[Any]:
@@ -85,11 +84,36 @@ async def test_a_wait_ignores_an_end_that_was_asked_for_earlier(
     early = asyncio.create_task(client.wait(1))
     first = await opened.get()
     late = asyncio.create_task(client.wait(1))
-    first.put_nowait(task_pb2.TaskResult(id=1, status=status))
-    assert (await early).status is TaskStatus(status)
+    first.put_nowait(task_pb2.TaskResult(id=1, status=task_pb2.TASK_STATUS_FAILED))
+    assert (await early).status is TaskStatus.FAILED
     assert not late.done()
     (await opened.get()).put_nowait(result(1))
     assert (await late).status is TaskStatus.SUCCEEDED
+
+
+@pytest.mark.parametrize("status", [task_pb2.TASK_STATUS_FAILED, task_pb2.TASK_STATUS_SUCCEEDED])
+async def test_a_wait_gets_the_end_of_a_task_that_an_earlier_waiter_deletes(
+    server: ScriptedServer, client: Client, status: task_pb2.TaskStatus
+) -> None:
+    """Its own request may be sent, or sent again, only after the delete."""
+    opened, ended = asyncio.Event(), asyncio.Event()
+
+    async def wait(_request: Any) -> AsyncIterator[Any]:
+        if opened.is_set():
+            ended.set()
+            await early
+            gone = make_status(grpc.StatusCode.NOT_FOUND, "no task 1", "task_unknown")
+            yield tasks_pb2.TaskResults(errors=[{"task": {"id": 1}, "status": gone}])
+        else:
+            opened.set()
+            await ended.wait()
+            yield tasks_pb2.TaskResults(results=[{"id": 1, "status": status}])
+
+    server.on("WaitMany", wait)  # type: ignore[arg-type]
+    early = asyncio.create_task(client.wait(1))
+    await opened.wait()
+    assert (await client.wait(1)).status is TaskStatus(status)
+    await early
 
 
 async def test_a_wait_survives_a_broken_stream(client: Client, results: Results) -> None:

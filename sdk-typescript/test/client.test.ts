@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, describe, it } from "node:test";
-import { setImmediate } from "node:timers/promises";
 
 import { status as Code } from "@grpc/grpc-js";
 
@@ -652,16 +651,19 @@ describe("waits", () => {
     assert.equal((await soon(late)).status, "succeeded");
   });
 
-  it("ignore a success that was asked for earlier, as a delete may have followed", async () => {
-    const early = client.wait(1n);
-    const first = await results.opened.take();
-    const late = client.wait(1n);
-    first.put(ended(1n));
-    assert.equal((await soon(early)).status, "succeeded");
-    assert.equal(await Promise.race([late, setImmediate("pending")]), "pending");
-    (await results.opened.take()).put(ended(1n));
-    await soon(late);
-  });
+  for (const end of [WireStatus.SUCCEEDED, WireStatus.FAILED]) {
+    it(`get the end of a task that an earlier waiter deletes (${WireStatus[end]})`, async () => {
+      const early = client.wait(1n);
+      const first = await results.opened.take();
+      const late = client.wait(1n);
+      const second = await results.opened.take();
+      first.put({ ...ended(), results: [{ ...makeResult(1n), status: end }] });
+      await soon(early);
+      const status = makeStatus(Code.NOT_FOUND, "no such task", "TASK_UNKNOWN");
+      second.put({ ...ended(), errors: [{ task: { ref: { $case: "id", value: 1n } }, status }] });
+      assert.equal((await soon(late)).status, (await early).status);
+    });
+  }
 
   it("poll with a timeout of zero", async () => {
     let status = WireStatus.SUCCEEDED;

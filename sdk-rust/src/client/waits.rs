@@ -5,8 +5,9 @@
 //! Targets are ids, since answers carry ids only. Waits change nothing, so a stream that ends or
 //! breaks is opened again for what is still unanswered, in slices that the server allows.
 //!
-//! A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task,
-//! and an end answers only the waits that began before its request.
+//! A redrive can overtake an answer. So every wait is sent, even if its task is already awaited,
+//! and an end other than success answers only the waits that began before its request. A later wait
+//! falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,9 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::ErrorReason;
 use crate::clock::FOREVER;
+use crate::enums::TaskStatus;
 use crate::errors::{Error, Result};
 use crate::proto;
 use crate::spec::TaskRef;
@@ -39,7 +42,11 @@ const PIN_SPANS: [u64; 3] = [216, 36, 6];
 /// Single waits at a time toward a server that has no shared ones.
 const SINGLE_MAX: usize = 256;
 
-type Reply = oneshot::Sender<Result<TaskResult>>;
+/// Where the outcome of one wait goes.
+struct Reply {
+    sender: oneshot::Sender<Result<TaskResult>>,
+    fallback: Option<Box<TaskResult>>,
+}
 
 /// One open stream and its unanswered waits.
 struct Stream {
@@ -89,10 +96,13 @@ impl State {
     /// Hands out an answer to a request that was sent when `asked_at` was the latest number.
     fn answer(&mut self, target: u64, outcome: &Result<TaskResult>, asked_at: u64) {
         let mut later = Vec::new();
-        if outcome.is_ok()
+        if outcome.as_ref().is_ok_and(|result| result.status != TaskStatus::Succeeded)
             && let Some(replies) = self.waiting.get_mut(&target)
         {
             later = replies.split_off(replies.partition_point(|(number, _)| *number <= asked_at));
+            for (_, reply) in &mut later {
+                reply.fallback = outcome.clone().ok().map(Box::new);
+            }
         }
         self.settle(target, outcome);
         if !later.is_empty() {
@@ -102,9 +112,14 @@ impl State {
 
     /// Notifies all waiters of a task.
     fn settle(&mut self, target: u64, outcome: &Result<TaskResult>) {
+        let reason = outcome.as_ref().err().and_then(Error::reason);
         for (_, reply) in self.waiting.remove(&target).unwrap_or_default() {
+            let own = match reply.fallback {
+                Some(end) if reason == Some(ErrorReason::TaskUnknown) => Ok(*end),
+                _ => outcome.clone(),
+            };
             // The caller may have given up.
-            let _ = reply.send(outcome.clone());
+            let _ = reply.sender.send(own);
         }
     }
 }
@@ -212,11 +227,11 @@ impl SharedWaits {
         }
         // Adopting later would cancel the stream that this wait is about to open.
         self.adopt_orphans();
-        let (reply, answer) = oneshot::channel();
+        let (sender, answer) = oneshot::channel();
         let mut state = self.state();
         let number = state.number();
         let replies = state.waiting.entry(target).or_default();
-        replies.push((number, reply));
+        replies.push((number, Reply { sender, fallback: None }));
         if replies.len() == 1 || !state.is_old {
             state.fresh.insert(target);
             self.schedule();

@@ -7,11 +7,18 @@
  * stream that ends or breaks is simply opened again for what is still unanswered, in slices that
  * the server allows.
  *
- * A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task, and
- * an end answers only the waits that began before its request.
+ * A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
+ * an end other than success answers only the waits that began before its request. A later wait
+ * falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
  */
 
-import { type CronoqError, DeadlineError, UnsupportedError, WaitTimeoutError } from "../errors.js";
+import {
+  type CronoqError,
+  DeadlineError,
+  TaskUnknownError,
+  UnsupportedError,
+  WaitTimeoutError,
+} from "../errors.js";
 import { failureField, writeFailure } from "../failure-info.js";
 import { type TaskResults, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { copyOf } from "../payloads/codecs.js";
@@ -49,6 +56,7 @@ export interface Waiter {
   readonly promise: Promise<TaskResult>;
   readonly resolve: (result: TaskResult) => void;
   readonly reject: (error: unknown) => void;
+  fallback?: TaskResult;
 }
 
 /** One open stream and what it still owes. */
@@ -329,7 +337,8 @@ export class SharedWaits {
     let later: Set<Waiter> | undefined;
     let isTaken = false;
     for (const waiter of this.#take(result.id)) {
-      if (waiter.number > begun) {
+      if (waiter.number > begun && result.status !== "succeeded") {
+        waiter.fallback = copyOfResult(result);
         (later ??= new Set()).add(waiter);
       } else {
         waiter.resolve(isTaken ? copyOfResult(result) : result);
@@ -344,7 +353,11 @@ export class SharedWaits {
   #fail(targets: Iterable<bigint>, error: unknown): void {
     for (const target of [...targets]) {
       for (const waiter of this.#take(target)) {
-        waiter.reject(error);
+        if (waiter.fallback !== undefined && error instanceof TaskUnknownError) {
+          waiter.resolve(waiter.fallback);
+        } else {
+          waiter.reject(error);
+        }
       }
     }
   }

@@ -6,8 +6,9 @@ is reopened. Targets are ids, since answers carry ids only. Waits change nothing
 ends or breaks is simply opened again for what is still unanswered, in slices that the server
 allows.
 
-A redrive or delete can overtake an answer. So every wait is sent, even for an awaited task, and
-an end answers only the waits that began before its request.
+A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
+an end other than success answers only the waits that began before its request. A later wait
+falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from typing import Any
 
 from cronoq._context import ATTEMPT
 from cronoq._proto import tasks_pb2
-from cronoq.errors import CronoqError, DeadlineError, UnsupportedError
+from cronoq.errors import CronoqError, DeadlineError, TaskUnknownError, UnsupportedError
 from cronoq.options import checked_seconds
+from cronoq.spec import TaskStatus
 from cronoq.transport._calls import WAIT, WAIT_MANY, BackoffSeries, Caller
 from cronoq.transport._connection import ServerStream, client_closed, is_unavailable
 from cronoq.transport._convert import read_result, read_results
@@ -47,11 +49,19 @@ SINGLE_MAX = 256
 class _Waiter(asyncio.Future[None]):
     """One caller's wait for any number of tasks: done with the last result or the first error."""
 
-    __slots__ = ("count", "number", "results")
+    __slots__ = ("count", "fallbacks", "number", "results")
 
     count: int
+    fallbacks: dict[int, TaskResult] | None
     number: int
     results: dict[int, TaskResult]
+
+    def add(self, result: TaskResult) -> None:
+        """Takes the result of one of its tasks."""
+        self.results[result.id] = result
+        self.count -= 1
+        if not self.count and not self.done():
+            self.set_result(None)
 
 
 class _Stream:
@@ -93,7 +103,7 @@ class SharedWaits:
             return []
         waiter = _Waiter(loop=self._loop)
         fresh = dict.fromkeys(ids, waiter)
-        waiter.count, waiter.results = len(fresh), {}
+        waiter.count, waiter.results, waiter.fallbacks = len(fresh), {}, None
         waiter.number = self._begun = self._begun + 1
         for target in fresh.keys() & self._waiting.keys():
             self._also_waiting.setdefault(target, set()).add(fresh.pop(target))
@@ -266,19 +276,21 @@ class SharedWaits:
         """Hands out the answers to a request that was sent after `begun` waits."""
         for result in results:
             for waiter in self._take_waiters(result.id):
-                if waiter.number > begun:
+                if waiter.number > begun and result.status is not TaskStatus.SUCCEEDED:
                     if self._waiting.setdefault(result.id, waiter) is not waiter:
                         self._also_waiting.setdefault(result.id, set()).add(waiter)
+                    waiter.fallbacks = waiter.fallbacks or {}
+                    waiter.fallbacks[result.id] = result
                     continue
-                waiter.results[result.id] = result
-                waiter.count -= 1
-                if not waiter.count and not waiter.done():
-                    waiter.set_result(None)
+                waiter.add(result)
 
     def _fail(self, targets: Iterable[int], error: Exception) -> None:
         for target in targets:
             for waiter in self._take_waiters(target):
-                if not waiter.done():
+                fallbacks = waiter.fallbacks or {}
+                if isinstance(error, TaskUnknownError) and target in fallbacks:
+                    waiter.add(fallbacks[target])
+                elif not waiter.done():
                     waiter.set_exception(error)
 
     def _wait_singly(self, targets: Iterable[int]) -> None:

@@ -353,34 +353,60 @@ async fn concurrent_waits_share_a_stream() {
     assert_eq!(asked[0].ids.iter().copied().collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3]));
 }
 
-/// The task may have been redriven or deleted while that answer was in flight.
+/// The task may have been redriven while that answer was in flight.
 #[tokio::test]
-async fn waits_ignore_an_end_that_was_asked_for_earlier() {
-    check_overtaken_end(TaskStatus::Failed).await;
-    check_overtaken_end(TaskStatus::Succeeded).await;
-}
-
-async fn check_overtaken_end(end: TaskStatus) {
+async fn waits_ignore_a_failure_that_was_asked_for_earlier() {
     let server = ScriptedServer::start().await;
-    let [first, second] = [end, TaskStatus::Cancelled].map(|status| {
-        let gate = tokio_util::sync::CancellationToken::new();
-        let opened = gate.clone().cancelled_owned();
+    let [first, second] = [TaskStatus::Failed, TaskStatus::Succeeded].map(|status| {
         let result = proto::TaskResult { id: 1, status: status.number(), ..Default::default() };
-        let answers = futures_util::stream::once(async move {
-            opened.await;
-            Ok::<_, Status>(results(vec![result]))
-        });
-        server.reply("wait_many", Ok(futures_util::StreamExt::boxed(answers)));
-        gate
+        gated_wait(&server, results(vec![result]))
     });
     let client = client_of(&server);
     let early = client.waits.begin(1).unwrap();
     soon(first_wait(&server)).await;
     let late = client.waits.begin(1).unwrap();
     first.cancel();
-    assert_eq!(soon(early.result()).await.unwrap().status, end);
+    assert_eq!(soon(early.result()).await.unwrap().status, TaskStatus::Failed);
     second.cancel();
-    assert_eq!(soon(late.result()).await.unwrap().status, TaskStatus::Cancelled);
+    assert_eq!(soon(late.result()).await.unwrap().status, TaskStatus::Succeeded);
+}
+
+/// The later wait's own request may be sent, or sent again, only after the delete.
+#[tokio::test]
+async fn waits_get_the_end_of_a_task_that_an_earlier_waiter_deletes() {
+    for end in [TaskStatus::Succeeded, TaskStatus::Failed] {
+        let server = ScriptedServer::start().await;
+        let result = proto::TaskResult { id: 1, status: end.number(), ..Default::default() };
+        let errors = vec![proto::WaitError {
+            task: Some(write_ref(TaskRef::Id(1))),
+            status: Some(status_message(Code::NotFound, "TASK_UNKNOWN", "no such task")),
+        }];
+        let first = gated_wait(&server, results(vec![result]));
+        let second = gated_wait(&server, proto::TaskResults { errors, ..Default::default() });
+        let client = client_of(&server);
+        let early = client.waits.begin(1).unwrap();
+        soon(first_wait(&server)).await;
+        let late = client.waits.begin(1).unwrap();
+        first.cancel();
+        soon(early.result()).await.unwrap();
+        second.cancel();
+        assert_eq!(soon(late.result()).await.unwrap().status, end);
+    }
+}
+
+/// Scripts a wait that is answered once the returned token is cancelled.
+fn gated_wait(
+    server: &ScriptedServer,
+    answer: proto::TaskResults,
+) -> tokio_util::sync::CancellationToken {
+    let gate = tokio_util::sync::CancellationToken::new();
+    let opened = gate.clone().cancelled_owned();
+    let answers = futures_util::stream::once(async move {
+        opened.await;
+        Ok::<_, Status>(answer)
+    });
+    server.reply("wait_many", Ok(futures_util::StreamExt::boxed(answers)));
+    gate
 }
 
 /// A stream that breaks is opened again for what is unanswered; waits survive a failover.
