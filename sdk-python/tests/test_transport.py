@@ -258,6 +258,34 @@ async def test_certificate_files_are_read_again_when_they_change(
         assert (await client.get(1)).id == 1
 
 
+@pytest.mark.parametrize(
+    ("name", "source"),
+    [("client.key", "server.key"), ("client.key", None), ("client.pem", None), ("ca.pem", None)],
+)
+async def test_a_connection_outlasts_unusable_certificate_files(
+    mutual: ScriptedServer, tmp_path: Path, name: str, source: str | None
+) -> None:
+    """During a rotation a file can be empty, or the key can be that of another certificate."""
+    _play_get(mutual)
+    own = shutil.copytree(CERTS, tmp_path / "certs")
+    tls = TlsOptions(ca=own / "ca.pem", cert=own / "client.pem", key=own / "client.key")
+    async with Client(mutual.url, tls=tls) as client:
+        await client.get(1)
+        working = client._caller.connection.channel()
+        (own / name).write_bytes((CERTS / source).read_bytes() if source else b"")
+        assert client._caller.connection.channel() is working
+        shutil.copy(CERTS / name, own)
+        assert client._caller.connection.channel() is not working
+
+
+@pytest.mark.parametrize("empty", ["cert", "key"])
+async def test_an_empty_certificate_file_is_named(mutual: ScriptedServer, empty: str) -> None:
+    """Half a pair would make gRPC abort the process."""
+    files = {"cert": MUTUAL.cert, "key": MUTUAL.key, empty: os.devnull}
+    with pytest.raises(OSError, match=os.devnull):
+        await _get_once(ClientOptions(tls=TlsOptions(**files)), mutual.url)
+
+
 async def test_a_rotation_closes_the_idle_channels_of_earlier_ones(
     secure: ScriptedServer, tmp_path: Path
 ) -> None:

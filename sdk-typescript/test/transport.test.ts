@@ -1,7 +1,7 @@
 /** Tests TLS, certificate rotation and time limits of connections. */
 
 import assert from "node:assert/strict";
-import { copyFileSync, mkdtempSync, rmSync, utimesSync } from "node:fs";
+import { copyFileSync, mkdtempSync, rmSync, utimesSync, writeFileSync } from "node:fs";
 import http2 from "node:http2";
 import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
 import { tmpdir } from "node:os";
@@ -205,6 +205,25 @@ describe("TLS", () => {
     copyFileSync(`${CERTS}ca.pem`, ca);
     utimesSync(ca, new Date(), new Date(Date.now() + 5_000));
     await soon(client.get(1n, { callDeadlineMs: 20_000 }));
+  });
+
+  it("keeps its connection while certificate files are unusable", async (test) => {
+    const folder = mkdtempSync(join(tmpdir(), "cronoq-certs-"));
+    const [ca, key] = [join(folder, "ca.pem"), join(folder, "client.key")];
+    copyFileSync(`${CERTS}ca.pem`, ca);
+    copyFileSync(`${CERTS}client.key`, key);
+    const server = await secure(test, true);
+    const client = new Client({ endpoint: server.url, tls: { ...MUTUAL, ca, key } });
+    test.after(() => {
+      client.close();
+      rmSync(folder, { recursive: true });
+    });
+    await soon(client.get(1n));
+    copyFileSync(`${CERTS}server.key`, key);
+    await soon(client.get(1n));
+    copyFileSync(`${CERTS}client.key`, key);
+    writeFileSync(ca, "");
+    await soon(client.get(1n));
   });
 
   it("names a certificate file that is missing", async (test) => {

@@ -434,7 +434,9 @@ impl Connection {
         let dialling = {
             let mut state = self.state();
             let certificates = self.certificates();
-            if state.certificates != certificates {
+            if state.certificates != certificates
+                && (state.live.is_none() || self.check_certificates().is_ok())
+            {
                 // Calls under way go on there; it closes when the last one has ended.
                 state.live = None;
                 state.dialling = None;
@@ -506,6 +508,17 @@ impl Connection {
         state.dialling = None;
     }
 
+    /// Fails while a file is missing or incomplete, or the key is not the certificate's.
+    fn check_certificates(&self) -> std::result::Result<(), BoxError> {
+        let ConnectOptions { endpoint, tls, .. } = &self.options;
+        tonic::transport::Endpoint::from_shared(endpoint.to_string())?
+            .tls_config(tls_config(tls.as_ref(), &endpoint.host)?)?;
+        match tls.as_ref().and_then(|tls| tls.ca.as_deref()) {
+            Some(ca) if std::fs::read(ca)?.is_empty() => Err("the CA file is empty".into()),
+            _ => Ok(()),
+        }
+    }
+
     /// When the certificate files were last changed; one that is being replaced has no time.
     fn certificates(&self) -> Vec<Option<SystemTime>> {
         let Some(tls) = self.options.tls.as_ref() else { return Vec::new() };
@@ -520,5 +533,29 @@ impl fmt::Debug for Connection {
         f.debug_struct("Connection")
             .field("endpoint", &self.options.endpoint)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::ClientOptions;
+
+    /// During a rotation a file can be missing, or the key can be that of another certificate.
+    #[tokio::test]
+    async fn a_connection_outlasts_unusable_certificate_files() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk-python/tests/certs");
+        let file = |name| Some(folder.join(name));
+        let server = crate::scripted::ScriptedServer::start().await;
+        for (key, is_kept) in [("server.key", true), ("none.key", true), ("client.key", false)] {
+            let given = ClientOptions { endpoint: server.endpoint(), ..Default::default() };
+            let mut options = ConnectOptions::of_client(&given).unwrap();
+            options.tls =
+                Some(TlsOptions { ca: file("ca.pem"), cert: file("client.pem"), key: file(key) });
+            let connection = Arc::new(Connection::new(options));
+            let first = connection.live().await.unwrap().number;
+            connection.state().certificates.clear(); // As if the files had changed.
+            assert_eq!(connection.live().await.unwrap().number == first, is_kept, "{key}");
+        }
     }
 }

@@ -9,7 +9,7 @@
 import { readFileSync, statSync } from "node:fs";
 import { isIP, type Socket } from "node:net";
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { checkServerIdentity } from "node:tls";
+import { checkServerIdentity, createSecureContext } from "node:tls";
 
 import {
   type ChannelCredentials,
@@ -138,6 +138,20 @@ export class Dialer {
       this.#tls = { version, secrets: readTls(tls, address) };
     }
     return this.#tls.secrets;
+  }
+
+  /** False while a file is missing or incomplete, or the key is not the certificate's. */
+  hasUsableCertificates(): boolean {
+    const { tls = {} } = this.#settings;
+    try {
+      const [ca, key, cert] = [tls.ca, tls.key, tls.cert].map((path) =>
+        path === undefined ? undefined : readFileSync(path),
+      );
+      createSecureContext({ key, cert });
+      return ca?.includes("-----END") ?? true;
+    } catch {
+      return false;
+    }
   }
 
   /** Changes when a certificate file does. */
@@ -488,7 +502,11 @@ export class Connection {
       throw new ClosedError("the client is closed");
     }
     const version = this.#settings.endpoint.isEncrypted ? this.#dialer.certificatesVersion() : "";
-    if (this.#channel !== undefined && version !== this.#certificates) {
+    if (
+      this.#channel !== undefined &&
+      version !== this.#certificates &&
+      (!this.#channel.isConnected || this.#dialer.hasUsableCertificates())
+    ) {
       this.#retire(this.#channel);
       this.#channel = undefined;
     }

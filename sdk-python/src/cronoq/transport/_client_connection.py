@@ -73,7 +73,10 @@ class Connection:
         if self._is_closed:
             raise client_closed()
         version = self._dialer.certificates_version()
-        if self._channel is not None and version == self._certificates:
+        if self._channel is not None and (
+            version == self._certificates
+            or (self._channel.is_connected() and not self._dialer.has_usable_certificates())
+        ):
             return self._channel
         try:
             fresh = self._dialer.dial(self.endpoint, self._token)

@@ -17,6 +17,7 @@ import collections
 import contextlib
 import functools
 import os
+import ssl
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -147,6 +148,20 @@ class Dialer:
         secure = grpc.secure_channel(endpoint.target, credentials, options=options)
         return Channel(secure, token, str(endpoint))
 
+    def has_usable_certificates(self) -> bool:
+        """False while a file is missing or incomplete, or the key is not the certificate's."""
+        tls = self._tls or TlsOptions()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        try:
+            if tls.cert is not None:
+                # Without a password, an encrypted key would prompt for one.
+                context.load_cert_chain(tls.cert, tls.key, password="")
+            if tls.ca is not None:
+                context.load_verify_locations(tls.ca)
+        except OSError:
+            return False
+        return True
+
     def certificates_version(self) -> tuple[int, ...]:
         """Changes when a certificate file does."""
         tls = self._tls
@@ -172,7 +187,10 @@ def _credentials(tls: TlsOptions) -> grpc.ChannelCredentials:
         return None if path is None else Path(path).read_bytes()
 
     roots = system_roots() if tls.ca is None else read(tls.ca)
-    return grpc.ssl_channel_credentials(roots, read(tls.key), read(tls.cert))
+    key, cert = read(tls.key), read(tls.cert)
+    if bool(key) != bool(cert):  # gRPC would abort the process.
+        raise OSError(f"{tls.cert if key else tls.key} is empty")
+    return grpc.ssl_channel_credentials(roots, key, cert)
 
 
 class Channel:
