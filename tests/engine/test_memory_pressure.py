@@ -11,6 +11,7 @@ from cronoq_server.engine import effects, events
 from cronoq_server.engine.insight.signature import signature
 from cronoq_server.engine.memory import guards
 from cronoq_server.engine.memory.fan_out import HELD
+from cronoq_server.engine.memory.pressure import Pressure
 from cronoq_server.engine.model import (
     SECOND,
     BulkAction,
@@ -117,6 +118,28 @@ def test_memory_that_the_process_keeps_is_used_again() -> None:
     world.add(spec())
     world.step(events.MemoryRead(CAP * 83 // 100, CAP))
     assert isinstance(world.submit(spec()), Refusal)
+
+
+@pytest.mark.parametrize(
+    ("percents", "room_percent"),
+    [
+        pytest.param([70, *[68, 70] * 10], 38, id="swings are deducted once"),
+        pytest.param([70, *[72, 70] * 10], 40, id="brief growth costs nothing"),
+        pytest.param([70, 71, 72], 38, id="slight growth costs its size"),
+        pytest.param([70, 71, 72, 73], 13, id="gradual growth adds up"),
+        pytest.param([70, 50, 70], 20, id="regrowth is occupied"),
+        pytest.param([79, 81], 5, id="any growth counts near the cap"),
+    ],
+)
+def test_room_after_a_backlog(percents: list[int], room_percent: int) -> None:
+    """Tasks take 30 % of the cap at the first reading, and 6 % in each later leadership."""
+    pressure = Pressure()
+    pressure.read(CAP * percents[0] // 100, CAP, CAP * 30 // 100)
+    for percent in percents[1:]:
+        earlier, pressure = pressure, Pressure()
+        pressure.inherit(earlier)
+        pressure.read(CAP * percent // 100, CAP, CAP * 6 // 100)
+    assert pressure.limit == pytest.approx(CAP * room_percent // 100 * 2 // 3, abs=1)
 
 
 def test_no_task_is_admitted_while_others_leave_the_process_no_room() -> None:

@@ -26,6 +26,10 @@ HIGH_PERCENT: Final = 80
 _TRUSTED_PERCENT: Final = 90
 """Beyond this share of the cap any growth counts, even if the process has been as large before."""
 
+_TOLERANCE_PERCENT: Final = 2
+"""Below `HIGH_PERCENT`, growth by this share of the cap does not show that nothing is free: a
+thread's stack or a large buffer needs new pages even then."""
+
 _FLOOR_DIVISOR: Final = 32
 """Tasks always get about this fraction of the cap, so that a process that is large for other
 reasons still works."""
@@ -46,20 +50,23 @@ class Pressure:
         self.limit = UNBOUNDED
         self.is_high = self.is_exhausted = False
         self.taken = self.cap = 0
-        self._peak = 0
-        self._held = 0
+        self._held = 0  # the estimate at the last baseline, less the memory returned since
+        self._peak = 0  # the most taken at any baseline
+        self._trough = 0  # the least taken since the last one, so that a swing is deducted once
 
     def inherit(self, earlier: Pressure) -> None:
         """Takes over what this process has held before; bounds follow from the next reading."""
         self.taken, self._peak, self._held = earlier.taken, earlier._peak, earlier._held
+        self._trough = earlier._trough
 
     def read(self, taken: int, cap: int, estimate: int) -> None:
         """Takes a reading, and the engine's estimate at that moment."""
-        if taken > max(self.taken, min(self._peak, cap * _TRUSTED_PERCENT // 100)):
-            self._held = estimate
-        else:
-            self._held = max(estimate, self._held - max(0, self.taken - taken))
-        self._peak = max(self._peak, taken)
+        if taken < self._trough:
+            self._held -= self._trough - taken
+            self._trough = taken
+        if estimate >= self._held or taken > max(self.taken, self._growth_threshold(cap)):
+            # A new baseline: none of what the process takes counts as free.
+            self._held, self._trough, self._peak = estimate, taken, max(self._peak, taken)
         self.taken, self.cap = taken, cap
         self.is_high = 100 * taken >= HIGH_PERCENT * cap
         self.is_exhausted = taken >= cap
@@ -71,3 +78,8 @@ class Pressure:
             return UNBOUNDED
         floor = self.cap // _FLOOR_DIVISOR * (10 + percent - HIGH_PERCENT) // 10
         return max(floor, (self._held + self.cap * percent // 100 - self.taken) * 5 // 6)
+
+    def _growth_threshold(self, cap: int) -> int:
+        """The size beyond which a growing process is taken to have no free memory."""
+        tolerated = min(self._peak + cap * _TOLERANCE_PERCENT // 100, cap * HIGH_PERCENT // 100)
+        return min(max(self._peak, tolerated), cap * _TRUSTED_PERCENT // 100)
