@@ -278,6 +278,19 @@ async def test_a_connection_outlasts_unusable_certificate_files(
         assert client._caller.connection.channel() is not working
 
 
+async def test_a_rotation_to_a_weak_key_is_followed(mutual: ScriptedServer, tmp_path: Path) -> None:
+    """By default the `ssl` module refuses keys that gRPC accepts."""
+    _play_get(mutual)
+    own = shutil.copytree(CERTS, tmp_path / "certs")
+    tls = TlsOptions(ca=own / "ca.pem", cert=own / "client.pem", key=own / "client.key")
+    async with Client(mutual.url, tls=tls) as client:
+        await client.get(1)
+        first = client._caller.connection.channel()
+        shutil.copy(CERTS / "weak.pem", own / "client.pem")
+        shutil.copy(CERTS / "weak.key", own / "client.key")
+        assert client._caller.connection.channel() is not first
+
+
 @pytest.mark.parametrize("empty", ["cert", "key"])
 async def test_an_empty_certificate_file_is_named(mutual: ScriptedServer, empty: str) -> None:
     """Half a pair would make gRPC abort the process."""

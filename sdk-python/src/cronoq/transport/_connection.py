@@ -152,6 +152,9 @@ class Dialer:
         """False while a file is missing or incomplete, or the key is not the certificate's."""
         tls = self._tls or TlsOptions()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # This context never connects, and must not refuse a weak certificate that gRPC accepts.
+        with contextlib.suppress(ssl.SSLError):  # Not every TLS library has security levels.
+            context.set_ciphers("DEFAULT:@SECLEVEL=0")
         try:
             if tls.cert is not None:
                 # Without a password, an encrypted key would prompt for one.
