@@ -221,6 +221,8 @@ describe("TLS", () => {
     await soon(client.get(1n));
     copyFileSync(`${CERTS}server.key`, key);
     await soon(client.get(1n));
+    copyFileSync(`${CERTS}weak.key`, key); // RSA, while the certificate has an EC key.
+    await soon(client.get(1n));
     copyFileSync(`${CERTS}client.key`, key);
     writeFileSync(ca, "");
     await soon(client.get(1n));

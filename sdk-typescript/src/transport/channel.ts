@@ -6,6 +6,7 @@
  * fresh connection (RR-08); certificate files are read again when they have changed (RR-20).
  */
 
+import { createPrivateKey, X509Certificate } from "node:crypto";
 import { readFileSync, statSync } from "node:fs";
 import { isIP, type Socket } from "node:net";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -148,6 +149,14 @@ export class Dialer {
         path === undefined ? undefined : readFileSync(path),
       );
       createSecureContext({ key, cert });
+      if (key !== undefined && cert !== undefined) {
+        // OpenSSL compares a key only with a certificate of the same type.
+        const start = Math.max(0, cert.indexOf("-----BEGIN CERTIFICATE")); // Deno skips no key.
+        const { publicKey } = new X509Certificate(cert.subarray(start));
+        if (publicKey.asymmetricKeyType !== createPrivateKey(key).asymmetricKeyType) {
+          return false;
+        }
+      }
       return ca?.includes("-----END") ?? true;
     } catch {
       return false;
