@@ -222,3 +222,18 @@ async def test_a_transform_error_without_text_is_named() -> None:
 
     run = await run_task(handler, codec=TransformingCodec(JsonCodec(), [Refusing()]))
     assert "is not decodable: LookupError" in repr(run)
+
+
+@pytest.mark.parametrize("buffer", [bytearray, memoryview])
+async def test_transformed_bytes_in_a_buffer_are_sent_as_they_are(buffer) -> None:
+    """Database drivers return such buffers. Covers a submit, a test helper and a restart."""
+    codec, seen = TransformingCodec(JsonCodec(), [Marking()]), []
+    spec = TaskSpec(payload=buffer(b"!7"), content_type="application/json;transform=mark")
+
+    async def handler(payload: int, attempt: Attempt) -> None:
+        seen.append(payload)
+        if len(seen) == 1:
+            await attempt.restart(spec)
+
+    await run_task(handler, spec, codec=codec)
+    assert (EncodedTask(*SpecEncoder(codec).encode(spec)).payload, seen) == (b"!7", [7, 7])

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from cronoq._codec.payload import Codec, transformed
+from cronoq._codec.payload import TRANSFORM_MARK, Codec, transformed
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.errors import UnsupportedError
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended
@@ -243,6 +243,8 @@ class Journal:
         Bytes with a content type, such as a task function's arguments, are encoded already.
         """
         try:
+            if isinstance(value, bytearray | memoryview) and TRANSFORM_MARK in (content_type or ""):
+                value = bytes(value)
             if content_type and type(value) is bytes:
                 content, media = transformed(value, content_type, self.codec)
             else:

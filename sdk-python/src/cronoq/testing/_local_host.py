@@ -28,6 +28,7 @@ from cronoq.steps._running import RunningAttempt
 from cronoq.steps._waits import Winner, entry_kind
 from cronoq.transport._convert import (
     encode_payload,
+    encode_typed_payload,
     fill_failure,
     fill_spec,
     given_payload,
@@ -105,6 +106,8 @@ def prepare(
         fields = {**_attempt_fields(payload, codec), **fields}
         if payload.content_type and type(payload.payload) is bytes:
             lease.payload, lease.content_type = payload.payload, payload.content_type
+        elif payload.content_type and isinstance(payload.payload, bytearray | memoryview):
+            lease.payload, lease.content_type = encode_typed_payload(payload, codec)
         else:
             lease.payload, lease.content_type = encode_payload(given_payload(payload), codec)
     elif payload is not NO_PAYLOAD:

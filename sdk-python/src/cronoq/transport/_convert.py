@@ -179,8 +179,8 @@ def encode_typed_payload(spec: TaskSpec, codec: Codec) -> tuple[bytes, str]:
     given: object = spec.content_type
     if spec.payload is NO_PAYLOAD or not isinstance(given, str):  # Filling the message refuses it.
         return b"", spec.content_type
-    if TRANSFORM_MARK in given and isinstance(spec.payload, bytes):
-        return spec.payload, given  # Read from the server, with its transforms applied.
+    if TRANSFORM_MARK in given and isinstance(spec.payload, bytes | bytearray | memoryview):
+        return bytes(spec.payload), given  # Read from the server, with its transforms applied.
     payload, media = encode_payload(spec.payload, codec)
     return payload, type_to_send(spec.payload, given, media)
 
