@@ -149,13 +149,8 @@ export class Dialer {
         path === undefined ? undefined : readFileSync(path),
       );
       createSecureContext({ key, cert });
-      if (key !== undefined && cert !== undefined) {
-        // OpenSSL compares a key only with a certificate of the same type.
-        const start = Math.max(0, cert.indexOf("-----BEGIN CERTIFICATE")); // Deno skips no key.
-        const { publicKey } = new X509Certificate(cert.subarray(start));
-        if (publicKey.asymmetricKeyType !== createPrivateKey(key).asymmetricKeyType) {
-          return false;
-        }
+      if (key !== undefined && cert !== undefined && keyTypesDiffer(key, cert)) {
+        return false;
       }
       return ca?.includes("-----END") ?? true;
     } catch {
@@ -167,6 +162,16 @@ export class Dialer {
   certificatesVersion(): string {
     const { ca, cert, key } = this.#settings.tls ?? {};
     return [ca, cert, key].map((path) => (path === undefined ? "" : modifiedAt(path))).join(" ");
+  }
+}
+
+/** OpenSSL compares a key only with a certificate of the same type. */
+function keyTypesDiffer(key: Buffer, cert: Buffer): boolean {
+  try {
+    const { publicKey } = new X509Certificate(cert);
+    return publicKey.asymmetricKeyType !== createPrivateKey(key).asymmetricKeyType;
+  } catch {
+    return false; // Deno's `crypto` cannot parse a file that holds both.
   }
 }
 
