@@ -70,3 +70,15 @@ func TestTryHandler_ReplaysBytesThatTheHandlerChanged(t *testing.T) {
 		fake.Steps = outcome.Steps
 	}
 }
+
+// An event belongs to its reader, who may reuse the buffer.
+func TestWatch_KeepsItsPositionWhenTheReaderChangesACursor(t *testing.T) {
+	reader := watchReader{request: &pb.WatchRequest{}, yield: func(event StatusEvent, _ error) bool {
+		clear(event.Cursor)
+		return true
+	}}
+	reader.emit(&pb.StatusEvent{Cursor: []byte("a")}, &delays{})
+	if got := reader.request.GetAfterCursor(); string(got) != "a" {
+		t.Errorf("resumes after %q", got)
+	}
+}

@@ -174,12 +174,13 @@ func readStream[Message any](
 func (w *watchReader) emit(message *pb.StatusEvent, series *delays) bool {
 	series.reset()
 	event := readEvent(message)
+	event.Cursor = bytes.Clone(event.Cursor) // The reader may change it.
 	if !w.yield(event, nil) {
 		w.isStopped = true
 		return false
 	}
 	// Moved only after the reader took the event: a break resumes before it.
-	w.moveTo(event.Cursor)
+	w.moveTo(message.GetCursor())
 	return true
 }
 
