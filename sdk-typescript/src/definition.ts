@@ -1,5 +1,7 @@
 /** One typed definition per kind of task, which handlers, clients and tests share. */
 
+import { isDeepStrictEqual } from "node:util";
+
 import { InvalidFieldError } from "./errors.js";
 import { JsonCodec } from "./payloads/codecs.js";
 import type { AfterJson } from "./payloads/json-types.js";
@@ -15,6 +17,7 @@ import {
   inheritsEntries,
   warnIfInherited,
   warnIfUnread,
+  warnOnce,
 } from "./util/fields.js";
 import { shared } from "./util/shared.js";
 
@@ -170,6 +173,7 @@ export function defineTask(
     }
   }
   writeSpec({ ...defaults, kind }, new JsonCodec()); // Refuses invalid options here, not at a submit.
+  warnIfReused(kind, defaults);
   const schemas = { payload: checked("payload", payload), result: checked("result", result) };
   const validation = validatedBy(schemas.payload);
   const skip = declarableOptions(defaults) && { skipKindDefaults: true };
@@ -185,6 +189,25 @@ export function defineTask(
       return spec;
     },
   };
+}
+
+const lastContents = new WeakMap<object, object>();
+
+/** A loop that reuses one object looks like a program that fills it later, so it is not copied. */
+function warnIfReused(kind: string, defaults: TaskDefaults): void {
+  for (const name of MERGED) {
+    const option = defaults[name];
+    if (option) {
+      const contents = { ...option };
+      if (!isDeepStrictEqual(lastContents.get(option) ?? contents, contents)) {
+        warnOnce(
+          `${name}: '${kind}' shares this object with an earlier definition and it has changed ` +
+            "since, so both get its last contents; give each its own copy",
+        );
+      }
+      lastContents.set(option, contents);
+    }
+  }
 }
 
 const specKinds = shared("specKinds", () => new WeakMap<object, string>());

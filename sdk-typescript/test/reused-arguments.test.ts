@@ -5,7 +5,9 @@ import { afterEach, beforeEach, it } from "node:test";
 
 import { z } from "zod";
 
+import { TaskStatus } from "../src/gen/cronoq/v1/task.js";
 import {
+  StatusEvents,
   SubmitColumnsResponse,
   type SubmitManyRequest,
   type SubmitTasksRequest,
@@ -112,4 +114,57 @@ it("a watch keeps its cursor", async () => {
   afterCursor.fill("x");
   events.next().catch(() => undefined);
   assert.equal(await asked.take(), "a");
+});
+
+/** An event belongs to its reader, who may reuse the buffer. */
+it("a watch keeps its position when the reader changes a cursor", async () => {
+  server.on<WatchRequest>("watchBatches", async function* ({ afterCursor }) {
+    const cursor = Buffer.from(`${String(afterCursor)}a`);
+    yield await Promise.resolve(
+      StatusEvents.create({ events: [{ cursor, status: TaskStatus.SUCCEEDED }] }),
+    );
+  });
+  const seen: string[] = [];
+  for await (const { cursor } of client.watch()) {
+    if (seen.push(String(cursor)) === 2) {
+      break;
+    }
+    cursor.fill(0);
+  }
+  assert.deepEqual(seen, ["a", "aa"]);
+});
+
+/** A spread misses what a proxy supplies, and fields that are not enumerable. */
+it("a spec is sent alike with and without a schema in its batch", async () => {
+  const hidden = Object.defineProperty({ kind: "plain" }, "key", { value: "a" });
+  const proxy = new Proxy(
+    { kind: "plain" },
+    { get: (own, name): unknown => (name === "pool" ? "b" : Reflect.get(own, name)) },
+  );
+  await client.submitBatch([hidden, proxy]);
+  await client.submitBatch([hidden, proxy, slow.spec(1)]);
+  const [without, beside] = server.requests<SubmitManyRequest>("submitBatch");
+  assert.deepEqual(beside?.tasks.slice(0, 2), without?.tasks);
+});
+
+/** A codec may refuse bytes, or upload them. */
+it("a batch does not encode bytes that are transformed already", async () => {
+  client.close();
+  const codec: Codec = { encode: () => assert.fail("encoded"), decode: () => null };
+  client = new Client({ endpoint: server.endpoint, codec });
+  const stored = { payload: Buffer.from("a"), contentType: "application/json;transform=zlib" };
+  await client.submitBatch([stored, slow.spec()]);
+  assert.deepEqual(batchPayloads(), ["a", ""]);
+});
+
+/** Defaults are not copied, since a program may fill them later. */
+it("definitions warn if they share defaults that changed between them", (context) => {
+  const warn = context.mock.method(process, "emitWarning", () => undefined);
+  const tags = { lane: "a" };
+  defineTask("first", { tags });
+  defineTask("second", { tags });
+  assert.equal(warn.mock.callCount(), 0);
+  tags.lane = "b";
+  defineTask("third", { tags });
+  assert.equal(warn.mock.callCount(), 1);
 });

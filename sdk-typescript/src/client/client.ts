@@ -36,7 +36,7 @@ import {
   type Parser,
   signalType,
 } from "../payloads/codecs.js";
-import { validated, withSnapshot, withSnapshots } from "../payloads/outgoing.js";
+import { validated, withSnapshot } from "../payloads/outgoing.js";
 import { decodeValidated } from "../payloads/schema.js";
 import {
   type BulkAction,
@@ -428,12 +428,21 @@ export class Client extends KindCalls implements AsyncDisposable {
     const splitter = new TaskSplitter();
     checkFields(options, CALL_OPTIONS);
     const endsAt = this.endsAt(options.callDeadlineMs);
-    const valid: TaskSpec[] = [];
-    for (const task of withSnapshots(tasks, codec)) {
+    const valid = [...tasks];
+    let hasWaited = false;
+    for (const [index, task] of valid.entries()) {
       const ready = validated(task, codec);
-      valid.push(
-        ready instanceof Promise ? await validatedInTime(ready, endsAt, options.signal) : ready,
-      );
+      if (ready instanceof Promise && !hasWaited) {
+        hasWaited = true; // From here on, the caller may change the other tasks.
+        ready.catch(() => undefined); // A snapshot may throw first.
+        for (const [at, other] of valid.entries()) {
+          if (at !== index && Object(other) === other) {
+            valid[at] = withSnapshot(other, codec);
+          }
+        }
+      }
+      valid[index] =
+        ready instanceof Promise ? await validatedInTime(ready, endsAt, options.signal) : ready;
     }
     const split = valid.map((task) =>
       splitter.split(

@@ -2,6 +2,7 @@
 
 import { type CronoqError, UnsupportedError, WatchTooSlowError } from "../errors.js";
 import { TasksService, type WatchRequest } from "../gen/cronoq/v1/tasks.js";
+import { copyOf } from "../payloads/codecs.js";
 import { isUnavailable, type ServerStream } from "../transport/channel.js";
 import { readEvent } from "../transport/convert.js";
 import { SilenceWatchdog } from "../transport/silence.js";
@@ -82,10 +83,10 @@ const readBatches: Reader = async function* (caller, request, place, signal) {
     for (const item of message.events) {
       // Older servers give one cursor per message. An earlier one repeats events but misses none.
       const fallback = item === message.events.at(-1) ? message.cursor : place.cursor;
-      const event = readEvent(item.cursor.length > 0 ? item : { ...item, cursor: fallback });
-      yield event;
+      const cursor = item.cursor.length > 0 ? item.cursor : fallback;
+      yield readEvent({ ...item, cursor: copyOf(cursor) }); // The reader may change it.
       // Moved only after the reader took the event: a break resumes before it.
-      moveTo(place, event.cursor);
+      moveTo(place, cursor);
     }
     moveTo(place, message.cursor);
   }
@@ -96,7 +97,7 @@ const readSingles: Reader = async function* (caller, request, place, signal) {
   const channel = caller.connection.channel();
   // eslint-disable-next-line @typescript-eslint/no-deprecated -- for older servers
   for await (const item of channel.stream(TasksService.watch, asked, { signal })) {
-    yield readEvent(item);
+    yield readEvent({ ...item, cursor: copyOf(item.cursor) });
     moveTo(place, item.cursor);
   }
 };

@@ -16,6 +16,7 @@ import {
   JsonCodec,
   MSGPACK_TYPE,
   plainMedia,
+  TRANSFORM_MARK,
   withParametersOf,
 } from "./codecs.js";
 import { copyForValidator } from "./copies.js";
@@ -49,6 +50,7 @@ interface Outgoing extends TaskSpec {
   readonly [ENCODED]?: { readonly encoded: Encoded | undefined };
 }
 
+const FIELDS = [...Object.keys(TASK_SPEC), SCHEMA] as (keyof Outgoing)[];
 const asynchronous = new WeakMap<Schema, boolean>();
 const warnedOf = new WeakSet<Schema>();
 
@@ -97,15 +99,31 @@ export function validated(
 
 /** Returns a spec that later changes to its payload or options do not reach. */
 export function withSnapshot(spec: Outgoing, codec: Codec): TaskSpec {
-  const encoded = ENCODED in spec ? undefined : encodedCopyOf(spec.payload, codec);
-  return { ...withOwnOptions(spec), [SNAPSHOT]: encoded } as TaskSpec;
+  const { contentType, payload } = spec;
+  const isTransformed = types.isUint8Array(payload) && String(contentType).includes(TRANSFORM_MARK);
+  const encoded = ENCODED in spec || isTransformed ? undefined : encodedCopyOf(payload, codec);
+  const copy = Object.assign(withOwnOptions({ ...spec, payload, contentType }), {
+    [SNAPSHOT]: encoded,
+  });
+  const hidden = hiddenFields(spec);
+  // They stay inherited, since own fields are checked more strictly.
+  return hidden ? (Object.setPrototypeOf(copy, hidden) as TaskSpec) : copy;
 }
 
-/** Returns specs that later changes do not reach, if a schema may delay their encoding. */
-export function withSnapshots(specs: readonly Outgoing[], codec: Codec): readonly TaskSpec[] {
-  return specs.some((spec) => (spec as Outgoing | null)?.[SCHEMA] !== undefined)
-    ? specs.map((spec) => (Object(spec) === spec ? withSnapshot(spec, codec) : spec))
-    : specs;
+/** Copies what is sent although a spread misses it, such as getters and a proxy's defaults. */
+function hiddenFields(spec: Outgoing): object | undefined {
+  let hidden: Record<PropertyKey, unknown> | undefined;
+  for (const name of FIELDS) {
+    try {
+      const value = spec[name];
+      if (value !== undefined && !Object.prototype.propertyIsEnumerable.call(spec, name)) {
+        (hidden ??= {})[name] = name === SCHEMA ? value : copyForValidator(value);
+      }
+    } catch {
+      Object.defineProperty((hidden ??= {}), name, { get: () => spec[name] }); // Throws where it is read.
+    }
+  }
+  return hidden;
 }
 
 function withOwnOptions(spec: TaskSpec): TaskSpec {
