@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from typing import Final
+from typing import Any, Final
 
 from cronoq_server.config.sections import MIB, Config
 
@@ -29,7 +29,7 @@ def within_store_limits(config: Config, kind: str = "") -> Config:
     A higher limit is lowered rather than refused: it is harmless until a caller makes use of it.
     """
     kind = kind or config.store.kind
-    lowered = {
+    lowered: dict[str, Any] = {
         name: most
         for name, most in STORE_LIMITS.get(kind, {}).items()
         if getattr(config.limits, name) > most
