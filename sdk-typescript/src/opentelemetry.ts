@@ -21,7 +21,7 @@ import { isSnooze, Suspended } from "./ends.js";
 import { CronoqError } from "./errors.js";
 import type { OnSubmit, Submission } from "./options.js";
 import { VERSION } from "./version.js";
-import { AROUND_STEP, type Attempt, type Interceptor } from "./worker/attempt.js";
+import { AROUND_STEP, type Attempt, type Interceptor, PASSES_OUTPUT } from "./worker/attempt.js";
 
 /** Where spans go. */
 export interface TracingOptions {
@@ -110,7 +110,7 @@ function recordError(span: Span, error: unknown): void {
 /** Returns an interceptor for a worker that traces its attempts, and each step that runs. */
 export function tracing(options: TracingOptions = {}): Interceptor {
   const tracer = options.tracer ?? trace.getTracer("cronoq", VERSION);
-  return async (attempt, next) => {
+  const interceptor: Interceptor = async (attempt, next) => {
     const submitted = propagation.extract(ROOT_CONTEXT, attempt.traceContext);
     const link = linked(attempt.traceContext);
     const links = link === undefined ? [] : [link];
@@ -128,6 +128,7 @@ export function tracing(options: TracingOptions = {}): Interceptor {
       return await within(span, next);
     });
   };
+  return Object.assign(interceptor, { [PASSES_OUTPUT]: true });
 }
 
 async function within(span: Span, work: () => Promise<unknown>): Promise<unknown> {

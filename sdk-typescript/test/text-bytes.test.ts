@@ -94,7 +94,10 @@ it("sends base64 that a schema took for bytes as binary in MessagePack", () => {
   const payload = z.object({ pages: z.array(z.instanceof(Uint8Array)), name });
   const spec = defineTask("scan", { payload }).spec({ pages: ["AP8=" as never], name: "abcd" });
   const expected = codec.encode({ pages: [Uint8Array.of(0, 255)], name: "abcd" });
-  assert.deepEqual(encodePayload(spec, codec), expected);
+  assert.deepEqual(encodePayload(spec, codec), {
+    ...expected,
+    payload: Buffer.from(expected.payload),
+  });
 });
 
 it("converts no field for a union's member that has another tag or lacks a field", () => {

@@ -31,6 +31,7 @@ import {
   type WorkerOptions,
   ZlibTransform,
 } from "../src/index.js";
+import { tracing } from "../src/opentelemetry.js";
 import { threadHandler } from "../src/thread.js";
 import {
   Deferred,
@@ -462,6 +463,24 @@ describe("work", () => {
       assert.equal(outputOf((await stream.reports(1))[0]), '{"unit":"m"}');
     });
   });
+
+  for (const [name, own] of [
+    ["alone", []],
+    ["inside another interceptor", [(_, next) => next()]],
+  ] as [string, Interceptor[]][]) {
+    it(`decodes a thread's output only for readers, with tracing ${name}`, async (t) => {
+      const codec = new MsgpackCodec();
+      const decode = t.mock.method(codec, "decode");
+      const worker = workerOf({ codec, interceptors: [...own, tracing()] });
+      worker.handler("echo", threadHandler(new URL("./sharing-thread.js", import.meta.url)));
+      await running(worker, async (stream) => {
+        stream.lease(makeLease(1));
+        assert.equal(outputOf((await stream.reports(1))[0]), '{"unit":"m"}');
+      });
+      const decoded = decode.mock.calls.map((call) => JSON.stringify(call.result));
+      assert.equal(decoded.includes('{"unit":"m"}'), own.length > 0);
+    });
+  }
 
   // Covers R33.
   it("sends the last progress before the failure that follows it (WP-25)", async () => {

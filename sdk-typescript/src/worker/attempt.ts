@@ -30,6 +30,8 @@ export const PROGRESS_BYTES_MAX = 1024;
 const NOTHING = new Uint8Array(0);
 // Global, so that tracing from the CommonJS build works with a worker from the ES module one.
 export const AROUND_STEP = Symbol.for("cronoq.aroundStep");
+/** Marks an interceptor that returns the output unread, so a thread's need not be decoded for it. */
+export const PASSES_OUTPUT = Symbol.for("cronoq.passesOutput");
 const INSIDE = Symbol.for("cronoq.inside");
 const LEVELS = Object.values(LogLevel);
 

@@ -30,7 +30,7 @@ import { isParser, parsePayload, type Schema, validatePayload } from "../payload
 import { accepted, asPayload, tryParse } from "../payloads/validation.js";
 import { usedJournal } from "../steps/journal.js";
 import { describe, textOf } from "../util/thrown.js";
-import type { Attempt, Interceptor } from "./attempt.js";
+import { type Attempt, type Interceptor, PASSES_OUTPUT } from "./attempt.js";
 import {
   cleanMessage,
   delayed,
@@ -251,7 +251,7 @@ export class Handler {
       let own: unknown;
       try {
         const output = await this.#call(depth + 1, payload, attempt, run);
-        if (!isEncoded(output)) {
+        if (!isEncoded(output) || PASSES_OUTPUT in interceptor) {
           return output;
         }
         run.interceptedOutput = { outcome: output.outcome, value: this.#decoded(output) };
