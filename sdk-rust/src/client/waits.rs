@@ -18,10 +18,9 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::ErrorReason;
 use crate::clock::FOREVER;
 use crate::enums::TaskStatus;
-use crate::errors::{Error, Result};
+use crate::errors::{Error, ErrorReason, Result};
 use crate::proto;
 use crate::spec::TaskRef;
 use crate::transport::calls::{Caller, Delays, SLICE_ROOM, rpc};
