@@ -57,6 +57,7 @@ WORDS = {
     "store.keepalive_s": "PostgreSQL: how often the leader checks its lock's session",
     "store.max_connections": "PostgreSQL: one for the lock, one for commits, others for look-ups",
     "store.session_timeout_s": "PostgreSQL: timeout of that session; at least four keepalives",
+    "store.trust_row_policies": "PostgreSQL: accept row-level security policies that read a column",
     "store.lease_ttl_s": "SQLite: how long the leader's lease lasts without renewal",
     "store.lease_renew_s": "SQLite: how often a leader renews its lease; at most half of the above",
     "store.busy_timeout_s": "SQLite: how long a lock of another process is waited for",

@@ -201,7 +201,7 @@ async def test_row_level_security_hides_no_tasks(postgres: PostgresPlace, url: s
         await postgres.execute(f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
     with pytest.raises(Unavailable, match="row-level security"):
         await store.load_tasks([1])
-    with pytest.raises(Unusable, match="DISABLE ROW LEVEL SECURITY"):
+    with pytest.raises(Unusable, match="NO FORCE ROW LEVEL SECURITY"):
         await acquire(postgres.open_with(url=url))
 
 
@@ -220,7 +220,7 @@ async def test_a_policy_for_all_rows_allows_large_batches(
     await store.commit(await lead_soon(store), batch(1, *tasks))
     assert len(await store.load_tasks(numbers)) == len(tasks)
     await postgres.execute("CREATE POLICY few ON cronoq_keys AS RESTRICTIVE USING (id = 1)")
-    with pytest.raises(Unusable, match="DISABLE ROW LEVEL SECURITY"):
+    with pytest.raises(Unusable, match="NO FORCE ROW LEVEL SECURITY"):
         await acquire(postgres.open_with(url=url))
 
 
@@ -257,7 +257,32 @@ async def test_only_policies_that_can_hide_rows_are_refused(
         if policies in harmless:
             assert await acquire(postgres.open_with(url=url)) is None
         else:
-            with pytest.raises(Unusable, match="cronoq_keys DISABLE ROW LEVEL SECURITY"):
+            with pytest.raises(Unusable, match="cronoq_keys NO FORCE ROW LEVEL SECURITY"):
                 await acquire(postgres.open_with(url=url))
         for number in range(len(policies)):
             await postgres.execute(f"DROP POLICY p{number} ON cronoq_keys")
+
+
+async def test_policies_that_read_a_column_can_be_trusted(
+    postgres: PostgresPlace, url: str
+) -> None:
+    """One that certainly hides rows is still refused. The statement in the refusal helps too."""
+    await lead(postgres.open_with(url=url))
+    await postgres.close()
+    await postgres.execute(
+        "ALTER TABLE cronoq_keys ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+    )
+    create = "CREATE POLICY {} ON cronoq_keys {}".format
+    await postgres.execute(create("guests", "USING (current_user = 'guest')"))
+    with pytest.raises(Unusable, match="row-level security"):
+        await acquire(postgres.open_with(url=url, trust_row_policies=True))
+    await postgres.execute(create("positive", "USING (id > 0)"))
+    await postgres.execute(create("sub", "AS RESTRICTIVE USING (EXISTS (SELECT WHERE id > 0))"))
+    store, numbers = postgres.open_with(url=url, trust_row_policies=True), range(1, 41)
+    tasks = [inserted(number, key=f"k{number}") for number in numbers]
+    await store.commit(await lead_soon(store), batch(1, *tasks))
+    assert len(await store.load_tasks(numbers)) == len(tasks)
+    with pytest.raises(Unusable, match="trust_row_policies") as refusal:
+        await acquire(postgres.open_with(url=url))
+    await postgres.execute(str(refusal.value).split("`")[1])
+    assert await acquire(postgres.open_with(url=url)) is None

@@ -184,6 +184,7 @@ def postgres_settings(config: Config, *, is_embedded: bool = False) -> PostgresS
         session_timeout=nanoseconds(store.session_timeout_s),
         commit_timeout=nanoseconds(store.commit_timeout_s),
         connections_max=store.max_connections,
+        trust_row_policies=store.trust_row_policies,
         is_embedded=is_embedded,
     )
 

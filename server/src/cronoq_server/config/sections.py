@@ -134,6 +134,7 @@ class StoreConfig:
     keepalive_s: float = rules.entry(rules.number(0.01, 3600), 1.0)
     session_timeout_s: float = rules.entry(rules.number(0.1, 3600), 10.0)
     max_connections: int = rules.entry(rules.whole(3, 100), 5)
+    trust_row_policies: bool = rules.entry(rules.boolean, False)
     lease_ttl_s: float = rules.entry(rules.number(0.1, 3600), 10.0)
     lease_renew_s: float = rules.entry(rules.number(0.01, 3600), 2.0)
     busy_timeout_s: float = rules.entry(rules.number(0, 3600), 5.0)

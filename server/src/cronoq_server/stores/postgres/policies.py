@@ -1,7 +1,7 @@
 """Keeps row-level security from hiding rows, which would look damaged or deleted.
 
 Sessions have `row_security = off`, so a query fails instead of being filtered. They accept only
-policies that allow all rows.
+policies that allow all rows. For one that reads a column, only the operator can know that.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _TOKENS = re.compile(r"""'[^']*'|"[^"]*"|[()]| OR """)
 _under_policies: WeakSet[Any] = WeakSet()
 
 
-async def secured_tables(db: Any, schema: str) -> dict[str, bool]:
+async def secured_tables(db: Any, schema: str, *, is_trusted: bool) -> dict[str, bool]:
     """For each table whose policies apply to this role, whether they allow all rows."""
     try:
         rows = await db.fetch(_CONDITIONS, schema)
@@ -47,7 +47,7 @@ async def secured_tables(db: Any, schema: str) -> dict[str, bool]:
         parent = re.sub(r"_\d+$", "", table)
         if command in _COMMANDS.get(parent, ()):
             if condition not in holds:
-                holds[condition] = await _holds_for_all_rows(db, condition)
+                holds[condition] = await _holds_for_all_rows(db, condition, is_trusted=is_trusted)
             policies[table, command].append((is_permissive, holds[condition]))
     tables: dict[str, bool] = {}
     for (table, _), found in policies.items():
@@ -57,16 +57,22 @@ async def secured_tables(db: Any, schema: str) -> dict[str, bool]:
     return tables
 
 
-async def _holds_for_all_rows(db: Any, condition: str) -> bool:
-    """Whether an alternative of a condition is true in this session without reading the row."""
+async def _holds_for_all_rows(db: Any, condition: str, *, is_trusted: bool) -> bool:
+    """Whether an alternative of a condition is true in this session without reading the row.
+
+    With `is_trusted`, one that reads the row counts as true.
+    """
     for alternative in _alternatives(condition):
         try:
             async with db.transaction():
                 await db.execute("SET LOCAL row_security = on")  # for its subqueries
                 if await db.fetchval(f"SELECT ({alternative}) IS TRUE"):
                     return True
+        except (asyncpg.UndefinedColumnError, asyncpg.UndefinedTableError):  # it reads the row
+            if is_trusted:
+                return True
         except (asyncpg.SyntaxOrAccessError, asyncpg.DataError, asyncpg.RaiseError):
-            continue  # it needs a column, or a setting that only other sessions have
+            continue  # it needs a setting that only other sessions have
     return False
 
 
@@ -87,9 +93,9 @@ def _alternatives(condition: str) -> Iterator[str]:
     yield condition
 
 
-async def accept_if_harmless(db: Any, schema: str) -> None:
+async def accept_if_harmless(db: Any, schema: str, *, is_trusted: bool) -> None:
     """Lets a new session work under policies, if there are some and they hide nothing."""
-    tables = await secured_tables(db, schema)
+    tables = await secured_tables(db, schema, is_trusted=is_trusted)
     if tables and all(tables.values()):
         await db.execute("SET row_security = on")
         _under_policies.add(db)

@@ -71,13 +71,16 @@ async def check_privileges(db: Connection, schema: str) -> None:
             )
 
 
-async def check_policies(db: Connection, schema: str) -> None:
+async def check_policies(db: Connection, schema: str, *, is_trusted: bool) -> None:
     """Raises `Misconfigured` if row-level security may hide rows from the role."""
-    for table, allows_all in (await secured_tables(db, schema)).items():
+    for table, allows_all in (await secured_tables(db, schema, is_trusted=is_trusted)).items():
         if not allows_all:
             role, name = quoted(await db.fetchval("SELECT current_user")), quoted(schema)
-            raise Misconfigured(
-                f"row-level security may hide rows from role {role}: run ALTER TABLE "
-                f"{name}.{table} DISABLE ROW LEVEL SECURITY, and the same for the other "
-                "cronoq_ tables"
+            message = (
+                f"row-level security may hide rows from role {role}: let it own the table and run "
+                f"`ALTER TABLE {name}.{table} NO FORCE ROW LEVEL SECURITY`, and the same for the "
+                "other cronoq_ tables"
             )
+            if not is_trusted:
+                message += "; or set store.trust_row_policies if the policies allow every row"
+            raise Misconfigured(message)

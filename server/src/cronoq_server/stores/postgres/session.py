@@ -86,6 +86,7 @@ class PostgresSettings(msgspec.Struct, frozen=True):
             lookups; at least 3.
         segment_rows: Tasks after which a new segment begins; grows with what is retained.
         is_embedded: Whether an application shares the event loop, and may block it.
+        trust_row_policies: Whether policies that read a column are taken to allow all rows.
     """
 
     url: str
@@ -99,6 +100,7 @@ class PostgresSettings(msgspec.Struct, frozen=True):
     connections_max: int = 5
     segment_rows: int = 500_000
     is_embedded: bool = False
+    trust_row_policies: bool = False
 
 
 class StoreSession(NamedTuple):
@@ -202,7 +204,9 @@ async def open_session(settings: PostgresSettings, url: str, name: str) -> Store
             route.report_ignored(setting for setting in values if setting in target.settings)
             statements = "; ".join(f"SET {setting} = {value}" for setting, value in values.items())
             await connection.execute(f"{proxies.RESET}; {statements}" if is_proxied else statements)
-            await policies.accept_if_harmless(connection, settings.schema)
+            await policies.accept_if_harmless(
+                connection, settings.schema, is_trusted=settings.trust_row_policies
+            )
             mark = await proxies.mark(connection) if is_proxied else None
             return StoreSession(connection, mark, instance, route)
 

@@ -339,13 +339,15 @@ class PostgresStore:
             await end_stalled(db, name, settings.commit_timeout, holding=locks)
             if settings.lock_url:
                 await check_same_database(db, session)
-            await check_policies(db, settings.schema)  # a refused store is not migrated
+            # A refused store is not migrated.
+            await check_policies(db, settings.schema, is_trusted=settings.trust_row_policies)
             # A promoted replica may lack the migration. A store that is gone is not created anew.
             instance, migrated_on = self._instance, self._migrated_on
             if migrated_on is None or (instance != migrated_on and await is_outdated(db)):
                 await session.run(lambda direct: migrate(direct, settings.schema, session.instance))
                 await self._publications.warn_of_new(db)
-                await check_policies(db, settings.schema)  # an event trigger may secure new tables
+                # An event trigger may secure new tables.
+                await check_policies(db, settings.schema, is_trusted=settings.trust_row_policies)
             self._migrated_on = instance
             await check_privileges(db, settings.schema)
             await read_epoch(db)
