@@ -54,9 +54,7 @@ SIMULATED = PLACEMENT | {
     "runtime.redrive_pages": ("PAYLOADS_AT_ONCE", "GROWTH", "BYTES_AT_ONCE"),
     "runtime.stored_ends": ("TOMBSTONES_AT_ONCE",),
     "runtime.watchers": ("CATCH_UP", "PAGE", "COMPLETED_AT_ONCE"),
-    "stores.journals": ("ROWS_AT_ONCE",),
     "stores.memory_disk": ("CHUNK", "_TRIM_MIN"),
-    "stores.recovery": ("_NAMES", "CHANGES_BYTES", "LARGE_CHANGE_BYTES"),
 }
 
 SHRUNK_MAX = 4

@@ -20,7 +20,7 @@ from cronoq_server.engine.placement.resources import NANO
 from cronoq_server.engine.placement.urgency import score
 from cronoq_server.engine.placement.waiting import STARTED
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL
-from cronoq_server.engine.schedules import recurring
+from cronoq_server.engine.schedules import key_checks, recurring
 from cronoq_server.engine.tasks import readiness
 from cronoq_server.engine.tasks.selection import fence_before
 from cronoq_server.engine.workers.pool_max import slots_taken
@@ -86,6 +86,7 @@ class Accounts:
         self._starts = 0
         self._buckets: dict[str, Bucket] = {}
         self._shares: dict[tuple[str, int], Shares] = {}
+        self._excused: dict[str, set[str]] = {}
         self._counts: dict[str, tuple[tuple[int, ...], int]] = {}
         self._weights = {
             (pool.name, tenant): max(1, round(weight * WEIGHT_ONE))
@@ -324,10 +325,7 @@ class Accounts:
         for name, pool in state.capacity.pools.items():
             if not pool.settings.fair_share:
                 continue
-            fences = state.fences.by_id.values()
-            if any(session.pool == name for fence in fences for session, _ in fence.passed_over):
-                # Tasks that a bulk cancel selects have used their tenants' turns without starting.
-                self._forget_idle_tenants(name, {})
+            self._excuse_passed_over(name)
             mine = sorted((x.lease, x) for _, x in started if x.spec.pool == name)
             count = (queued(state.placement, name), len(state.tasks.live))
             if not mine and self._counts.get(name) == count:
@@ -344,6 +342,21 @@ class Accounts:
                 self._charge(name, lease)
                 self._use_up(lease, old, now)
             self._forget_idle_tenants(name, waiting)
+
+    def _excuse_passed_over(self, pool: str) -> None:
+        """Tasks that a bulk cancel selects use their tenants' turns without starting."""
+        state, tenants = self._state, set()
+        fences = state.fences.by_id.values()
+        if any(session.pool == pool for fence in fences for session, _ in fence.passed_over):
+            tenants = {
+                task.spec.tenant
+                for task in state.tasks.live.values()
+                if (task.spec.pool, task.status) == (pool, Status.READY)
+                and fence_before(state, task, Status.READY)
+            }
+        if self._excused.get(pool, set()) - tenants:
+            self._forget_idle_tenants(pool, {})  # lost turns are not made up for
+        self._excused[pool] = tenants
 
     def _note_corrections(self, now: Now) -> None:
         """An attempt's end replaces its estimate by the time used, which moves its tenant."""
@@ -396,7 +409,7 @@ class Accounts:
         for other, got in shares.got.items():
             bound = 2 * (mine + self._biggest[pool, priority, other])
             bound += sum(self._corrections[pool, priority, each] for each in (tenant, other))
-            if shares.got[tenant] - got > bound:
+            if shares.got[tenant] - got > bound and other not in self._excused[pool]:
                 self._broken(
                     "fair shares",
                     f"{pool} class {priority}: {tenant!r} is {shares.got[tenant] - got}"
@@ -515,7 +528,7 @@ class Accounts:
             is_queued = name in (*dict(state.schedules._due), *state.schedules._late)
             if is_queued and wakes_at_once and self._engine.is_batch_full:
                 continue
-            if name in state.schedules._late and state.schedules.key_checks.is_full:
+            if name in state.schedules._late and self._awaits_too_many_keys():
                 continue
             check = state.schedules.key_checks.by_name.get(name)
             if check and check.as_of is not None and (wakes_at_once or not check.is_answered):
@@ -528,6 +541,12 @@ class Accounts:
                 self._broken("what is due happens", "a lease has expired")
         if state.workers.timeouts.next() <= now.mono:
             self._broken("what is due happens", "a timeout is over")
+
+    def _awaits_too_many_keys(self) -> bool:
+        """Counts them anew, since a leak in the engine's count would excuse its own effect."""
+        checks = self._state.schedules.key_checks.by_name.values()
+        awaited = sum(len(check.owners) for check in checks if check.as_of is not None)
+        return awaited >= key_checks.AWAITED_KEYS_MAX
 
     def _has_room(self, session: Session) -> bool:
         """Goes by what the worker asked for, since a grant that is too small starves its kinds."""

@@ -10,7 +10,7 @@ from cronoq_server.engine.model import SECOND, BulkAction, PoolSettings, Schedul
 from cronoq_server.engine.mutations import Mutation, ScheduleSaved, StoredSchedule, TaskInserted
 from cronoq_server.engine.placement.fair_queue import FairQueue
 from cronoq_server.engine.placement.pool_queues import PoolQueues
-from cronoq_server.engine.schedules import recurring
+from cronoq_server.engine.schedules import key_checks, recurring
 from cronoq_server.engine.schedules.cron import occurrence_key
 from cronoq_server.engine.workers import sessions
 from cronoq_server.stores.base import Batch
@@ -117,6 +117,45 @@ def test_tenant_whose_tasks_a_bulk_cancel_passes_over_is_not_compared() -> None:
 
     assert {lease.spec.tenant for lease in world.leases.values()} == {"other"}
     assert world.known.violations == []
+
+
+@pytest.mark.parametrize("is_fair", [True, False])
+def test_other_tenants_are_compared_during_a_bulk_cancel(
+    monkeypatch: pytest.MonkeyPatch, is_fair: bool
+) -> None:
+    """In the unfair engine, one tenant's starts cost next to nothing."""
+    world, tags = Watched(max_pending=60), (("batch", "old"),)
+    world.add(*[spec(tenant="cancelled", tags=tags, duration_hint=SECOND) for _ in range(10)])
+    world.wait_in_line("one", 20)
+    world.wait_in_line("other", 20)
+    world.ask(Bulk(world.call(), TaskFilter(tags=tags), BulkAction.CANCEL, 1, 0))
+    world.crash()
+    world.accounts = Accounts(world.engine, world.known)
+    world.wait_in_line("other", 1)
+    if not is_fair:
+        charge = FairQueue.charge
+        monkeypatch.setattr(
+            FairQueue,
+            "charge",
+            lambda queue, task: 1 if task.demand.tenant == "one" else charge(queue, task),
+        )
+
+    world.join(16)
+
+    broken = {each.invariant for each in world.known.violations}
+    assert broken == (set() if is_fair else {"fair shares"})
+
+
+def test_late_schedule_that_waits_for_no_lookup_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The engine's count of awaited keys has leaked, so it takes up no late schedule."""
+    monkeypatch.setattr(accounts, "EVERY", 1)
+    world = Watched(max_pending=9)
+    put(world)
+    world.engine._state.schedules.key_checks._awaited = key_checks.AWAITED_KEYS_MAX
+
+    world.leap(5 * MINUTE)
+
+    assert "what is due happens" in str(world.known.violations)
 
 
 def test_attempts_beyond_max_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
