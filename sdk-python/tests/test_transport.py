@@ -278,6 +278,31 @@ async def test_a_connection_outlasts_unusable_certificate_files(
         assert client._caller.connection.channel() is not working
 
 
+@pytest.mark.parametrize("name", ["ca.pem", "client.pem"])
+async def test_each_cut_of_a_bundle_is_warned_of_once(
+    mutual: ScriptedServer, tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    """The connection is kept until the second certificate is complete."""
+    _play_get(mutual)
+    own = shutil.copytree(CERTS, tmp_path / "certs")
+    tls = TlsOptions(ca=own / "ca.pem", cert=own / "client.pem", key=own / "client.key")
+    pem = (own / name).read_bytes()
+    async with Client(mutual.url, tls=tls) as client:
+        await client.get(1)
+        working = client._caller.connection.channel()
+
+        def is_kept_with(tail: bytes) -> bool:
+            (own / name).write_bytes(pem + tail)
+            os.utime(own / name, (1, 1))  # Writes in one tick of the file system's clock.
+            return client._caller.connection.channel() is working
+
+        caplog.clear()
+        for cut in (200, 200, 3, 20, -3, -3):
+            assert is_kept_with(pem[:cut]), cut
+        assert not is_kept_with((pem + b"---\n# A comment").replace(b"\n", b"\r\n"))
+        assert sum(name in message for message in caplog.messages) == 4
+
+
 async def test_a_rotation_to_a_weak_key_is_followed(mutual: ScriptedServer, tmp_path: Path) -> None:
     """By default the `ssl` module refuses keys that gRPC accepts."""
     _play_get(mutual)

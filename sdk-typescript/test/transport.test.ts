@@ -1,7 +1,14 @@
 /** Tests TLS, certificate rotation and time limits of connections. */
 
 import assert from "node:assert/strict";
-import { copyFileSync, mkdtempSync, rmSync, utimesSync, writeFileSync } from "node:fs";
+import {
+  copyFileSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  utimesSync,
+  writeFileSync,
+} from "node:fs";
 import http2 from "node:http2";
 import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
 import { tmpdir } from "node:os";
@@ -44,7 +51,7 @@ const INFO = { ...WireInfo.create(), id: 1n, status: 3 };
 
 async function secure(test: TestContext, mutual = false): Promise<ScriptedServer> {
   const server = new ScriptedServer();
-  server.address = "localhost"; // Node warns of an address as the name of a TLS server.
+  server.address = "localhost";
   await server.start(0, serverCredentials(mutual));
   server.on("get", () => INFO);
   test.after(() => {
@@ -112,6 +119,17 @@ describe("TLS", () => {
     const server = await secure(test);
     await assert.rejects(getBriefly({ endpoint: server.url }), UnavailableError);
     assert.deepEqual(server.calls, []);
+  });
+
+  it("connects to an IP address without a deprecation warning", async (test) => {
+    const onWarning = test.mock.fn();
+    process.on("warning", onWarning);
+    test.after(() => process.off("warning", onWarning));
+    const { noDeprecation } = process;
+    const { port } = new URL((await secure(test)).url);
+    await getOnce({ endpoint: `https://127.0.0.1:${port}`, tls: TLS });
+    assert.equal(onWarning.mock.callCount(), 0);
+    assert.equal(process.noDeprecation, noDeprecation);
   });
 
   it("verifies an IP address without sending it as the server name, from Node 25", async (test) => {
@@ -227,6 +245,38 @@ describe("TLS", () => {
     writeFileSync(ca, "");
     await soon(client.get(1n));
   });
+
+  for (const option of ["ca", "cert"] as const) {
+    it(`warns once of each cut in the second certificate of ${option}`, async (test) => {
+      const folder = mkdtempSync(join(tmpdir(), "cronoq-certs-"));
+      const path = join(folder, "bundle.pem");
+      const pem = readFileSync(MUTUAL[option] ?? "", "utf8");
+      writeFileSync(path, pem);
+      const warn = test.mock.fn();
+      const endpoint = (await secure(test, true)).url;
+      const tls = { ...MUTUAL, [option]: path };
+      const connection = new Connection(
+        clientSettings({ endpoint, tls, logger: { ...console, warn } }),
+      );
+      test.after(() => {
+        connection.close(new ClosedError("closed"));
+        rmSync(folder, { recursive: true });
+      });
+      await soon(connection.unary(TasksService.get, GetRequest.create(), {}));
+      const working = connection.channel();
+      const isKeptWith = (tail: string): boolean => {
+        writeFileSync(path, pem + tail);
+        utimesSync(path, 1, 1); // Writes in one tick of the file system's clock.
+        return connection.channel() === working;
+      };
+      warn.mock.resetCalls();
+      for (const cut of [200, 200, 3, 20, -3, -3]) {
+        assert.ok(isKeptWith(pem.slice(0, cut)), `cut at ${cut}`);
+      }
+      assert.ok(!isKeptWith(`${pem}---\n# A comment`.replaceAll("\n", "\r\n")));
+      assert.equal(warn.mock.callCount(), 4);
+    });
+  }
 
   it("names a certificate file that is missing", async (test) => {
     const tls = { ca: "/nowhere/ca.pem" };

@@ -10,7 +10,6 @@ use std::fmt;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,13 +25,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Notify;
 use tonic::metadata::{AsciiMetadataValue, KeyAndValueRef, MetadataMap};
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_types::pb;
 
 use crate::errors::{Error, ErrorReason, Result};
-use crate::options::TlsOptions;
 use crate::outage::{NO_ANSWER_YET, OutageLog, SLOW_CONNECT, if_slow};
+use crate::transport::certificates::{CertificateCheck, modified_times, tls_config};
 use crate::transport::endpoint::Endpoint;
 use crate::transport::options::ConnectOptions;
 
@@ -67,7 +66,7 @@ fn unreachable(endpoint: &Endpoint, why: &str) -> Error {
     Error::from_code(Code::Unavailable, None, &text).never_executed()
 }
 
-type BoxError = Box<dyn StdError + Send + Sync>;
+pub(super) type BoxError = Box<dyn StdError + Send + Sync>;
 
 async fn connect(
     options: &ConnectOptions,
@@ -90,24 +89,6 @@ async fn connect(
     let channel = made.connect_with_connector(tower::service_fn(connector)).await?;
     first_byte.received().await;
     Ok(channel)
-}
-
-fn tls_config(
-    tls: Option<&TlsOptions>,
-    host: &str,
-) -> std::result::Result<ClientTlsConfig, BoxError> {
-    let read = |path: &Path| {
-        std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
-    };
-    let mut config = ClientTlsConfig::new().domain_name(host);
-    config = match tls.and_then(|tls| tls.ca.as_deref()) {
-        Some(path) => config.ca_certificate(Certificate::from_pem(read(path)?)),
-        None => config.with_native_roots(),
-    };
-    if let Some((cert, key)) = tls.and_then(|tls| tls.cert.as_deref().zip(tls.key.as_deref())) {
-        config = config.identity(Identity::from_pem(read(cert)?, read(key)?));
-    }
-    Ok(config)
 }
 
 type Connecting = BoxFuture<'static, std::result::Result<TokioIo<FirstByteStream>, BoxError>>;
@@ -361,7 +342,7 @@ fn is_unprocessed(error: &h2::Error) -> bool {
 }
 
 /// The text of the innermost cause, which says what happened.
-fn root_text(error: &dyn StdError) -> String {
+pub(super) fn root_text(error: &dyn StdError) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
@@ -408,6 +389,7 @@ struct ConnectionState {
     live: Option<Live>,
     dialling: Option<Dialling>,
     certificates: Vec<Option<SystemTime>>,
+    check: CertificateCheck,
     number: u64,
 }
 
@@ -433,9 +415,9 @@ impl Connection {
     pub(crate) async fn live(self: &Arc<Self>) -> Result<Live> {
         let dialling = {
             let mut state = self.state();
-            let certificates = self.certificates();
+            let certificates = modified_times(&self.options);
             if state.certificates != certificates
-                && (state.live.is_none() || self.check_certificates().is_ok())
+                && (state.live.is_none() || state.check.passes(&self.options))
             {
                 // Calls under way go on there; it closes when the last one has ended.
                 state.live = None;
@@ -507,25 +489,6 @@ impl Connection {
         state.live = None;
         state.dialling = None;
     }
-
-    /// Fails while a file is missing or incomplete, or the key is not the certificate's.
-    fn check_certificates(&self) -> std::result::Result<(), BoxError> {
-        let ConnectOptions { endpoint, tls, .. } = &self.options;
-        tonic::transport::Endpoint::from_shared(endpoint.to_string())?
-            .tls_config(tls_config(tls.as_ref(), &endpoint.host)?)?;
-        match tls.as_ref().and_then(|tls| tls.ca.as_deref()) {
-            Some(ca) if std::fs::read(ca)?.is_empty() => Err("the CA file is empty".into()),
-            _ => Ok(()),
-        }
-    }
-
-    /// When the certificate files were last changed; one that is being replaced has no time.
-    fn certificates(&self) -> Vec<Option<SystemTime>> {
-        let Some(tls) = self.options.tls.as_ref() else { return Vec::new() };
-        let paths = [&tls.ca, &tls.cert, &tls.key];
-        let modified = |path: &Path| std::fs::metadata(path).and_then(|file| file.modified()).ok();
-        paths.into_iter().flatten().map(|path| modified(path)).collect()
-    }
 }
 
 impl fmt::Debug for Connection {
@@ -538,8 +501,10 @@ impl fmt::Debug for Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
-    use crate::options::ClientOptions;
+    use crate::options::{ClientOptions, TlsOptions};
 
     /// During a rotation a file can be missing, or the key can be that of another certificate.
     #[tokio::test]
@@ -557,5 +522,40 @@ mod tests {
             connection.state().certificates.clear(); // As if the files had changed.
             assert_eq!(connection.live().await.unwrap().number == first, is_kept, "{key}");
         }
+    }
+
+    /// The connection is kept until the second certificate is complete.
+    #[tokio::test]
+    async fn each_cut_of_a_bundle_is_warned_of_once() {
+        let certs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk-python/tests/certs");
+        let pem = std::fs::read_to_string(certs.join("ca.pem")).unwrap();
+        let own = std::env::temp_dir().join(format!("cronoq-bundle-{}", std::process::id()));
+        std::fs::create_dir_all(&own).unwrap();
+        let (ca, log) = (own.join("ca.pem"), own.join("log"));
+        let subscriber =
+            tracing_subscriber::fmt().with_writer(std::fs::File::create(&log).unwrap());
+        // With only one subscriber, a test on another thread could disable the shared call site.
+        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+        let _default = tracing::subscriber::set_default(subscriber.finish());
+        let server = crate::scripted::ScriptedServer::start().await;
+        let given = ClientOptions { endpoint: server.endpoint(), ..Default::default() };
+        let mut options = ConnectOptions::of_client(&given).unwrap();
+        options.tls = Some(TlsOptions { ca: Some(ca.clone()), ..Default::default() });
+        let connection = Arc::new(Connection::new(options));
+        let first = connection.live().await.unwrap().number;
+        let is_kept_with = async |text: &str| {
+            std::fs::write(&ca, text).unwrap();
+            // Writes in one tick of the file system's clock.
+            let file = std::fs::File::options().write(true).open(&ca).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            connection.live().await.unwrap().number == first
+        };
+        for cut in [200, 200, 3, 20, pem.len() - 3] {
+            assert!(is_kept_with(&format!("{pem}{}", &pem[..cut])).await, "{cut}");
+        }
+        assert!(is_kept_with("# A comment\n").await);
+        assert!(!is_kept_with(&format!("{pem}{pem}---\n# A comment").replace('\n', "\r\n")).await);
+        assert_eq!(std::fs::read_to_string(log).unwrap().matches("ca.pem").count(), 5);
+        std::fs::remove_dir_all(own).unwrap();
     }
 }

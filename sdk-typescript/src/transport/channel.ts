@@ -6,11 +6,8 @@
  * fresh connection (RR-08); certificate files are read again when they have changed (RR-20).
  */
 
-import { createPrivateKey, X509Certificate } from "node:crypto";
-import { readFileSync, statSync } from "node:fs";
 import { isIP, type Socket } from "node:net";
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { checkServerIdentity, createSecureContext } from "node:tls";
 
 import {
   type ChannelCredentials,
@@ -23,7 +20,6 @@ import {
   Metadata,
   status as Code,
   type StatusObject,
-  type VerifyOptions,
 } from "@grpc/grpc-js";
 
 import {
@@ -33,12 +29,12 @@ import {
   StoppingError,
   UnavailableError,
 } from "../errors.js";
-import type { ConnectSettings, TlsOptions } from "../options.js";
+import type { ConnectSettings } from "../options.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { clamped, monotonicMs } from "../util/clock.js";
+import { CertificateFiles } from "./certificates.js";
 import type { Endpoint } from "./endpoint.js";
 import { NO_ANSWER_MS, OutageLog } from "./outage.js";
-import { defaultRoots } from "./roots.js";
 import {
   callError,
   codeOf,
@@ -87,10 +83,11 @@ export interface ServerStream<Response> extends AsyncIterable<Response> {
 /** Makes channels to any endpoint with one set of options. */
 export class Dialer {
   readonly #settings: ConnectSettings;
-  #tls: { readonly version: string; readonly secrets: ChannelCredentials } | undefined;
+  readonly certificates: CertificateFiles;
 
   constructor(settings: ConnectSettings) {
     this.#settings = settings;
+    this.certificates = new CertificateFiles(settings.tls ?? {}, settings.logger);
   }
 
   /**
@@ -107,7 +104,7 @@ export class Dialer {
         : { initialMs: redialAfterMs, maximumMs: redialAfterMs };
     const address = isRefusedAsServerName(endpoint.host) ? endpoint.host : undefined;
     const secrets = endpoint.isEncrypted
-      ? this.#credentials(address)
+      ? this.certificates.credentials(address)
       : credentials.createInsecure();
     const sockets = new Sockets();
     const client = new Client(endpoint.target, untilClosed(secrets, sockets), {
@@ -130,49 +127,6 @@ export class Dialer {
     });
     return new Channel(client, token, sockets);
   }
-
-  #credentials(address: string | undefined): ChannelCredentials {
-    const { tls = {} } = this.#settings;
-    const version = `${this.certificatesVersion()} ${address ?? ""}`;
-    // The system's roots are hundreds: too slow to parse at each reconnect.
-    if (tls.ca !== undefined || this.#tls?.version !== version) {
-      this.#tls = { version, secrets: readTls(tls, address) };
-    }
-    return this.#tls.secrets;
-  }
-
-  /** False while a file is missing or incomplete, or the key is not the certificate's. */
-  hasUsableCertificates(): boolean {
-    const { tls = {} } = this.#settings;
-    try {
-      const [ca, key, cert] = [tls.ca, tls.key, tls.cert].map((path) =>
-        path === undefined ? undefined : readFileSync(path),
-      );
-      createSecureContext({ key, cert });
-      if (key !== undefined && cert !== undefined && keyTypesDiffer(key, cert)) {
-        return false;
-      }
-      return ca?.includes("-----END") ?? true;
-    } catch {
-      return false;
-    }
-  }
-
-  /** Changes when a certificate file does. */
-  certificatesVersion(): string {
-    const { ca, cert, key } = this.#settings.tls ?? {};
-    return [ca, cert, key].map((path) => (path === undefined ? "" : modifiedAt(path))).join(" ");
-  }
-}
-
-/** OpenSSL compares a key only with a certificate of the same type. */
-function keyTypesDiffer(key: Buffer, cert: Buffer): boolean {
-  try {
-    const { publicKey } = new X509Certificate(cert);
-    return publicKey.asymmetricKeyType !== createPrivateKey(key).asymmetricKeyType;
-  } catch {
-    return false; // Deno's `crypto` cannot parse a file that holds both.
-  }
 }
 
 /** A channel's sockets. grpc-js never closes one whose peer does not answer the handshake. */
@@ -190,7 +144,7 @@ class Sockets {
     }
     this.#open.set(socket, undefined);
     socket.once("close", () => this.#open.delete(socket));
-    const secured = await connector.connect(socket);
+    const secured = await withoutDeprecations(() => connector.connect(socket));
     if (this.#open.has(socket)) {
       this.#open.set(socket, secured.socket);
     }
@@ -232,27 +186,23 @@ function untilClosed(secrets: ChannelCredentials, sockets: Sockets): ChannelCred
   return wrapped;
 }
 
-function modifiedAt(path: string): string {
-  // Being replaced just now is no error: the next look sees the new file.
-  const found = statSync(path, { bigint: true, throwIfNoEntry: false });
-  return found === undefined ? "" : found.mtimeNs.toString();
-}
-
 /** grpc-js sends any host as the TLS server name, but from version 25 Node refuses an IP address. */
 function isRefusedAsServerName(host: string): boolean {
   return isIP(host) !== 0 && Number.parseInt(process.versions.node, 10) >= 25;
 }
 
-/** With `address`, the server's certificate must have that in place of the server name. */
-function readTls(tls: TlsOptions, address: string | undefined): ChannelCredentials {
-  const [ca, key, cert] = [tls.ca, tls.key, tls.cert].map((path) =>
-    path === undefined ? null : readFileSync(path),
-  );
-  const verify: VerifyOptions =
-    address === undefined
-      ? {}
-      : { checkServerIdentity: (_, shown) => checkServerIdentity(address, shown) };
-  return credentials.createSsl(ca ?? defaultRoots(), key, cert, verify);
+/**
+ * Before version 25, Node only warns of an IP address as the server name (DEP0123). The name stays
+ * there, since a proxy may choose its certificate by it. Only the synchronous call is silenced.
+ */
+function withoutDeprecations<T>(connect: () => T): T {
+  const { noDeprecation } = process;
+  Reflect.set(process, "noDeprecation", true); // An assignment throws under --no-deprecation.
+  try {
+    return connect();
+  } finally {
+    Reflect.set(process, "noDeprecation", noDeprecation);
+  }
 }
 
 /** Calls over one connection. */
@@ -515,11 +465,11 @@ export class Connection {
     if (this.#isClosed) {
       throw new ClosedError("the client is closed");
     }
-    const version = this.#settings.endpoint.isEncrypted ? this.#dialer.certificatesVersion() : "";
+    const version = this.#settings.endpoint.isEncrypted ? this.#dialer.certificates.version() : "";
     if (
       this.#channel !== undefined &&
       version !== this.#certificates &&
-      (!this.#channel.isConnected || this.#dialer.hasUsableCertificates())
+      (!this.#channel.isConnected || this.#dialer.certificates.areUsable())
     ) {
       this.#retire(this.#channel);
       this.#channel = undefined;

@@ -14,6 +14,8 @@ from ._connection import RESOLVE_AFTER_S, CallObserver, Channel, Dialer, client_
 from ._endpoint import Endpoint
 from ._reachability import Reachability
 
+_log = logging.getLogger("cronoq.client")
+
 # A connection is this old, in seconds, before a client leaves it because nobody leads there: so it
 # makes at most ten in a second while nobody leads anywhere.
 LEAVE_AFTER_S = 0.1
@@ -29,7 +31,7 @@ class Connection:
     def __init__(self, options: ConnectOptions, endpoint: Endpoint) -> None:
         self._dialer = Dialer(options)
         self.endpoint = endpoint
-        self.reachability = Reachability(logging.getLogger("cronoq.client"))
+        self.reachability = Reachability(_log)
         self.observer: CallObserver | None = None
         self._token = options.token
         self._lock = threading.Lock()
@@ -57,7 +59,11 @@ class Connection:
         if channel is not None and not self.endpoint.is_encrypted:
             return channel
         with self._lock:
-            return self._renewed()
+            channel = self._renewed()
+            problem = self._dialer.certificates.take_problem()
+        if problem is not None:  # Outside the lock: a log handler may use this client.
+            _log.warning("cannot use the changed TLS files: %s; keeping the connection", problem)
+        return channel
 
     def _adopt_process(self) -> None:
         """The first call in a process: what a parent made, its lock included, is not ours."""
@@ -72,10 +78,10 @@ class Connection:
     def _renewed(self) -> Channel:
         if self._is_closed:
             raise client_closed()
-        version = self._dialer.certificates_version()
+        version = self._dialer.certificates.version()
         if self._channel is not None and (
             version == self._certificates
-            or (self._channel.is_connected() and not self._dialer.has_usable_certificates())
+            or (self._channel.is_connected() and not self._dialer.certificates.are_usable())
         ):
             return self._channel
         try:

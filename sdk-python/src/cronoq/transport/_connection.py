@@ -16,12 +16,9 @@ import asyncio
 import collections
 import contextlib
 import functools
-import os
-import ssl
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from cronoq._proto import needs
@@ -29,11 +26,11 @@ from cronoq.errors import ClosedError, CronoqError, NotLeaderError, StoppingErro
 from cronoq.options import ConnectOptions, TlsOptions, seconds
 
 from . import _grpc
+from ._certificates import CertificateFiles
 from ._endpoint import Endpoint
 from ._gevent import prepare_grpc
 from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
 from ._status import call_error
-from ._trust import system_roots
 from ._versions import lacks_call, too_old
 
 if TYPE_CHECKING:
@@ -96,7 +93,7 @@ class Dialer:
 
     def __init__(self, options: ConnectOptions, *, delays_redial: bool = False) -> None:
         _grpc.load()  # Now, so that the first call does not wait for it.
-        self._tls = options.tls
+        self.certificates = CertificateFiles(options.tls or TlsOptions())
         self._first_backoff_s = seconds(options.backoff.initial)
         if delays_redial:
             # A backoff also extends the try to connect, so with its jitter it must fit the timeout.
@@ -144,56 +141,13 @@ class Dialer:
         if not endpoint.is_encrypted:
             plain = grpc.insecure_channel(endpoint.target, options=options)
             return Channel(plain, token, str(endpoint))
-        credentials = _credentials(self._tls or TlsOptions())
+        credentials = grpc.ssl_channel_credentials(*self.certificates.read())
         secure = grpc.secure_channel(endpoint.target, credentials, options=options)
         return Channel(secure, token, str(endpoint))
-
-    def has_usable_certificates(self) -> bool:
-        """False while a file is missing or incomplete, or the key is not the certificate's."""
-        tls = self._tls or TlsOptions()
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        # This context never connects, and must not refuse a weak certificate that gRPC accepts.
-        with contextlib.suppress(ssl.SSLError):  # Not every TLS library has security levels.
-            context.set_ciphers("DEFAULT:@SECLEVEL=0")
-        try:
-            if tls.cert is not None:
-                # Without a password, an encrypted key would prompt for one.
-                context.load_cert_chain(tls.cert, tls.key, password="")
-            if tls.ca is not None:
-                context.load_verify_locations(tls.ca)
-        except OSError:
-            return False
-        return True
-
-    def certificates_version(self) -> tuple[int, ...]:
-        """Changes when a certificate file does."""
-        tls = self._tls
-        if tls is None:
-            return ()
-        paths = (tls.ca, tls.cert, tls.key)
-        return tuple(_modified(path) for path in paths if path is not None)
 
 
 def _ms(duration: Any) -> int:
     return max(1, round(min(seconds(duration) * 1000, 2**31 - 1)))
-
-
-def _modified(path: str | Path) -> int:
-    try:
-        return os.stat(path).st_mtime_ns
-    except OSError:
-        return 0  # Being replaced just now; the next look sees the new file.
-
-
-def _credentials(tls: TlsOptions) -> grpc.ChannelCredentials:
-    def read(path: str | Path | None) -> bytes | None:
-        return None if path is None else Path(path).read_bytes()
-
-    roots = system_roots() if tls.ca is None else read(tls.ca)
-    key, cert = read(tls.key), read(tls.cert)
-    if bool(key) != bool(cert):  # gRPC would abort the process.
-        raise OSError(f"{tls.cert if key else tls.key} is empty")
-    return grpc.ssl_channel_credentials(roots, key, cert)
 
 
 class Channel:
