@@ -51,7 +51,7 @@ const INFO = { ...WireInfo.create(), id: 1n, status: 3 };
 
 async function secure(test: TestContext, mutual = false): Promise<ScriptedServer> {
   const server = new ScriptedServer();
-  server.address = "localhost";
+  server.address = "localhost"; // Node warns of an address as the name of a TLS server.
   await server.start(0, serverCredentials(mutual));
   server.on("get", () => INFO);
   test.after(() => {
@@ -119,17 +119,6 @@ describe("TLS", () => {
     const server = await secure(test);
     await assert.rejects(getBriefly({ endpoint: server.url }), UnavailableError);
     assert.deepEqual(server.calls, []);
-  });
-
-  it("connects to an IP address without a deprecation warning", async (test) => {
-    const onWarning = test.mock.fn();
-    process.on("warning", onWarning);
-    test.after(() => process.off("warning", onWarning));
-    const { noDeprecation } = process;
-    const { port } = new URL((await secure(test)).url);
-    await getOnce({ endpoint: `https://127.0.0.1:${port}`, tls: TLS });
-    assert.equal(onWarning.mock.callCount(), 0);
-    assert.equal(process.noDeprecation, noDeprecation);
   });
 
   it("verifies an IP address without sending it as the server name, from Node 25", async (test) => {

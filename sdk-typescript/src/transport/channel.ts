@@ -144,7 +144,7 @@ class Sockets {
     }
     this.#open.set(socket, undefined);
     socket.once("close", () => this.#open.delete(socket));
-    const secured = await withoutDeprecations(() => connector.connect(socket));
+    const secured = await connector.connect(socket);
     if (this.#open.has(socket)) {
       this.#open.set(socket, secured.socket);
     }
@@ -189,20 +189,6 @@ function untilClosed(secrets: ChannelCredentials, sockets: Sockets): ChannelCred
 /** grpc-js sends any host as the TLS server name, but from version 25 Node refuses an IP address. */
 function isRefusedAsServerName(host: string): boolean {
   return isIP(host) !== 0 && Number.parseInt(process.versions.node, 10) >= 25;
-}
-
-/**
- * Before version 25, Node only warns of an IP address as the server name (DEP0123). The name stays
- * there, since a proxy may choose its certificate by it. Only the synchronous call is silenced.
- */
-function withoutDeprecations<T>(connect: () => T): T {
-  const { noDeprecation } = process;
-  Reflect.set(process, "noDeprecation", true); // An assignment throws under --no-deprecation.
-  try {
-    return connect();
-  } finally {
-    Reflect.set(process, "noDeprecation", noDeprecation);
-  }
 }
 
 /** Calls over one connection. */
