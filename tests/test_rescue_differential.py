@@ -17,8 +17,8 @@ from cronoq_server.engine import events
 from cronoq_server.engine.filters import COMPENSATION_TAG, passes
 from cronoq_server.engine.model import BulkAction, Status, TaskFilter
 from cronoq_server.engine.mutations import StoredTask, TaskInserted
-from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.steps.fold import fold
+from cronoq_server.engine.trees.branches import serves_compensation
 from cronoq_server.rescue import deleting
 from cronoq_server.rescue.backlog import Backlog
 from cronoq_server.rescue.cancelling import Cancelling
@@ -26,6 +26,7 @@ from cronoq_server.stores.base import Batch, Unavailable
 from cronoq_server.stores.memory import MemoryStore
 from cronoq_server.stores.memory_disk import MemoryDisk
 from cronoq_server.stores.offline_term import leading
+from tests.engine.harness import spec
 from tests.engine.invariants import check
 from tests.engine.journals import DAY
 from tests.engine.tree_workload import KINDS, SCHEDULE, TAGS, TreeWorkload
@@ -251,6 +252,31 @@ async def compare_deletions(case: Case) -> None:
 async def test_a_cancel_ends_as_on_a_server(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same tasks wait, end, compensate and hold their sequences."""
     await compare_cancels(Case(seed, monkeypatch))
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_only_force_ends_a_redriven_subtask_of_a_compensation(has_failed: bool) -> None:
+    """EN-180: offline, on the leader, and on its successor."""
+    world = Trees()
+    world.task = world.add(spec())
+    world.registers(world.task)
+    world.give_up()
+    undo = world.compensation()
+    world.end(part := world.starts(undo), failure="down")
+    if has_failed:
+        world.end(undo, failure="down")
+    assert world.redrive(task=part).changed
+    below = world.starts(part, delay=DAY)
+
+    store = MemoryStore(disk := Disk(world))
+    async with leading(store, "test", "store", 0) as term:
+        backlog = Backlog(store, term, dry_run=False, progress=lambda _: None)
+        await Cancelling(backlog, TaskFilter(), world.wall, {}).run()
+    assert not backlog.done.total()
+    for leader in world, disk.world.successor():
+        for force in False, True:
+            leader.ask(events.Bulk(leader.call(), TaskFilter(), BulkAction.CANCEL, 9, force=force))
+            assert [task in leader.ledger.ends for task in (part, below)] == [force, force]
 
 
 @pytest.mark.parametrize("seed", seeds(100, short=10))

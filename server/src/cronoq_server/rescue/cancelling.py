@@ -154,6 +154,14 @@ class Cancelling:
     def _starters_of(self, task: StoredTask) -> tuple[int, ...]:
         return task.spec.starter, *self._trees.starters_above(task.spec.starter)
 
+    def _is_redriven_below_compensation(self, task: StoredTask) -> bool:
+        change = task.change
+        if change is None or not change.put_back:
+            return False
+        is_ending = change.journal is not None and change.journal.ending is not None
+        is_below_live_one = not self._compensating.isdisjoint(self._starters_of(task))
+        return is_below_live_one or (self._trees.is_undoing(task) and not is_ending)
+
     def _visit(self, task: StoredTask) -> None:
         spec, change = task.spec, task.change
         journal = None if change is None else change.journal
@@ -162,7 +170,8 @@ class Cancelling:
         is_orphan = is_below_end and not (change and change.put_back)
         is_reached = is_orphan or (is_below_end and self._force and is_by_owner(self._wanted))
         serves = is_compensation(spec) or spec.starter in self._compensating
-        if serves and is_starter:
+        serves = serves or (not self._force and self._is_redriven_below_compensation(task))
+        if serves and (is_starter or (not self._force and task.task_id in self._awaited)):
             self._compensating.add(task.task_id)
         status, message = (Status.READY, "") if change is None else (change.status, change.message)
         is_selected = passes(spec, status, self._wanted, message) or (

@@ -101,6 +101,10 @@ class UnquietTrees:
             is_left_to_force=False,
         )
 
+    def is_undoing(self, task: StoredTask) -> bool:
+        """Whether a task is live as cancelled work."""
+        return self._row(task).is_undoing
+
     def left_to_force(self, task: StoredTask) -> StoredBranch:
         """The row of a subtask that is left: if recovery cancels it, it does so by force."""
         return replace(self._row(task), is_left_to_force=True)

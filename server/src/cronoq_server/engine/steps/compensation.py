@@ -14,7 +14,7 @@ from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.filters import COMPENSATION_TAG, is_compensation
+from cronoq_server.engine.filters import COMPENSATION_TAG
 from cronoq_server.engine.model import EntryKind, EntryState, Status
 from cronoq_server.engine.mutations import Ending, JournalEntry, OpenWait
 from cronoq_server.engine.schedules.starts import miss_if_late
@@ -113,12 +113,3 @@ def is_compensating(state: State, task_id: int) -> bool:
     """Whether a live task only waits for its compensations."""
     journal = state.steps.journals.get(task_id)
     return journal is not None and journal.ending is not None
-
-
-def serves_compensation(state: State, task: Task) -> bool:
-    """Whether a task is a running compensation, or a subtask of one at any depth."""
-    link = state.steps.subtasks.get(task.id)
-    while link is not None and not link[1].compensates:
-        task = link[0]
-        link = state.steps.subtasks.get(task.id)
-    return link is not None or is_compensation(task.spec)  # no starter waits for a redriven one

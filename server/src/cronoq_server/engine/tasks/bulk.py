@@ -18,7 +18,6 @@ from cronoq_server.engine.insight.queries import within
 from cronoq_server.engine.insight.views import scan
 from cronoq_server.engine.model import FIRST_TERMINAL, BulkAction, Refusal, Status, TaskFilter
 from cronoq_server.engine.mutations import StoredFence, StoredTask
-from cronoq_server.engine.steps.compensation import serves_compensation
 from cronoq_server.engine.steps.repair import needs_fresh_rows
 from cronoq_server.engine.tasks.bulk_warnings import (
     ended_children,
@@ -35,7 +34,7 @@ from cronoq_server.engine.tasks.rescheduling import must_come_back, reschedule_p
 from cronoq_server.engine.tasks.retention import forget_task
 from cronoq_server.engine.tasks.selection import keep_fence, lift_fence
 from cronoq_server.engine.tasks.tombstones import save_tombstone
-from cronoq_server.engine.trees.branches import owned_work
+from cronoq_server.engine.trees.branches import owned_work, serves_compensation
 from cronoq_server.engine.workers.undecided import answer_after
 from cronoq_server.engine.workers.withholding import withhold, withhold_reserved
 

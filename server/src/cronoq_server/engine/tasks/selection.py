@@ -9,11 +9,12 @@ from msgspec.structs import replace
 from cronoq_server.engine.core.records import Session, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.filters import is_compensation, passes
+from cronoq_server.engine.filters import passes
 from cronoq_server.engine.model import Status
 from cronoq_server.engine.mutations import RecoveredChunk, StoredFence
 from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.tasks.fences import FENCE_TTL, Fence
+from cronoq_server.engine.trees.branches import serves_compensation
 
 
 def fence_before(state: State, task: Task, status: Status = Status.BLOCKED) -> Fence | None:
@@ -24,17 +25,15 @@ def fence_before(state: State, task: Task, status: Status = Status.BLOCKED) -> F
     """
     if not state.fences.by_id:
         return None
-    line, serves_compensation = [task], False
+    line, is_exempt = [task], serves_compensation(state, task)
     while (link := state.steps.subtasks.get(line[-1].id)) is not None:
         line.append(link[0])
-        serves_compensation = serves_compensation or link[1].compensates
-    serves_compensation = serves_compensation or is_compensation(line[-1].spec)  # if redriven
     for fence in state.fences.by_id.values():
         wanted = fence.stored.filter
         if (
             task.id <= fence.last_id
             and (not wanted.statuses or status in wanted.statuses)
-            and (fence.stored.force or not serves_compensation)
+            and (fence.stored.force or not is_exempt)
             and any(passes(each.spec, _listed_as(each), wanted, each.message) for each in line)
         ):
             return fence

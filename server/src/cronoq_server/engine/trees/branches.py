@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from cronoq_server.engine.core.records import HeldPermits, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
+from cronoq_server.engine.filters import is_compensation
 from cronoq_server.engine.model import TaskFilter, TaskSpec
 from cronoq_server.engine.schedules.redriven import forbids_overlap
 from cronoq_server.engine.sequences.options import name_digest
@@ -46,6 +47,27 @@ def has_compensations(state: State, root: int) -> bool:
         awaited = [w.subtask for w in journal.waits.values() if w.subtask] if journal else []
         queue += {*awaited, *(branch.below if branch else ())}
     return False
+
+
+def serves_compensation(state: State, task: Task) -> bool:
+    """Whether a task is a running compensation, or a subtask of one at any depth."""
+    if not task.spec.starter:
+        return is_compensation(task.spec)
+    for task_id in starters_from(state, task.id):
+        each, link = state.tasks.live.get(task_id), state.steps.subtasks.get(task_id)
+        if link is not None:
+            if link[1].compensates:
+                return True
+        elif each is not None and (is_compensation(each.spec) or _is_repair(state, each)):
+            return True
+    return False
+
+
+def _is_repair(state: State, task: Task) -> bool:
+    """Whether a task was redriven below an ended compensation, which only its role records."""
+    branch, journal = state.trees.branches.get(task.id), state.steps.journals.get(task.id)
+    is_ending = journal is not None and journal.ending is not None
+    return bool(branch and branch.role == Role.UNDOING and task.put_back and not is_ending)
 
 
 def branch_of(state: State, task: Task) -> Branch:
