@@ -106,12 +106,15 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await rewind.click()
         await expect(owed).to_be_visible()
         await page.keyboard.press("Escape")
+        deletion = page.locator("dialog[aria-label=Delete]")
+        await expect(deletion).to_contain_text("not been undone")
         shop.broken.remove("refund")
         await alarm.get_by_role("button", name="Redrive").click()
         await expect(page.get_by_role("dialog")).to_contain_text("will not see the result")
         await page.get_by_role("button", name="Redrive now").click()
         await expect(alarm).to_contain_text("succeeded")
         await expect(alarm).to_contain_text("1 compensation repaired")
+        await expect(deletion).not_to_contain_text("not been undone")
         await expect(alarm).not_to_contain_text("may not have been undone")
         await rewind.click()
         await expect(page.get_by_role("button", name="Redrive now")).to_be_enabled()
@@ -127,6 +130,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await me.sees("forced", "release skipped")
         skipped = page.get_by_role("region", name="Skipped compensations")
         await expect(skipped).to_contain_text("release")
+        await expect(deletion).to_contain_text("not been undone")
         assert await tops.evaluate("(seen) => [...seen]") == ["H1"]
 
         await tab.open_task(await shop.abandoned_trip())

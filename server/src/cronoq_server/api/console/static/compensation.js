@@ -24,10 +24,14 @@ function useRepaired(failed) {
   }, 3000)[0];
 }
 
-export function Compensations({ task, entries, changed }) {
+export function useCompensations(task, entries) {
   const failed = entries.filter((one) => one.kind === "compensation" && one.state === "failed");
   const isRepaired = useRepaired(failed);
-  const skipped = isRedrivable(task) ? entries.filter((one) => one.kind === "compensation" && one.state === "open" && !one.task_id) : [];
+  const skipped = task && isRedrivable(task) ? entries.filter((one) => one.kind === "compensation" && one.state === "open" && !one.task_id) : [];
+  return { failed, isRepaired, skipped, isOwed: skipped.length > 0 || (failed.length > 0 && !isRepaired) };
+}
+
+export function Compensations({ task, compensations: { failed, isRepaired, skipped }, changed }) {
   return html`
     ${task.compensating && html`<section class="card" aria-label="Compensating">
       <div class="head"><h2>Compensating</h2>

@@ -1,7 +1,7 @@
 // Everything about one task.
 import { useState } from "../lib/preact.js";
 import { html } from "../markup.js";
-import { Compensations } from "../compensation.js";
+import { Compensations, useCompensations } from "../compensation.js";
 import { Content, Copy, FailureInfo, Traceback, textOf } from "../content.js";
 import { attemptOf, between, counted, duration, lacks, nanos, pairs, seconds, words } from "../format.js";
 import { exceptions } from "../frames.js";
@@ -22,6 +22,7 @@ export function Task({ parts, who }) {
   const [detail, error, again] = usePoll(`/v1/tasks/${encodeURIComponent(id)}/detail`, 2000);
   const [attempt, setAttempt] = useState(0);
   const [from, setFrom] = useState(null);
+  const compensations = useCompensations(detail?.task, detail?.entries ?? []);
   useTitle(detail ? `${detail.task.kind} ${detail.task.key ?? id}` : `Task ${id}`, detail && words(detail.task.status));
   if (error?.reason === "data_damaged") return html`<${Damaged} id=${id} error=${error}/>`;
   if (!detail) return html`<${Title} id=${id}/><${Trouble} error=${error}/>`;
@@ -38,11 +39,11 @@ export function Task({ parts, who }) {
         : html`<${RedriveButton} disabled=${!isRedrivable(task)} id=${task.id} done=${again}/>`}
       <${Act} label="Cancel" confirm="Cancel the task" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
         ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.`}/>
-      <${Delete} task=${task}/>
+      <${Delete} task=${task} owesCompensation=${compensations.isOwed}/>
     </div></div>
     <${Trouble} error=${error}/>
     ${from && html`<${RedriveDialog} id=${task.id} from=${from} done=${again} closed=${() => setFrom(null)}/>`}
-    <${Compensations} task=${task} entries=${entries} changed=${again}/>
+    <${Compensations} task=${task} compensations=${compensations} changed=${again}/>
     ${task.sequence && html`<${SequenceNote} task=${task} changed=${again}/>`}
     ${isWaiting && html`<${Waiting} task=${task} queue=${detail.queue}/>`}
     ${isSnoozed && html`<p class="note">Its handler has ${task.message}</p>`}
@@ -65,10 +66,11 @@ function Title({ id, task }) {
 }
 
 // The key closes the dialog if the task is redriven meanwhile.
-function Delete({ task }) {
+function Delete({ task, owesCompensation }) {
+  const warning = owesCompensation ? " Warning: an effect of this task has not been undone, and its failed or skipped compensations can never run afterwards." : "";
   return html`<${Act} key=${outcomeKey(task)} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
     mayProceed=${() => requireSameOutcome(task).then(() => true)}
-    done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}`}/>`;
+    done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}${warning}`}/>`;
 }
 
 // Its details cannot be read, but its state can.
