@@ -168,6 +168,7 @@ function Schedule({ name, pool, changed }) {
   const done = () => { again(); changed(); };
   return html`<section class="card">
     <h2>Next occurrences, in ${schedule.tz}</h2>
+    ${schedule.paused && html`<p class="note warn">None of these runs while it is paused.</p>`}
     ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again repairs it.</p>`}
     <p class="dim">Occurrences passed over without a task: ${count(detail.skipped)}. ${clockChanges(schedule)}; missed ones: ${schedule.catch_up}.</p>
     <ol>${next?.map(({ at, offset }, index) => html`<li key=${at}>${local(at, offset)}
