@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import aclosing
@@ -306,6 +307,21 @@ async def test_changes_are_watched() -> None:
         with pytest.raises(SchedulerError) as caught:
             await anext(scheduler.watch(WatchFilter(ids=(12345,))))
         assert reason(caught) is ErrorReason.TASK_UNKNOWN
+
+
+async def test_an_abandoned_watch_closes_from_the_inside_out() -> None:
+    """A loop that shuts down closes its open generators in any order."""
+    async with Scheduler(pools=[Pool("default", str.upper)]) as scheduler:
+        task = await scheduler.submit("x", delay=3600)
+        await scheduler.cancel(task)
+        hooks, opened = sys.get_asyncgen_hooks(), []
+        sys.set_asyncgen_hooks(firstiter=opened.append)
+        try:
+            await anext(scheduler.watch(WatchFilter(ids=(task,))))
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+        for generator in reversed(opened):
+            await generator.aclose()
 
 
 async def test_second_scheduler_waits_until_it_leads(tmp_path: Path) -> None:

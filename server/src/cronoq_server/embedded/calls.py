@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api import calls
@@ -20,6 +21,7 @@ from cronoq_server.engine import (
     TaskView,
 )
 from cronoq_server.runtime import WatchFilter
+from cronoq_server.runtime.refusals import Refused
 
 
 class Calls:
@@ -113,7 +115,10 @@ class Calls:
 
     async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent, None]:
         """Streams status changes."""
-        async with self._engine.watch(wanted) as stream:
+        # `EngineClient.watch` is a generator, which a loop's shutdown may close before this one.
+        async with aclosing(await self._engine.leader().watchers.open(wanted)) as stream:
+            for _, refusal in stream.refusals:
+                raise Refused(refusal)
             async for batch in stream:
                 for event, _ in batch.events:
                     yield event
