@@ -268,6 +268,27 @@ def test_an_iterator_may_be_collected_on_the_loop() -> None:
     thread.close()
 
 
+async def test_a_dropped_client_ends_its_thread(server: ScriptedServer) -> None:
+    """Not before its handles and iterators are dropped too."""
+    _play(server)
+
+    def script() -> None:
+        client = blocking.Client(server.endpoint)
+        handle, events = client.submit("echo", 1), client.watch()
+        loop, thread = client._thread._loop, client._thread._thread
+        assert loop is not None
+        assert thread is not None
+        del client
+        assert handle.result() == "done"
+        del handle
+        assert next(events).id == 1
+        del events
+        thread.join(PATIENCE_S)
+        assert loop.is_closed()
+
+    await asyncio.to_thread(script)
+
+
 async def test_a_program_exits_with_unfinished_iterators(server: ScriptedServer) -> None:
     """Nothing waits for the loop's thread at exit, whether or not the client was closed."""
     _play(server)

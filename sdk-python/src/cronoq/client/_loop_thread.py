@@ -88,6 +88,14 @@ class LoopThread:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
 
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # Runs on any thread, so it must not lock or wait. At exit, globals may be gone.
+        if is_finalizing() or self._loop is None or self._pid != os.getpid():
+            return
+        loop, self._loop = self._loop, None  # Another finalizer may still make a call.
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(lambda: loop.create_task(_stop_when_idle()))
+
     def _begin(
         self, work: Coroutine[Any, Any, T], on_end: Callable[[], None] | None = None
     ) -> _Call[T]:
@@ -107,7 +115,7 @@ class LoopThread:
             if (loop := self._loop) is None:
                 loop = asyncio.new_event_loop()
                 thread = threading.Thread(
-                    target=run_loop, args=(loop,), name="cronoq-blocking", daemon=True
+                    target=_run_and_close, args=(loop,), name="cronoq-blocking", daemon=True
                 )
                 thread.start()
                 self._loop, self._thread = loop, thread
@@ -184,13 +192,30 @@ class LoopThread:
         _Call(loop, _cancel_others()).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
-        loop.close()
 
 
 def read_here(items: Iterable[T]) -> Iterable[T]:
     """Reads a lazy argument on the calling thread; a single value stays as it is."""
     is_single = isinstance(items, str | bytes) or not isinstance(items, Iterable)
     return items if is_single else list(items)
+
+
+def _run_and_close(loop: asyncio.AbstractEventLoop) -> None:
+    run_loop(loop)
+    loop.close()
+
+
+async def _stop_when_idle() -> None:
+    """Lets background work finish first, such as an `on_submit` hook."""
+    while True:
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(others)
+        await asyncio.sleep(0)  # A dropped iterator is closed by a task that a callback starts.
+        if len(asyncio.all_tasks()) == 1:
+            break
+    loop = asyncio.get_running_loop()
+    await loop.shutdown_asyncgens()
+    loop.stop()
 
 
 async def _close(close: Callable[[], Coroutine[Any, Any, None]]) -> None:
