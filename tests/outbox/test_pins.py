@@ -6,9 +6,10 @@ from contextlib import closing
 import pytest
 
 from cronoq.errors import InvalidFieldError
-from cronoq_server import cli
+from cronoq_server import cli, config
 from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.database import OutboxError
+from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.outbox.schema import pin_sql, remove_sql
 from tests.deploy.test_operations import shell
 from tests.outbox.rig import eventually, relaying, task_keys
@@ -80,6 +81,18 @@ async def test_the_pin_goes_to_the_cluster_that_is_relaying(shop, caplog):
         await Claim("shop", 2, "b").hold(await shop.connect("relay"))
     await first.hold(await shop.connect("relay"))
     assert await shop.admin.fetchval("SELECT store FROM cronoq_outbox.pins") == "a"
+
+
+async def test_a_new_term_does_not_repeat_the_warning(shop, caplog):
+    """A database that keeps failing starts many terms."""
+    async with relaying("") as (edge, _):
+        outboxes = Outboxes(edge.server.api.row_admission)
+        outboxes.configure(config.parse(shop.outbox()).outboxes)
+        for _ in range(2):
+            await shop.submit()
+            async with outboxes.leading(1, "a"):
+                await shop.drained()
+    assert [getattr(each, "action", "") for each in caplog.records].count("outbox_unpinned") == 1
 
 
 async def test_another_store_cannot_change_the_rows(shop, cluster, tmp_path):

@@ -11,6 +11,7 @@ from typing import Any, Final
 from cronoq_server.config import OutboxConfig
 from cronoq_server.outbox.claims import Claim
 from cronoq_server.outbox.database import Database, Entry, OutboxError
+from cronoq_server.outbox.pins import Pin
 from cronoq_server.outbox.relay import Admission, Relay
 
 LOOKUP_TIMEOUT_S: Final = 2.0
@@ -95,6 +96,7 @@ class Outboxes:
         self._configs: Sequence[OutboxConfig] = ()
         self._claimant: int | None = None  # while it leads
         self._store_created = ""
+        self._pins: dict[tuple[OutboxConfig, str], Pin] = {}  # kept so that each warns once
         self._stopping: set[asyncio.Task[Any]] = set()
 
     @property
@@ -111,13 +113,16 @@ class Outboxes:
             for config in configs:
                 if kept := before.pop(config, None):
                     kept.relay.claim.try_again()
-                self.running[config.name] = kept or Outbox(
-                    config, self._admission, Claim(config.name, self._claimant, self._store_created)
-                )
+                self.running[config.name] = kept or self._start(config, self._claimant)
         for outbox in before.values():
             for task in outbox.stop():
                 self._stopping.add(task)
                 task.add_done_callback(self._stopping.discard)
+
+    def _start(self, config: OutboxConfig, claimant: int) -> Outbox:
+        claim = Claim(config.name, claimant, self._store_created)
+        claim.pin = self._pins.setdefault((config, self._store_created), claim.pin)
+        return Outbox(config, self._admission, claim)
 
     @asynccontextmanager
     async def leading(self, claimant: int, store_created: str) -> AsyncIterator[None]:
