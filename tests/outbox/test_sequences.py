@@ -254,3 +254,21 @@ async def test_rows_with_one_id_do_not_share_a_refusal(shop, sequence):
         await shop.drained()
         assert await task_keys(client) == keys
     assert await shop.count("refused") == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "alerts"),
+    [
+        ("SELECT", 0),
+        ("ALTER SEQUENCE cronoq_outbox.ids RESTART", 1),
+        ("REVOKE ALL ON SEQUENCE cronoq_outbox.ids FROM relay", 0),
+    ],
+)
+async def test_a_counter_behind_the_rows_is_reported(shop, caplog, change, alerts):
+    """The relay goes on, as it does if it may not read the counter."""
+    await submit(shop.app, "old", sequence="s")
+    await shop.admin.execute(change)
+    async with relaying(shop.outbox()):
+        await shop.drained()
+    actions = [getattr(record, "action", "") for record in caplog.records]
+    assert actions.count("outbox_ids_behind") == alerts

@@ -92,6 +92,12 @@ _IS_SUBSCRIBED: Final = """
 SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'cronoq_outbox.tasks'::regclass
   AND srsubid IN (SELECT oid FROM pg_subscription WHERE subenabled))
 """
+_MAY_READ_IDS: Final = "SELECT has_sequence_privilege('cronoq_outbox.ids', 'SELECT')"
+_ARE_IDS_BEHIND: Final = """
+SELECT last_value + is_called::integer <= (SELECT max(id) FROM (
+  (SELECT id FROM cronoq_outbox.tasks LIMIT $1) UNION ALL SELECT max(id) FROM cronoq_outbox.refused
+) sample) FROM cronoq_outbox.ids
+"""
 # A table that is mostly empty has statistics that mislead the planner when a backlog comes.
 _BEGIN_INDEXED: Final = """
 BEGIN ISOLATION LEVEL READ COMMITTED;
@@ -327,6 +333,7 @@ class Database:
         self._connection: Connection | None = None
         self._instance = Instance("", 0, "")
         self._read_from: Instance | None = None
+        self._ids_checked_on: Instance | None = None
         self._left: set[str] = set()  # the start times of earlier instances
         self._arrived_at = 0.0
         self.is_store_behind = False  # so the last delete kept its rows
@@ -355,6 +362,18 @@ class Database:
         """The first row of each pool, and how long the database searched."""
         *heads, last = [Head(*record) for record in await self._fetch(_HEADS)]
         return heads, last.age
+
+    async def finds_ids_behind(self, limit: int) -> bool:
+        """Whether new rows would sort before old ones, of which it reads up to `limit`.
+
+        It checks once per instance, and only if the role may read the counter.
+        """
+        if (instance := self._instance) == self._ids_checked_on:
+            return False
+        [(may_read,)] = await self._fetch(_MAY_READ_IDS)
+        is_behind = may_read and (await self._fetch(_ARE_IDS_BEHIND, limit))[0][0]
+        self._ids_checked_on = instance
+        return bool(is_behind)
 
     async def rows(self, pools: Sequence[str], start: Position, limit: int) -> list[Row]:
         """The rows of some pools from a position on, in order."""

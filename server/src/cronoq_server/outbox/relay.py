@@ -208,6 +208,12 @@ class Relay:
         scans = now >= self._scan_at
         if scans:
             await self._scan()
+            if await self._database.finds_ids_behind(COUNT_MAX):
+                text = (
+                    "has rows with ids beyond its counter, so new rows can overtake them: "
+                    "advance `cronoq_outbox.ids` past the highest id with `setval`"
+                )
+                self._log(logging.ERROR, "outbox_ids_behind", text)
         has_more = False
         for queue in self._queues.values():
             if now >= queue.resume_at and not (scans and queue.is_empty):

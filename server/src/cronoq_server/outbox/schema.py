@@ -16,6 +16,7 @@ GRANT EXECUTE ON FUNCTION cronoq_outbox.submit, cronoq_outbox.find TO {0};
 _RELAY_GRANTS: Final = """
 GRANT USAGE ON SCHEMA cronoq_outbox TO {0};
 GRANT EXECUTE ON FUNCTION cronoq_outbox.version TO {0};
+GRANT SELECT ON SEQUENCE cronoq_outbox.ids TO {0};
 GRANT SELECT, INSERT, DELETE ON cronoq_outbox.tasks, cronoq_outbox.refused TO {0};
 """
 _PINS: Final = """\
