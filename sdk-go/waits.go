@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"maps"
+	"math/rand/v2"
 	"runtime"
 	"slices"
 	"sync"
@@ -21,6 +22,10 @@ import (
 // nothing, so a stream that ends or breaks is opened again for what is still unanswered, in slices
 // that the server allows.
 //
+// Reopening is a handover: the server registers the new stream and then ends the old ones, whose
+// answers count first. So no end is missed, even if its task is deleted or redriven at once. One
+// handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+//
 // A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
 // an end other than success answers only the waits that began before its request. A later wait
 // falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
@@ -30,6 +35,10 @@ const (
 	targetsPerStream = 10_000
 	// gatherTime is how long new waits gather while all streams are in use.
 	gatherTime = 5 * time.Millisecond
+	// Replaced streams are cancelled after this long, so that a silent shard cannot block other waits.
+	handoverTime = 2 * time.Second
+	// A handover needs all inherited targets in one request. This many fit any message size limit.
+	inheritedMax = 20_000
 	// The server ends a slice by itself; the call's own limit only guards against one that does not.
 	sliceRoom = 30 * time.Second
 	// singleWaitsMax bounds the calls toward a server that has no shared waits.
@@ -54,10 +63,20 @@ type waiter struct {
 // waitStream is one open stream and what it still owes.
 type waitStream struct {
 	targets     map[uint64]struct{}
-	cancel      context.CancelFunc
+	id          uint64
+	cancel      context.CancelFunc // Nil between calls.
+	ended       chan struct{}
+	handover    *handover // Nil if it replaces no stream.
 	isReplaced  bool
 	openedAt    uint64 // Time is counted in joins.
 	pinnedUntil uint64
+}
+
+// handover is the replacement of some streams; done closes once they have ended or are cancelled.
+type handover struct {
+	replaces []uint64
+	done     <-chan struct{}
+	abort    context.CancelFunc
 }
 
 // sharedWaits joins the waits of one client into streams.
@@ -65,15 +84,17 @@ type sharedWaits struct {
 	caller  *caller
 	singles chan struct{}
 
-	mu          sync.Mutex
-	waiting     map[uint64][]*waiter
-	fresh       map[uint64]struct{}
-	streams     map[*waitStream]struct{}
-	joins       uint64
-	begun       uint64
-	isScheduled bool
-	gathering   *time.Timer
-	isOld       bool // The server has no WaitMany.
+	mu            sync.Mutex
+	waiting       map[uint64][]*waiter
+	fresh         map[uint64]struct{}
+	streams       map[*waitStream]struct{}
+	joins         uint64
+	begun         uint64
+	isScheduled   bool
+	gathering     *time.Timer
+	isOld         bool // The server has no WaitMany.
+	lacksHandover bool
+	isHandingOver bool
 }
 
 func newSharedWaits(c *caller) *sharedWaits {
@@ -141,7 +162,7 @@ func (w *sharedWaits) openFresh() {
 		w.waitSingly(w.takeFresh())
 	case len(w.streams) < waitStreamsMax:
 		w.isScheduled = false
-		w.open(w.takeFresh(), 0)
+		w.open(slices.Collect(maps.Keys(w.takeFresh())), 0)
 	default:
 		w.gathering = time.AfterFunc(gatherTime, w.joinSmallest)
 	}
@@ -168,7 +189,11 @@ func (w *sharedWaits) joinSmallest() {
 	if w.caller.isClosed() {
 		return
 	}
-	targets := w.takeFresh()
+	if w.isHandingOver {
+		w.isScheduled = true
+		w.caller.spawn(w.openFresh)
+		return
+	}
 	w.joins++
 	var pinSpan uint64
 	for _, span := range pinSpans {
@@ -177,13 +202,64 @@ func (w *sharedWaits) joinSmallest() {
 			break
 		}
 	}
+	var targets []uint64
+	taken := map[uint64]struct{}{}
+	take := func(some map[uint64]struct{}) (isOwed bool) {
+		for target := range some {
+			if _, isWaiting := w.waiting[target]; !isWaiting {
+				continue
+			}
+			isOwed = true
+			if _, isTaken := taken[target]; !isTaken {
+				taken[target] = struct{}{}
+				targets = append(targets, target)
+			}
+		}
+		return isOwed
+	}
+	var replaced []*waitStream
+	firstSize := targetsPerStream
 	for _, stream := range w.streamsToReopen(pinSpan) {
+		isOwed := take(stream.targets)
 		stream.isReplaced = true
 		delete(w.streams, stream)
-		maps.Copy(targets, stream.targets)
-		stream.cancel()
+		switch {
+		case stream.cancel == nil:
+		case isOwed && !w.lacksHandover && len(targets) <= inheritedMax:
+			firstSize = max(firstSize, len(targets))
+			replaced = append(replaced, stream)
+		default:
+			stream.cancel()
+		}
+	}
+	take(w.takeFresh())
+	if len(replaced) > 0 {
+		firstSize = min(firstSize, len(targets))
+		w.start(targets[:firstSize], pinSpan, w.drain(replaced))
+		targets = targets[firstSize:]
 	}
 	w.open(targets, pinSpan)
+}
+
+// drain lets replaced streams be read to their end; the lock is held.
+func (w *sharedWaits) drain(replaced []*waitStream) *handover {
+	ctx, abort := context.WithTimeout(w.caller.life, handoverTime)
+	made := &handover{done: ctx.Done(), abort: abort}
+	for _, stream := range replaced {
+		made.replaces = append(made.replaces, stream.id)
+		context.AfterFunc(ctx, stream.cancel)
+	}
+	w.isHandingOver = true
+	w.caller.spawn(func() {
+		defer abort()
+		for _, stream := range replaced {
+			<-stream.ended
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.isHandingOver = false
+	})
+	return made
 }
 
 // streamsToReopen returns those younger than the span, or else the smallest that is not pinned; the
@@ -207,18 +283,22 @@ func (w *sharedWaits) streamsToReopen(pinSpan uint64) []*waitStream {
 }
 
 // open follows new streams for these targets; the lock is held.
-func (w *sharedWaits) open(targets map[uint64]struct{}, pinSpan uint64) {
-	for ids := range slices.Chunk(slices.Collect(maps.Keys(targets)), targetsPerStream) {
-		stream := &waitStream{
-			targets: map[uint64]struct{}{}, cancel: func() {},
-			openedAt: w.joins, pinnedUntil: w.joins + pinSpan,
-		}
-		for _, id := range ids {
-			stream.targets[id] = struct{}{}
-		}
-		w.streams[stream] = struct{}{}
-		w.caller.spawn(func() { w.follow(stream) })
+func (w *sharedWaits) open(targets []uint64, pinSpan uint64) {
+	for ids := range slices.Chunk(targets, targetsPerStream) {
+		w.start(ids, pinSpan, nil)
 	}
+}
+
+func (w *sharedWaits) start(ids []uint64, pinSpan uint64, from *handover) {
+	stream := &waitStream{
+		id: rand.Uint64() | 1, targets: map[uint64]struct{}{}, ended: make(chan struct{}),
+		handover: from, openedAt: w.joins, pinnedUntil: w.joins + pinSpan,
+	}
+	for _, id := range ids {
+		stream.targets[id] = struct{}{}
+	}
+	w.streams[stream] = struct{}{}
+	w.caller.spawn(func() { w.follow(stream) })
 }
 
 // follow keeps a stream open until it owes nothing.
@@ -229,6 +309,12 @@ func (w *sharedWaits) follow(stream *waitStream) {
 		needsPause, err := w.read(stream, series)
 		switch {
 		case err == nil:
+		case errors.Is(err, ErrUnsupported) && stream.handover != nil:
+			w.mu.Lock()
+			w.lacksHandover = true
+			w.mu.Unlock()
+			stream.handover.abort()
+			stream.handover = nil
 		case errors.Is(err, ErrUnsupported):
 			w.mu.Lock()
 			w.isOld = true
@@ -251,6 +337,10 @@ func (w *sharedWaits) follow(stream *waitStream) {
 }
 
 func (w *sharedWaits) release(stream *waitStream) {
+	close(stream.ended)
+	if stream.handover != nil {
+		stream.handover.abort()
+	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	delete(w.streams, stream)
@@ -279,12 +369,24 @@ func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 	ctx, cancel := context.WithTimeout(w.caller.life, slice+sliceRoom)
 	defer cancel()
 	w.mu.Lock()
+	if stream.isReplaced {
+		w.mu.Unlock()
+		return false, nil
+	}
 	stream.cancel = cancel
+	defer func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		stream.cancel = nil
+	}()
 	begun := w.begun
 	ids := slices.Collect(maps.Keys(stream.targets))
 	w.mu.Unlock()
 	began := time.Now()
-	request := &pb.WaitManyRequest{Ids: ids, Columns: true, TimeoutS: new(slice.Seconds())}
+	request := &pb.WaitManyRequest{Ids: ids, Columns: true, TimeoutS: new(slice.Seconds()), StreamId: stream.id}
+	if stream.handover != nil {
+		request.Replaces = stream.handover.replaces
+	}
 	answers, err := w.caller.tasks.WaitMany(withToken(ctx, w.caller.connection.token), request)
 	if err != nil {
 		return false, callError(err)
@@ -298,6 +400,9 @@ func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 		}
 		if err != nil {
 			return false, callError(err, headerOf(answers), answers.Trailer())
+		}
+		if stream.handover != nil {
+			<-stream.handover.done
 		}
 		results := unpackResults(message)
 		if len(results) > 0 {

@@ -1038,3 +1038,28 @@
     - call: a
       method: WatchBatches
       headers: {authorization: Bearer secret}
+
+- name: wait-handover
+  title: A stream that a new wait reopens is read to its end before its successor
+  levels: [client, performance]
+  timed: true
+  peers: {a: {knows: [WaitMany_v8]}}
+  steps:
+    - client: {}
+    - {send: wait, with: {target: {id: "1"}}, as: first}
+    - {call: a, method: WaitMany, request: {stream_id: {at_least: 1}}, as: old}
+    - {send: wait_many, with: {targets: ["2", "3"]}, as: second}
+    - {call: a, method: WaitMany}
+    - {send: wait_many, with: {targets: ["4", "5"]}, as: third}
+    - {call: a, method: WaitMany}
+    - {send: wait_many, with: {targets: ["6", "7"]}, as: fourth}
+    - {call: a, method: WaitMany}
+    - {send: wait, with: {target: {id: "8"}}, as: unrelated}
+    - {call: a, method: WaitMany_v8, request: {ids: {unordered: [1, 8]}}, as: new}
+    - {wait_error: new, task: 1, code: NOT_FOUND, reason: task_unknown}
+    - {write: new, message: {results: [{id: 8, status: succeeded}]}}
+    - pause: 0.05
+    - {write: old, message: {results: [{id: 1, status: cancelled}]}}
+    - end: old
+    - {await: first, expect: {result: {status: cancelled}}}
+    - {await: unrelated, expect: {result: {status: succeeded}}}

@@ -420,3 +420,26 @@ async def test_a_shard_without_memory_refuses_only_changes_of_its_own_tasks(
         request.after = (await call(request)).next_after
         with pytest.raises(grpc.aio.AioRpcError, match="shard 'gpu': the server's memory"):
             await call(request)
+
+
+@pytest.mark.parametrize("pool", ["site", "llm"])
+async def test_a_replaced_wait_ends_after_its_results(cluster: Cluster, pool: str) -> None:
+    """Even in a shard where its successor has no task, or if it arrives after its successor."""
+    edge = cluster.edges["web"]
+    ended, deleted, live = [await edge.submit(pool=pool) for _ in range(3)]
+    abandoned = await edge.submit(pool="default")
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(ended)))
+    old = edge.tasks.WaitMany(
+        tasks_pb2.WaitManyRequest(ids=[ended, deleted, live, abandoned], stream_id=live)
+    )
+    messages = aiter(old)
+    await anext(messages)
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(deleted)))
+    await edge.tasks.Delete(tasks_pb2.DeleteRequest(task=by_id(deleted)))
+    new = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[live], replaces=[live, ended]))
+    (last,) = [message async for message in messages]
+    assert [result.id for result in last.results] == [deleted]
+    overtaken = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[live], stream_id=ended))
+    assert [message async for message in overtaken] == []
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(live)))
+    assert [message.results[0].id async for message in new] == [live]

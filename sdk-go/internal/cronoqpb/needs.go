@@ -230,6 +230,17 @@ func (x *ListTasksRequest) Need() (need Need) {
 }
 
 // Need returns the protocol version that the message needs.
+func (x *WaitManyRequest) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	if len(x.Replaces) > 0 {
+		need = need.Or(Need{8, "replaces"})
+	}
+	return need
+}
+
+// Need returns the protocol version that the message needs.
 func (x *TaskFilter) Need() (need Need) {
 	if x == nil {
 		return need
@@ -333,6 +344,8 @@ func RequestNeed(request any) Need {
 	case *CancelRequest:
 		return x.Need()
 	case *ListTasksRequest:
+		return x.Need()
+	case *WaitManyRequest:
 		return x.Need()
 	case *BulkRequest:
 		return x.Need()

@@ -1857,7 +1857,13 @@ type WaitManyRequest struct {
 	// Whether to leave the outputs out of the results.
 	WithoutOutput bool `protobuf:"varint,4,opt,name=without_output,json=withoutOutput,proto3" json:"without_output,omitempty"`
 	// Whether the caller reads `TaskResults.succeeded`.
-	Columns       bool `protobuf:"varint,5,opt,name=columns,proto3" json:"columns,omitempty"`
+	Columns bool `protobuf:"varint,5,opt,name=columns,proto3" json:"columns,omitempty"`
+	// A random number by which a later request of the same caller can replace this stream. 0: none.
+	StreamId uint64 `protobuf:"fixed64,6,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
+	// The streams to end once this one is registered. Each reports the tasks that ended until
+	// then, and omits the others. To miss no end, name their tasks again, and read those streams to
+	// their end before this one.
+	Replaces      []uint64 `protobuf:"fixed64,7,rep,packed,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1925,6 +1931,20 @@ func (x *WaitManyRequest) GetColumns() bool {
 		return x.Columns
 	}
 	return false
+}
+
+func (x *WaitManyRequest) GetStreamId() uint64 {
+	if x != nil {
+		return x.StreamId
+	}
+	return 0
+}
+
+func (x *WaitManyRequest) GetReplaces() []uint64 {
+	if x != nil {
+		return x.Replaces
+	}
+	return nil
 }
 
 // Some of the results of a WaitMany.
@@ -4228,13 +4248,15 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12 \n" +
 	"\ttimeout_s\x18\x02 \x01(\x01H\x00R\btimeoutS\x88\x01\x01B\f\n" +
 	"\n" +
-	"_timeout_s\"\xa8\x01\n" +
+	"_timeout_s\"\xf1\x01\n" +
 	"\x0fWaitManyRequest\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12 \n" +
 	"\ttimeout_s\x18\x03 \x01(\x01H\x00R\btimeoutS\x88\x01\x01\x12%\n" +
 	"\x0ewithout_output\x18\x04 \x01(\bR\rwithoutOutput\x12\x18\n" +
-	"\acolumns\x18\x05 \x01(\bR\acolumnsB\f\n" +
+	"\acolumns\x18\x05 \x01(\bR\acolumns\x12%\n" +
+	"\tstream_id\x18\x06 \x01(\x06B\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bstreamId\x12 \n" +
+	"\breplaces\x18\a \x03(\x06B\x04\xa0\x9f\x19\bR\breplacesB\f\n" +
 	"\n" +
 	"_timeout_s\"\xa4\x01\n" +
 	"\vTaskResults\x12/\n" +

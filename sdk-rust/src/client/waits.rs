@@ -5,11 +5,16 @@
 //! Targets are ids, since answers carry ids only. Waits change nothing, so a stream that ends or
 //! breaks is opened again for what is still unanswered, in slices that the server allows.
 //!
+//! Reopening is a handover: the server registers the new stream and then ends the old ones, whose
+//! answers count first. So no end is missed, even if its task is deleted or redriven at once. One
+//! handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+//!
 //! A redrive can overtake an answer. So every wait is sent, even if its task is already awaited,
 //! and an end other than success answers only the waits that began before its request. A later wait
 //! falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
 
 use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -33,6 +38,10 @@ const STREAMS_MAX: usize = 4;
 const TARGETS_PER_STREAM: usize = 10_000;
 /// How long new waits gather while all streams are in use.
 const GATHER: Duration = Duration::from_millis(5);
+/// Replaced streams are cancelled after this long, so that a silent shard cannot block other waits.
+const HANDOVER: Duration = Duration::from_secs(2);
+/// A handover needs all inherited targets in one request. This many fit any message size limit.
+const INHERITED_MAX: usize = 20_000;
 /// Steady new waits could reopen every stream before a distant server's answers arrive. So every
 /// nth join merges the streams younger than n joins into one, and pins that for n joins. Join 36,
 /// say, takes the streams of joins 1 to 35, and is not reopened before join 72. Thus every target
@@ -50,10 +59,25 @@ struct Reply {
 /// One open stream and its unanswered waits.
 struct Stream {
     targets: HashSet<u64>,
-    replaced: CancellationToken,
+    is_open: bool,
+    /// Cancelled to end the stream, or because it has ended.
+    ended: CancellationToken,
     /// Time is counted in joins.
     opened_at: u64,
     pinned_until: u64,
+}
+
+/// The replacement of some streams; dropping it cancels them.
+struct Handover {
+    replaces: Vec<u64>,
+    /// Cancelled to end those streams, or because they have ended.
+    done: CancellationToken,
+}
+
+impl Drop for Handover {
+    fn drop(&mut self) {
+        self.done.cancel();
+    }
 }
 
 #[derive(Default)]
@@ -67,6 +91,9 @@ struct State {
     joins: u64,
     /// The server has no `WaitMany`.
     is_old: bool,
+    lacks_handover: bool,
+    /// `done` of the latest handover.
+    handover: Option<CancellationToken>,
 }
 
 impl State {
@@ -79,6 +106,32 @@ impl State {
             chosen.extend(older.into_iter().min_by_key(|(_, stream)| stream.targets.len()));
         }
         chosen.into_iter().map(|(number, _)| *number).collect()
+    }
+
+    /// Takes out the streams to reopen; returns their targets, and those that are to be drained.
+    fn retire(&mut self, pin_span: u64) -> (HashSet<u64>, Vec<(u64, CancellationToken)>) {
+        let (mut inherited, mut replaced) = (HashSet::new(), Vec::new());
+        for number in self.streams_to_reopen(pin_span) {
+            let Some(mut stream) = self.streams.remove(&number) else { continue };
+            stream.targets.retain(|target| self.waiting.contains_key(target));
+            inherited.extend(&stream.targets);
+            if stream.is_open && !stream.targets.is_empty() && !self.lacks_handover {
+                replaced.push((number, stream.ended));
+            } else {
+                stream.ended.cancel();
+            }
+        }
+        if inherited.len() > INHERITED_MAX {
+            for (_, ended) in replaced.drain(..) {
+                ended.cancel();
+            }
+        }
+        (inherited, replaced)
+    }
+
+    /// Notes whether a stream has a call in flight; false if it has been replaced.
+    fn set_open(&mut self, number: u64, is_open: bool) -> bool {
+        self.streams.get_mut(&number).map(|stream| stream.is_open = is_open).is_some()
     }
 
     fn number(&mut self) -> u64 {
@@ -127,6 +180,8 @@ impl State {
 pub(crate) struct SharedWaits {
     caller: Arc<Caller>,
     singles: Semaphore,
+    /// Makes random stream ids of stream numbers.
+    stream_ids: RandomState,
     state: Mutex<State>,
     is_scheduled: AtomicBool,
     /// Work has ended with its runtime, and waits on other runtimes may depend on it.
@@ -202,6 +257,7 @@ impl SharedWaits {
         Self {
             caller,
             singles: Semaphore::new(SINGLE_MAX),
+            stream_ids: RandomState::new(),
             state: Mutex::default(),
             is_scheduled: AtomicBool::new(false),
             is_orphaned: AtomicBool::new(false),
@@ -254,7 +310,7 @@ impl SharedWaits {
         if self.is_orphaned.swap(false, Ordering::AcqRel) {
             let mut state = self.state();
             for (_, stream) in state.streams.drain() {
-                stream.replaced.cancel();
+                stream.ended.cancel();
             }
             state.fresh = state.waiting.keys().copied().collect();
             self.schedule();
@@ -282,60 +338,114 @@ impl SharedWaits {
         if let Some(gathering) = gathering {
             gathering.run_until_cancelled(tokio::time::sleep(GATHER)).await;
         }
+        let handover = {
+            let state = self.state();
+            state.handover.clone().filter(|_| state.streams.len() >= STREAMS_MAX)
+        };
+        if let Some(handover) = handover {
+            // The limit is for a handover on another runtime, which may be idle.
+            let _ = tokio::time::timeout(HANDOVER, handover.cancelled()).await;
+        }
         let mut state = self.state();
         drop(scheduled);
         state.gathering = CancellationToken::new();
-        let mut targets = state.take_fresh();
+        let targets = state.take_fresh();
         if state.is_old {
             self.wait_singly(targets);
             return;
         }
         let mut pin_span = 0;
+        let (mut inherited, mut replaced) = (HashSet::new(), Vec::new());
         if state.streams.len() >= STREAMS_MAX {
             state.joins += 1;
             let joins = state.joins;
             pin_span = PIN_SPANS.into_iter().find(|span| joins.is_multiple_of(*span)).unwrap_or(0);
-            for number in state.streams_to_reopen(pin_span) {
-                if let Some(stream) = state.streams.remove(&number) {
-                    stream.replaced.cancel();
-                    targets.extend(stream.targets);
-                }
-            }
+            (inherited, replaced) = state.retire(pin_span);
         }
-        self.open(&mut state, targets, pin_span);
+        let targets: Vec<u64> =
+            inherited.iter().chain(targets.difference(&inherited)).copied().collect();
+        let mut first_size = 0;
+        if let Some(handover) = self.drain(&mut state, replaced) {
+            first_size = inherited.len().max(TARGETS_PER_STREAM).min(targets.len());
+            self.open(&mut state, &targets[..first_size], pin_span, Some(handover));
+        }
+        for part in targets[first_size..].chunks(TARGETS_PER_STREAM) {
+            self.open(&mut state, part, pin_span, None);
+        }
     }
 
-    fn open(self: &Arc<Self>, state: &mut State, targets: HashSet<u64>, pin_span: u64) {
-        let targets: Vec<u64> = targets.into_iter().collect();
-        for part in targets.chunks(TARGETS_PER_STREAM) {
-            let number = state.number();
-            let replaced = CancellationToken::new();
-            let stream = Stream {
-                targets: part.iter().copied().collect(),
-                replaced: replaced.clone(),
-                opened_at: state.joins,
-                pinned_until: state.joins + pin_span,
-            };
-            state.streams.insert(number, stream);
-            let this = Arc::clone(self);
-            self.spawn(async move {
-                replaced.run_until_cancelled(this.follow(number)).await;
-                this.release(number);
-            });
+    /// Lets replaced streams be read to their end.
+    fn drain(
+        self: &Arc<Self>,
+        state: &mut State,
+        replaced: Vec<(u64, CancellationToken)>,
+    ) -> Option<Handover> {
+        if replaced.is_empty() {
+            return None;
         }
+        let ids = replaced.iter().map(|(number, _)| self.stream_ids.hash_one(number)).collect();
+        let done = CancellationToken::new();
+        state.handover = Some(done.clone());
+        let handover = Handover { replaces: ids, done: done.clone() };
+        let tokens = replaced.iter().map(|(_, ended)| ended).chain([&done]);
+        let guards: Vec<_> = tokens.cloned().map(CancellationToken::drop_guard).collect();
+        self.spawn(async move {
+            let all_ended = async {
+                for (_, ended) in &replaced {
+                    ended.cancelled().await;
+                }
+            };
+            done.run_until_cancelled(tokio::time::timeout(HANDOVER, all_ended)).await;
+            drop(guards);
+        });
+        Some(handover)
+    }
+
+    fn open(
+        self: &Arc<Self>,
+        state: &mut State,
+        targets: &[u64],
+        pin_span: u64,
+        handover: Option<Handover>,
+    ) {
+        let number = state.number();
+        let ended = CancellationToken::new();
+        let stream = Stream {
+            targets: targets.iter().copied().collect(),
+            is_open: false,
+            ended: ended.clone(),
+            opened_at: state.joins,
+            pinned_until: state.joins + pin_span,
+        };
+        state.streams.insert(number, stream);
+        let this = Arc::clone(self);
+        self.spawn(async move {
+            ended.run_until_cancelled(this.follow(number, handover)).await;
+            ended.cancel();
+            this.release(number);
+        });
     }
 
     /// Keeps a stream open until all its waits are answered.
-    async fn follow(self: &Arc<Self>, number: u64) {
+    async fn follow(self: &Arc<Self>, number: u64, mut handover: Option<Handover>) {
         let mut delays = Delays::new(&self.caller.options);
         loop {
             let owed = self.still_owed(number);
-            if owed.is_empty() {
+            if owed.is_empty() || !self.state().set_open(number, true) {
                 return;
             }
             let mut last_error = None;
-            let needs_pause = match self.read(number, owed, &mut delays).await {
+            let outcome = self.read(number, owed, handover.as_ref(), &mut delays).await;
+            if !self.state().set_open(number, false) {
+                return;
+            }
+            let needs_pause = match outcome {
                 Ok(needs_pause) => needs_pause,
+                Err(error) if error.is_unsupported() && handover.is_some() => {
+                    self.state().lacks_handover = true;
+                    handover = None;
+                    false
+                }
                 Err(error) if error.is_unsupported() => {
                     self.state().is_old = true;
                     self.wait_singly(self.still_owed(number).into_iter().collect());
@@ -381,6 +491,7 @@ impl SharedWaits {
         self: &Arc<Self>,
         number: u64,
         ids: Vec<u64>,
+        handover: Option<&Handover>,
         delays: &mut Delays,
     ) -> Result<bool> {
         let slice = self.slice();
@@ -389,6 +500,8 @@ impl SharedWaits {
         let request = proto::WaitManyRequest {
             ids,
             columns: true,
+            stream_id: self.stream_ids.hash_one(number),
+            replaces: handover.map(|handover| handover.replaces.clone()).unwrap_or_default(),
             timeout_s: Some(slice.as_secs_f64()),
             ..Default::default()
         };
@@ -397,6 +510,9 @@ impl SharedWaits {
         let mut has_failed_part = false;
         while let Ok(next) = tokio::time::timeout_at(ends_at, answers.next()).await {
             let Some(mut message) = next? else { break };
+            if let Some(handover) = handover {
+                handover.done.cancelled().await;
+            }
             message.results.extend(message.succeeded.into_iter().flat_map(unpack_results));
             if !message.results.is_empty() {
                 delays.reset();

@@ -3470,6 +3470,14 @@ pub struct WaitManyRequest {
     /// Whether the caller reads `TaskResults.succeeded`.
     #[prost(bool, tag="5")]
     pub columns: bool,
+    /// A random number by which a later request of the same caller can replace this stream. 0: none.
+    #[prost(fixed64, tag="6")]
+    pub stream_id: u64,
+    /// The streams to end once this one is registered. Each reports the tasks that ended until
+    /// then, and omits the others. To miss no end, name their tasks again, and read those streams to
+    /// their end before this one.
+    #[prost(fixed64, repeated, packed="false", tag="7")]
+    pub replaces: ::prost::alloc::vec::Vec<u64>,
 }
 /// Some of the results of a WaitMany.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4082,7 +4090,7 @@ pub struct SettleAttemptsResponse {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
     /// Exactly one is set; a message with none that the server knows is skipped.
-    #[prost(oneof="worker_message::Message", tags="1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof="worker_message::Message", tags="1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub message: ::core::option::Option<worker_message::Message>,
 }
 /// Nested message and enum types in `WorkerMessage`.
@@ -4120,6 +4128,10 @@ pub mod worker_message {
         /// Log lines and live output; only if Registered set `feeds`.
         #[prost(message, tag="10")]
         Feeds(super::Feeds),
+        /// Approximate size of the next Reports, which the server then reads once it has the memory;
+        /// only if Registered set `announce_above_bytes`.
+        #[prost(uint32, tag="11")]
+        NextMessageBytes(u32),
     }
 }
 /// Opens a session.
@@ -4523,6 +4535,9 @@ pub struct Registered {
     /// the worker asked for none or the server cannot prefetch.
     #[prost(uint32, tag="15")]
     pub prefetch: u32,
+    /// Size above which a Reports should be preceded by `WorkerMessage.next_message_bytes`. 0: never.
+    #[prost(uint32, tag="16")]
+    pub announce_above_bytes: u32,
 }
 /// One attempt to run.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -154,6 +154,14 @@ impl ListTasksRequest {
     }
 }
 
+impl WaitManyRequest {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if !self.r#replaces.is_empty() { need = need.or(Need { version: 8, field: "replaces" }); }
+        need
+    }
+}
+
 impl TaskFilter {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
@@ -245,7 +253,7 @@ impl CallRequest for CancelRequest { fn request_need(&self) -> Need { self.need(
 impl CallRequest for GetRequest {}
 impl CallRequest for ListTasksRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for WaitRequest {}
-impl CallRequest for WaitManyRequest {}
+impl CallRequest for WaitManyRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for WatchRequest {}
 impl CallRequest for RetryRequest {}
 impl CallRequest for BulkRequest { fn request_need(&self) -> Need { self.need() } }

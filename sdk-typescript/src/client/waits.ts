@@ -7,10 +7,16 @@
  * stream that ends or breaks is simply opened again for what is still unanswered, in slices that
  * the server allows.
  *
+ * Reopening is a handover: the server registers the new stream and then ends the old ones, whose
+ * answers count first. So no end is missed, even if its task is deleted or redriven at once. One
+ * handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+ *
  * A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
  * an end other than success answers only the waits that began before its request. A later wait
  * falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
  */
+
+import { randomBytes } from "node:crypto";
 
 import {
   type CronoqError,
@@ -38,6 +44,10 @@ const STREAMS_MAX = 4;
 const TARGETS_PER_STREAM = 10_000;
 // How long new waits gather while all streams are in use.
 const GATHER_MS = 5;
+// Replaced streams are cancelled after this long, so that a silent shard cannot block other waits.
+const HANDOVER_MS = 2000;
+// A handover needs all inherited targets in one request. This many fit any message size limit.
+const INHERITED_MAX = 20_000;
 // Steady new waits could reopen every stream before a distant server's answers arrive. So every nth
 // join merges the streams younger than n joins into one, and pins that for n joins. Join 36, say,
 // takes the streams of joins 1 to 35, and is not reopened before join 72. Thus every target gets
@@ -63,6 +73,12 @@ export interface Waiter {
 class Stream {
   call: ServerStream<TaskResults> | undefined;
   isReplaced = false;
+  readonly id = randomBytes(8).readBigUInt64LE() | 1n;
+  ended: Promise<void> = Promise.resolve();
+  replaces: bigint[] = [];
+  /** Pending while the streams that it replaces may still answer. */
+  handover: Promise<void> | undefined;
+  #draining: readonly Stream[] = [];
 
   constructor(
     readonly targets: Set<bigint>,
@@ -70,6 +86,27 @@ class Stream {
     readonly openedAt: number,
     readonly pinnedUntil: number,
   ) {}
+
+  /** Lets replaced streams be read to their end. */
+  takeOver(replaced: readonly Stream[]): void {
+    this.replaces = replaced.map(({ id }) => id);
+    this.#draining = replaced;
+    const timer = setTimeout(() => {
+      this.abortHandover();
+    }, HANDOVER_MS);
+    this.handover = Promise.all(replaced.map(({ ended }) => ended)).then(() => {
+      clearTimeout(timer);
+      this.handover = undefined;
+      this.#draining = [];
+    });
+  }
+
+  /** Cancels the streams that it replaces. */
+  abortHandover(): void {
+    for (const stream of this.#draining) {
+      stream.call?.cancel();
+    }
+  }
 }
 
 /** How reading one stream went: whether the next should back off, and what went wrong. */
@@ -90,6 +127,7 @@ export class SharedWaits {
   #joins = 0;
   #begun = 0;
   #knowsMany = true;
+  #knowsHandover = true;
   readonly #singles: bigint[] = [];
   #singlesBegun = 0;
   #singleCount = 0;
@@ -143,6 +181,7 @@ export class SharedWaits {
   #cancelIdle(): void {
     for (const stream of this.#streams) {
       stream.call?.cancel();
+      stream.abortHandover();
     }
   }
 
@@ -176,16 +215,33 @@ export class SharedWaits {
 
   #joinSmallest(): void {
     this.#timer = undefined;
-    const targets = this.#takeFresh();
+    if ([...this.#streams].some(({ handover }) => handover !== undefined)) {
+      this.#openFresh();
+      return;
+    }
     this.#joins += 1;
     const pinSpan = PIN_SPANS.find((span) => this.#joins % span === 0) ?? 0;
+    let firstSize = TARGETS_PER_STREAM;
+    const inherited = new Set<bigint>();
+    const replaced: Stream[] = [];
     for (const stream of this.#streamsToReopen(pinSpan)) {
+      const isNeeded = this.#isOwed(stream) && stream.call !== undefined;
+      stream.targets.forEach((target) => inherited.add(target));
       stream.isReplaced = true;
       this.#streams.delete(stream);
-      targets.push(...stream.targets);
-      stream.call?.cancel();
+      if (isNeeded && this.#knowsHandover && inherited.size <= INHERITED_MAX) {
+        firstSize = Math.max(firstSize, inherited.size);
+        replaced.push(stream);
+      } else {
+        stream.call?.cancel();
+      }
     }
-    this.#openStreams([...new Set(targets)], pinSpan);
+    const added = this.#takeFresh().filter((target) => !inherited.has(target));
+    const targets = [...inherited, ...added];
+    if (replaced.length > 0) {
+      this.#start(targets.splice(0, firstSize), pinSpan, replaced);
+    }
+    this.#openStreams(targets, pinSpan);
   }
 
   /** Returns those younger than the span, or else the smallest that is not pinned. */
@@ -199,14 +255,17 @@ export class SharedWaits {
 
   #openStreams(targets: readonly bigint[], pinSpan = 0): void {
     for (let start = 0; start < targets.length; start += TARGETS_PER_STREAM) {
-      const stream = new Stream(
-        new Set(targets.slice(start, start + TARGETS_PER_STREAM)),
-        this.#joins,
-        this.#joins + pinSpan,
-      );
-      this.#streams.add(stream);
-      void this.#follow(stream);
+      this.#start(targets.slice(start, start + TARGETS_PER_STREAM), pinSpan);
     }
+  }
+
+  #start(targets: readonly bigint[], pinSpan: number, replaced?: readonly Stream[]): void {
+    const stream = new Stream(new Set(targets), this.#joins, this.#joins + pinSpan);
+    this.#streams.add(stream);
+    if (replaced !== undefined) {
+      stream.takeOver(replaced);
+    }
+    stream.ended = this.#follow(stream);
   }
 
   /** Keeps a stream open until it owes nothing. */
@@ -223,6 +282,7 @@ export class SharedWaits {
       this.#fail(stream.targets, error);
     } finally {
       this.#streams.delete(stream);
+      stream.abortHandover();
       if (this.#fresh.size > 0 && this.#timer !== undefined) {
         // A stream is free: nothing to gather for any more.
         clearTimeout(this.#timer);
@@ -250,6 +310,12 @@ export class SharedWaits {
       return { needsPause: await this.#read(stream, backoff) };
     } catch (thrown) {
       const error = cronoqErrorOf(thrown);
+      if (error instanceof UnsupportedError && stream.replaces.length > 0) {
+        this.#knowsHandover = false;
+        stream.replaces = [];
+        stream.abortHandover();
+        return { needsPause: false };
+      }
       if (error instanceof UnsupportedError) {
         this.#knowsMany = false;
         this.#waitSingly([...stream.targets]);
@@ -271,6 +337,8 @@ export class SharedWaits {
       timeoutS: this.#sliceMs / 1000,
       withoutOutput: false,
       columns: true,
+      streamId: stream.id,
+      replaces: stream.replaces,
     };
     const begun = this.#begun;
     const bounds = { timeoutMs: this.#sliceMs + SLICE_ROOM_MS };
@@ -280,6 +348,7 @@ export class SharedWaits {
     const beganAt = monotonicMs();
     try {
       for await (const message of call) {
+        await stream.handover;
         if (message.results.length > 0 || message.succeeded.length > 0) {
           backoff.reset();
         }

@@ -137,6 +137,13 @@ export function needOfListTasksRequest(message: tasks.ListTasksRequest | undefin
   return need;
 }
 
+export function needOfWaitManyRequest(message: tasks.WaitManyRequest | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  if (message.replaces.length > 0) need = higher(need, { version: 8, field: "replaces" });
+  return need;
+}
+
 export function needOfTaskFilter(message: tasks.TaskFilter | undefined): Need {
   let need = NOTHING;
   if (message === undefined) return need;
@@ -199,6 +206,7 @@ export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Admin/PutRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Tasks/Cancel", needOfCancelRequest],
   ["/cronoq.v1.Tasks/ListTasks", needOfListTasksRequest],
+  ["/cronoq.v1.Tasks/WaitMany", needOfWaitManyRequest],
   ["/cronoq.v1.Tasks/Bulk", needOfBulkRequest],
   ["/cronoq.v1.Tasks/ListFailures", needOfListTasksRequest],
   ["/cronoq.v1.Tasks/Redrive", needOfRedriveRequest],

@@ -181,6 +181,13 @@ def of_list_tasks_request(message: tasks_pb2.ListTasksRequest) -> Need:
     return need
 
 
+def of_wait_many_request(message: tasks_pb2.WaitManyRequest) -> Need:
+    need = NOTHING
+    if message.replaces and need.version < 8:
+        need = Need(8, "replaces")
+    return need
+
+
 def of_task_filter(message: tasks_pb2.TaskFilter) -> Need:
     need = NOTHING
     if message.text and need.version < 5:
@@ -254,6 +261,7 @@ _VERSIONED: dict[type, Callable[[Any], Need]] = {
     admin_pb2.ScrubRequest: of_scrub_request,
     tasks_pb2.CancelRequest: of_cancel_request,
     tasks_pb2.ListTasksRequest: of_list_tasks_request,
+    tasks_pb2.WaitManyRequest: of_wait_many_request,
     tasks_pb2.BulkRequest: of_bulk_request,
     tasks_pb2.RedriveRequest: of_redrive_request,
     tasks_pb2.RedriveManyRequest: of_redrive_many_request,

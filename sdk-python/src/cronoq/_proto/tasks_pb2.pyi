@@ -1059,6 +1059,8 @@ class WaitManyRequest(_message.Message):
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
     WITHOUT_OUTPUT_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
+    STREAM_ID_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
     timeout_s: _builtins.float
     """Longest wait in seconds, 0 to one year, capped at the server's own limit; what has not ended by
     then is reported as an error. Absent: that limit.
@@ -1067,6 +1069,8 @@ class WaitManyRequest(_message.Message):
     """Whether to leave the outputs out of the results."""
     columns: _builtins.bool
     """Whether the caller reads `TaskResults.succeeded`."""
+    stream_id: _builtins.int
+    """A random number by which a later request of the same caller can replace this stream. 0: none."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """By id."""
@@ -1074,6 +1078,13 @@ class WaitManyRequest(_message.Message):
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """By key."""
+
+    @_builtins.property
+    def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The streams to end once this one is registered. Each reports the tasks that ended until
+        then, and omits the others. To miss no end, name their tasks again, and read those streams to
+        their end before this one.
+        """
 
     def __init__(
         self,
@@ -1083,10 +1094,12 @@ class WaitManyRequest(_message.Message):
         timeout_s: _builtins.float | None = ...,
         without_output: _builtins.bool = ...,
         columns: _builtins.bool = ...,
+        stream_id: _builtins.int = ...,
+        replaces: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s", "timeout_s", b"timeout_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s", "columns", b"columns", "ids", b"ids", "keys", b"keys", "timeout_s", b"timeout_s", "without_output", b"without_output"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s", "columns", b"columns", "ids", b"ids", "keys", b"keys", "replaces", b"replaces", "stream_id", b"stream_id", "timeout_s", b"timeout_s", "without_output", b"without_output"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__timeout_s: _TypeAlias = _typing.Literal["timeout_s"]  # noqa: Y015
     _WhichOneofArgType__timeout_s: _TypeAlias = _typing.Literal["_timeout_s", b"_timeout_s"]  # noqa: Y015

@@ -6,6 +6,10 @@ is reopened. Targets are ids, since answers carry ids only. Waits change nothing
 ends or breaks is simply opened again for what is still unanswered, in slices that the server
 allows.
 
+Reopening is a handover: the server registers the new stream and then ends the old ones, whose
+answers count first. So no end is missed, even if its task is deleted or redriven at once. One
+handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+
 A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
 an end other than success answers only the waits that began before its request. A later wait
 falls back on that end if the task is gone by then: an earlier waiter may have deleted it.
@@ -14,6 +18,7 @@ falls back on that end if the task is gone by then: an earlier waiter may have d
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any
 
@@ -23,7 +28,7 @@ from cronoq.errors import CronoqError, DeadlineError, TaskUnknownError, Unsuppor
 from cronoq.options import checked_seconds
 from cronoq.spec import TaskStatus
 from cronoq.transport._calls import WAIT, WAIT_MANY, BackoffSeries, Caller
-from cronoq.transport._connection import ServerStream, client_closed, is_unavailable
+from cronoq.transport._connection import client_closed, is_unavailable
 from cronoq.transport._convert import read_result, read_results
 from cronoq.transport._status import status_error
 from cronoq.views import TaskResult
@@ -35,6 +40,10 @@ STREAMS_MAX = 4
 TARGETS_PER_STREAM = 10_000
 # How long new waits gather while all streams are in use, seconds.
 GATHER_S = 0.005
+# Replaced streams are cancelled after this long, so that a silent shard cannot block other waits.
+HANDOVER_S = 2.0
+# A handover needs all inherited targets in one request. This many fit any message size limit.
+INHERITED_MAX = 20_000
 # Steady new waits could reopen every stream before a distant server's answers arrive. So every nth
 # join merges the streams younger than n joins into one, and pins that for n joins. Join 36, say,
 # takes the streams of joins 1 to 35, and is not reopened before join 72. Thus every target gets
@@ -67,14 +76,49 @@ class _Waiter(asyncio.Future[None]):
 class _Stream:
     """One open stream and what it still owes."""
 
-    __slots__ = ("call", "is_replaced", "opened_at", "pinned_until", "targets")
+    __slots__ = (
+        "handover",
+        "id",
+        "is_open",
+        "is_replaced",
+        "opened_at",
+        "pinned_until",
+        "replaces",
+        "targets",
+        "task",
+    )
+
+    task: asyncio.Task[None]
 
     def __init__(self, targets: set[int], opened_at: int, pin_span: int) -> None:
         self.targets = targets
         self.opened_at = opened_at  # Time is counted in joins.
         self.pinned_until = opened_at + pin_span
-        self.call: ServerStream[tasks_pb2.TaskResults] | None = None
+        self.id = secrets.randbits(64) or 1
+        self.replaces: list[int] = []
+        self.handover: asyncio.Task[None] | None = None  # Done once those have ended.
+        self.is_open = False
         self.is_replaced = False
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether streams that it replaces may still answer."""
+        return self.handover is not None and not self.handover.done()
+
+    def abort_handover(self) -> None:
+        """Cancels the streams that it replaces."""
+        self.replaces = []
+        if self.handover is not None:
+            self.handover.cancel()
+
+
+async def _drain(readers: list[asyncio.Task[None]]) -> None:
+    """Lets replaced streams be read to their end."""
+    try:
+        await asyncio.wait(readers, timeout=HANDOVER_S)
+    finally:
+        for reader in readers:
+            reader.cancel()
 
 
 class SharedWaits:
@@ -92,6 +136,7 @@ class SharedWaits:
         self._joins = 0
         self._begun = 0
         self._knows_many = True
+        self._knows_handover = True
         self._is_checking_clock = False
         self._singles = asyncio.Semaphore(SINGLE_MAX)
         self._running: set[asyncio.Task[None]] = set()
@@ -141,7 +186,7 @@ class SharedWaits:
         if not self._knows_many:
             self._wait_singly(self._take_fresh())
         elif len(self._streams) < STREAMS_MAX:
-            self._open(self._take_fresh())
+            self._open(list(self._take_fresh()))
         else:
             self._timer = self._loop.call_later(GATHER_S, self._join_smallest)
 
@@ -159,15 +204,31 @@ class SharedWaits:
 
     def _join_smallest(self) -> None:
         self._timer = None
-        targets = self._take_fresh()
+        if any(stream.is_taking_over for stream in self._streams):
+            self._open_fresh()
+            return
         self._joins += 1
         pin_span = next((span for span in PIN_SPANS if self._joins % span == 0), 0)
+        inherited: dict[int, None] = {}
+        replaced, first_size = [], TARGETS_PER_STREAM
         for stream in self._streams_to_reopen(pin_span):
+            is_needed = self._still_owed(stream) and stream.is_open
+            inherited |= dict.fromkeys(stream.targets)
             stream.is_replaced = True
             self._streams.discard(stream)
-            targets |= stream.targets
-            if stream.call is not None:
-                stream.call.cancel()
+            if is_needed and self._knows_handover and len(inherited) <= INHERITED_MAX:
+                replaced.append(stream)
+                first_size = max(first_size, len(inherited))
+            else:
+                stream.task.cancel()
+        targets = list(inherited | dict.fromkeys(self._take_fresh()))
+        if replaced:
+            # First, so that it has started before the successor can abort it.
+            handover = self._spawn(_drain([old.task for old in replaced]))
+            successor = self._start(targets[:first_size], pin_span)
+            successor.replaces = [old.id for old in replaced]
+            successor.handover = handover
+            del targets[:first_size]
         self._open(targets, pin_span)
 
     def _streams_to_reopen(self, pin_span: int) -> list[_Stream]:
@@ -178,13 +239,15 @@ class SharedWaits:
             return young
         return sorted(unpinned, key=lambda stream: len(stream.targets))[:1]
 
-    def _open(self, targets: set[int], pin_span: int = 0) -> None:
-        ordered = list(targets)
-        for start in range(0, len(ordered), TARGETS_PER_STREAM):
-            part = set(ordered[start : start + TARGETS_PER_STREAM])
-            stream = _Stream(part, self._joins, pin_span)
-            self._streams.add(stream)
-            self._spawn(self._follow(stream))
+    def _open(self, targets: list[int], pin_span: int = 0) -> None:
+        for start in range(0, len(targets), TARGETS_PER_STREAM):
+            self._start(targets[start : start + TARGETS_PER_STREAM], pin_span)
+
+    def _start(self, targets: list[int], pin_span: int) -> _Stream:
+        stream = _Stream(set(targets), self._joins, pin_span)
+        self._streams.add(stream)
+        stream.task = self._spawn(self._follow(stream))
+        return stream
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
@@ -201,6 +264,10 @@ class SharedWaits:
                 try:
                     needs_pause = await self._read(stream, backoff)
                 except UnsupportedError:
+                    if stream.replaces:
+                        self._knows_handover = False
+                        stream.abort_handover()
+                        continue
                     self._knows_many = False
                     self._wait_singly(stream.targets)
                     return
@@ -220,6 +287,7 @@ class SharedWaits:
                     await asyncio.sleep(backoff.next_delay(last_error))
         finally:
             self._streams.discard(stream)
+            stream.abort_handover()
             if self._fresh and self._timer is not None:
                 # A stream is free: nothing to gather for any more.
                 self._timer.cancel()
@@ -233,23 +301,28 @@ class SharedWaits:
 
     async def _read(self, stream: _Stream, backoff: BackoffSeries) -> bool:
         """Reads one stream to its end; True if the next should back off."""
-        request = tasks_pb2.WaitManyRequest(timeout_s=self._slice, columns=True)
+        request = tasks_pb2.WaitManyRequest(
+            timeout_s=self._slice, columns=True, stream_id=stream.id, replaces=stream.replaces
+        )
         request.ids.extend(list(stream.targets))
         begun = self._begun
         channel = self._caller.connection.channel()
-        stream.call = channel.stream(WAIT_MANY, request, self._slice + SLICE_ROOM_S)
+        call = channel.stream(WAIT_MANY, request, self._slice + SLICE_ROOM_S)
+        stream.is_open = True
         has_failed_part = False
         began_at = self._loop.time()
         try:
-            async for message in stream.call:
+            async for message in call:
+                if stream.handover is not None and stream.is_taking_over:
+                    await asyncio.wait([stream.handover])
                 if results := read_results(message):
                     backoff.reset()
                     self._deliver(results, begun)
                     stream.targets.difference_update([result.id for result in results])
                 has_failed_part |= self._note_errors(message)
         finally:
-            stream.call.cancel()
-            stream.call = None
+            call.cancel()
+            stream.is_open = False
         # A server that ends slices at once must not be asked again and again without a pause.
         is_short = self._loop.time() - began_at < self._slice / 2
         return has_failed_part or is_short

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 from cronoq_server.api.access.auth import ANONYMOUS, Principal
 from cronoq_server.api.access.concurrency import ConcurrencyLimiter
 from cronoq_server.api.access.rates import SubmitRates
+from cronoq_server.api.wait_streams import Handover, WaitStreams
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,
@@ -82,6 +83,7 @@ class EngineClient:
         self.leader = leader
         self.limiter = ConcurrencyLimiter(limits)
         self._tracing = tracing
+        self._wait_streams = WaitStreams()
         self._rates = SubmitRates(limits.submits_per_second_per_token)
 
     def replace_limits(self, limits: LimitsConfig) -> None:
@@ -236,6 +238,7 @@ class EngineClient:
         scope: Scope,
         *,
         outputs: bool,
+        handover: Handover | None = None,
     ) -> AsyncGenerator[Results, None]:
         """The results of tasks as they come, until all have come or the time is over."""
         driver = self.leader()
@@ -245,9 +248,10 @@ class EngineClient:
                 lambda call: Wait(call, ids, keys, until, scope), outputs=outputs
             )
             async with aclosing(stream):
-                async for results in stream:
-                    yield results
-                    del results  # the next ones may take long
+                with self._wait_streams.registered(stream, handover or Handover(None, [])):
+                    async for results in stream:
+                        yield results
+                        del results  # the next ones may take long
 
     @asynccontextmanager
     async def watch(

@@ -138,6 +138,7 @@ class ResultStream:
 
     __slots__ = (
         "_again",
+        "_barrier",
         "_build",
         "_inbox",
         "_last",
@@ -169,6 +170,7 @@ class ResultStream:
         self._build = build
         self._number = 0
         self._numbers: list[int] = []  # of its events that are not over
+        self._barrier = 0  # the number of the event that `finish` posted
         self._again: set[TaskRef] = set()
         self._with_outputs = with_outputs
         self._results: list[Result] = []
@@ -186,6 +188,17 @@ class ResultStream:
         self._number = self._inbox.post(self, self._build)
         self._numbers.append(self._number)
 
+    def finish(self) -> None:
+        """Ends the stream after the results of all events that are queued by now."""
+        build: Any = self._build
+        self._barrier = self._inbox.post(self, lambda call: replace(build(call), ids=(), keys=()))
+        self._numbers.append(self._barrier)
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether `finish` was called."""
+        return bool(self._barrier)
+
     def push(self, results: Results) -> None:
         """Adds one step's results for this call."""
         self._results += results.results
@@ -195,7 +208,8 @@ class ResultStream:
             self._scope = results.scope
         if results.last:
             self._numbers.remove(results.call)
-            self._last = not self._numbers
+            is_cut = self.is_finishing and self._barrier not in self._numbers
+            self._last = is_cut or not self._numbers
             self._timed_out = self._timed_out or results.timed_out
         self._wake()
 
@@ -279,7 +293,7 @@ class ResultStream:
 
     def _ask_again(self, targets: list[TaskRef]) -> None:
         """Asks the engine once more for tasks that the store does not know either."""
-        if not targets:
+        if not targets or self.is_finishing:
             return
         self._again.update(targets)
         ids = tuple(target for target in targets if isinstance(target, int))

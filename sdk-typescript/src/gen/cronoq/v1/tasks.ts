@@ -456,6 +456,14 @@ export interface WaitManyRequest {
   withoutOutput: boolean;
   /** Whether the caller reads `TaskResults.succeeded`. */
   columns: boolean;
+  /** A random number by which a later request of the same caller can replace this stream. 0: none. */
+  streamId: bigint;
+  /**
+   * The streams to end once this one is registered. Each reports the tasks that ended until
+   * then, and omits the others. To miss no end, name their tasks again, and read those streams to
+   * their end before this one.
+   */
+  replaces: bigint[];
 }
 
 /** Some of the results of a WaitMany. */
@@ -3456,7 +3464,7 @@ export const WaitRequest: MessageFns<WaitRequest> = {
 };
 
 function createBaseWaitManyRequest(): WaitManyRequest {
-  return { ids: [], keys: [], timeoutS: undefined, withoutOutput: false, columns: false };
+  return { ids: [], keys: [], timeoutS: undefined, withoutOutput: false, columns: false, streamId: 0n, replaces: [] };
 }
 
 export const WaitManyRequest: MessageFns<WaitManyRequest> = {
@@ -3482,6 +3490,18 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
     }
     if (message.columns !== false) {
       writer.uint32(40).bool(message.columns);
+    }
+    if (message.streamId !== 0n) {
+      if (BigInt.asUintN(64, message.streamId) !== message.streamId) {
+        throw new globalThis.Error("value provided for field message.streamId of type fixed64 too large");
+      }
+      writer.uint32(49).fixed64(message.streamId);
+    }
+    for (const v of message.replaces) {
+      if (BigInt.asUintN(64, v!) !== v!) {
+        throw new globalThis.Error("value provided for field v! of type fixed64 too large");
+      }
+      writer.uint32(57).fixed64(v!);
     }
     return writer;
   },
@@ -3549,6 +3569,32 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
             message.columns = reader.bool();
             continue;
           }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.streamId = reader.fixed64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag === 57) {
+              message.replaces.push(reader.fixed64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 58) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.replaces.push(reader.fixed64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3571,6 +3617,8 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
     message.timeoutS = object.timeoutS ?? undefined;
     message.withoutOutput = object.withoutOutput ?? false;
     message.columns = object.columns ?? false;
+    message.streamId = (object.streamId !== undefined && object.streamId !== null) ? BigInt(object.streamId) : 0n;
+    message.replaces = object.replaces?.map((e) => BigInt(e)) || [];
     return message;
   },
 };

@@ -143,6 +143,9 @@ class SpecReader:
         if count > REFERENCES_MAX:
             text = f"names {count} tasks, the limit is {REFERENCES_MAX}"
             raise validators.invalid("ids", text, REFERENCES_MAX)
+        if len(getattr(request, "replaces", ())) > REFERENCES_MAX:
+            text = f"names more than {REFERENCES_MAX} streams"
+            raise validators.invalid("replaces", text, REFERENCES_MAX)
         ids, keys = tuple(request.ids), []
         errors: list[tuple[TaskRef, Refusal]] = []
         if 0 in ids:

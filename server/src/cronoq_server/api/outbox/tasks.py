@@ -212,6 +212,8 @@ class OutboxTaskCalls:
         later = tasks_pb2.WaitManyRequest()
         later.CopyFrom(request)
         later.ClearField("ids")
+        later.ClearField("stream_id")
+        later.ClearField("replaces")
         later.keys[:] = [key for key in request.keys if key in late]
         request.keys[:] = [key for key in request.keys if key not in late]
         parts = [self._results(request, []), self._results(later, list(late))]

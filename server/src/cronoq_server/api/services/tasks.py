@@ -33,6 +33,7 @@ from cronoq_server.api.services.redrive_warnings import (
     detail_before,
     redrive_warnings,
 )
+from cronoq_server.api.wait_streams import Handover
 from cronoq_server.engine import (
     COMPENSATION_TAG,
     Bulk,
@@ -440,11 +441,14 @@ class TaskCalls:
         """`waiting` has, for each id, the names under which it was asked for."""
         for message in write.error_messages(errors):
             yield message
-        if not waiting:
+        if not waiting and not request.replaces:
             return
+        handover = Handover.of(who, request)
         outputs = not request.without_output
         to_messages = columns.result_columns if request.columns else write.result_messages
-        stream = self._engine.results(tuple(waiting), (), timeout, who.pools, outputs=outputs)
+        stream = self._engine.results(
+            tuple(waiting), (), timeout, who.pools, outputs=outputs, handover=handover
+        )
         async with aclosing(stream):
             async for batch in stream:
                 ended = [one for one in batch.results for _ in waiting.pop(one.task_id, ())]
@@ -463,6 +467,8 @@ class TaskCalls:
                 del batch, ended  # the next ones may take long
                 for message in write.error_messages(errors):
                     yield message
+        if handover.is_replaced:
+            return
         late = [(name, WAIT_TIMEOUT) for names in waiting.values() for name in names]
         for message in write.error_messages(late):
             yield message

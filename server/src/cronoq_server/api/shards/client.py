@@ -16,6 +16,7 @@ from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.shards.remote import RemoteShard, Request, Response, Unary
+from cronoq_server.api.wait_streams import StreamKey
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.sharding import (
@@ -75,6 +76,7 @@ class ShardClient:
         }
         self.engine = engine
         self.reader = reader
+        self.wait_routes: dict[StreamKey, list[str]] = {}  # the shards of each open WaitMany
         self.get_schedule = get_schedule
         self._get_task = get_task
         self._router = router

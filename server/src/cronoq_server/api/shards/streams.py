@@ -18,6 +18,7 @@ from cronoq_server.api.services import Messages
 from cronoq_server.api.shards.client import LOST, ShardClient
 from cronoq_server.api.shards.merging import MARK, MergedWatch, as_merged, interleaved
 from cronoq_server.api.shards.remote import Method, RemoteShard
+from cronoq_server.api.wait_streams import Handover
 from cronoq_server.engine import (
     SECOND,
     ErrorReason,
@@ -64,6 +65,10 @@ async def wait_many(
             errors.append((name, refused.refusal))
         else:
             parts.setdefault(owner.name, {}).setdefault(found, []).append(name)
+    handover, route = Handover.of(caller(), request), list(parts)
+    for replaced in handover.replaces:  # its parts must end even where this stream has no task
+        for shard in shards.wait_routes.get(replaced, ()):
+            parts.setdefault(shard, {})
     streams = [_errors(errors)]
     for shard, names in parts.items():
         part = tasks_pb2.WaitManyRequest(
@@ -71,10 +76,18 @@ async def wait_many(
             timeout_s=timeout_s,
             without_output=request.without_output,
             columns=request.columns,
+            stream_id=request.stream_id,
+            replaces=request.replaces,
         )
         streams.append(_results(shards, method, shard, part, names))
-    async with aclosing(interleaved(streams)) as merged:
-        yield merged
+    if handover.key is not None:
+        shards.wait_routes[handover.key] = route
+    try:
+        async with aclosing(interleaved(streams)) as merged:
+            yield merged
+    finally:
+        if handover.key is not None and shards.wait_routes.get(handover.key) is route:
+            del shards.wait_routes[handover.key]
 
 
 async def _errors(
