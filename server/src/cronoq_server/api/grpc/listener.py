@@ -196,6 +196,8 @@ class Listener:
             options += [
                 ("grpc.http2.bdp_probe", 0),
                 ("grpc.http2.lookahead_bytes", self._window_bytes),
+                # A connection that has sent a large message would keep a megabyte to read into.
+                ("grpc.experimental.tcp_max_read_buffer_size", self._window_bytes),
             ]
         if leading:
             idle_ms = round(limits.idle_connection_timeout_s * 1000)
