@@ -83,6 +83,7 @@ type session struct {
 	ttl             time.Duration
 	reportTTL       time.Duration // The shortest TTL since the registration.
 	maxMessageBytes int
+	announceAbove   int // Bytes; 0 means never.
 	journalRows     uint32
 	journalBytes    uint64
 	runs            map[uint64]*runningAttempt
@@ -171,6 +172,7 @@ func (s *session) accepted(
 	s.reportTTL = s.ttl
 	s.maxMessageBytes = or(int(answer.GetMaxMessageBytes()), s.maxMessageBytes)
 	s.journalRows, s.journalBytes = answer.GetMaxJournalRows(), answer.GetMaxJournalBytes()
+	s.announceAbove = int(answer.GetAnnounceAboveBytes())
 	s.write = write
 	s.confirmedAt = s.openedAt
 	s.beatAt, s.statedFrom = now, now
@@ -490,6 +492,12 @@ func (s *session) writeReports(sent *sentReports) {
 	reports := &pb.Reports{Number: sent.number, Reports: rows}
 	if s.hasColumns {
 		reports.Reports = packReports(rows)
+	}
+	if s.announceAbove > 0 { // WP-29
+		if size := proto.Size(reports); size > s.announceAbove {
+			next := &pb.WorkerMessage_NextMessageBytes{NextMessageBytes: uint32(size)}
+			s.write(&pb.WorkerMessage{Message: next})
+		}
 	}
 	s.write(&pb.WorkerMessage{Message: &pb.WorkerMessage_Reports{Reports: reports}})
 }

@@ -671,6 +671,31 @@
       as: third
     - rises: ["{second.heartbeats.number}", "{third.heartbeats.number}"]
 
+- name: announces-large-reports
+  title: A large report follows its announcement, on each stream whose server asks for that
+  levels: [performance]
+  rules: [WP-29]
+  steps:
+    - worker: {}
+      handlers: {work: {act: complete, output_bytes: 100000}}
+    - stream: a
+      accept: {announce_above_bytes: 65536}
+    - lease: s
+      leases: [{lease: 1}]
+    - &announced {read: s, like: {next_message_bytes: {at_least: 100000, at_most: 101000}}}
+    - for_each: [{above: 0}, {above: 200000}, {above: 65536}]
+      steps:
+        - reports: s
+          expect: [{complete: {lease: 1}}]
+          confirm: false
+        - end: s
+          code: UNAVAILABLE
+        - stream: a
+          accept: {adopted: [1], announce_above_bytes: "{above}"}
+    - *announced
+    - reports: s
+      expect: [{complete: {lease: 1}}]
+
 - name: proxy-limits-the-stream
   title: A large report that is cut on every stream fails its task, and the worker warns of a proxy
   levels: [performance]

@@ -12,10 +12,11 @@ import grpc
 import pytest
 
 from cronoq_server import app
-from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.budget import Budget, Reservation
-from cronoq_server.api.grpc import pacing
+from cronoq_server.api.grpc import pacing, report_gate
 from cronoq_server.api.grpc.pacing import Pacing, Room, Turns
+from cronoq_server.api.grpc.report_gate import ReportGate
 from cronoq_server.runtime.refusals import Refused
 from tests.api.conftest import Edge, reason_of, serving
 from tests.api.test_connections import PREFACE, SETTINGS, frame, raw
@@ -69,6 +70,48 @@ async def test_large_messages_take_turns(edge: Edge, shared: Pacing, name: str) 
     assert reason_of(caught.value)[0] == "TOO_MANY_REQUESTS"
     assert await edge.submit()
     await until(lambda: shared.requests.used_bytes == shared.answers.used_bytes == 0)
+
+
+async def test_announced_reports_wait_for_memory(edge: Edge, shared: Pacing) -> None:
+    """WP-29; small reports pass meanwhile, and a stream that ends frees its part."""
+    stalled, large, small = [await edge.worker() for _ in range(3)]
+    assert large.registered.announce_above_bytes == shared.window_bytes
+    for _ in range(3):
+        await edge.submit()
+    await stalled.say(next_message_bytes=1)
+    await stalled.say(next_message_bytes=2)  # replaces the first
+    await until(lambda: shared.reports.used_bytes == 2)
+    await large.say(next_message_bytes=len(LARGE))
+    await large.say(heartbeats=workers_pb2.Heartbeats(number=1))
+    sending = asyncio.create_task(large.complete(1, *await large.leases(1), output=LARGE))
+    await small.complete(1, *await small.leases(1))
+    await small.receipt(1)
+    assert not sending.done()
+    stalled.stream.cancel()
+    await sending
+    await large.receipt(1)
+    assert shared.reports.used_bytes == 0
+
+
+async def test_stalled_report_stops_counting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It lets others pass, and counts again once it has arrived."""
+    monkeypatch.setattr(report_gate, "ARRIVAL_S", 0)
+    gate = ReportGate(Budget(0, lambda: (1, 1, 0)), 0, 0)
+    stalled = await gate.admit(1)
+    (await gate.admit(2)).arrived()
+    assert gate.used_bytes == 2
+    stalled.arrived()
+    assert gate.used_bytes == 3
+
+
+async def test_reports_use_free_memory() -> None:
+    """Beyond their share, they wait only if memory is short."""
+    gate = ReportGate(Budget(0, lambda: (0, 100, 0)), 0, 0)
+    first, second, third = (asyncio.create_task(gate.admit(10)) for _ in range(3))
+    await second
+    assert gate.used_bytes == 20
+    (await first).release()
+    await third
 
 
 async def test_the_cap_sets_the_flow_control_window(monkeypatch: pytest.MonkeyPatch) -> None:

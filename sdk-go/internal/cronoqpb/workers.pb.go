@@ -49,6 +49,7 @@ type WorkerMessage struct {
 	//	*WorkerMessage_Reports
 	//	*WorkerMessage_Heartbeats
 	//	*WorkerMessage_Feeds
+	//	*WorkerMessage_NextMessageBytes
 	Message       isWorkerMessage_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -181,6 +182,15 @@ func (x *WorkerMessage) GetFeeds() *Feeds {
 	return nil
 }
 
+func (x *WorkerMessage) GetNextMessageBytes() uint32 {
+	if x != nil {
+		if x, ok := x.Message.(*WorkerMessage_NextMessageBytes); ok {
+			return x.NextMessageBytes
+		}
+	}
+	return 0
+}
+
 type isWorkerMessage_Message interface {
 	isWorkerMessage_Message()
 }
@@ -235,6 +245,12 @@ type WorkerMessage_Feeds struct {
 	Feeds *Feeds `protobuf:"bytes,10,opt,name=feeds,proto3,oneof"`
 }
 
+type WorkerMessage_NextMessageBytes struct {
+	// Approximate size of the next Reports, which the server then reads once it has the memory;
+	// only if Registered set `announce_above_bytes`.
+	NextMessageBytes uint32 `protobuf:"varint,11,opt,name=next_message_bytes,json=nextMessageBytes,proto3,oneof"`
+}
+
 func (*WorkerMessage_Register) isWorkerMessage_Message() {}
 
 func (*WorkerMessage_Heartbeat) isWorkerMessage_Message() {}
@@ -254,6 +270,8 @@ func (*WorkerMessage_Reports) isWorkerMessage_Message() {}
 func (*WorkerMessage_Heartbeats) isWorkerMessage_Message() {}
 
 func (*WorkerMessage_Feeds) isWorkerMessage_Message() {}
+
+func (*WorkerMessage_NextMessageBytes) isWorkerMessage_Message() {}
 
 // Opens a session.
 type Register struct {
@@ -1743,9 +1761,11 @@ type Registered struct {
 	RefusedDeclarations []*RefusedDeclaration `protobuf:"bytes,14,rep,name=refused_declarations,json=refusedDeclarations,proto3" json:"refused_declarations,omitempty"`
 	// Most leases that the session gets beyond its slots; at most `Register.prefetch`. 0: none, because
 	// the worker asked for none or the server cannot prefetch.
-	Prefetch      uint32 `protobuf:"varint,15,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Prefetch uint32 `protobuf:"varint,15,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
+	// Size above which a Reports should be preceded by `WorkerMessage.next_message_bytes`. 0: never.
+	AnnounceAboveBytes uint32 `protobuf:"varint,16,opt,name=announce_above_bytes,json=announceAboveBytes,proto3" json:"announce_above_bytes,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Registered) Reset() {
@@ -1879,6 +1899,13 @@ func (x *Registered) GetRefusedDeclarations() []*RefusedDeclaration {
 func (x *Registered) GetPrefetch() uint32 {
 	if x != nil {
 		return x.Prefetch
+	}
+	return 0
+}
+
+func (x *Registered) GetAnnounceAboveBytes() uint32 {
+	if x != nil {
+		return x.AnnounceAboveBytes
 	}
 	return 0
 }
@@ -3452,7 +3479,7 @@ var File_cronoq_v1_workers_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\n" +
-	"\x17cronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x15cronoq/v1/admin.proto\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\x81\x04\n" +
+	"\x17cronoq/v1/workers.proto\x12\tcronoq.v1\x1a\x15cronoq/v1/admin.proto\x1a\x15cronoq/v1/kinds.proto\x1a\x14cronoq/v1/task.proto\x1a\x18cronoq/v1/versions.proto\"\xb7\x04\n" +
 	"\rWorkerMessage\x121\n" +
 	"\bregister\x18\x01 \x01(\v2\x13.cronoq.v1.RegisterH\x00R\bregister\x124\n" +
 	"\theartbeat\x18\x02 \x01(\v2\x14.cronoq.v1.HeartbeatH\x00R\theartbeat\x121\n" +
@@ -3466,7 +3493,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"heartbeats\x18\t \x01(\v2\x15.cronoq.v1.HeartbeatsH\x00R\n" +
 	"heartbeats\x12(\n" +
 	"\x05feeds\x18\n" +
-	" \x01(\v2\x10.cronoq.v1.FeedsH\x00R\x05feedsB\t\n" +
+	" \x01(\v2\x10.cronoq.v1.FeedsH\x00R\x05feeds\x124\n" +
+	"\x12next_message_bytes\x18\v \x01(\rB\x04\xa0\x9f\x19\bH\x00R\x10nextMessageBytesB\t\n" +
 	"\amessage\"\x80\a\n" +
 	"\bRegister\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x14\n" +
@@ -3580,7 +3608,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x10attached_receipt\x18\t \x01(\v2\x12.cronoq.v1.ReceiptB\x04\xa0\x9f\x19\bR\x0fattachedReceipt\x122\n" +
 	"\x12silence_timeout_ms\x18\n" +
 	" \x01(\rB\x04\xa0\x9f\x19\bR\x10silenceTimeoutMsB\t\n" +
-	"\amessage\"\xd1\x04\n" +
+	"\amessage\"\x89\x05\n" +
 	"\n" +
 	"Registered\x12\x1b\n" +
 	"\tworker_id\x18\x01 \x01(\x04R\bworkerId\x12#\n" +
@@ -3598,7 +3626,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x11max_journal_bytes\x18\f \x01(\x04R\x0fmaxJournalBytes\x12\"\n" +
 	"\tsequences\x18\r \x01(\bB\x04\xa0\x9f\x19\aR\tsequences\x12V\n" +
 	"\x14refused_declarations\x18\x0e \x03(\v2\x1d.cronoq.v1.RefusedDeclarationB\x04\xa0\x9f\x19\bR\x13refusedDeclarations\x12 \n" +
-	"\bprefetch\x18\x0f \x01(\rB\x04\xa0\x9f\x19\bR\bprefetchB\x0e\n" +
+	"\bprefetch\x18\x0f \x01(\rB\x04\xa0\x9f\x19\bR\bprefetch\x126\n" +
+	"\x14announce_above_bytes\x18\x10 \x01(\rB\x04\xa0\x9f\x19\bR\x12announceAboveBytesB\x0e\n" +
 	"\f_lease_ttl_s\"\xff\a\n" +
 	"\x05Lease\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x17\n" +
@@ -3913,6 +3942,7 @@ func file_cronoq_v1_workers_proto_init() {
 		(*WorkerMessage_Reports)(nil),
 		(*WorkerMessage_Heartbeats)(nil),
 		(*WorkerMessage_Feeds)(nil),
+		(*WorkerMessage_NextMessageBytes)(nil),
 	}
 	file_cronoq_v1_workers_proto_msgTypes[5].OneofWrappers = []any{}
 	file_cronoq_v1_workers_proto_msgTypes[12].OneofWrappers = []any{

@@ -29,6 +29,7 @@ import { hasFailureInfo, reportOf, roomOf, singleOf } from "./report.js";
 import { PROGRESS_BYTES_MAX } from "./attempt.js";
 import { RunningAttempt, Stop } from "./running-attempt.js";
 import {
+  estimateSize,
   giveUpLarge,
   giveUpNewer,
   split,
@@ -108,6 +109,7 @@ export class Session {
   #isDraining = false;
   #hasProgress = false;
   #hasColumns = false;
+  #announceAboveBytes = 0;
   #isPrefetching = false;
   #subtaskVersion = 0;
   #journalLimits = JOURNAL_DEFAULTS;
@@ -172,6 +174,7 @@ export class Session {
     };
     this.granted = answer.slots;
     this.#hasColumns = answer.columns;
+    this.#announceAboveBytes = answer.announceAboveBytes;
     this.#isPrefetching = this.#register.prefetch > 0 && answer.prefetch > 0;
     if (this.#register.prefetch > 0 && !this.#isPrefetching) {
       this.onPrefetchRefused?.();
@@ -567,6 +570,10 @@ export class Session {
     }
     const rows = message.map(({ report }) => report);
     const reports = this.#hasColumns && rows.length > 1 ? joinCompletes(rows) : rows;
+    const size = this.#announceAboveBytes > 0 ? estimateSize(message) : 0;
+    if (size > this.#announceAboveBytes) {
+      this.#write?.({ message: { $case: "nextMessageBytes", value: size } }); // WP-29
+    }
     this.#write?.({ message: { $case: "reports", value: { reports, number } } });
   }
 

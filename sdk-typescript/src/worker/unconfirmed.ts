@@ -82,6 +82,16 @@ export function giveUpNewer(message: Unconfirmed[], version: number): [Unconfirm
   return replaced;
 }
 
+/** Estimates the bytes of a message, without encoding its results. */
+export function estimateSize(message: readonly Unconfirmed[]): number {
+  let size = 0;
+  for (const kept of message) {
+    const { report } = kept.report;
+    size += report?.$case === "complete" ? report.value.output.length : sizeOf(kept);
+  }
+  return size;
+}
+
 function sizeOf({ report }: Unconfirmed): number {
   return Report.encode(report).finish().length;
 }

@@ -46,6 +46,11 @@ class WorkerMessage(_message.Message):
     REPORTS_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
     FEEDS_FIELD_NUMBER: _builtins.int
+    NEXT_MESSAGE_BYTES_FIELD_NUMBER: _builtins.int
+    next_message_bytes: _builtins.int
+    """Approximate size of the next Reports, which the server then reads once it has the memory;
+    only if Registered set `announce_above_bytes`.
+    """
     @_builtins.property
     def register(self) -> Global___Register:
         """Opens the session; first on the stream and only once."""
@@ -99,12 +104,13 @@ class WorkerMessage(_message.Message):
         reports: Global___Reports | None = ...,
         heartbeats: Global___Heartbeats | None = ...,
         feeds: Global___Feeds | None = ...,
+        next_message_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "feeds", b"feeds", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "feeds", b"feeds", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "next_message_bytes", b"next_message_bytes", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "feeds", b"feeds", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "complete", b"complete", "fail", b"fail", "feeds", b"feeds", "heartbeat", b"heartbeat", "heartbeats", b"heartbeats", "message", b"message", "nack", b"nack", "next_message_bytes", b"next_message_bytes", "register", b"register", "reports", b"reports", "set_slots", b"set_slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["register", "heartbeat", "complete", "fail", "set_slots", "nack", "cancelled", "reports", "heartbeats", "feeds"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["register", "heartbeat", "complete", "fail", "set_slots", "nack", "cancelled", "reports", "heartbeats", "feeds", "next_message_bytes"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -866,6 +872,7 @@ class Registered(_message.Message):
     SEQUENCES_FIELD_NUMBER: _builtins.int
     REFUSED_DECLARATIONS_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
+    ANNOUNCE_ABOVE_BYTES_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.int
     """Session id, as shown by ListWorkers."""
     lease_ttl_s: _builtins.float
@@ -902,6 +909,8 @@ class Registered(_message.Message):
     """Most leases that the session gets beyond its slots; at most `Register.prefetch`. 0: none, because
     the worker asked for none or the server cannot prefetch.
     """
+    announce_above_bytes: _builtins.int
+    """Size above which a Reports should be preceded by `WorkerMessage.next_message_bytes`. 0: never."""
     @_builtins.property
     def adopted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Leases of a resumed session that this one takes over; the worker stops all others. Empty: none."""
@@ -930,10 +939,11 @@ class Registered(_message.Message):
         sequences: _builtins.bool = ...,
         refused_declarations: _abc.Iterable[_kinds_pb2.RefusedDeclaration] | None = ...,
         prefetch: _builtins.int = ...,
+        announce_above_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "lease_ttl_s", b"lease_ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "columns", b"columns", "feeds", b"feeds", "lease_ttl_s", b"lease_ttl_s", "max_journal_bytes", b"max_journal_bytes", "max_journal_rows", b"max_journal_rows", "max_message_bytes", b"max_message_bytes", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "refused_declarations", b"refused_declarations", "reports_seen", b"reports_seen", "sequences", b"sequences", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s", "adopted", b"adopted", "announce_above_bytes", b"announce_above_bytes", "columns", b"columns", "feeds", b"feeds", "lease_ttl_s", b"lease_ttl_s", "max_journal_bytes", b"max_journal_bytes", "max_journal_rows", b"max_journal_rows", "max_message_bytes", b"max_message_bytes", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "refused_declarations", b"refused_declarations", "reports_seen", b"reports_seen", "sequences", b"sequences", "session_token", b"session_token", "slots", b"slots", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease_ttl_s: _TypeAlias = _typing.Literal["lease_ttl_s"]  # noqa: Y015
     _WhichOneofArgType__lease_ttl_s: _TypeAlias = _typing.Literal["_lease_ttl_s", b"_lease_ttl_s"]  # noqa: Y015

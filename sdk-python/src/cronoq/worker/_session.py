@@ -115,6 +115,7 @@ class WorkerSession:
         self._held: list[Reported] = []
         self._linger_until = 0.0
         self._has_columns = False
+        self._announce_above_bytes = 0
         self.feeds = FeedSender()
         self._report_number = 0
         self._confirmed_number = 0
@@ -197,6 +198,7 @@ class WorkerSession:
                     answer.max_journal_rows, answer.max_journal_bytes
                 )
             self._has_columns = answer.columns
+            self._announce_above_bytes = answer.announce_above_bytes
             self._write = write
             self._confirmed_at = self._opened_at
             self._beat_at = self._stated_from = now
@@ -299,7 +301,6 @@ class WorkerSession:
 
     def _send_again(self, seen: int) -> None:
         """WP-33: resends what the server has not read; the server detects stale reports."""
-        assert self._write is not None
         if self._version < RECEIPTS_SINCE:
             self._sent.clear()
             return
@@ -308,7 +309,15 @@ class WorkerSession:
                 self._warn_of_lost_codes(sent)
                 if self._version < PROTOCOL_VERSION:
                     sent[:] = [_for_older_server(report, self._version) for report in sent]
-                self._write(pack(number, sent, columns=self._has_columns))
+                self._write_reports(number, sent)
+
+    def _write_reports(self, number: int, reports: Sequence[Report]) -> None:
+        """WP-29: a large message follows its announcement."""
+        assert self._write is not None
+        message = pack(number, reports, columns=self._has_columns)
+        if self._announce_above_bytes and (size := message.ByteSize()) > self._announce_above_bytes:
+            self._write(workers_pb2.WorkerMessage(next_message_bytes=size))
+        self._write(message)
 
     def broken(self) -> None:
         """The stream is gone: nothing is written until the next `registered`."""
@@ -551,7 +560,7 @@ class WorkerSession:
         self._report_number += 1
         self._sent[self._report_number] = reports
         if self._write is not None:
-            self._write(pack(self._report_number, reports, columns=self._has_columns))
+            self._write_reports(self._report_number, reports)
 
     def _warn_of_lost_codes(self, reports: list[Report]) -> None:
         """WP-93: the failure itself must still be reported."""

@@ -131,6 +131,7 @@ pub(crate) struct Session {
     is_draining: bool,
     has_progress: bool,
     has_columns: bool,
+    announce_above_bytes: u32,
     pub(crate) is_registered: bool,
     pub(crate) is_serving: bool,
     pub(crate) saw_not_leader: bool,
@@ -172,6 +173,7 @@ impl Session {
             is_draining: false,
             has_progress: false,
             has_columns: false,
+            announce_above_bytes: 0,
             is_registered: false,
             is_serving: false,
             saw_not_leader: false,
@@ -204,6 +206,7 @@ impl Session {
     ) -> Vec<Arc<RunningAttempt>> {
         self.version = answer.protocol_version.max(1);
         self.has_columns = answer.columns;
+        self.announce_above_bytes = answer.announce_above_bytes;
         self.negotiate_prefetch(answer.prefetch);
         self.token = answer.session_token.clone();
         self.ttl = answer.lease_ttl_s.map_or(LEASE_TTL_DEFAULT, duration_of).min(FOREVER);
@@ -610,7 +613,15 @@ impl Session {
     /// Packs again for each stream: the next server may read no columns.
     fn write_reports(&self, number: u64, rows: &[proto::Report]) {
         let reports = if self.has_columns { pack_reports(rows) } else { rows.to_vec() };
-        self.write(worker_message(FromWorker::Reports(proto::Reports { reports, number })));
+        let message = proto::Reports { reports, number };
+        if self.announce_above_bytes > 0 {
+            // WP-29
+            let size = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
+            if size > self.announce_above_bytes {
+                self.write(worker_message(FromWorker::NextMessageBytes(size)));
+            }
+        }
+        self.write(worker_message(FromWorker::Reports(message)));
     }
 
     // --- stopping ----------------------------------------------------------------------------------

@@ -92,6 +92,7 @@ class Api(NamedTuple):
             self.feeds,
             declarations,
             self.backend.operators.declarers,
+            pacing.reports if pacing else None,
         )
         bodies = bodies_of(self.backend)
         bodies[calls.WORK] = lambda _requests, context: work.serve(caller(), context)

@@ -86,6 +86,12 @@ export interface WorkerMessage {
     | //
     /** Log lines and live output; only if Registered set `feeds`. */
     { $case: "feeds"; value: Feeds }
+    | //
+    /**
+     * Approximate size of the next Reports, which the server then reads once it has the memory;
+     * only if Registered set `announce_above_bytes`.
+     */
+    { $case: "nextMessageBytes"; value: number }
     | undefined;
 }
 
@@ -471,6 +477,8 @@ export interface Registered {
    * the worker asked for none or the server cannot prefetch.
    */
   prefetch: number;
+  /** Size above which a Reports should be preceded by `WorkerMessage.next_message_bytes`. 0: never. */
+  announceAboveBytes: number;
 }
 
 /** One attempt to run. */
@@ -872,6 +880,9 @@ export const WorkerMessage: MessageFns<WorkerMessage> = {
       case "feeds":
         Feeds.encode(message.message.value, writer.uint32(82).fork()).join();
         break;
+      case "nextMessageBytes":
+        writer.uint32(88).uint32(message.message.value);
+        break;
     }
     return writer;
   },
@@ -969,6 +980,14 @@ export const WorkerMessage: MessageFns<WorkerMessage> = {
             message.message = { $case: "feeds", value: Feeds.decode(reader, reader.uint32()) };
             continue;
           }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.message = { $case: "nextMessageBytes", value: reader.uint32() };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1044,6 +1063,12 @@ export const WorkerMessage: MessageFns<WorkerMessage> = {
       case "feeds": {
         if (object.message?.value !== undefined && object.message?.value !== null) {
           message.message = { $case: "feeds", value: Feeds.fromPartial(object.message.value) };
+        }
+        break;
+      }
+      case "nextMessageBytes": {
+        if (object.message?.value !== undefined && object.message?.value !== null) {
+          message.message = { $case: "nextMessageBytes", value: object.message.value };
         }
         break;
       }
@@ -2928,6 +2953,7 @@ function createBaseRegistered(): Registered {
     sequences: false,
     refusedDeclarations: [],
     prefetch: 0,
+    announceAboveBytes: 0,
   };
 }
 
@@ -2993,6 +3019,9 @@ export const Registered: MessageFns<Registered> = {
     }
     if (message.prefetch !== 0) {
       writer.uint32(120).uint32(message.prefetch);
+    }
+    if (message.announceAboveBytes !== 0) {
+      writer.uint32(128).uint32(message.announceAboveBytes);
     }
     return writer;
   },
@@ -3140,6 +3169,14 @@ export const Registered: MessageFns<Registered> = {
             message.prefetch = reader.uint32();
             continue;
           }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.announceAboveBytes = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3176,6 +3213,7 @@ export const Registered: MessageFns<Registered> = {
     message.sequences = object.sequences ?? false;
     message.refusedDeclarations = object.refusedDeclarations?.map((e) => RefusedDeclaration.fromPartial(e)) || [];
     message.prefetch = object.prefetch ?? 0;
+    message.announceAboveBytes = object.announceAboveBytes ?? 0;
     return message;
   },
 };

@@ -23,6 +23,7 @@ import grpc
 
 from cronoq_server import process_memory
 from cronoq_server.api.budget import BODY_COPIES, EXHAUSTED, SMALL_BYTES_MAX, Budget, Reservation
+from cronoq_server.api.grpc.report_gate import ReportGate
 from cronoq_server.api.messages import validators
 from cronoq_server.config import MIB
 from cronoq_server.runtime.refusals import Refused
@@ -138,6 +139,7 @@ class Pacing:
         self.share_bytes = share = budget.allowance_bytes // BODY_COPIES // 2
         self.late_bytes = min(message_bytes_max, max(share, MIB))
         self.requests, self.answers = Turns(share), Turns(share)
+        self.reports = ReportGate(budget, share, self.window_bytes)
 
 
 class Room:

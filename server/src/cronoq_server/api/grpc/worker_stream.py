@@ -26,6 +26,7 @@ from cronoq_server.api.access.auth import Principal, require_labels
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
 from cronoq_server.api.grpc.keepalive import Keepalive
+from cronoq_server.api.grpc.report_gate import Admission, ReportGate
 from cronoq_server.api.messages import validators, worker_frames
 from cronoq_server.api.messages.journal import JournalReader
 from cronoq_server.api.messages.kinds import DeclarationReader
@@ -80,7 +81,9 @@ class WorkApi:
         feeds: Feeds,
         declarations: DeclarationReader,
         declarers: ScheduleDeclarers,
+        gate: ReportGate | None = None,
     ) -> None:
+        self._gate = gate
         self._declarers = declarers
         self._engine = engine
         self._check_pool = check_pool
@@ -116,9 +119,10 @@ class WorkApi:
                 context,
                 self._report_reader(who, registration),
                 self._engine.limits.max_message_bytes,
-                self._feeds,
-                refused_kinds,
-                quarantine,
+                feeds=self._feeds,
+                refused_kinds=refused_kinds,
+                quarantine=quarantine,
+                gate=self._gate,
             )
             with self._declarers.connected(registration, schedules):
                 await stream.run()
@@ -207,6 +211,7 @@ class WorkerStream:
         feeds: Feeds | None = None,
         refused_kinds: Sequence[tuple[str, Refusal]] = (),
         quarantine: Quarantine | None = None,
+        gate: ReportGate | None = None,
     ) -> None:
         self._session = session
         self._registration = registration
@@ -215,10 +220,12 @@ class WorkerStream:
         self._bytes_max = bytes_max
         self._refused_kinds = refused_kinds
         self._quarantine = quarantine
+        self._gate = gate
         self._intake = Intake(
             feeds or Feeds(), registration.pool, session.repeat_receipt, session.wrote, quarantine
         )
         self._keepalive = Keepalive(session.interrupt)
+        self._admission: Admission | None = None
         self._session_ttl = 0
         self._unwritten: list[int] = []
         self._is_half_closed = False
@@ -241,6 +248,7 @@ class WorkerStream:
                 clean = True
         finally:
             session.lost(clean, self._unwritten)
+            self._release_admission()
             self._keepalive.cancel()
             self._intake.close()
             if self._quarantine is not None:
@@ -279,8 +287,11 @@ class WorkerStream:
                 raise validators.invalid("message", "is not a valid cronoq.v1.WorkerMessage")
             which = message.WhichOneof("message")
             if which == "reports":
+                if self._admission is not None:
+                    self._admission.arrived()
                 await session.room()
                 self._read_reports(message.reports)
+                self._release_admission()
             elif which == "heartbeats":
                 self._read_heartbeats(message.heartbeats)
             elif which == "heartbeat":
@@ -290,6 +301,8 @@ class WorkerStream:
             elif which == "set_slots":
                 (self._quarantine or session).set_slots(message.set_slots.slots)
                 self._intake.set_draining(not message.set_slots.slots)
+            elif which == "next_message_bytes":
+                await self._await_admission(message.next_message_bytes)
             elif which == "register":
                 raise validators.invalid("register", "may come only once")
             elif which is not None:
@@ -297,6 +310,17 @@ class WorkerStream:
                 session.reported(0, [self._single(which, message)])
             del message  # or it stays in memory beside the next one
         self._is_half_closed = True
+
+    async def _await_admission(self, size: int) -> None:
+        """Waits for the memory to read the next reports; other messages may still precede them."""
+        if self._gate is not None:
+            self._release_admission()
+            self._admission = await self._gate.admit(min(size, self._bytes_max))
+
+    def _release_admission(self) -> None:
+        if self._admission is not None:
+            self._admission.release()
+            self._admission = None
 
     def _read_reports(self, message: workers_pb2.Reports) -> None:
         if not message.number:
@@ -399,6 +423,8 @@ class WorkerStream:
                 self._quarantine.wait_for_quiet()
             message = worker_frames.registered(effect, self._registration.version, self._bytes_max)
             message.registered.feeds = batches and self._intake.enabled
+            if self._gate is not None:
+                message.registered.announce_above_bytes = self._gate.announce_above_bytes
             for name, refusal in (*self._refused_kinds, *effect.refused_kinds)[:REFUSALS_MAX]:
                 message.registered.refused_declarations.add(
                     name=name, reason=refusal.reason.value, message=refusal.message
