@@ -22,6 +22,7 @@ TEST_TOOLS = (
     "hypothesis",
     "mypy",
     "numpy",
+    "playwright",
     "psutil",
     "pytest",
     "pytest-asyncio",
