@@ -67,7 +67,14 @@ async def test_foreign_hosts_are_refused(edge: Edge, host: str, is_let_in: bool)
 
 @pytest.mark.parametrize(
     ("origin", "is_let_in"),
-    [("http://localhost:3000", True), ("https://example.com", False), ("null", False)],
+    [
+        ("http://localhost:3000", True),
+        ("https://example.com", False),
+        ("null", False),
+        ("http://[::1]:3000", True),
+        ("http://[::1]", True),
+        ("http://[::1:80]", False),
+    ],
 )
 async def test_foreign_pages_change_nothing(
     web: httpx.AsyncClient, origin: str, is_let_in: bool

@@ -311,7 +311,7 @@ def _is_local(host: str) -> bool:
 
 def _is_local_origin(origin: str) -> bool:
     try:
-        return _is_local(urlsplit(origin).hostname or "")
+        return Address(urlsplit(origin).hostname or "", 0).is_loopback
     except ValueError:
         return False
 
