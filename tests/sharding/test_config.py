@@ -65,6 +65,16 @@ def test_each_server_gets_what_its_shard_owns() -> None:
     assert owners.own.endpoint == "http://two.test:7070"
 
 
+@pytest.mark.parametrize(
+    "spelling", ["HTTP://h:1", " http://h:1", r"http://h:1\n", "http://h:1?", "http://h:1#"]
+)
+def test_endpoints_are_used_as_they_were_validated(spelling: str) -> None:
+    """Otherwise SDKs refuse the redirect to a shard, and a plaintext collector gets TLS."""
+    shards = BASE.replace("http://two.test:7070/", spelling)
+    whole = config.parse(f'{shards}[server]\notlp_endpoint = "{spelling}"')
+    assert whole.shards[1].endpoint == whole.server.otlp_endpoint == "http://h:1"
+
+
 async def test_ids_carry_the_number_and_stores_belong_to_their_shard(
     shards: Callable[[str], Any], tmp_path: Path
 ) -> None:

@@ -214,7 +214,8 @@ def open_url(value: object) -> str:
     parts = _split(value)
     if parts is None or parts[0] not in ("http", "https") or not parts[1] or parts[2]:
         raise ValueError("must be an http:// or https:// address without a user or a password")
-    return str(value)
+    # urlsplit overlooks whitespace, the scheme's case and an empty query; other readers do not.
+    return urlsplit(str(value).strip()).geturl()
 
 
 def database(value: object) -> str:
