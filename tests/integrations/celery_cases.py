@@ -51,6 +51,7 @@ from cronoq import (
 )
 from cronoq.blocking import Client
 from cronoq.celery import _revoking
+from cronoq.celery._broker import read_broker
 from cronoq.celery._chords import count_if_missing, send_body_if_due
 from cronoq.celery._counting import _is_first_run, count_members_once
 from cronoq.celery._end_watch import EndWatch
@@ -1438,6 +1439,14 @@ def test_what_is_missing_names_its_replacement():
         tasks.add.apply_async((1, 1), queue="video")
     with pytest.raises(ImproperlyConfigured, match="rpc://"):
         other_app(result_backend="rpc://").send_task("x")
+
+
+@pytest.mark.parametrize("user", ["secret#x", "user:secret#x", ":a[secret]b", ":secret/x"])
+def test_an_unescaped_token_is_refused(user):
+    """No part of it is taken for the host or quoted in the error."""
+    with pytest.raises(ImproperlyConfigured, match="percent-encode") as caught:
+        read_broker(f"cronoq://{user}@host:1", {})
+    assert "secret" not in str(caught.value)
 
 
 def test_celerys_worker_exits_and_names_the_command():

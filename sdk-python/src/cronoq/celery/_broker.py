@@ -86,12 +86,18 @@ def read_broker(url: str | None, transport_options: dict[str, Any]) -> Broker:
         parts = urlsplit(url if isinstance(url, str) else "")
         if parts.scheme not in SCHEMES or not parts.hostname:
             raise ValueError("expected cronoq://HOST:PORT, or cronoqs://HOST:PORT for TLS")
-        if parts.path.strip("/") or parts.query:
+        if parts.path.strip("/") or parts.query or "@" in parts.fragment:
             raise ValueError("a cronoq URL has no path or query")
         host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
         endpoint = f"{SCHEMES[parts.scheme]}://{host}:{parts.port or _DEFAULT_PORT}"
     except ValueError as error:
-        raise ImproperlyConfigured(f"broker_url: {error}") from None
+        problem = str(error)
+        if "@" in str(url):  # urlsplit's errors may quote a part of the token
+            problem = (
+                "expected cronoq://:TOKEN@HOST:PORT, or cronoqs:// for TLS, with no path or query;"
+                " percent-encode any of / ? # [ ] in the token"
+            )
+        raise ImproperlyConfigured(f"broker_url: {problem}") from None
     try:
         options = msgspec.convert(transport_options.get("cronoq", {}), Options, strict=False)
         if options.tls is not None and not isinstance(options.tls, TlsOptions):
