@@ -108,6 +108,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await page.keyboard.press("Escape")
         deletion = page.locator("dialog[aria-label=Delete]")
         await expect(deletion).to_contain_text("not been undone")
+        await expect(deletion).to_contain_text("already pending or running is not stopped")
         shop.broken.remove("refund")
         await alarm.get_by_role("button", name="Redrive").click()
         await expect(page.get_by_role("dialog")).to_contain_text("will not see the result")
