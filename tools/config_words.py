@@ -78,7 +78,7 @@ WORDS = {
     "limits.max_wait_s": "longest single wait; clients renew",
     "limits.request_timeout_s": "call timeout, except waits; must exceed `store.commit_timeout_s`",
     "limits.max_concurrent_requests": "concurrent calls, except waits, watches and blocked submits",
-    "limits.max_waiters": "concurrent waits",
+    "limits.max_waiters": "concurrent waits; up to twice as many while SDKs reopen theirs",
     "limits.max_concurrent_streams": "open worker and watch streams",
     "limits.max_slots_per_worker": "slots that one worker is granted at most",
     "limits.key_retention_s": (

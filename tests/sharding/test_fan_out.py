@@ -13,6 +13,7 @@ import pytest
 from cronoq.cli.app import run
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.shards.merging import MergedWatch
+from cronoq_server.config import LimitsConfig
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.runtime import watchers
 from cronoq_server.runtime.cursors import decode_since
@@ -443,3 +444,17 @@ async def test_a_replaced_wait_ends_after_its_results(cluster: Cluster, pool: st
     assert [message async for message in overtaken] == []
     await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(live)))
     assert [message.results[0].id async for message in new] == [live]
+
+
+async def test_a_wait_is_replaced_at_the_limit_of_waiters(cluster: Cluster) -> None:
+    """A refusal would fail all the waits that it inherits, in this shard and in others."""
+    edge = cluster.edges["web"]
+    ids = [await edge.submit(pool=pool) for pool in ("site", "llm")]
+    limiter = edge.server.api.engine.limiter
+    limiter.replace(LimitsConfig(max_waiters=2))
+    request = tasks_pb2.WaitManyRequest(ids=ids, timeout_s=0, replaces=[1])
+    with limiter.waiter(), limiter.waiter():
+        errors = [one async for message in edge.tasks.WaitMany(request) for one in message.errors]
+        assert sorted(one.task.id for one in errors) == sorted(ids)
+        limiter.replace(LimitsConfig(max_waiters=1))
+        assert await edge.tasks.WaitMany(request).code() is grpc.StatusCode.RESOURCE_EXHAUSTED

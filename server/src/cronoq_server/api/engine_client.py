@@ -243,12 +243,13 @@ class EngineClient:
         """The results of tasks as they come, until all have come or the time is over."""
         driver = self.leader()
         until = driver.clock.now().mono + timeout
-        with self.limiter.waiter():
+        handover = handover or Handover(None, [])
+        with self.limiter.waiter(is_successor=bool(handover.replaces)):
             stream = driver.inbox.results(
                 lambda call: Wait(call, ids, keys, until, scope), outputs=outputs
             )
             async with aclosing(stream):
-                with self._wait_streams.registered(stream, handover or Handover(None, [])):
+                with self._wait_streams.registered(stream, handover):
                     async for results in stream:
                         yield results
                         del results  # the next ones may take long

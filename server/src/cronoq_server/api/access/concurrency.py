@@ -41,9 +41,9 @@ class ConcurrencyLimiter:
         """Counts a short call, which may turn out to be parked."""
         return _Entry(self, "requests", may_park)
 
-    def waiter(self) -> _Entry:
+    def waiter(self, *, is_successor: bool = False) -> _Entry:
         """Counts a call that waits."""
-        return _Entry(self, "waiters")
+        return _Entry(self, "waiters", is_successor=is_successor)
 
     def stream(self) -> _Entry:
         """Counts a worker's or watcher's stream."""
@@ -53,13 +53,15 @@ class ConcurrencyLimiter:
         """The number of active calls of a kind."""
         return self._inside[kind]
 
-    def enter(self, kind: Kind) -> None:
+    def enter(self, kind: Kind, *, is_successor: bool = False) -> None:
         """Counts one more active call.
+
+        A successor briefly overlaps the calls that it replaces, so its limit is twice as high.
 
         Raises:
             Refused: There are too many already.
         """
-        if self._inside[kind] >= self._most[kind]:
+        if self._inside[kind] >= self._most[kind] * (2 if is_successor else 1):
             reason = (
                 ErrorReason.TOO_MANY_STREAMS if kind == "streams" else ErrorReason.TOO_MANY_REQUESTS
             )
@@ -75,16 +77,24 @@ class ConcurrencyLimiter:
 class _Entry:
     """Counts one call for the duration of the context."""
 
-    __slots__ = ("_kind", "_limiter", "_may_park", "_parking")
+    __slots__ = ("_is_successor", "_kind", "_limiter", "_may_park", "_parking")
 
-    def __init__(self, limiter: ConcurrencyLimiter, kind: Kind, may_park: bool = False) -> None:
+    def __init__(
+        self,
+        limiter: ConcurrencyLimiter,
+        kind: Kind,
+        may_park: bool = False,
+        *,
+        is_successor: bool = False,
+    ) -> None:
         self._limiter = limiter
         self._kind = kind
         self._may_park = may_park
+        self._is_successor = is_successor
         self._parking: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
-        self._limiter.enter(self._kind)
+        self._limiter.enter(self._kind, is_successor=self._is_successor)
         if self._may_park:
             loop = asyncio.get_running_loop()
             self._parking = loop.call_later(PARKED_AFTER_S, self._park)

@@ -111,7 +111,9 @@ async def _results(
             if is_own:
                 stream = method.local(request)
             else:
-                stack.enter_context(shards.engine.limiter.waiter())
+                stack.enter_context(
+                    shards.engine.limiter.waiter(is_successor=bool(request.replaces))
+                )
                 remote = shards.remotes[shard]
                 stream = aclosing(remote.listen(method.name, request, request.timeout_s))
             async for message in await stack.enter_async_context(stream):
