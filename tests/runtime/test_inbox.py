@@ -215,6 +215,38 @@ class TestResultStream:
         inbox.push(Results(number, [second], last=True))
         assert [batch async for batch in stream] == [Results(number, [first, second], last=True)]
 
+    @pytest.mark.parametrize("remembers", [True, False])
+    @pytest.mark.parametrize("closes", [True, False])
+    async def test_a_slow_caller_leaves_outputs_in_the_store(self, remembers, closes) -> None:
+        """If the store keeps them. Streams share the room, and free it by reading or closing."""
+        store = MemoryStore(MemoryDisk(), remembers=remembers)
+        rows = inserted(2), changed(2, has_output=True), output(2, b"stored", "t")
+        await store.commit(await lead(store), batch(1, *rows))
+        inbox = Inbox(ManualClock(), Loader(store), submitted_bytes_max=4 * 5000)
+        held = b"x" * 2000
+
+        async def filled() -> ResultStream:
+            stream, number = await self.opened(inbox)
+            for n in (1, 2):
+                inbox.push(Results(number, [Result(n, Status.SUCCEEDED, "", held)], last=n == 2))
+            return stream
+
+        async def outputs(stream: ResultStream) -> list[bytes | None]:
+            return [result.output async for some in stream for result in some.results]
+
+        slow = await filled()
+        await _next(slow)
+        assert await outputs(await filled()) == [held, b"stored" if remembers else held]
+        await (slow.aclose() if closes else outputs(slow))
+        assert await outputs(await filled()) == [held, held]
+
+    async def test_unwanted_outputs_are_not_held(self) -> None:
+        """A caller that waits only for statuses may be slow too."""
+        inbox = make_inbox()
+        stream, number = await self.opened(inbox, outputs=False)
+        inbox.push(Results(number, [Result(1, Status.SUCCEEDED, "", b"x" * 2000)]))
+        assert (await _next(stream)).results[0].output is None
+
     async def test_it_waits_for_more(self) -> None:
         """What comes later is a batch of its own."""
         inbox = make_inbox()

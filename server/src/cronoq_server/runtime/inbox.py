@@ -73,6 +73,9 @@ PULL_LOADED_MAX = 2000
 
 PULL_BYTES = 64 * 1024
 
+SMALL_OUTPUT_BYTES = 1024
+"""Outputs up to this size always wait for their caller in memory."""
+
 SUBTASK_BYTES = 500
 """About what a reported subtask takes besides its payload."""
 
@@ -140,6 +143,7 @@ class ResultStream:
         "_again",
         "_barrier",
         "_build",
+        "_held_bytes",
         "_inbox",
         "_last",
         "_number",
@@ -174,6 +178,7 @@ class ResultStream:
         self._again: set[TaskRef] = set()
         self._with_outputs = with_outputs
         self._results: list[Result] = []
+        self._held_bytes = 0  # of large outputs that are queued, or in the batch being sent
         self._refusals: list[tuple[TaskRef, Refusal]] = []
         self._unknown: list[TaskRef] = []
         self._scope: Scope = None
@@ -201,7 +206,10 @@ class ResultStream:
 
     def push(self, results: Results) -> None:
         """Adds one step's results for this call."""
-        self._results += results.results
+        self._results += [
+            self._hold(one) if one.output and len(one.output) > SMALL_OUTPUT_BYTES else one
+            for one in results.results
+        ]
         self._refusals += results.refusals
         if results.unknown:
             self._unknown += results.unknown
@@ -212,6 +220,19 @@ class ResultStream:
             self._last = is_cut or not self._numbers
             self._timed_out = self._timed_out or results.timed_out
         self._wake()
+
+    def _hold(self, result: Result) -> Result:
+        """Counts a large output, or leaves it in the store. A stream may always hold one."""
+        size, inbox = len(result.output or b""), self._inbox
+        is_full = self._held_bytes > 0 and size > inbox.output_room_bytes
+        if not self._with_outputs or (is_full and inbox.loader.remembers):
+            return replace(result, output=None, fetch=True)
+        self._set_held(self._held_bytes + size)
+        return result
+
+    def _set_held(self, size: int) -> None:
+        self._inbox.output_room_bytes -= size - self._held_bytes
+        self._held_bytes = size
 
     def answer(self, answer: Answer | Watching) -> None:
         """Ends the stream with a refusal, the only answer that is not `Results`."""
@@ -232,6 +253,9 @@ class ResultStream:
         Raises:
             Refused: The call is over before all ends are known.
         """
+        if self._held_bytes:
+            sizes = [len(one.output) for one in self._results if one.output]
+            self._set_held(sum([size for size in sizes if size > SMALL_OUTPUT_BYTES]))
         while True:
             while not (self._results or self._unknown or self._refusals or self._last):
                 if self._over:
@@ -308,6 +332,7 @@ class ResultStream:
         self._over = True
         self._last = False
         self._results.clear()
+        self._set_held(0)
         for number in self._numbers:
             self._inbox.forget(number)
 
@@ -319,6 +344,7 @@ class Inbox:
         wakeup: Set whenever something arrives; the driver waits for it.
         loader: Loads bytes that answers lack.
         clock: The leadership's clock.
+        output_room_bytes: What result streams may still hold of outputs, all together.
     """
 
     def __init__(
@@ -331,6 +357,7 @@ class Inbox:
         self.wakeup = asyncio.Event()
         self.loader = loader
         self.clock = clock
+        self.output_room_bytes = submitted_bytes_max // 4
         self._queued_max = queued_max
         self._queue: deque[Event] = deque()
         self._submitted_bytes_max = submitted_bytes_max

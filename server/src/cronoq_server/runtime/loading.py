@@ -88,6 +88,11 @@ class Loader:
         return loader
 
     @property
+    def remembers(self) -> bool:
+        """See `Capabilities.remembers`."""
+        return self._store.capabilities.remembers
+
+    @property
     def searches(self) -> bool:
         """See `Capabilities.searches`."""
         return self._store.capabilities.searches
