@@ -17,6 +17,7 @@ from cronoq_server.api.budget import Budget, Reservation
 from cronoq_server.api.grpc import pacing, report_gate
 from cronoq_server.api.grpc.pacing import Pacing, Room, Turns
 from cronoq_server.api.grpc.report_gate import ReportGate
+from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from tests.api.conftest import Edge, reason_of, serving
 from tests.api.test_connections import PREFACE, SETTINGS, frame, raw
@@ -102,6 +103,44 @@ async def test_stalled_report_stops_counting(monkeypatch: pytest.MonkeyPatch) ->
     assert gate.used_bytes == 2
     stalled.arrived()
     assert gate.used_bytes == 3
+
+
+@pytest.mark.usefixtures("edge")  # for its cap
+async def test_waiting_for_memory_costs_no_lease() -> None:
+    """The worker's heartbeats are behind its report, so the server renews in their place."""
+    clock = ManualClock()
+    async with serving(clock=clock) as edge:
+        assert edge.server.pacing is not None
+        gate = edge.server.pacing.reports
+        (blocker := await gate.admit(1)).arrived()
+        worker = await edge.worker()
+        await worker.say(next_message_bytes=len(LARGE))
+        await until(lambda: bool(gate._line))
+        task_id = await edge.submit()
+        await worker.leases(1)
+        await clock.advance(20 * 10**9)
+        blocker.release()
+        await worker.say(heartbeats=workers_pb2.Heartbeats(number=1))  # names no lease
+        await worker.hear("receipt")
+        await clock.advance(20 * 10**9)
+        assert await edge.status(task_id) == task_pb2.TASK_STATUS_RUNNING
+
+
+async def test_short_leases_pass_only_stalled_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Behind a report that has arrived, they wait and are renewed."""
+    monkeypatch.setattr(report_gate, "ARRIVAL_S", 3600)
+    monkeypatch.setattr(report_gate, "PATIENCE_MIN_S", 0)
+    gate, renewals = ReportGate(Budget(0, lambda: (1, 1, 0)), 0, 0), []
+    await gate.admit(1)
+    patient = asyncio.create_task(gate.admit(2))
+    await until(lambda: bool(gate._line))
+    (await gate.admit(4, lease_ttl_s=0.003)).arrived()
+    held = asyncio.create_task(gate.admit(8, lease_ttl_s=0.003, renew=lambda: renewals.append(1)))
+    await until(lambda: len(renewals) > 2)
+    assert gate.used_bytes == 5
+    patient.cancel()
+    held.cancel()
+    await until(lambda: not gate._line)
 
 
 async def test_reports_use_free_memory() -> None:

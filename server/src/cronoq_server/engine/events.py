@@ -861,6 +861,7 @@ class HeartbeatsRead(msgspec.Struct, frozen=True, gc=False):
         progress: (lease, progress) pairs.
         number: The beat's number (v4), 0 for v3.
         last_lease: Highest lease id the worker has read (v4), 0 for v3.
+        is_assumed: The server delays reading the stream, and renews all its leases meanwhile.
     """
 
     session: int
@@ -868,6 +869,7 @@ class HeartbeatsRead(msgspec.Struct, frozen=True, gc=False):
     progress: tuple[tuple[int, Progress], ...] = ()
     number: int = 0
     last_lease: int = 0
+    is_assumed: bool = False
 
 
 class SlotsSet(msgspec.Struct, frozen=True, gc=False):

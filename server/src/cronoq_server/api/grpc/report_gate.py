@@ -8,11 +8,18 @@ Rules a change must keep:
 1. Reports are admitted in the order of their announcements, and never refused.
 2. They wait only for admitted reports. Those wait for the store, and for their senders for at most
    `ARRIVAL_S`.
+3. A worker's heartbeats are behind its report, so its leases are renewed while it waits. It still
+   gives up its handlers after a TTL. So after a third of that, it may pass the line, ignoring the
+   reports that have been arriving for as long.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from cronoq_server.api.budget import BODY_COPIES, Budget
@@ -21,6 +28,9 @@ ARRIVAL_S: Final = 10.0
 """How long a report counts while it arrives: well below the default lease TTL, since the heartbeats
 of waiting workers are behind their reports."""
 
+PATIENCE_MIN_S: Final = 1.0
+"""How long an arriving report counts even for a worker with very short leases."""
+
 
 class ReportGate:
     """Admits reports up to `share_bytes`, and beyond that while there is memory for all of them.
@@ -28,32 +38,57 @@ class ReportGate:
     Attributes:
         announce_above_bytes: The size above which workers announce a message.
         used_bytes: Admitted, and not yet passed on to the engine.
+        arriving: The counted reports that have not arrived.
     """
 
     def __init__(self, budget: Budget, share_bytes: int, announce_above_bytes: int) -> None:
         self.announce_above_bytes = announce_above_bytes
         self.used_bytes = 0
+        self.arriving: set[Admission] = set()
         self._budget = budget
         self._share_bytes = share_bytes
-        self._line = asyncio.Lock()
-        self._released = asyncio.Event()
+        self._line: deque[asyncio.Event] = deque()
 
-    async def admit(self, size: int) -> Admission:
-        """Waits until a report of this size may be read."""
-        async with self._line:
-            while not self._fits(size):
-                self._released.clear()
-                await self._released.wait()
-            return Admission(self, size)
+    async def admit(
+        self, size: int, *, lease_ttl_s: float = math.inf, renew: Callable[[], None] = lambda: None
+    ) -> Admission:
+        """Waits until a report of this size may be read; calls `renew` during and after a wait."""
+        if self._line or not self._fits(size):
+            await self._wait(size, min(max(lease_ttl_s / 3, PATIENCE_MIN_S), ARRIVAL_S), renew)
+            renew()
+        return Admission(self, size)
 
     def adjust(self, growth: int) -> None:
         """Changes the admitted bytes."""
         self.used_bytes += growth
         if growth < 0:
-            self._released.set()
+            self._wake_first()
 
-    def _fits(self, size: int) -> bool:
-        used = self.used_bytes
+    async def _wait(self, size: int, patience_s: float, renew: Callable[[], None]) -> None:
+        self._line.append(woken := asyncio.Event())
+        try:
+            while True:
+                since = asyncio.get_running_loop().time()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(patience_s):
+                        while self._line[0] is not woken or not self._fits(size):
+                            woken.clear()
+                            await woken.wait()
+                        return
+                stalled = sum(one.size for one in self.arriving if one.admitted_at <= since)
+                if stalled and self._fits(size, ignored_bytes=stalled):
+                    return
+                renew()
+        finally:
+            self._line.remove(woken)
+            self._wake_first()
+
+    def _wake_first(self) -> None:
+        if self._line:
+            self._line[0].set()
+
+    def _fits(self, size: int, *, ignored_bytes: int = 0) -> bool:
+        used = self.used_bytes - ignored_bytes
         return used <= self._share_bytes or self._budget.has_room((used + size) * BODY_COPIES)
 
 
@@ -61,20 +96,25 @@ class Admission:
     """One report's part of a gate, until `release`."""
 
     def __init__(self, gate: ReportGate, size: int) -> None:
+        loop = asyncio.get_running_loop()
+        self.size = size
+        self.admitted_at = loop.time()
         self._gate = gate
-        self._size = size
         self._counted = 0
         self._count(size)
-        self._expiry = asyncio.get_running_loop().call_later(ARRIVAL_S, self.release)
+        self._expiry = loop.call_later(ARRIVAL_S, self.release)
+        gate.arriving.add(self)
 
     def arrived(self) -> None:
         """Counts the report for however long the store keeps it waiting."""
         self._expiry.cancel()
-        self._count(self._size)
+        self._gate.arriving.discard(self)
+        self._count(self.size)
 
     def release(self) -> None:
         """Stops counting the report."""
         self._expiry.cancel()
+        self._gate.arriving.discard(self)
         self._count(0)
 
     def _count(self, size: int) -> None:

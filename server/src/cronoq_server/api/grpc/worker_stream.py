@@ -315,7 +315,12 @@ class WorkerStream:
         """Waits for the memory to read the next reports; other messages may still precede them."""
         if self._gate is not None:
             self._release_admission()
-            self._admission = await self._gate.admit(min(size, self._bytes_max))
+            session = self._session
+            self._admission = await self._gate.admit(
+                min(size, self._bytes_max),
+                lease_ttl_s=self._session_ttl / 1e9,
+                renew=lambda: session.beat(HeartbeatsRead(session.number, [], is_assumed=True)),
+            )
 
     def _release_admission(self) -> None:
         if self._admission is not None:

@@ -477,6 +477,9 @@ def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
     session = unit.state.workers.sessions.get(event.session)
     if session is None:
         return
+    if event.is_assumed:
+        _renew_all(unit, session)
+        return
     if session.unresponsive:
         session.unresponsive = False
         unit.touched[session.number] = session
@@ -507,6 +510,16 @@ def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
         _find_lost(unit, session, event)
     if session.waiting and session.is_draining:
         prefetch.named_while_draining(unit, session, event.leases)
+
+
+def _renew_all(unit: UnitOfWork, session: Session) -> None:
+    pools = unit.state.capacity.pools
+    for attempt in session.leases.values():
+        if attempt.released:
+            pools[attempt.task.spec.pool].leases.renew(attempt, unit.lease_now)
+    for lease, held in session.stuck.items():
+        if held is not None:
+            renew_permits(unit, session, lease)
 
 
 def _find_lost(unit: UnitOfWork, session: Session, event: HeartbeatsRead) -> None:
