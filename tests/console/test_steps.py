@@ -142,6 +142,33 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await expect(page.get_by_role("button", name="Redrive now")).to_be_enabled()
 
 
+async def test_deleting_a_compensation_warns_until_it_has_succeeded(visit):
+    """Its own page names the task whose effect remains, and the list's dialogs warn too."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    async with shop_of(tab.edge) as shop:
+        trip = await shop.failed_trip()
+        await tab.open_task(trip)
+        await page.get_by_role("region", name="Failed compensations").get_by_role("link").click()
+        deletion = page.locator("dialog[aria-label=Delete]")
+        await expect(deletion).to_contain_text(f"compensation refund of task {trip}")
+
+        await page.get_by_role("link", name="Others that failed like this").click()
+        await page.get_by_role("button", name="Delete all").click()
+        await expect(dialog).to_contain_text("effects that they should undo remain")
+        await page.keyboard.press("Escape")
+        await page.locator("thead").get_by_role("checkbox").check()
+        await page.get_by_role("button", name="Delete 1").click()
+        await expect(dialog).to_contain_text("effects that they should undo remain")
+        await page.go_back()
+
+        shop.broken.remove("refund")
+        await page.get_by_role("button", name="Redrive", exact=True).click()
+        await page.get_by_role("button", name="Redrive now").click()
+        await expect(page.locator("h1 .badge")).to_have_text("succeeded")
+        await expect(deletion).not_to_contain_text("Warning")
+
+
 async def test_a_bulk_redrive_can_begin_at_the_start(visit):
     """It is counted again when the starting point changes."""
     tab = await visit()

@@ -37,7 +37,7 @@ const ACTIONS = [
   { verb: "Cancel", past: "cancelled", kind: "danger", batches: byShard, change: cancelTogether, appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
     effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
   { verb: "Delete", past: "deleted", kind: "danger", method: "DELETE", suffix: "", flag: "deleted", appliesTo: (task) => ENDED.includes(task.status),
-    effect: "They are deleted with their outputs, and any sequences that they hold are released. Any compensations of theirs that failed can no longer be redriven. This cannot be undone." },
+    effect: "They are deleted with their outputs, and any sequences that they hold are released. Any failed compensations, among them or of theirs, can no longer be redriven, so the effects that they should undo remain. This cannot be undone." },
 ];
 
 const CHANGED = "Its status has changed.";

@@ -65,12 +65,19 @@ function Title({ id, task }) {
     <h1>${task?.kind || "Task"} ${task && html`<span class="key">${task.key}</span> <${Status} of=${task.status} isSuperseded=${task.superseded_by}/>`}</h1></div>`;
 }
 
+// Empty unless the task is itself a compensation that ended without success.
+function compensationWarning(task) {
+  const name = task.starter && task.tags?.["cronoq.compensation"];
+  if (!name || !isRedrivable(task)) return "";
+  return ` Warning: this is the compensation ${name} of task ${task.starter}, and it has not succeeded. It cannot be redriven afterwards, so the effect that it should undo remains.`;
+}
+
 // The key closes the dialog if the task is redriven meanwhile.
 function Delete({ task, owesCompensation }) {
   const warning = owesCompensation ? " Warning: an effect of this task has not been undone, and its failed or skipped compensations cannot be redriven afterwards. A compensation that is already pending or running is not stopped." : "";
   return html`<${Act} key=${outcomeKey(task)} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
     mayProceed=${() => requireSameOutcome(task).then(() => true)}
-    done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}${warning}`}/>`;
+    done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}${compensationWarning(task)}${warning}`}/>`;
 }
 
 // Its details cannot be read, but its state can.
