@@ -42,6 +42,21 @@ describe("runTask", () => {
     assert.equal(run.value(), 0.5);
   });
 
+  it("takes a scripted error class for an error, not for a function", async () => {
+    for (const [given, status] of [
+      [Error, "dead_lettered"],
+      [TypeError, "dead_lettered"],
+      [Permanent, "failed"],
+    ] as const) {
+      const step = await execute((attempt) => attempt.step("a", () => 1), { steps: { a: given } });
+      assert.equal(step.status, status);
+      const starter = await execute((attempt) => attempt.subtask("a", 1), {
+        subtasks: { a: given },
+      });
+      assert.match(starter.message, new RegExp(status));
+    }
+  });
+
   it("follows snoozes within their bound", async () => {
     for (const [count, status] of [
       [1000, "succeeded"],

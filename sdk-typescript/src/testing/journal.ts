@@ -121,6 +121,9 @@ export class TestJournal {
     }
     this.#used.add(`${part}.${name}`);
     const value = given[name];
+    if (isErrorClass(value)) {
+      return () => Promise.reject(new value());
+    }
     if (typeof value === "function") {
       return value as (payload?: unknown) => unknown;
     }
@@ -311,4 +314,8 @@ export class TestJournal {
 
 function doneWith({ contentType, payload }: Encoded): Ending {
   return { state: EntryState.DONE, content: payload, contentType };
+}
+
+function isErrorClass(value: unknown): value is new () => Error {
+  return value === Error || (typeof value === "function" && isError(value.prototype));
 }
