@@ -273,3 +273,27 @@ async def test_it_stops_cleanly_without_standard_input() -> None:
         process.terminate()
         await process.communicate()
     assert process.returncode == 0
+
+
+async def test_unwritable_output_does_not_stop_the_server() -> None:
+    """A standby prints its first line at the takeover, when the reader may be long gone."""
+    reading, writing = os.pipe()
+    os.close(reading)
+    process = await spawn_server(
+        *ANY_PORTS, stdout=writing, env={**os.environ, "PYTHONUNBUFFERED": ""}
+    )
+    os.close(writing)
+    async for line in process.stderr:
+        if b'"server_ready"' in line:
+            process.terminate()
+    assert await process.wait() == 0
+
+
+@pytest.mark.parametrize("command", ["config", "outbox-sql"])
+async def test_a_truncated_document_is_a_failure(command: str, tmp_path: Path) -> None:
+    """A limit on file sizes stands in for a full disk."""
+    limited = ("sh", "-c", 'ulimit -f 1; exec "$@" >out', "sh")
+    environment = {**os.environ, "PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"}
+    process = await spawn_server(command, wrapper=limited, cwd=tmp_path, env=environment)
+    code, _, errors = await outcome(process)
+    assert (code, "File too large" in errors) == (1, True)

@@ -72,8 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = read_arguments(arguments)
     if given.command == "outbox-sql":
         adding = pin_sql(given.relay) if given.pin else install_sql(given.app, given.relay)
-        print(remove_sql() if given.remove else adding, end="")
-        return OK
+        return _print_document(remove_sql() if given.remove else adding)
     if given.command == "dev-certs":
         return _dev_certs(given.path, given.name)
     overrides: list[str] = []
@@ -92,8 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"{given.config or 'the default configuration'} is right")
         return OK
     if given.command == "config":
-        print(to_toml(config), end="")
-        return OK
+        return _print_document(to_toml(config))
     if given.command == "shards":
         return _shards(config)
     if given.command in STORE_COMMANDS:
@@ -229,7 +227,32 @@ def _serve(
 def _announce(address: Address) -> None:
     # With its end in one write: unbuffered, `print` writes the end by itself, and where output and
     # log share a pipe, a line of the log may come between.
-    print(f"serving gRPC on {address}\n", end="", flush=True)
+    with contextlib.suppress(OSError):  # the log has the address too, and a takeover must not fail
+        _write(f"serving gRPC on {address}\n")
+
+
+def _print_document(text: str) -> int:
+    try:
+        with contextlib.suppress(BrokenPipeError):  # a reader such as `head` has enough
+            _write(text)
+    except OSError as error:
+        print(f"cronoq-server: {error}", file=sys.stderr)
+        return FAILED
+    return OK
+
+
+def _write(text: str) -> None:
+    """Writes all of a text to standard output, or raises `OSError`.
+
+    Unbuffered, `print` ignores a short write. Buffered, a failed one fails again at exit.
+    """
+    out = sys.stdout
+    if out is not sys.__stdout__ or not out:
+        print(text, end="", flush=True)
+        return
+    out.flush()
+    with open(out.fileno(), "w", encoding=out.encoding, errors=out.errors, closefd=False) as file:
+        file.write(text)
 
 
 def _shards(config: Config) -> int:
