@@ -168,3 +168,12 @@ async def test_a_removed_socket_is_restored(
             with pytest.raises(BlockingIOError):
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.close(descriptor)
+
+
+async def test_the_socket_may_be_in_the_parent_of_a_link() -> None:
+    """`..` leads to the parent of the link's target."""
+    with tempfile.TemporaryDirectory() as folder:
+        os.makedirs(f"{folder}/a/b")
+        os.symlink("a/b", f"{folder}/link")
+        async with Scheduler(pools=[Pool("default")], forward=f"{folder}/link/../s"):
+            assert sorted(os.listdir(f"{folder}/a")) == ["b", "s"]

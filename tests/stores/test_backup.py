@@ -114,3 +114,11 @@ def test_only_the_file_system_restricts_the_name(folder, encoded):
     name = os.fsdecode(encoded)
     expected = (0, [name, f"{name}-figures"]) if is_valid_name(folder.parent / name) else (1, [])
     assert (back_up(folder, name), sorted(os.listdir(folder))) == expected
+
+
+def test_the_target_may_be_in_the_parent_of_a_link(folder):
+    """As in `current/../copy.db`, where `current` links to a release."""
+    (folder / "release").mkdir()
+    (folder.parent / "current").symlink_to(folder / "release")
+    assert back_up(folder.parent / "current", "../copy.db") == 0
+    assert sorted(os.listdir(folder)) == ["copy.db", "copy.db-figures", "release"]

@@ -41,8 +41,9 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
     source = Path(store.sqlite.path)
     if not source.is_file():
         raise Unusable(f"{source}: there is no such store")
+    folder = os.path.realpath(target.parent)  # `tempfile` collapses `..` without following links
     try:
-        with tempfile.TemporaryDirectory(".partial", f"{target.name}.", target.parent) as name:
+        with tempfile.TemporaryDirectory(".partial", f"{target.name}.", folder) as name:
             staged = Path(name) / "store"
             _copy_store(source, staged)
             has_logs = _copy_logs(directory_of(source), directory_of(staged))

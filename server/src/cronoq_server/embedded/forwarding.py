@@ -94,6 +94,8 @@ def socket_path(forward: bool | str | Path, config: Config) -> Path:
     store = config.store
     if not isinstance(forward, bool):
         path = Path(forward).absolute()
+        if ".." in path.parts:  # `tempfile` would collapse it without following links
+            path = Path(os.path.realpath(path.parent), path.name)
     elif store.kind == "memory":
         raise ValueError("forward: needs a SQLite or PostgreSQL store, or a socket path")
     else:
