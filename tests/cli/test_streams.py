@@ -11,6 +11,7 @@ import sys
 
 import pytest
 
+from cronoq.cli import _complete_short_writes
 from cronoq.cli import app as cli
 from cronoq.cli.inputs import payload_of
 from cronoq.cli.ndjson import open_lines
@@ -152,3 +153,27 @@ async def test_a_closed_input_confirms_nothing(terminal: Terminal, monkeypatch, 
     monkeypatch.setattr(sys, "stdin", None)
     await terminal.type(*line.split(), "--tenant", "acme")
     assert (terminal.code, "pass --yes" in terminal.errors) == (2, True)
+
+
+@pytest.mark.parametrize("line", ["list >&-", "submit - 2>&-"])
+async def test_a_closed_output_is_discarded(terminal: Terminal, line):  # noqa: F811
+    """Scripts close a stream to silence it."""
+    command = [sys.executable, "-m", "cronoq.cli", "--endpoint", terminal.endpoint]
+    shell = ["sh", "-c", f'exec "$@" {line}', "sh", *command]
+    await asyncio.to_thread(subprocess.check_output, shell, input=b'{"kind": "a"}')
+
+
+@pytest.mark.parametrize("name", ["stdout", "stderr"])
+def test_a_full_non_blocking_pipe_is_waited_for(monkeypatch, name):
+    """Its reader is only slow."""
+    read, write = os.pipe()
+    os.set_blocking(write, False)
+    text, received = "x" * 2_000_000, bytearray()
+    with os.fdopen(read, "rb", buffering=0) as source:
+        with os.fdopen(write, "w", encoding="utf-8") as sink, monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", io.StringIO())
+            patch.setattr(sys, name, sink)
+            patch.setattr(select, "select", lambda *_: received.extend(source.read(len(text))))
+            _complete_short_writes()
+            print(text, end="", file=getattr(sys, name), flush=True)
+        assert len(received + source.read()) == len(text)

@@ -14,6 +14,7 @@ Exit codes:
 from __future__ import annotations
 
 import codecs
+import contextlib
 import gc
 import io
 import os
@@ -29,6 +30,7 @@ from .extra import requiring_extra
 def main() -> None:
     """Runs the command line; what it needs beyond the SDK comes with the extra `cli`."""
     exit_on_sigterm()
+    _discard_closed_output()
     _complete_short_writes()
     _escape_unencodable_output()
     if os.environ.get("COLUMNS") == "0":  # It means an unknown width, but rich would print nothing.
@@ -55,14 +57,41 @@ class _CompleteWriter(io.FileIO):
         return done
 
 
+def _discard_closed_output() -> None:
+    """Replaces an output stream that was closed, as by `2>&-`; Python sets it to None."""
+    for descriptor, name in enumerate(("stdout", "stderr"), 1):
+        if getattr(sys, name) is None:
+            from cronoq.worker._descriptors import fill_standard_descriptors  # slow to import
+
+            fill_standard_descriptors()
+            with contextlib.suppress(OSError):  # A sandbox may lack the null device.
+                raw = io.FileIO(descriptor, "w", closefd=False)
+                setattr(sys, name, io.TextIOWrapper(raw, "utf-8", "backslashreplace"))
+
+
 def _complete_short_writes() -> None:
-    """With PYTHONUNBUFFERED, Python drops what one system call did not write, as on a full disk."""
-    out = sys.stdout
-    if isinstance(out, io.TextIOWrapper) and isinstance(out.buffer, io.FileIO):
-        raw = _CompleteWriter(out.fileno(), "w", closefd=False)
-        raw.name = out.name
-        sys.stdout = io.TextIOWrapper(raw, out.encoding, write_through=True)
-        sys.stdout.mode = "w"  # type: ignore[misc]
+    """Replaces the streams that would cut their output short.
+
+    With PYTHONUNBUFFERED, Python drops what one system call did not write, as on a full disk.
+    Without it, Python gives up when a non-blocking pipe is full.
+    """
+    for name in ("stdout", "stderr"):
+        out = getattr(sys, name)
+        if not isinstance(out, io.TextIOWrapper):
+            continue
+        if _is_non_blocking(out) or (name == "stdout" and isinstance(out.buffer, io.FileIO)):
+            raw = _CompleteWriter(out.fileno(), "w", closefd=False)
+            raw.name = out.name
+            complete = io.TextIOWrapper(raw, out.encoding, out.errors, write_through=True)
+            complete.mode = "w"  # type: ignore[misc]
+            setattr(sys, name, complete)
+
+
+def _is_non_blocking(stream: io.IOBase) -> bool:
+    try:
+        return os.name == "posix" and not os.get_blocking(stream.fileno())
+    except OSError:  # It has no descriptor.
+        return False
 
 
 def _escape_unencodable_output() -> None:
