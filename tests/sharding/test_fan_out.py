@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -12,7 +13,9 @@ import pytest
 
 from cronoq.cli.app import run
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
+from cronoq_server.api.access.auth import ANONYMOUS
 from cronoq_server.api.shards.merging import MergedWatch
+from cronoq_server.api.wait_streams import Handover
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.runtime import watchers
@@ -458,3 +461,24 @@ async def test_a_wait_is_replaced_at_the_limit_of_waiters(cluster: Cluster) -> N
         assert sorted(one.task.id for one in errors) == sorted(ids)
         limiter.replace(LimitsConfig(max_waiters=1))
         assert await edge.tasks.WaitMany(request).code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize("pool", ["site", "llm"])
+async def test_a_replaced_wait_makes_room_before_it_ends(cluster: Cluster, pool: str) -> None:
+    """A client that has merged its streams opens the next one at once."""
+    edge = cluster.edges["web"]
+    ids = [await edge.submit(pool=pool)]
+    limiter = edge.server.api.engine.limiter
+    limiter.replace(LimitsConfig(max_waiters=1))
+
+    async def code(**fields) -> grpc.StatusCode:
+        call = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=ids, timeout_s=0, **fields))
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            await call.read()
+        return await call.code()
+
+    for _ in range(2):
+        with limiter.waiter(Handover((ANONYMOUS.name, 1), [])):
+            assert await code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+            assert await code(replaces=[1]) is grpc.StatusCode.OK
+            assert await code() is grpc.StatusCode.OK

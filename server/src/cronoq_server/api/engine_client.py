@@ -244,7 +244,7 @@ class EngineClient:
         driver = self.leader()
         until = driver.clock.now().mono + timeout
         handover = handover or Handover(None, [])
-        with self.limiter.waiter(is_successor=bool(handover.replaces)):
+        with self.limiter.waiter(handover):
             stream = driver.inbox.results(
                 lambda call: Wait(call, ids, keys, until, scope), outputs=outputs
             )

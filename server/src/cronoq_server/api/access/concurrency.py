@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Literal
 
+from cronoq_server.api.wait_streams import Handover, StreamKey
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
@@ -27,6 +30,8 @@ class ConcurrencyLimiter:
     def __init__(self, limits: LimitsConfig) -> None:
         self._inside: Counter[Kind] = Counter()
         self._most: dict[Kind, int] = {}
+        self._replaceable: dict[StreamKey, set[object]] = {}  # a stream has a waiter in each shard
+        self._replaced: set[object] = set()
         self.replace(limits)
 
     def replace(self, limits: LimitsConfig) -> None:
@@ -41,9 +46,26 @@ class ConcurrencyLimiter:
         """Counts a short call, which may turn out to be parked."""
         return _Entry(self, "requests", may_park)
 
-    def waiter(self, *, is_successor: bool = False) -> _Entry:
-        """Counts a call that waits."""
-        return _Entry(self, "waiters", is_successor=is_successor)
+    @contextmanager
+    def waiter(self, handover: Handover | None = None) -> Iterator[None]:
+        """Counts a call that waits. Those that it replaces make room at once, before they end."""
+        key, replaces = (handover.key, handover.replaces) if handover else (None, [])
+        self.enter("waiters", is_successor=bool(replaces))
+        for replaced in replaces:
+            self._replaced.update(self._replaceable.pop(replaced, ()))
+        token = object()
+        if key is not None:
+            self._replaceable.setdefault(key, set()).add(token)
+        try:
+            yield
+        finally:
+            self.leave("waiters")
+            if token in self._replaced:
+                self._replaced.remove(token)
+            elif key is not None:
+                self._replaceable[key].remove(token)
+                if not self._replaceable[key]:
+                    del self._replaceable[key]
 
     def stream(self) -> _Entry:
         """Counts a worker's or watcher's stream."""
@@ -56,17 +78,19 @@ class ConcurrencyLimiter:
     def enter(self, kind: Kind, *, is_successor: bool = False) -> None:
         """Counts one more active call.
 
-        A successor briefly overlaps the calls that it replaces, so its limit is twice as high.
+        Successors and replaced waiters overlap briefly, and may exceed the limit up to twofold.
 
         Raises:
             Refused: There are too many already.
         """
-        if self._inside[kind] >= self._most[kind] * (2 if is_successor else 1):
+        inside, most = self._inside[kind], self._most[kind]
+        staying = inside - len(self._replaced) if kind == "waiters" else inside
+        if inside >= 2 * most or (staying >= most and not is_successor):
             reason = (
                 ErrorReason.TOO_MANY_STREAMS if kind == "streams" else ErrorReason.TOO_MANY_REQUESTS
             )
-            text = f"the server has {self._most[kind]} {kind} already, try again later"
-            raise Refused(Refusal(reason, text, (("limit", str(self._most[kind])),)))
+            text = f"the server has {most} {kind} already, try again later"
+            raise Refused(Refusal(reason, text, (("limit", str(most)),)))
         self._inside[kind] += 1
 
     def leave(self, kind: Kind) -> None:
@@ -77,24 +101,16 @@ class ConcurrencyLimiter:
 class _Entry:
     """Counts one call for the duration of the context."""
 
-    __slots__ = ("_is_successor", "_kind", "_limiter", "_may_park", "_parking")
+    __slots__ = ("_kind", "_limiter", "_may_park", "_parking")
 
-    def __init__(
-        self,
-        limiter: ConcurrencyLimiter,
-        kind: Kind,
-        may_park: bool = False,
-        *,
-        is_successor: bool = False,
-    ) -> None:
+    def __init__(self, limiter: ConcurrencyLimiter, kind: Kind, may_park: bool = False) -> None:
         self._limiter = limiter
         self._kind = kind
         self._may_park = may_park
-        self._is_successor = is_successor
         self._parking: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
-        self._limiter.enter(self._kind, is_successor=self._is_successor)
+        self._limiter.enter(self._kind)
         if self._may_park:
             loop = asyncio.get_running_loop()
             self._parking = loop.call_later(PARKED_AFTER_S, self._park)

@@ -111,9 +111,7 @@ async def _results(
             if is_own:
                 stream = method.local(request)
             else:
-                stack.enter_context(
-                    shards.engine.limiter.waiter(is_successor=bool(request.replaces))
-                )
+                stack.enter_context(shards.engine.limiter.waiter(Handover.of(caller(), request)))
                 remote = shards.remotes[shard]
                 stream = aclosing(remote.listen(method.name, request, request.timeout_s))
             async for message in await stack.enter_async_context(stream):
