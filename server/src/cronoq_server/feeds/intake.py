@@ -16,6 +16,8 @@ from cronoq_server.feeds.blocks import LIVE, LOG, NUMBER_MAX, Received
 from cronoq_server.feeds.losses import Quarantine
 from cronoq_server.feeds.service import Feeds
 from cronoq_server.feeds.throttle import Throttle, slices
+from cronoq_server.runtime.allocation import OUT_OF_MEMORY, has_memory_to_parse
+from cronoq_server.runtime.refusals import Refused
 
 Written: TypeAlias = set[tuple[int, int]]
 """Task ids with attempt numbers."""
@@ -71,6 +73,9 @@ class Intake:
         """Makes a message's entries readable.
 
         A malformed block is dropped: ending the stream would only make the worker send it again.
+
+        Raises:
+            Refused: There is no memory to parse a block.
         """
         feeds, blocks = self._feeds, message.blocks
         kinds: set[int] = set()
@@ -108,6 +113,8 @@ class Intake:
             try:
                 is_readable = len(content) <= BLOCK_BYTES_MAX and parse(content)
             except DecodeError:
+                if not has_memory_to_parse(len(content)):
+                    raise Refused(OUT_OF_MEMORY) from None
                 is_readable, scratch = False, task_pb2.FeedEntries()  # the old one is half parsed
                 parse, entries = scratch.MergeFromString, scratch.entries
             parsed = len(entries)

@@ -38,6 +38,7 @@ from cronoq_server.api.errors import PROTOCOL_METADATA, VERSION_SUFFIXES, abort
 from cronoq_server.api.grpc.pacing import Pacing, Room
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime import answer_room
+from cronoq_server.runtime.allocation import OUT_OF_MEMORY, has_memory_to_parse
 from cronoq_server.runtime.refusals import Refused
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
@@ -165,12 +166,14 @@ def parser(message: type[Message]) -> Parse:
     def parse(content: bytes) -> Message | Refusal:
         # Counting bytes is far cheaper than walking the fields, and bounds their number.
         is_large = member_tags and len(content) > LARGE_BYTES
-        if is_large and _count_bytes(content, member_tags) > MEMBERS_MAX:
-            content = content[: end_of_fields(content, fields_per_member * (MEMBERS_MAX + 1))]
         try:
+            if is_large and _count_bytes(content, member_tags) > MEMBERS_MAX:
+                content = content[: end_of_fields(content, fields_per_member * (MEMBERS_MAX + 1))]
             return from_string(content)
         except DecodeError:
-            return malformed
+            return malformed if has_memory_to_parse(len(content)) else OUT_OF_MEMORY
+        except MemoryError:
+            return OUT_OF_MEMORY
 
     return parse
 

@@ -52,6 +52,7 @@ from cronoq_server.engine import (
 from cronoq_server.feeds.intake import Intake
 from cronoq_server.feeds.losses import Quarantine
 from cronoq_server.feeds.service import Feeds
+from cronoq_server.runtime.allocation import OUT_OF_MEMORY
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.sessions import Outbound, ShutdownNotice, StreamSession, leases_of
@@ -193,6 +194,8 @@ class WorkApi:
             raise validators.invalid("register", text) from error
         if message is grpc.aio.EOF:
             return None
+        if message is OUT_OF_MEMORY:
+            raise Refused(OUT_OF_MEMORY)
         if not isinstance(message, workers_pb2.WorkerMessage) or not message.HasField("register"):
             raise validators.invalid("register", "must be the first message of the stream")
         return message.register
@@ -283,6 +286,8 @@ class WorkerStream:
         """Passes on what the worker says until it half-closes."""
         read, session = self._context.read, self._session
         while (message := await read()) is not grpc.aio.EOF:
+            if message is OUT_OF_MEMORY:
+                raise Refused(OUT_OF_MEMORY)
             if not isinstance(message, workers_pb2.WorkerMessage):
                 raise validators.invalid("message", "is not a valid cronoq.v1.WorkerMessage")
             which = message.WhichOneof("message")
