@@ -22,6 +22,7 @@ from .binary_fields import (
     with_standard_alphabet,
 )
 from .core_schemas import core_schema_of, nodes_in
+from .decimals import decimal_schema, read_decimals
 from .forms import BOOL_KEYS, as_json, in_wanted_form
 from .hint_cache import cached_by_hint
 from .json_fields import PARSED_MARK, has_json_field
@@ -127,20 +128,16 @@ def read(
     if PARSED_MARK in content_type and mentions_model(wanted) and has_json_field(wanted):
         reason = "a Json field would parse a string twice; serialize it with json.dumps"
         refuse_or_warn(str(wanted), reason, strict=strict)
-    is_encoded = _has_encoded_field(wanted)
-    strings = url_safe_strings(payload, is_json=media == _JSON) if is_encoded else []
-    if strings:
-        value = _read_url_safe(payload, media, wanted, strings, strict=strict)
+    if media == _JSON and (schema := decimal_schema(wanted)):
+        decode = functools.partial(_read_value, media, wanted, content_type, strict=strict)
+        value = read_decimals(decode, payload, schema, wanted, strict=strict)
     else:
-        value = _read_any_form(payload, media, wanted, content_type)
-    if rivals := _rivals_with_bytes(wanted):
-        with contextlib.suppress(*DECODE_ERRORS):
-            plain = reader(media, Any)(payload)
-            if restore_dropped_bytes(plain, value, rivals):
-                if strings:
-                    plain = with_standard_alphabet(plain, _plain_validator(wanted))
-                value = _read_refused_model(plain, wanted)
-    if media != _JSON and is_encoded and has_decoded_binary(value, msgspec.msgpack.decode(payload)):
+        value = _read_value(media, wanted, content_type, payload, strict=strict)
+    if (
+        media != _JSON
+        and _has_encoded_field(wanted)
+        and has_decoded_binary(value, msgspec.msgpack.decode(payload))
+    ):
         reason = "it has binary, which a union or a validator decodes as base64"
         refuse_or_warn(str(wanted), reason, strict=strict)
     if unapplied := unapplied_in_type(wanted, is_json=media == _JSON):
@@ -169,6 +166,23 @@ def read(
     if field and has_undecoded(value, whole or payload, content_type, is_json=media == _JSON):
         reason = f"it has bytes as base64, which {field} would take for text; {ADVICE}"
         refuse_or_warn(str(wanted), reason, strict=strict)
+    return value
+
+
+def _read_value(media: str, wanted: Any, content_type: str, payload: bytes, *, strict: bool) -> Any:
+    is_encoded = _has_encoded_field(wanted)
+    strings = url_safe_strings(payload, is_json=media == _JSON) if is_encoded else []
+    if strings:
+        value = _read_url_safe(payload, media, wanted, strings, strict=strict)
+    else:
+        value = _read_any_form(payload, media, wanted, content_type)
+    if rivals := _rivals_with_bytes(wanted):
+        with contextlib.suppress(*DECODE_ERRORS):
+            plain = reader(media, Any)(payload)
+            if restore_dropped_bytes(plain, value, rivals):
+                if strings:
+                    plain = with_standard_alphabet(plain, _plain_validator(wanted))
+                value = _read_refused_model(plain, wanted)
     return value
 
 

@@ -33,8 +33,8 @@ def is_ambiguous(value: object, written: float) -> bool:
 
 def has_read_seconds(sent: object, decoded: object, wanted: Any) -> bool:
     """Whether a time was read from a float as seconds, and would be written as milliseconds."""
-    floats = {round(part, 3) for part in _parts(sent) if isinstance(part, float) and part}
-    times = (part for part in _parts(decoded) if isinstance(part, _TIMES))
+    floats = {round(part, 3) for part in value_parts(sent) if isinstance(part, float) and part}
+    times = (part for part in value_parts(decoded) if isinstance(part, _TIMES))
     if not (suspects := floats & {round(_elapsed(part).total_seconds(), 3) for part in times}):
         return False
     # The match may be with another field, and a field may have a unit of its own.
@@ -57,10 +57,11 @@ def _adapter(wanted: Any) -> Any:
 
 
 def _numbers(value: object) -> Counter[float]:
-    return Counter(round(part, 3) for part in _parts(value) if isinstance(part, int | float))
+    return Counter(round(part, 3) for part in value_parts(value) if isinstance(part, int | float))
 
 
-def _parts(value: object) -> list[object]:
+def value_parts(value: object) -> list[object]:
+    """A value and all values inside it."""
     parts, seen = [value], set[int]()
     for part in parts:
         if id(part) in seen:  # A validator may link a model to its parent.
