@@ -454,3 +454,16 @@ def test_names_are_found_in_any_case(name: str, text: str) -> None:
     assert world.ask(events.ListKinds(world.call(), text=text))
     assert world.ask(events.ListHolds(world.call(), text=text))
     assert f"calls:{name}" in [one.name for one in load(world, text=text).resources]
+
+
+@pytest.mark.parametrize("fair", [False, True])
+def test_other_tenants_are_not_blamed_while_all_workers_drain(fair: bool) -> None:
+    """Neither the end of their attempts nor a fair share would start the task."""
+    world = World(PoolSettings("default", fair_share=fair))
+    world.add(spec(tenant="running"))
+    session = world.join()
+    waiting = world.add(spec(tenant="waiting"))
+    assert "other tenants" in world.detail(waiting).view.waiting_for[-1]
+
+    world.step(events.SlotsSet(session, 0))
+    assert world.detail(waiting).view.waiting_for == ("no free slot",)

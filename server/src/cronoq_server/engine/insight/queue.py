@@ -281,6 +281,8 @@ def lack_of_slots(state: State, task: Task, silent: SilentWorkers) -> tuple[str,
     if silent.workers:
         some = "a worker does" if silent.workers == 1 else f"{silent.workers} workers do"
         return (f"pool {name}: {some} not respond",)
+    if not pool.granted:  # the running attempts will free no slot for any tenant
+        return ()
     if not task.spec.tenant or 2 * pool.tenants.usage[task.spec.tenant].running >= running:
         return ()
     if pool.settings.fair_share:
