@@ -25,7 +25,7 @@ from cronoq_server.app import Server
 from cronoq_server.config import Address, LimitsConfig, parse
 from tests.api.certificates import Place
 from tests.api.conftest import Edge, serving
-from tests.api.web import Line, close_lines, submission, until
+from tests.api.web import Line, browsing, close_lines, submission, until
 
 LOOPBACK = Address("127.0.0.1", 0)
 
@@ -863,3 +863,26 @@ async def test_the_parts_of_a_body_are_freed_as_they_arrive() -> None:
         tracemalloc.stop()
     assert len(body) == size
     assert peak < 1.5 * size
+
+
+async def test_streams_count_their_large_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full budget ends a stream of results; a message that was sent counts no longer."""
+    shared = budget.Budget(0, lambda: (1, 1, 0))
+    monkeypatch.setattr(budget, "Budget", lambda *_: shared)
+    async with serving("") as edge, browsing(edge) as web:
+        ids = [str(await edge.submit())]
+        worker = await edge.worker()
+        (lease,) = await worker.leases(1)
+        complete = {"lease": lease.lease, "output": bytes(100_000)}
+        await worker.say(reports={"number": 1, "reports": [{"complete": complete}]})
+        other = budget.Reservation(shared)
+        other.resize(100_000)
+        answer = await web.post("/v1/waits", json={"ids": ids})
+        assert answer.json()["error"]["reason"] == "too_many_requests"
+        other.release()
+        await worker.close()
+        ids.append(str(await edge.submit()))
+        async with web.stream("POST", "/v1/waits", json={"ids": ids}) as answer:
+            lines = answer.aiter_lines()
+            assert "output_base64" in await anext(lines)
+            await until(lambda: shared.used_bytes == 0)

@@ -18,6 +18,7 @@ from starlette.responses import Response
 
 from cronoq_server.api.access.auth import Authenticator, Operation, Principal, require
 from cronoq_server.api.backend import Backend, Rpc
+from cronoq_server.api.budget import Reservation
 from cronoq_server.api.call_context import missing_metadata
 from cronoq_server.api.http import answers, parse
 from cronoq_server.api.http.connection import TRY_WRITE
@@ -80,6 +81,12 @@ class HttpCall:
         """See `Connection.try_write`."""
         write: Callable[[bytes], bool] = self._scope[TRY_WRITE]
         return write
+
+    @property
+    def response_room(self) -> Reservation:
+        """The response's part of the budget for large messages."""
+        room: Reservation = self._scope[RESPONSE_ROOM]
+        return room
 
     def pairs(self) -> list[tuple[str, str]]:
         """The query, in order.

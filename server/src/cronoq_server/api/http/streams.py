@@ -17,6 +17,7 @@ from starlette.responses import Response
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api import calls
+from cronoq_server.api.budget import BODY_COPIES
 from cronoq_server.api.call_context import missing_shards
 from cronoq_server.api.http import answers, names, responses, serialize
 from cronoq_server.api.http.requests import WaitOrder, WatchQuery
@@ -118,8 +119,12 @@ async def _watch_tasks(call: HttpCall) -> Response:
             try:
                 async for batch in batches:
                     await write(sse(batch, missing_shards()))
+                    del batch  # the next one may take long
             except Refused as refused:
-                await write(sse_error(refused.refusal, restart_id))
+                last = sse_error(refused.refusal, restart_id)
+            else:
+                return
+        await write(last)  # outside the handler, whose traceback holds the refused batch
 
     return Stream(EVENTS, produce)
 
@@ -164,20 +169,32 @@ async def _wait_for_tasks(call: HttpCall) -> Response:
             try:
                 async for message in messages:
                     await write_lines(_lines(message))
+                    del message  # the next one may take long
             except Refused as refused:
                 error = serialize.error_body(refused.refusal)
-                await write_lines([responses.WaitLine(error=error)])
+            else:
+                return
+        # Outside the handler, whose traceback holds the refused message.
+        await write_lines([responses.WaitLine(error=error)])
 
     return Stream(LINES, produce)
 
 
 async def _opened(call: HttpCall, stream: Messages[Any]) -> AsyncGenerator[Any, None]:
-    """None once the stream is open, then its messages until the credential is revoked."""
+    """None once the stream is open, then its messages until the credential is revoked.
+
+    Raises:
+        Refused: A message does not fit the budget, where it counts until it is written.
+    """
+    room = call.response_room
     with call.authenticator.until_revoked(call.who):
         async with stream as messages:
             yield None
             async for message in messages:
+                room.resize(message.ByteSize(), copies=BODY_COPIES)
                 yield message
+                del message
+                room.release()
 
 
 def _lines(message: tasks_pb2.TaskResults) -> Iterator[responses.WaitLine]:
