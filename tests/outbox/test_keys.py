@@ -169,6 +169,20 @@ async def test_a_cancel_deletes_the_duplicates_of_a_row(shop, hold, setting, fir
         assert setting or len(rows) == 1
 
 
+async def test_a_forced_cancel_of_a_row_is_audited(shop, hold, caplog):
+    """As for a task, an unforced one is not, and no line has the key."""
+    hold(0)
+    caplog.set_level("INFO", "cronoq_server.api.audit")
+    async with relaying(POOLS + shop.outbox()) as (_, client):
+        await client.submit("job", pool="small")
+        for force in False, True:
+            key = await shop.submit(pool="small")
+            assert await client.cancel(key, force=force)
+    [line] = [one for one in caplog.records if one.name == "cronoq_server.api.audit"]
+    assert (line.action, line.operation, line.on_outbox) == ("change_made", "cancel", "shop")
+    assert key not in line.getMessage()
+
+
 async def test_shards_take_their_own_pools_and_know_all_keys(shop, hold):
     """A row at another shard's full pool is cancelled there."""
     hold(0)

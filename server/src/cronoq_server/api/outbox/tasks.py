@@ -16,8 +16,10 @@ from typing import Any, Final
 
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api import calls
+from cronoq_server.api.access import audit
+from cronoq_server.api.access.auth import Operation
 from cronoq_server.api.backend import Backend, Call, Rpc, Stream
-from cronoq_server.api.call_context import call_context
+from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import write
 from cronoq_server.api.messages.read import NAMES_MAX
@@ -158,7 +160,7 @@ class OutboxTaskCalls:
                 return await self._shards.ask(owner, cancel, request)
         async with outbox.relay.batch_lock:
             duplicates = filter(self._is_relayed_here, await self._lookup.duplicates(waiting))
-            is_deleted = await outbox.database.withdraw(entry, *duplicates)
+            is_deleted = await _withdraw(request, waiting, list(duplicates))
         # A row may have been admitted and not yet deleted.
         if is_deleted and await self._is_unknown(entry.key):
             return tasks_pb2.CancelResponse(cancelled=True)
@@ -264,6 +266,25 @@ class OutboxTaskCalls:
         except Refused as refused:
             return refused.refusal.reason is ErrorReason.TASK_UNKNOWN
         return False
+
+
+async def _withdraw(
+    request: tasks_pb2.CancelRequest, waiting: Waiting, duplicates: Sequence[Entry]
+) -> bool:
+    """Deletes a row with its duplicates, and audits that if the cancel is forced."""
+    outbox, entry = waiting
+    name, force = outbox.config.name, request.force or request.release
+    how = {"release": True} if request.release else {}
+    with audit.change(
+        caller(), Operation.CANCEL, is_audited=force, outbox=name, row=entry.id, force=True, **how
+    ) as record:
+        try:
+            is_deleted = await outbox.database.withdraw(entry, *duplicates)
+        except OutboxError as error:  # as a refusal, it is audited as unconfirmed
+            raise Refused(unreachable(name)) from error
+    if is_deleted:
+        record()
+    return is_deleted
 
 
 def _names_a_task(method: str) -> bool:
