@@ -14,8 +14,8 @@ import pytest
 from cronoq.cli.app import run
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access.auth import ANONYMOUS
+from cronoq_server.api.access.handover import Handover
 from cronoq_server.api.shards.merging import MergedWatch
-from cronoq_server.api.wait_streams import Handover
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.runtime import watchers

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 from cronoq_server.api.access.auth import ANONYMOUS, Principal
 from cronoq_server.api.access.concurrency import ConcurrencyLimiter
+from cronoq_server.api.access.handover import Handover
 from cronoq_server.api.access.rates import SubmitRates
-from cronoq_server.api.wait_streams import Handover, WaitStreams
+from cronoq_server.api.wait_streams import WaitStreams
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import (
     SECOND,

@@ -5,33 +5,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
-from cronoq_server._proto import tasks_pb2
-from cronoq_server.api.access.auth import Principal
+from cronoq_server.api.access.handover import Handover, StreamKey
 from cronoq_server.runtime.inbox import ResultStream
 
 OVERTAKEN_MAX: Final = 4096
 """How many streams are remembered whose replacement arrived first."""
-
-StreamKey: TypeAlias = tuple[str, int]
-"""A caller's name and its id for a stream."""
-
-
-@dataclass(slots=True)
-class Handover:
-    """One stream's key, and the keys of those that it replaces."""
-
-    key: StreamKey | None
-    replaces: list[StreamKey]
-    is_replaced: bool = False
-
-    @classmethod
-    def of(cls, who: Principal, request: tasks_pb2.WaitManyRequest) -> Handover:
-        """Reads a request; a caller can name only its own streams."""
-        key = (who.name, request.stream_id) if request.stream_id else None
-        return cls(key, [(who.name, stream_id) for stream_id in request.replaces])
 
 
 class WaitStreams:

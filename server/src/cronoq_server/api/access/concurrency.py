@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import Literal
 
-from cronoq_server.api.wait_streams import Handover, StreamKey
+from cronoq_server.api.access.handover import Handover, StreamKey
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused

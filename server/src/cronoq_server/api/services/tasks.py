@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation, Principal, require_pools
+from cronoq_server.api.access.handover import Handover
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
@@ -33,7 +34,6 @@ from cronoq_server.api.services.redrive_warnings import (
     detail_before,
     redrive_warnings,
 )
-from cronoq_server.api.wait_streams import Handover
 from cronoq_server.engine import (
     COMPENSATION_TAG,
     Bulk,

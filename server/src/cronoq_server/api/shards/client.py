@@ -12,11 +12,11 @@ from typing import Final
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2
 from cronoq_server.api.access.auth import require_pools
+from cronoq_server.api.access.handover import StreamKey
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.shards.remote import RemoteShard, Request, Response, Unary
-from cronoq_server.api.wait_streams import StreamKey
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.sharding import (

@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 
 from cronoq_server._proto import task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api.access.auth import require_pools
+from cronoq_server.api.access.handover import Handover
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.messages import write
 from cronoq_server.api.messages.task_fields import fill_reference
@@ -18,7 +19,6 @@ from cronoq_server.api.services import Messages
 from cronoq_server.api.shards.client import LOST, ShardClient
 from cronoq_server.api.shards.merging import MARK, MergedWatch, as_merged, interleaved
 from cronoq_server.api.shards.remote import Method, RemoteShard
-from cronoq_server.api.wait_streams import Handover
 from cronoq_server.engine import (
     SECOND,
     ErrorReason,
