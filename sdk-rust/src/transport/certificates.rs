@@ -7,7 +7,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 use crate::options::TlsOptions;
 use crate::outage::{Severity, announce};
-use crate::transport::connection::{BoxError, root_text};
+use crate::transport::causes::{BoxError, root_text};
 use crate::transport::options::ConnectOptions;
 
 pub(super) fn tls_config(

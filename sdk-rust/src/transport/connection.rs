@@ -31,6 +31,7 @@ use tonic_types::pb;
 
 use crate::errors::{Error, ErrorReason, Result};
 use crate::outage::{NO_ANSWER_YET, OutageLog, SLOW_CONNECT, if_slow};
+use crate::transport::causes::{BoxError, root_text};
 use crate::transport::certificates::{CertificateCheck, modified_times, tls_config};
 use crate::transport::endpoint::Endpoint;
 use crate::transport::options::ConnectOptions;
@@ -65,8 +66,6 @@ fn unreachable(endpoint: &Endpoint, why: &str) -> Error {
     let text = format!("cannot connect to {endpoint}: {why}");
     Error::from_code(Code::Unavailable, None, &text).never_executed()
 }
-
-pub(super) type BoxError = Box<dyn StdError + Send + Sync>;
 
 async fn connect(
     options: &ConnectOptions,
@@ -339,17 +338,6 @@ fn was_never_sent(status: &Status) -> bool {
 /// processes. That happens when a server closes an idle connection just as a call begins.
 fn is_unprocessed(error: &h2::Error) -> bool {
     (error.is_go_away() && error.is_remote()) || error.reason() == Some(h2::Reason::REFUSED_STREAM)
-}
-
-/// The text of the innermost cause, which says what happened.
-pub(super) fn root_text(error: &dyn StdError) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        text = inner.to_string();
-        cause = inner.source();
-    }
-    text
 }
 
 // --- a client's connection -------------------------------------------------------------------------

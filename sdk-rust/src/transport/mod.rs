@@ -1,6 +1,7 @@
 //! Connections, calls and the conversion of messages, for clients and workers alike.
 
 pub(crate) mod calls;
+mod causes;
 mod certificates;
 pub(crate) mod columns;
 pub(crate) mod connection;
