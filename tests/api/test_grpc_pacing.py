@@ -143,6 +143,19 @@ async def test_short_leases_pass_only_stalled_reports(monkeypatch: pytest.Monkey
     await until(lambda: not gate._line)
 
 
+async def test_very_short_leases_are_renewed_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would expire before the worker may pass a stalled report."""
+    monkeypatch.setattr(report_gate, "ARRIVAL_S", 3600)
+    monkeypatch.setattr(report_gate, "PATIENCE_MIN_S", 3600)
+    gate, renewals = ReportGate(Budget(0, lambda: (1, 1, 0)), 0, 0), []
+    stalled = await gate.admit(1)
+    held = asyncio.create_task(gate.admit(2, lease_ttl_s=0.1, renew=lambda: renewals.append(1)))
+    await until(lambda: len(renewals) > 1)
+    assert gate.used_bytes == 1
+    stalled.release()
+    (await held).release()
+
+
 async def test_reports_use_free_memory() -> None:
     """Beyond their share, they wait only if memory is short."""
     gate = ReportGate(Budget(0, lambda: (0, 100, 0)), 0, 0)

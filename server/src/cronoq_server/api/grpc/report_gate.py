@@ -31,6 +31,9 @@ of waiting workers are behind their reports."""
 PATIENCE_MIN_S: Final = 1.0
 """How long an arriving report counts even for a worker with very short leases."""
 
+RENEW_EVERY_MIN_S: Final = 0.03
+"""About a third of the shortest lease TTL."""
+
 
 class ReportGate:
     """Admits reports up to `share_bytes`, and beyond that while there is memory for all of them.
@@ -54,7 +57,7 @@ class ReportGate:
     ) -> Admission:
         """Waits until a report of this size may be read; calls `renew` during and after a wait."""
         if self._line or not self._fits(size):
-            await self._wait(size, min(max(lease_ttl_s / 3, PATIENCE_MIN_S), ARRIVAL_S), renew)
+            await self._wait(size, max(min(lease_ttl_s / 3, ARRIVAL_S), RENEW_EVERY_MIN_S), renew)
             renew()
         return Admission(self, size)
 
@@ -64,24 +67,30 @@ class ReportGate:
         if growth < 0:
             self._wake_first()
 
-    async def _wait(self, size: int, patience_s: float, renew: Callable[[], None]) -> None:
+    async def _wait(self, size: int, renew_every_s: float, renew: Callable[[], None]) -> None:
+        patience_s = max(renew_every_s, PATIENCE_MIN_S)
+        periods = math.ceil(patience_s / renew_every_s)
         self._line.append(woken := asyncio.Event())
         try:
             while True:
                 since = asyncio.get_running_loop().time()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(patience_s):
-                        while self._line[0] is not woken or not self._fits(size):
-                            woken.clear()
-                            await woken.wait()
-                        return
+                for _ in range(periods):
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(patience_s / periods):
+                            await self._turn(size, woken)
+                            return
+                    renew()
                 stalled = sum(one.size for one in self.arriving if one.admitted_at <= since)
                 if stalled and self._fits(size, ignored_bytes=stalled):
                     return
-                renew()
         finally:
             self._line.remove(woken)
             self._wake_first()
+
+    async def _turn(self, size: int, woken: asyncio.Event) -> None:
+        while self._line[0] is not woken or not self._fits(size):
+            woken.clear()
+            await woken.wait()
 
     def _wake_first(self) -> None:
         if self._line:
