@@ -1,6 +1,7 @@
 """A model's `Decimal` keeps the digits of a JSON number, or the loss is reported."""
 
 import dataclasses
+import json
 from decimal import Decimal
 from typing import Annotated, Any
 
@@ -73,3 +74,13 @@ def test_rounding_that_a_program_may_need_is_reported(hint, caplog):
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     with pytest.raises(PayloadError):
         read(hint, "#")
+
+
+def test_ordinary_floats_are_not_examined_one_by_one(monkeypatch):
+    """That would take many times as long as reading a vector."""
+    model = create_model("Embedding", cost=(Decimal, ...), vector=(list[float], ...))
+    vector = [1 / 3, 1e-5 / 3, 1e30 / 3]
+    payload = json.dumps({"cost": 1.5, "vector": vector}).encode()
+    with monkeypatch.context() as patch:
+        patch.delattr(json, "loads")
+        assert JsonCodec().decode(payload, "application/json", model).vector == vector

@@ -6,7 +6,6 @@ differently, so there the rounding is reported instead.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import json
 from collections.abc import Callable, Iterable
@@ -67,16 +66,14 @@ def read_decimals(
 
 def _parse_if_long(payload: bytes) -> Any:
     """The plain values of valid JSON that has a `_LongNumber`; otherwise None."""
-    shapes = payload.translate(_SHAPES, b"+-")
-    if _LONG_DIGITS not in shapes and _LONG_EXPONENT not in shapes:
+    if not _may_have_long(payload):
         return None
     has_long = False
 
     def number(text: str) -> object:
         nonlocal has_long
-        with contextlib.suppress(ArithmeticError):
-            if (short := repr(float(text))) == text or Decimal(short) == Decimal(text):
-                return msgspec.Raw(text)
+        if _fits_float(text):
+            return msgspec.Raw(text)
         has_long = True
         return _LongNumber(text)
 
@@ -85,6 +82,28 @@ def _parse_if_long(payload: bytes) -> Any:
     except (ValueError, RecursionError):
         return None
     return plain if has_long else None
+
+
+def _may_have_long(payload: bytes) -> bool:
+    """Rules out most payloads without a Python call for each float."""
+    shapes = payload.translate(_SHAPES, b"+-")
+    if _LONG_DIGITS not in shapes and _LONG_EXPONENT not in shapes:
+        return False
+    texts: list[str] = []
+    try:
+        msgspec.json.Decoder(float_hook=texts.append).decode(payload)
+        sent = ",".join(texts)
+        shortest = msgspec.json.encode(msgspec.json.decode(f"[{sent}]")).decode()[1:-1]
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return True
+    return sent != shortest and not all(map(_fits_float, set(texts) - set(shortest.split(","))))
+
+
+def _fits_float(text: str) -> bool:
+    try:
+        return (short := repr(float(text))) == text or Decimal(short) == Decimal(text)
+    except ArithmeticError:
+        return False
 
 
 def _written(number: _LongNumber) -> object:
