@@ -5,8 +5,17 @@ import json
 from decimal import Decimal
 from typing import Annotated, Any
 
+import msgspec
 import pytest
-from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, RootModel, create_model
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    Json,
+    RootModel,
+    create_model,
+)
 
 from cronoq import JsonCodec, PayloadError
 
@@ -84,3 +93,17 @@ def test_ordinary_floats_are_not_examined_one_by_one(monkeypatch):
     with monkeypatch.context() as patch:
         patch.delattr(json, "loads")
         assert JsonCodec().decode(payload, "application/json", model).vector == vector
+
+
+@pytest.mark.parametrize("media", ["json", "msgpack"])
+def test_rounding_inside_a_json_field_is_reported(media):
+    """Pydantic parses that text itself; a float or a string in it loses nothing."""
+    model = create_model("Nested", field=(Json[tuple[Decimal, float]], ...))
+
+    def decode(text: str) -> Any:
+        payload = getattr(msgspec, media).encode({"field": text.replace("#", LONG)})
+        return JsonCodec(strict=True).decode(payload, f"application/{media}", model).field
+
+    assert decode('["#",#]') == (EXACT, float(LONG))
+    with pytest.raises(PayloadError):
+        decode("[#,1]")

@@ -64,6 +64,24 @@ def read_decimals(
     return value
 
 
+@functools.lru_cache(maxsize=1024)
+def has_decimal_in_json_field(wanted: Any) -> bool:
+    """Whether a type has a `Decimal` inside a pydantic `Json`."""
+    if (schema := decimal_schema(wanted)) is None:
+        return False
+    fields = (node for node in nodes_in(schema, {}) if node["type"] == "json")
+    return any(_has_decimal(node, definitions_of(schema)) for node in fields)
+
+
+def check_json_fields(sent: Any, value: Any, wanted: Any, *, strict: bool) -> None:
+    """Warns of a `Decimal` rounded from JSON inside a string, or raises ValueError if strict."""
+    texts = (part.encode() if isinstance(part, str) else part for part in value_parts(sent))
+    parts = value_parts([_parse_if_long(text) for text in texts if isinstance(text, bytes)])
+    rounded = {float(part.text) for part in parts if isinstance(part, _LongNumber)}
+    if rounded and _has_as_decimal(value_parts(value), rounded):
+        refuse_or_warn(str(wanted), _ROUNDED, strict=strict)
+
+
 def _parse_if_long(payload: bytes) -> Any:
     """The plain values of valid JSON that has a `_LongNumber`; otherwise None."""
     if not _may_have_long(payload):
@@ -177,6 +195,10 @@ def _has_decimal(schema: Node, definitions: dict[str, Node]) -> bool:
 def _are_floats(numbers: list[_LongNumber], value: Any) -> bool:
     """Whether a value has all of these numbers as floats, and none as a rounded `Decimal`."""
     parts, rounded = value_parts(value), {float(number.text) for number in numbers}
-    decimals = {part for part in parts if isinstance(part, Decimal) and part.is_finite()}
     floats = {part for part in parts if isinstance(part, float)}
-    return rounded <= floats and decimals.isdisjoint(Decimal(repr(one)) for one in rounded)
+    return rounded <= floats and not _has_as_decimal(parts, rounded)
+
+
+def _has_as_decimal(parts: list[object], rounded: set[float]) -> bool:
+    decimals = {part for part in parts if isinstance(part, Decimal) and part.is_finite()}
+    return not decimals.isdisjoint(Decimal(repr(one)) for one in rounded)

@@ -22,7 +22,7 @@ from .binary_fields import (
     with_standard_alphabet,
 )
 from .core_schemas import core_schema_of, nodes_in
-from .decimals import decimal_schema, read_decimals
+from .decimals import check_json_fields, decimal_schema, has_decimal_in_json_field, read_decimals
 from .forms import BOOL_KEYS, as_json, in_wanted_form
 from .hint_cache import cached_by_hint
 from .json_fields import PARSED_MARK, has_json_field
@@ -133,6 +133,11 @@ def read(
         value = read_decimals(decode, payload, schema, wanted, strict=strict)
     else:
         value = _read_value(media, wanted, content_type, payload, strict=strict)
+    if has_decimal_in_json_field(wanted):
+        sent = None
+        with contextlib.suppress(*DECODE_ERRORS):
+            sent = reader(media, Any)(payload)
+        check_json_fields(sent, value, wanted, strict=strict)
     if (
         media != _JSON
         and _has_encoded_field(wanted)
