@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
@@ -37,8 +38,9 @@ from cronoq.transport._convert import enum_values
 from cronoq.worker import RunOptions, Worker, WorkerGroup
 from cronoq.worker._declarations import DEFAULT_POOL, Definition
 from cronoq.worker._group import until_available
+from cronoq.worker._handlers import Handlers
 from cronoq.worker._options import RunArguments
-from cronoq.worker.processes._loading import loader_of, stop_if_importing
+from cronoq.worker.processes._loading import loader_of, second_import_of, stop_if_importing
 from cronoq.worker.processes._options import ChildHooks
 
 from ._blocking import BlockingApp
@@ -52,6 +54,7 @@ __all__ = ["App", "AppHandle", "BlockingApp", "Cron", "TaskFunction"]
 logger = logging.getLogger("cronoq.worker")
 
 _TEST_CONNECT_S = 30.0
+_NO_TASKS = "the app has no task function: is the module imported that has them?"
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -138,6 +141,8 @@ class App:
         self._child_hooks = ChildHooks()
         self._group: WorkerGroup | None = None
         self._workers: list[Worker] = []
+        # Of workers that have not started here. A child process keeps only their handlers.
+        self._unstarted_handlers: weakref.WeakSet[Handlers] = weakref.WeakSet()
         self._reuse_check = ReuseCheck()
         self._saves_schedules = False
         self._schedule_declarations: list[admin_pb2.RecurringRequest] = []
@@ -200,9 +205,9 @@ class App:
             whole = _with_retries(name, retries, {"pool": self._pool, **options})
             task = self._tasks[name] = TaskFunction(self, function, name, whole, cron)
             self._reuse_check.add(name, options, cron)
-            if any(worker._is_started for worker in self._workers):
+            if self._unstarted_handlers or any(worker._is_started for worker in self._workers):
                 logger.warning(
-                    "task %r was added after the app's workers started, so they do not run it; "
+                    "task %r was added after the app's workers were made, so they do not run it; "
                     "import its module earlier",
                     name,
                 )
@@ -466,9 +471,20 @@ class App:
         return [task.schedule.name or kind for kind, task in self._tasks.items() if task.schedule]
 
     def _note_start(self, worker: Worker) -> None:
+        self._unstarted_handlers.discard(worker._handlers)
         self._workers = [*(one for one in self._workers if one._is_started), worker]
         worker._handlers.schedule_declarations = self._schedule_declarations
         self._warn_if_unprepared()
+
+    def _warn_of_second_import(self) -> None:
+        name, copy = second_import_of(self)
+        if isinstance(copy, App) and (missing := copy._tasks.keys() - self._tasks.keys()):
+            logger.warning(
+                "the tasks %s do not run: they belong to a second app, made when their module "
+                "imported this script; move the app to another module, or run `cronoq worker %s`",
+                ", ".join(sorted(missing)),
+                name,
+            )
 
     def _warn_if_unprepared(self) -> None:
         if self._capacity and not self._declares_capacity:
@@ -522,8 +538,9 @@ class App:
             ValueError: There is not a task function, or an option is out of its range.
             TypeError: A type hint of a function cannot be resolved.
         """
+        self._warn_of_second_import()
         if not self._tasks:
-            raise ValueError("the app has no task function: is the module imported that has them?")
+            raise ValueError(_NO_TASKS)
         whole = {**self._access(), **self._worker_options, "pool": pool, **options}
         if pool is None:
             whole["pool"] = self._pool
@@ -531,7 +548,8 @@ class App:
         for kind, task in self._tasks.items():
             worker.handler(kind)(task.handler())
         worker._handlers.schedules = self._schedule_names()
-        worker._before_start = lambda: self._note_start(worker)
+        worker._before_start = self._note_start
+        self._unstarted_handlers.add(worker._handlers)
         # Functions without a pool belong to the default one, unless this worker's is theirs too:
         # one that no function names, as with `cronoq worker --pool staging`.
         unnamed = DEFAULT_POOL if worker.options.pool in self.pools() else ""
@@ -612,6 +630,8 @@ class App:
             GaveUpError: The server returned a non-retryable error.
         """
         if not (pools or self._tasks):
+            logger.warning(_NO_TASKS)
+            self._warn_of_second_import()
             return
         self._group = WorkerGroup.of(self, RunOptions(pools=dict.fromkeys(pools)))
         async with self:
@@ -641,6 +661,8 @@ class App:
         """
         stop_if_importing(self)
         if not (pools or self._tasks):
+            logger.warning(_NO_TASKS)
+            self._warn_of_second_import()
             return
         checked = RunOptions(pools=dict.fromkeys(pools), **options)
         load = loader_of(self) if checked.has_processes else None

@@ -112,6 +112,11 @@ class TaskFunction(Generic[P, T]):
         return None if hint is type(None) else hint
 
     @property
+    def _is_async_task(self) -> bool:
+        """Read by `is_async` when this is registered again, under another kind."""
+        return is_async(self.function)
+
+    @property
     def _unstoppable_kind(self) -> str:
         """Its kind if only a child process can enforce its timeout; it cannot poll an attempt."""
         is_plain = self._spec.timeout and not is_async(self.function)

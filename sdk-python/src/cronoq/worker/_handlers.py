@@ -303,6 +303,10 @@ def is_async(function: AnyHandler) -> bool:
     """Returns whether a handler is to be awaited."""
     if isinstance(function, functools.partial) and is_async(function.func):
         return True
+    if isinstance(function, staticmethod):
+        return is_async(function.__func__)
+    if getattr(function, "_is_async_task", False) is True:  # A `TaskFunction`.
+        return True
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004 - an object with an async __call__
     )

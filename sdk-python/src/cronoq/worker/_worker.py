@@ -147,7 +147,7 @@ class Worker:
         self._handlers = Handlers()
         self._child_hooks = ChildHooks()
         self._budget: AttemptBudget | None = None
-        self._before_start: Callable[[], None] | None = None
+        self._before_start: Callable[[Worker], None] | None = None
         self._processes: PoolSettings | None = None
         self._worker_run: WorkerRun | None = None
 
@@ -280,7 +280,7 @@ class Worker:
         if self._is_started:
             raise ClosedError("the worker was started already")
         if self._before_start is not None:
-            self._before_start()
+            self._before_start(self)
         if self._processes is None:
             warn_of_unstoppable(self._handlers.definitions, self.options.pool)
             self._warn_of_skipped_hooks()

@@ -85,8 +85,16 @@ class _Child:
         self._loop.set_default_executor(AttemptExecutor(thread_name_prefix="asyncio"))
 
     def start(self) -> None:
+        kinds = set(self._handlers.declared_kinds())
         for hook in self._hooks.on_start:
             self._call_hook(hook)
+        # No declared kinds means all kinds.
+        if kinds and (added := set(self._handlers.declared_kinds() or ["*"]) - kinds):
+            logger.warning(
+                "a start hook added handlers for %s, which get no tasks in a child process; "
+                "register them at import",
+                ", ".join(sorted(added)),
+            )
 
     def serve(self, incoming: Iterator[messages.ToChild]) -> None:
         threading.Thread(

@@ -75,6 +75,22 @@ def _import_main(path: str, name: str | None, attribute: str) -> Any:
     return _import(load, attribute)
 
 
+def second_import_of(target: object) -> tuple[str, object]:
+    """Returns the `module:attribute` and the copy of a global of a script that was also imported.
+
+    The copy is None if there is none.
+    """
+    main = vars(sys.modules["__main__"]).copy()
+    attribute = next((key for key, value in main.items() if value is target), None)
+    if attribute is None or not (path := main.get("__file__")):
+        return "", None
+    name = spec.name if (spec := main.get("__spec__")) else Path(path).stem
+    module = sys.modules.get(name)
+    if Path(getattr(module, "__file__", None) or "").resolve() != Path(path).resolve():
+        return "", None
+    return f"{name}:{attribute}", getattr(module, attribute, None)
+
+
 def loader_of(target: object) -> Callable[[], Any]:
     """Returns a picklable function that imports a module's global variable again.
 
