@@ -384,6 +384,17 @@ def test_without_children_a_signal_ends_a_start_hook_after_a_grace(site, hook, g
     assert (worker.wait(PATIENCE_S), "after the signal" in site.output) == (code, bool(code))
 
 
+def test_without_children_a_signal_ends_a_stop_hook_after_a_grace(site):
+    """Otherwise only SIGKILL would end the worker."""
+    program = HANGING_START.format(hook="int", grace_s=0) + "app.on_child_stop(load_model)"
+    (site.folder / "hanging.py").write_text(program)
+    worker = site.worker("--slots 1 --until-empty", "hanging:app")
+    until(lambda: site.has("loading"))
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == 1
+    assert "the stop hook load_model" in site.output
+
+
 def test_a_new_child_above_the_memory_limit_causes_a_warning(site):
     site.worker("--processes 1 --max-memory-per-child 10MB")
     assert site.call("pid") == site.call("pid")

@@ -1,6 +1,7 @@
 """Clients and workers without a server, behind proxies, in threads, under gevent, in tests."""
 
 import asyncio
+import contextlib
 import logging.handlers
 import queue
 import random
@@ -21,6 +22,7 @@ from cronoq.worker import _connection as _worker_connection
 from cronoq.worker import _run as _worker_run
 from cronoq.worker._session import WorkerSession
 from cronoq.worker._shutdown import run_loop, run_with_signals
+from cronoq.worker._slow_start import exiting_if_signalled
 
 pytest_plugins = ["pytest_cronoq"]
 
@@ -212,6 +214,26 @@ async def test_signals_work_on_a_loop_without_signal_handlers(monkeypatch):
     stops, before = asyncio.Queue(), signal.getsignal(signal.SIGINT)
     await run_with_signals(run, stops.put)
     assert signal.getsignal(signal.SIGINT) is before
+
+
+@pytest.mark.parametrize("case", ["idle", "busy", "busy hook", "replaced handler"])
+async def test_each_signal_stops_a_worker_once(monkeypatch, case):
+    """Calls from threads can fill the wake-up socket, and a program may set its own handler."""
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)  # Python reports the full socket.
+    loop, stops = asyncio.get_running_loop(), asyncio.Queue()
+
+    async def run():
+        if case == "replaced handler":
+            signal.signal(signal.SIGTERM, lambda *_: None)
+        for _ in range(10_000 if "busy" in case else 0):
+            loop.call_soon_threadsafe(int)
+        for may_drain in (True, False):
+            with exiting_if_signalled("a hook") if "hook" in case else contextlib.nullcontext():
+                signal.raise_signal(signal.SIGTERM)
+            assert await asyncio.wait_for(stops.get(), PATIENCE_S) is may_drain
+            assert stops.empty()
+
+    await run_with_signals(run, stops.put)
 
 
 async def test_a_worker_whose_loop_is_closed_disconnects(server):

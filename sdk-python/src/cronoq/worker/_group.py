@@ -290,9 +290,11 @@ class WorkerGroup:
             for each in hooks:
                 each.is_active = False
             for hook in reversed(dict.fromkeys(hook for each in hooks for hook in each.on_stop)):
+                what = f"the stop hook {getattr(hook, '__qualname__', hook)}"
                 try:
-                    if inspect.isawaitable(result := hook()):
-                        await result
+                    with exiting_if_signalled(what):
+                        if inspect.isawaitable(result := hook()):
+                            await result
                 except Exception:
                     logger.exception("hook %r failed", hook)
 

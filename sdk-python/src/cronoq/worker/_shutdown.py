@@ -9,7 +9,7 @@ import os
 import signal
 import threading
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
 from ._descriptors import fill_standard_descriptors
@@ -107,6 +107,34 @@ def run_loop(main: Coroutine[Any, Any, None]) -> None:
         raise
 
 
+@contextlib.contextmanager
+def _handling(number: int, on_signal: Callable[[int], None]) -> Iterator[None]:
+    """Calls `on_signal` on the running loop, once for each signal.
+
+    asyncio loses a signal if calls from threads have filled its wake-up socket, and the program
+    may replace a Python handler. So both count the signals, and the one that is ahead reports.
+    """
+    loop = asyncio.get_running_loop()
+    counts = {"socket": 0, "handler": 0}
+
+    def count(source: str) -> None:
+        reported = max(counts.values())
+        counts[source] += 1
+        if counts[source] > reported:
+            on_signal(number)
+
+    with contextlib.ExitStack() as restore:
+        if (previous := signal.getsignal(number)) is not None:
+            restore.callback(signal.signal, number, previous)
+        with contextlib.suppress(NotImplementedError):  # Windows
+            loop.add_signal_handler(number, count, "socket")
+            restore.callback(loop.remove_signal_handler, number)
+        signal.signal(number, lambda *_: loop.call_soon_threadsafe(count, "handler"))
+        if hasattr(signal, "siginterrupt"):
+            signal.siginterrupt(number, False)  # as asyncio had it
+        yield
+
+
 async def run_with_signals(
     run: Serve, stop: Stop, signalled: Callable[[signal.Signals], bool] | None = None
 ) -> None:
@@ -133,12 +161,5 @@ async def run_with_signals(
             ForkGuard.is_active = True
             restore.callback(setattr, ForkGuard, "is_active", False)
         for number in _SIGNALS if is_main else ():
-            if (previous := signal.getsignal(number)) is not None:
-                restore.callback(signal.signal, number, previous)
-            try:
-                loop.add_signal_handler(number, on_signal, number)
-            except NotImplementedError:  # Windows
-                signal.signal(number, lambda sent, _: loop.call_soon_threadsafe(on_signal, sent))
-            else:
-                restore.callback(loop.remove_signal_handler, number)
+            restore.enter_context(_handling(number, on_signal))
         await run()

@@ -1,4 +1,4 @@
-"""Says what a starting worker waits for, so that a hook that hangs can be found and ended."""
+"""Says what a worker waits for, so that a hook that hangs can be found and ended."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import threading
 import traceback
 from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Iterator
+from types import FrameType
 
 from ._shutdown import ForkGuard
 
@@ -58,7 +59,7 @@ def exiting_if_signalled(what: str) -> Iterator[None]:
     """Ends the process if a block still runs `STOP_GRACE_S` after SIGTERM or SIGINT.
 
     The block may hold up the event loop, or wait for a thread, so it cannot be cancelled. The loop
-    still gets the signal through its wake-up socket, and stops in good order if the block returns.
+    still gets the signal, and stops in good order if the block returns.
     """
     if not ForkGuard.is_active or threading.current_thread() is not threading.main_thread():
         yield  # The signals are not the worker's.
@@ -70,11 +71,15 @@ def exiting_if_signalled(what: str) -> Iterator[None]:
             logger.error("exiting: %s has not returned %g s after the signal", what, STOP_GRACE_S)
             os._exit(1)
 
-    def on_signal(*_: object) -> None:
+    def on_signal(number: int, frame: FrameType | None) -> None:
         start_new_thread(watch, ())
+        if callable(handler := previous[signal.Signals(number)]):
+            handler(number, frame)
 
     numbers = (signal.SIGTERM, signal.SIGINT) if sys.platform != "win32" else ()
-    previous = {number: signal.signal(number, on_signal) for number in numbers}
+    previous = {number: signal.getsignal(number) for number in numbers}
+    for number in numbers:
+        signal.signal(number, on_signal)
     try:
         yield
     finally:
