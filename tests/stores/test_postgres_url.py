@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
+import ssl
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -237,4 +239,25 @@ async def test_a_password_file_is_read_as_psql_reads_it(
     await log_in(url)
     file.write_text("too:short\n*:*:*:*:wrong")
     with pytest.raises(Unusable, match="password authentication failed"):
+        await log_in(url)
+
+
+@pytest.mark.parametrize("query", ["", "sslmode=verify-full&sslrootcert={data}/ca.pem"])
+async def test_an_inaccessible_home_ends_the_start(
+    hosted: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, query: str
+) -> None:
+    """A supervisor may change the user and keep `HOME`, which waiting does not cure."""
+
+    def deny(*_args: object, **_options: object) -> None:
+        raise PermissionError
+
+    stat = os.stat
+    url = f"{URL.format(port=hosted.port)}?{query.format(data=hosted.data)}"
+    monkeypatch.setenv("HOME", str(tmp_path))
+    # File modes would not stop root.
+    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", deny)
+    monkeypatch.setattr(
+        os, "stat", lambda path, **kw: (deny if ".postgresql" in str(path) else stat)(path, **kw)
+    )
+    with pytest.raises(Unusable, match="set HOME"):
         await log_in(url)

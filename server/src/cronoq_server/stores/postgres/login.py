@@ -10,6 +10,7 @@ import getpass
 import os
 import re
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
@@ -24,8 +25,13 @@ _REFUSALS = (asyncpg.InvalidAuthorizationSpecificationError, asyncpg.ProtocolVio
 
 
 async def log_in(target: Target, dsn: str, **options: Any) -> Any:
-    """Calls `asyncpg.connect` with one of the target's DSNs."""
-    password = _password_from_file(target, dict(parse_qsl(urlsplit(dsn).query)))
+    """Calls `asyncpg.connect` with one of the target's DSNs.
+
+    Raises:
+        ValueError: The configuration does not allow a connection.
+    """
+    params = dict(parse_qsl(urlsplit(dsn).query))
+    password = _password_from_file(target, params)
     try:
         return await asyncpg.connect(dsn, password=password, **options)
     except _REFUSALS:
@@ -33,14 +39,41 @@ async def log_in(target: Target, dsn: str, **options: Any) -> Any:
             with suppress(ValueError):  # The file may be written for asyncpg, without escapes.
                 return await asyncpg.connect(dsn, **options)
         raise
+    except PermissionError:
+        if _uses_default_tls_files(params):
+            _check_home()
+        raise
+
+
+def _given(params: dict[str, str], name: str) -> str:
+    return params.get(name) or os.environ.get(f"PG{name.upper()}", "")
+
+
+def _uses_default_tls_files(params: dict[str, str]) -> bool:
+    """Whether asyncpg looks into `~/.postgresql` before it connects."""
+    is_local = _given(params, "host").startswith("/")
+    mode = _given(params, "sslmode") or ("disable" if is_local else "prefer")
+    names = ["sslcert", "sslkey"]
+    if mode not in ("allow", "prefer"):
+        names += ["sslrootcert", "sslcrl"]
+    return mode != "disable" and not all(_given(params, name) for name in names)
+
+
+def _check_home() -> None:
+    """Raises `ValueError` if `~/.postgresql` is closed to this user; OpenSSL names no file."""
+    folder = Path(os.path.expanduser("~/.postgresql"))
+    try:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            (folder / "postgresql.crt").stat()
+    except PermissionError as error:
+        raise ValueError(
+            f"no permission to look for TLS files in {folder}: set HOME to a directory of this user"
+        ) from error
 
 
 def _password_from_file(target: Target, params: dict[str, str]) -> str | None:
     """Empty if no line matches; None if no file applies."""
-
-    def given(name: str) -> str:
-        return params.get(name) or os.environ.get(f"PG{name.upper()}", "")
-
+    given = partial(_given, params)
     if given("password"):
         return None
     if not (lines := _lines(Path(given("passfile") or os.path.expanduser("~/.pgpass")))):
