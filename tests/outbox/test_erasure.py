@@ -289,3 +289,46 @@ async def test_a_subtask_without_marks_whose_starter_is_gone_is_named(nested, mo
             [f"task {subtask}"],
         )
     assert (await me.ask("erase", "--tag", "depth=7", "--yes"))["left"] == []
+
+
+async def test_the_parents_of_other_customers_rows_are_kept_and_named(shop, capsys):
+    """By key or id, and through a row that is kept. Those rows can still be admitted."""
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        me = Terminal(edge, capsys)
+        await client.submit("job", key="filler", pool="small")
+        a, b, c, _ = [(await client.submit("job", key=key, tenant="acme")).id for key in "abcd"]
+        rows = {"acme-1": "c", "acme-2": "d", "other-1": "a", "other-2": b, "other-3": "acme-1"}
+        for key, parent in rows.items():
+            deps = [Dep(parent, EdgeCond.ON_COMPLETE)]
+            await shop.submit(key=key, tenant=key[:-2], pool="small", deps=deps)
+        report = await me.ask("erase", "--tenant", "acme", "--yes")
+        assert (me.code, report["tasks"], report["outbox_rows"]) == (1, 1, 1)
+        left = dict(line.split(": ", 1) for line in report["left"])
+        assert {what: why.split("'")[1] for what, why in left.items()} == {
+            "row 'acme-1' of outbox shop": "other-3",
+            f"task {a}": "other-1",
+            f"task {b}": "other-2",
+            f"task {c}": "acme-1",
+        }
+        for index, key in enumerate(("filler", "acme-1", "other-1", "other-2", "other-3")):
+            await shop.drained(left=4 - index)
+            await client.cancel(key)
+        await me.ask("erase", "--tenant", "acme", "--yes")
+        assert (me.code, await task_keys(client)) == (0, ["filler", *list(rows)[2:]])
+
+
+async def test_a_refused_row_keeps_its_parent_until_it_is_dropped(shop, capsys):
+    """It holds the key too. Dependencies that cannot be read keep nothing."""
+    insert = (
+        "INSERT INTO cronoq_outbox.refused "
+        "VALUES (1, nextval('cronoq_outbox.ids'), now(), '', 'row', '', $1, 'invalid_field', '')"
+    )
+    for deps in ("[", "5}", '[1, {"id": "x"}]}', r'[{"key": 7}, {"key": "\u0000"}]}'):
+        await shop.admin.execute(insert, '{"deps": ' + deps)
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        me = Terminal(edge, capsys)
+        await client.submit("job", key="7", tags=ACME)
+        for code, erased in (1, 0), (0, 1):
+            report = await me.ask("erase", "--tag", "customer=acme", "--yes")
+            assert (me.code, report["tasks"]) == (code, erased)
+            await client.drop_outbox("shop", None)

@@ -3250,7 +3250,11 @@ type OutboxRowFilter struct {
 	// All of these tags, with these values. Empty: no condition.
 	Tags map[string]string `protobuf:"bytes,2,rep,name=tags,proto3" json:"tags,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Whether to count only and delete nothing.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Whether to leave out the rows on which a row that stays, in any outbox that is up, depends.
+	KeepParents bool `protobuf:"varint,4,opt,name=keep_parents,json=keepParents,proto3" json:"keep_parents,omitempty"`
+	// With `keep_parents`: tasks to look for in those dependencies, each id with its key. Empty: none.
+	Tasks         map[uint64]string `protobuf:"bytes,5,rep,name=tasks,proto3" json:"tasks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3306,11 +3310,29 @@ func (x *OutboxRowFilter) GetDryRun() bool {
 	return false
 }
 
+func (x *OutboxRowFilter) GetKeepParents() bool {
+	if x != nil {
+		return x.KeepParents
+	}
+	return false
+}
+
+func (x *OutboxRowFilter) GetTasks() map[uint64]string {
+	if x != nil {
+		return x.Tasks
+	}
+	return nil
+}
+
 // What was done to refused rows.
 type RefusedRowsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Rows requeued or deleted.
-	Changed       uint64 `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	Changed uint64 `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	// Up to 500 keys of rows that `keep_parents` left out, each with the key of a row that depends on it.
+	KeptRows map[string]string `protobuf:"bytes,2,rep,name=kept_rows,json=keptRows,proto3" json:"kept_rows,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Those of `matching.tasks` on which a row that stays depends, each with the key of such a row.
+	NeededTasks   map[uint64]string `protobuf:"bytes,3,rep,name=needed_tasks,json=neededTasks,proto3" json:"needed_tasks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3350,6 +3372,20 @@ func (x *RefusedRowsResponse) GetChanged() uint64 {
 		return x.Changed
 	}
 	return 0
+}
+
+func (x *RefusedRowsResponse) GetKeptRows() map[string]string {
+	if x != nil {
+		return x.KeptRows
+	}
+	return nil
+}
+
+func (x *RefusedRowsResponse) GetNeededTasks() map[uint64]string {
+	if x != nil {
+		return x.NeededTasks
+	}
+	return nil
 }
 
 // Which tenants and resource values to show.
@@ -5013,16 +5049,30 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x10\n" +
 	"\x03all\x18\x03 \x01(\bR\x03all\x126\n" +
-	"\bmatching\x18\x04 \x01(\v2\x1a.cronoq.v1.OutboxRowFilterR\bmatching\"\xb5\x01\n" +
+	"\bmatching\x18\x04 \x01(\v2\x1a.cronoq.v1.OutboxRowFilterR\bmatching\"\xdb\x02\n" +
 	"\x0fOutboxRowFilter\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x128\n" +
 	"\x04tags\x18\x02 \x03(\v2$.cronoq.v1.OutboxRowFilter.TagsEntryR\x04tags\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x1a7\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12'\n" +
+	"\fkeep_parents\x18\x04 \x01(\bB\x04\xa0\x9f\x19\bR\vkeepParents\x12A\n" +
+	"\x05tasks\x18\x05 \x03(\v2%.cronoq.v1.OutboxRowFilter.TasksEntryB\x04\xa0\x9f\x19\bR\x05tasks\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"/\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a8\n" +
+	"\n" +
+	"TasksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd7\x02\n" +
 	"\x13RefusedRowsResponse\x12\x18\n" +
-	"\achanged\x18\x01 \x01(\x04R\achanged\":\n" +
+	"\achanged\x18\x01 \x01(\x04R\achanged\x12O\n" +
+	"\tkept_rows\x18\x02 \x03(\v2,.cronoq.v1.RefusedRowsResponse.KeptRowsEntryB\x04\xa0\x9f\x19\bR\bkeptRows\x12X\n" +
+	"\fneeded_tasks\x18\x03 \x03(\v2/.cronoq.v1.RefusedRowsResponse.NeededTasksEntryB\x04\xa0\x9f\x19\bR\vneededTasks\x1a;\n" +
+	"\rKeptRowsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
+	"\x10NeededTasksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\":\n" +
 	"\x0eGetLoadRequest\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\"\x96\x02\n" +
@@ -5221,7 +5271,7 @@ func file_cronoq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_cronoq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_cronoq_v1_admin_proto_goTypes = []any{
 	(Overlap)(0),                      // 0: cronoq.v1.Overlap
 	(Gap)(0),                          // 1: cronoq.v1.Gap
@@ -5284,28 +5334,31 @@ var file_cronoq_v1_admin_proto_goTypes = []any{
 	nil,                               // 58: cronoq.v1.Resource.LackingEntry
 	nil,                               // 59: cronoq.v1.WorkerInfo.LabelsEntry
 	nil,                               // 60: cronoq.v1.OutboxRowFilter.TagsEntry
-	nil,                               // 61: cronoq.v1.HistoryPoint.EndedEntry
-	nil,                               // 62: cronoq.v1.ScrubRequest.ErasedKeysEntry
-	nil,                               // 63: cronoq.v1.ScrubRequest.ErasedTagsEntry
-	(*TaskSpec)(nil),                  // 64: cronoq.v1.TaskSpec
-	(*Empty)(nil),                     // 65: cronoq.v1.Empty
-	(*ListErrorsRequest)(nil),         // 66: cronoq.v1.ListErrorsRequest
-	(*GetFiguresRequest)(nil),         // 67: cronoq.v1.GetFiguresRequest
-	(*GetAttentionRequest)(nil),       // 68: cronoq.v1.GetAttentionRequest
-	(*DeclareKindsRequest)(nil),       // 69: cronoq.v1.DeclareKindsRequest
-	(*ListKindsRequest)(nil),          // 70: cronoq.v1.ListKindsRequest
-	(*KindRef)(nil),                   // 71: cronoq.v1.KindRef
-	(*PauseKindRequest)(nil),          // 72: cronoq.v1.PauseKindRequest
-	(*DeclareCapacityRequest)(nil),    // 73: cronoq.v1.DeclareCapacityRequest
-	(*ListErrorsResponse)(nil),        // 74: cronoq.v1.ListErrorsResponse
-	(*GetFiguresResponse)(nil),        // 75: cronoq.v1.GetFiguresResponse
-	(*ListBacklogsResponse)(nil),      // 76: cronoq.v1.ListBacklogsResponse
-	(*GetAttentionResponse)(nil),      // 77: cronoq.v1.GetAttentionResponse
-	(*DeclareKindsResponse)(nil),      // 78: cronoq.v1.DeclareKindsResponse
-	(*ListKindsResponse)(nil),         // 79: cronoq.v1.ListKindsResponse
-	(*KindInfo)(nil),                  // 80: cronoq.v1.KindInfo
-	(*RemoveKindResponse)(nil),        // 81: cronoq.v1.RemoveKindResponse
-	(*DeclareCapacityResponse)(nil),   // 82: cronoq.v1.DeclareCapacityResponse
+	nil,                               // 61: cronoq.v1.OutboxRowFilter.TasksEntry
+	nil,                               // 62: cronoq.v1.RefusedRowsResponse.KeptRowsEntry
+	nil,                               // 63: cronoq.v1.RefusedRowsResponse.NeededTasksEntry
+	nil,                               // 64: cronoq.v1.HistoryPoint.EndedEntry
+	nil,                               // 65: cronoq.v1.ScrubRequest.ErasedKeysEntry
+	nil,                               // 66: cronoq.v1.ScrubRequest.ErasedTagsEntry
+	(*TaskSpec)(nil),                  // 67: cronoq.v1.TaskSpec
+	(*Empty)(nil),                     // 68: cronoq.v1.Empty
+	(*ListErrorsRequest)(nil),         // 69: cronoq.v1.ListErrorsRequest
+	(*GetFiguresRequest)(nil),         // 70: cronoq.v1.GetFiguresRequest
+	(*GetAttentionRequest)(nil),       // 71: cronoq.v1.GetAttentionRequest
+	(*DeclareKindsRequest)(nil),       // 72: cronoq.v1.DeclareKindsRequest
+	(*ListKindsRequest)(nil),          // 73: cronoq.v1.ListKindsRequest
+	(*KindRef)(nil),                   // 74: cronoq.v1.KindRef
+	(*PauseKindRequest)(nil),          // 75: cronoq.v1.PauseKindRequest
+	(*DeclareCapacityRequest)(nil),    // 76: cronoq.v1.DeclareCapacityRequest
+	(*ListErrorsResponse)(nil),        // 77: cronoq.v1.ListErrorsResponse
+	(*GetFiguresResponse)(nil),        // 78: cronoq.v1.GetFiguresResponse
+	(*ListBacklogsResponse)(nil),      // 79: cronoq.v1.ListBacklogsResponse
+	(*GetAttentionResponse)(nil),      // 80: cronoq.v1.GetAttentionResponse
+	(*DeclareKindsResponse)(nil),      // 81: cronoq.v1.DeclareKindsResponse
+	(*ListKindsResponse)(nil),         // 82: cronoq.v1.ListKindsResponse
+	(*KindInfo)(nil),                  // 83: cronoq.v1.KindInfo
+	(*RemoveKindResponse)(nil),        // 84: cronoq.v1.RemoveKindResponse
+	(*DeclareCapacityResponse)(nil),   // 85: cronoq.v1.DeclareCapacityResponse
 }
 var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	6,  // 0: cronoq.v1.PoolSnapshot.groups:type_name -> cronoq.v1.WorkerGroup
@@ -5315,7 +5368,7 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	7,  // 4: cronoq.v1.SnapshotResponse.totals:type_name -> cronoq.v1.Totals
 	9,  // 5: cronoq.v1.SnapshotResponse.resources:type_name -> cronoq.v1.Resource
 	58, // 6: cronoq.v1.Resource.lacking:type_name -> cronoq.v1.Resource.LackingEntry
-	64, // 7: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
+	67, // 7: cronoq.v1.RecurringRequest.template:type_name -> cronoq.v1.TaskSpec
 	0,  // 8: cronoq.v1.RecurringRequest.overlap:type_name -> cronoq.v1.Overlap
 	1,  // 9: cronoq.v1.RecurringRequest.gap:type_name -> cronoq.v1.Gap
 	2,  // 10: cronoq.v1.RecurringRequest.fold:type_name -> cronoq.v1.Fold
@@ -5336,99 +5389,102 @@ var file_cronoq_v1_admin_proto_depIdxs = []int32{
 	34, // 25: cronoq.v1.ListOutboxesResponse.outboxes:type_name -> cronoq.v1.OutboxInfo
 	37, // 26: cronoq.v1.RefusedRowsRequest.matching:type_name -> cronoq.v1.OutboxRowFilter
 	60, // 27: cronoq.v1.OutboxRowFilter.tags:type_name -> cronoq.v1.OutboxRowFilter.TagsEntry
-	40, // 28: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
-	9,  // 29: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
-	44, // 30: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
-	43, // 31: cronoq.v1.GetLoadResponse.memory_shortages:type_name -> cronoq.v1.MemoryShortage
-	42, // 32: cronoq.v1.GetLoadResponse.served:type_name -> cronoq.v1.ServedTasks
-	61, // 33: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
-	46, // 34: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
-	47, // 35: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
-	49, // 36: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
-	51, // 37: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
-	62, // 38: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
-	63, // 39: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
-	65, // 40: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
-	10, // 41: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
-	12, // 42: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
-	28, // 43: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
-	28, // 44: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
-	14, // 45: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
-	16, // 46: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
-	17, // 47: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
-	19, // 48: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
-	21, // 49: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
-	65, // 50: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
-	23, // 51: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
-	24, // 52: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
-	65, // 53: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
-	25, // 54: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
-	65, // 55: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
-	36, // 56: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	36, // 57: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
-	39, // 58: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
-	45, // 59: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
-	66, // 60: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
-	67, // 61: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
-	65, // 62: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
-	65, // 63: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
-	68, // 64: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
-	28, // 65: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
-	53, // 66: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
-	55, // 67: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
-	69, // 68: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
-	70, // 69: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
-	71, // 70: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
-	72, // 71: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
-	71, // 72: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
-	73, // 73: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
-	10, // 74: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
-	10, // 75: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
-	65, // 76: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
-	65, // 77: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
-	8,  // 78: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
-	11, // 79: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	13, // 80: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
-	30, // 81: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 82: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
-	15, // 83: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
-	65, // 84: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
-	18, // 85: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
-	20, // 86: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
-	22, // 87: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
-	26, // 88: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
-	65, // 89: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
-	65, // 90: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
-	27, // 91: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
-	9,  // 92: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
-	35, // 93: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
-	38, // 94: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	38, // 95: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
-	41, // 96: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
-	48, // 97: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
-	74, // 98: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
-	75, // 99: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
-	76, // 100: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
-	50, // 101: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
-	77, // 102: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
-	52, // 103: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
-	54, // 104: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
-	56, // 105: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
-	78, // 106: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
-	79, // 107: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
-	80, // 108: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
-	65, // 109: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
-	81, // 110: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
-	82, // 111: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
-	65, // 112: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
-	11, // 113: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
-	30, // 114: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
-	32, // 115: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
-	78, // [78:116] is the sub-list for method output_type
-	40, // [40:78] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	61, // 28: cronoq.v1.OutboxRowFilter.tasks:type_name -> cronoq.v1.OutboxRowFilter.TasksEntry
+	62, // 29: cronoq.v1.RefusedRowsResponse.kept_rows:type_name -> cronoq.v1.RefusedRowsResponse.KeptRowsEntry
+	63, // 30: cronoq.v1.RefusedRowsResponse.needed_tasks:type_name -> cronoq.v1.RefusedRowsResponse.NeededTasksEntry
+	40, // 31: cronoq.v1.GetLoadResponse.tenants:type_name -> cronoq.v1.TenantLoad
+	9,  // 32: cronoq.v1.GetLoadResponse.resources:type_name -> cronoq.v1.Resource
+	44, // 33: cronoq.v1.GetLoadResponse.unserved:type_name -> cronoq.v1.UnservedTasks
+	43, // 34: cronoq.v1.GetLoadResponse.memory_shortages:type_name -> cronoq.v1.MemoryShortage
+	42, // 35: cronoq.v1.GetLoadResponse.served:type_name -> cronoq.v1.ServedTasks
+	64, // 36: cronoq.v1.HistoryPoint.ended:type_name -> cronoq.v1.HistoryPoint.EndedEntry
+	46, // 37: cronoq.v1.PoolHistory.points:type_name -> cronoq.v1.HistoryPoint
+	47, // 38: cronoq.v1.GetHistoryResponse.pools:type_name -> cronoq.v1.PoolHistory
+	49, // 39: cronoq.v1.ListServersResponse.servers:type_name -> cronoq.v1.ServerInfo
+	51, // 40: cronoq.v1.ListHeldSequencesResponse.sequences:type_name -> cronoq.v1.HeldSequence
+	65, // 41: cronoq.v1.ScrubRequest.erased_keys:type_name -> cronoq.v1.ScrubRequest.ErasedKeysEntry
+	66, // 42: cronoq.v1.ScrubRequest.erased_tags:type_name -> cronoq.v1.ScrubRequest.ErasedTagsEntry
+	68, // 43: cronoq.v1.Admin.Snapshot:input_type -> cronoq.v1.Empty
+	10, // 44: cronoq.v1.Admin.SaveRecurring:input_type -> cronoq.v1.RecurringRequest
+	12, // 45: cronoq.v1.Admin.RemoveRecurring:input_type -> cronoq.v1.RemoveRecurringRequest
+	28, // 46: cronoq.v1.Admin.ListWorkersPage:input_type -> cronoq.v1.PageRequest
+	28, // 47: cronoq.v1.Admin.ListRecurringPage:input_type -> cronoq.v1.PageRequest
+	14, // 48: cronoq.v1.Admin.GetRecurring:input_type -> cronoq.v1.GetRecurringRequest
+	16, // 49: cronoq.v1.Admin.PauseRecurring:input_type -> cronoq.v1.PauseRecurringRequest
+	17, // 50: cronoq.v1.Admin.TriggerRecurring:input_type -> cronoq.v1.TriggerRecurringRequest
+	19, // 51: cronoq.v1.Admin.BackfillRecurring:input_type -> cronoq.v1.BackfillRecurringRequest
+	21, // 52: cronoq.v1.Admin.PreviewRecurring:input_type -> cronoq.v1.PreviewRecurringRequest
+	68, // 53: cronoq.v1.Admin.ListPools:input_type -> cronoq.v1.Empty
+	23, // 54: cronoq.v1.Admin.PausePool:input_type -> cronoq.v1.PausePoolRequest
+	24, // 55: cronoq.v1.Admin.ResumePool:input_type -> cronoq.v1.ResumePoolRequest
+	68, // 56: cronoq.v1.Admin.ListResources:input_type -> cronoq.v1.Empty
+	25, // 57: cronoq.v1.Admin.SetResource:input_type -> cronoq.v1.SetResourceRequest
+	68, // 58: cronoq.v1.Admin.ListOutboxes:input_type -> cronoq.v1.Empty
+	36, // 59: cronoq.v1.Admin.RetryOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	36, // 60: cronoq.v1.Admin.DropOutbox:input_type -> cronoq.v1.RefusedRowsRequest
+	39, // 61: cronoq.v1.Admin.GetLoad:input_type -> cronoq.v1.GetLoadRequest
+	45, // 62: cronoq.v1.Admin.GetHistory:input_type -> cronoq.v1.GetHistoryRequest
+	69, // 63: cronoq.v1.Admin.ListErrors:input_type -> cronoq.v1.ListErrorsRequest
+	70, // 64: cronoq.v1.Admin.GetFigures:input_type -> cronoq.v1.GetFiguresRequest
+	68, // 65: cronoq.v1.Admin.ListBacklogs:input_type -> cronoq.v1.Empty
+	68, // 66: cronoq.v1.Admin.ListServers:input_type -> cronoq.v1.Empty
+	71, // 67: cronoq.v1.Admin.GetAttention:input_type -> cronoq.v1.GetAttentionRequest
+	28, // 68: cronoq.v1.Admin.ListHeldSequences:input_type -> cronoq.v1.PageRequest
+	53, // 69: cronoq.v1.Admin.ReleaseSequence:input_type -> cronoq.v1.ReleaseSequenceRequest
+	55, // 70: cronoq.v1.Admin.Scrub:input_type -> cronoq.v1.ScrubRequest
+	72, // 71: cronoq.v1.Admin.DeclareKinds:input_type -> cronoq.v1.DeclareKindsRequest
+	73, // 72: cronoq.v1.Admin.ListKinds:input_type -> cronoq.v1.ListKindsRequest
+	74, // 73: cronoq.v1.Admin.GetKind:input_type -> cronoq.v1.KindRef
+	75, // 74: cronoq.v1.Admin.PauseKind:input_type -> cronoq.v1.PauseKindRequest
+	74, // 75: cronoq.v1.Admin.RemoveKind:input_type -> cronoq.v1.KindRef
+	76, // 76: cronoq.v1.Admin.DeclareCapacity:input_type -> cronoq.v1.DeclareCapacityRequest
+	10, // 77: cronoq.v1.Admin.AddRecurring:input_type -> cronoq.v1.RecurringRequest
+	10, // 78: cronoq.v1.Admin.PutRecurring:input_type -> cronoq.v1.RecurringRequest
+	68, // 79: cronoq.v1.Admin.ListWorkers:input_type -> cronoq.v1.Empty
+	68, // 80: cronoq.v1.Admin.ListRecurring:input_type -> cronoq.v1.Empty
+	8,  // 81: cronoq.v1.Admin.Snapshot:output_type -> cronoq.v1.SnapshotResponse
+	11, // 82: cronoq.v1.Admin.SaveRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	13, // 83: cronoq.v1.Admin.RemoveRecurring:output_type -> cronoq.v1.RemoveRecurringResponse
+	30, // 84: cronoq.v1.Admin.ListWorkersPage:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 85: cronoq.v1.Admin.ListRecurringPage:output_type -> cronoq.v1.ListRecurringResponse
+	15, // 86: cronoq.v1.Admin.GetRecurring:output_type -> cronoq.v1.RecurringDetail
+	68, // 87: cronoq.v1.Admin.PauseRecurring:output_type -> cronoq.v1.Empty
+	18, // 88: cronoq.v1.Admin.TriggerRecurring:output_type -> cronoq.v1.TriggerRecurringResponse
+	20, // 89: cronoq.v1.Admin.BackfillRecurring:output_type -> cronoq.v1.BackfillRecurringResponse
+	22, // 90: cronoq.v1.Admin.PreviewRecurring:output_type -> cronoq.v1.PreviewRecurringResponse
+	26, // 91: cronoq.v1.Admin.ListPools:output_type -> cronoq.v1.ListPoolsResponse
+	68, // 92: cronoq.v1.Admin.PausePool:output_type -> cronoq.v1.Empty
+	68, // 93: cronoq.v1.Admin.ResumePool:output_type -> cronoq.v1.Empty
+	27, // 94: cronoq.v1.Admin.ListResources:output_type -> cronoq.v1.ListResourcesResponse
+	9,  // 95: cronoq.v1.Admin.SetResource:output_type -> cronoq.v1.Resource
+	35, // 96: cronoq.v1.Admin.ListOutboxes:output_type -> cronoq.v1.ListOutboxesResponse
+	38, // 97: cronoq.v1.Admin.RetryOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	38, // 98: cronoq.v1.Admin.DropOutbox:output_type -> cronoq.v1.RefusedRowsResponse
+	41, // 99: cronoq.v1.Admin.GetLoad:output_type -> cronoq.v1.GetLoadResponse
+	48, // 100: cronoq.v1.Admin.GetHistory:output_type -> cronoq.v1.GetHistoryResponse
+	77, // 101: cronoq.v1.Admin.ListErrors:output_type -> cronoq.v1.ListErrorsResponse
+	78, // 102: cronoq.v1.Admin.GetFigures:output_type -> cronoq.v1.GetFiguresResponse
+	79, // 103: cronoq.v1.Admin.ListBacklogs:output_type -> cronoq.v1.ListBacklogsResponse
+	50, // 104: cronoq.v1.Admin.ListServers:output_type -> cronoq.v1.ListServersResponse
+	80, // 105: cronoq.v1.Admin.GetAttention:output_type -> cronoq.v1.GetAttentionResponse
+	52, // 106: cronoq.v1.Admin.ListHeldSequences:output_type -> cronoq.v1.ListHeldSequencesResponse
+	54, // 107: cronoq.v1.Admin.ReleaseSequence:output_type -> cronoq.v1.ReleaseSequenceResponse
+	56, // 108: cronoq.v1.Admin.Scrub:output_type -> cronoq.v1.ScrubResponse
+	81, // 109: cronoq.v1.Admin.DeclareKinds:output_type -> cronoq.v1.DeclareKindsResponse
+	82, // 110: cronoq.v1.Admin.ListKinds:output_type -> cronoq.v1.ListKindsResponse
+	83, // 111: cronoq.v1.Admin.GetKind:output_type -> cronoq.v1.KindInfo
+	68, // 112: cronoq.v1.Admin.PauseKind:output_type -> cronoq.v1.Empty
+	84, // 113: cronoq.v1.Admin.RemoveKind:output_type -> cronoq.v1.RemoveKindResponse
+	85, // 114: cronoq.v1.Admin.DeclareCapacity:output_type -> cronoq.v1.DeclareCapacityResponse
+	68, // 115: cronoq.v1.Admin.AddRecurring:output_type -> cronoq.v1.Empty
+	11, // 116: cronoq.v1.Admin.PutRecurring:output_type -> cronoq.v1.PutRecurringResponse
+	30, // 117: cronoq.v1.Admin.ListWorkers:output_type -> cronoq.v1.ListWorkersResponse
+	32, // 118: cronoq.v1.Admin.ListRecurring:output_type -> cronoq.v1.ListRecurringResponse
+	81, // [81:119] is the sub-list for method output_type
+	43, // [43:81] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_admin_proto_init() }
@@ -5460,7 +5516,7 @@ func file_cronoq_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_admin_proto_rawDesc), len(file_cronoq_v1_admin_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   60,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -79,6 +79,29 @@ func (x *PreviewRecurringRequest) Need() (need Need) {
 }
 
 // Need returns the protocol version that the message needs.
+func (x *OutboxRowFilter) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	if x.KeepParents {
+		need = need.Or(Need{8, "keep_parents"})
+	}
+	if len(x.Tasks) > 0 {
+		need = need.Or(Need{8, "tasks"})
+	}
+	return need
+}
+
+// Need returns the protocol version that the message needs.
+func (x *RefusedRowsRequest) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	need = need.Or(x.GetMatching().Need())
+	return need
+}
+
+// Need returns the protocol version that the message needs.
 func (x *ReleaseSequenceRequest) Need() (need Need) {
 	if x == nil {
 		return need
@@ -336,6 +359,8 @@ func RequestNeed(request any) Need {
 	case *RecurringRequest:
 		return x.Need()
 	case *PreviewRecurringRequest:
+		return x.Need()
+	case *RefusedRowsRequest:
 		return x.Need()
 	case *ReleaseSequenceRequest:
 		return x.Need()

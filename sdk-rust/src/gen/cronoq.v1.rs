@@ -2346,13 +2346,25 @@ pub struct OutboxRowFilter {
     /// Whether to count only and delete nothing.
     #[prost(bool, tag="3")]
     pub dry_run: bool,
+    /// Whether to leave out the rows on which a row that stays, in any outbox that is up, depends.
+    #[prost(bool, tag="4")]
+    pub keep_parents: bool,
+    /// With `keep_parents`: tasks to look for in those dependencies, each id with its key. Empty: none.
+    #[prost(map="uint64, string", tag="5")]
+    pub tasks: ::std::collections::HashMap<u64, ::prost::alloc::string::String>,
 }
 /// What was done to refused rows.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RefusedRowsResponse {
     /// Rows requeued or deleted.
     #[prost(uint64, tag="1")]
     pub changed: u64,
+    /// Up to 500 keys of rows that `keep_parents` left out, each with the key of a row that depends on it.
+    #[prost(map="string, string", tag="2")]
+    pub kept_rows: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    /// Those of `matching.tasks` on which a row that stays depends, each with the key of such a row.
+    #[prost(map="uint64, string", tag="3")]
+    pub needed_tasks: ::std::collections::HashMap<u64, ::prost::alloc::string::String>,
 }
 /// Which tenants and resource values to show.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -59,6 +59,23 @@ impl PreviewRecurringRequest {
     }
 }
 
+impl OutboxRowFilter {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if self.r#keep_parents != false { need = need.or(Need { version: 8, field: "keep_parents" }); }
+        if !self.r#tasks.is_empty() { need = need.or(Need { version: 8, field: "tasks" }); }
+        need
+    }
+}
+
+impl RefusedRowsRequest {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if let Some(one) = &self.r#matching { need = need.or(one.need()); }
+        need
+    }
+}
+
 impl ReleaseSequenceRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
@@ -232,7 +249,7 @@ impl CallRequest for PreviewRecurringRequest { fn request_need(&self) -> Need { 
 impl CallRequest for PausePoolRequest {}
 impl CallRequest for ResumePoolRequest {}
 impl CallRequest for SetResourceRequest {}
-impl CallRequest for RefusedRowsRequest {}
+impl CallRequest for RefusedRowsRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for GetLoadRequest {}
 impl CallRequest for GetHistoryRequest {}
 impl CallRequest for ListErrorsRequest {}

@@ -52,6 +52,21 @@ export function needOfPreviewRecurringRequest(message: admin.PreviewRecurringReq
   return need;
 }
 
+export function needOfOutboxRowFilter(message: admin.OutboxRowFilter | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  if (message.keepParents) need = higher(need, { version: 8, field: "keep_parents" });
+  if (message.tasks.size > 0) need = higher(need, { version: 8, field: "tasks" });
+  return need;
+}
+
+export function needOfRefusedRowsRequest(message: admin.RefusedRowsRequest | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  need = higher(need, needOfOutboxRowFilter(message.matching));
+  return need;
+}
+
 export function needOfReleaseSequenceRequest(message: admin.ReleaseSequenceRequest | undefined): Need {
   let need = NOTHING;
   if (message === undefined) return need;
@@ -200,6 +215,8 @@ export function needOfSubmitColumnsRequest(message: tasks.SubmitColumnsRequest |
 export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Admin/SaveRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Admin/PreviewRecurring", needOfPreviewRecurringRequest],
+  ["/cronoq.v1.Admin/RetryOutbox", needOfRefusedRowsRequest],
+  ["/cronoq.v1.Admin/DropOutbox", needOfRefusedRowsRequest],
   ["/cronoq.v1.Admin/ReleaseSequence", needOfReleaseSequenceRequest],
   ["/cronoq.v1.Admin/Scrub", needOfScrubRequest],
   ["/cronoq.v1.Admin/AddRecurring", needOfRecurringRequest],

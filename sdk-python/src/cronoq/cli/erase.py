@@ -17,6 +17,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from cronoq._proto import admin_pb2
 from cronoq.client import Client
 from cronoq.errors import (
     CronoqError,
@@ -40,6 +41,7 @@ LEFT_SHOWN = 50
 SHARD_SHIFT = 56
 KEY_BYTES_PER_CALL = 500_000
 IDS_PER_CALL = 50_000
+PARENTS_PER_CALL = 2000
 _LIVE = [status for status in TaskStatus if not status.is_terminal]
 _BEHIND = (
     "this shard is too old to tell the others whom to erase; use the endpoint of an upgraded shard"
@@ -153,6 +155,7 @@ class Erasure:
         self._counts = Counter(tasks=0, live=0, schedules=0, outbox_rows=0)
         self._left: dict[str, str] = {}  # of the current round, by what is left
         self._gone: set[int] = set()  # the customer's starters that were deleted or have expired
+        self._outboxes: list[str] = []  # those that have answered in this round
         self._on_disk: list[str] = []
         self._also_removed: list[str] = []
         self._warning = ""
@@ -250,14 +253,41 @@ class Erasure:
         except PermissionDeniedError as error:
             self._left["outboxes"] = str(error)
             return
-        tenant, tags = self._customer
+        self._outboxes.clear()
         for outbox in outboxes:
             try:
-                self._counts["outbox_rows"] += await self._client.erase_outbox_rows(
-                    outbox.name, tenant=tenant, tags=tags, dry_run=dry_run
-                )
+                self._counts["outbox_rows"] += await self._drop_rows(outbox.name, dry_run=dry_run)
             except CronoqError as error:
                 self._left[f"outbox {outbox.name}"] = str(error)
+
+    async def _drop_rows(self, name: str, *, dry_run: bool) -> int:
+        client, (tenant, tags) = self._client, self._customer
+        if not dry_run:
+            with suppress(UnsupportedError):  # such a server cannot search dependencies
+                matching = admin_pb2.OutboxRowFilter(tenant=tenant, tags=tags, keep_parents=True)
+                answer = await client._drop_matching(name, matching)
+                self._outboxes.append(name)
+                for key, child in sorted(answer.kept_rows.items()):
+                    self._left[f"row {key!r} of outbox {name}"] = _needed_by(child)
+                return answer.changed
+        return await client.erase_outbox_rows(name, tenant=tenant, tags=tags, dry_run=dry_run)
+
+    async def _needed_by_rows(self, tasks: Mapping[int, _Task]) -> dict[int, str]:
+        """The tasks that must stay for outbox rows, with the reason. A call reads all outboxes."""
+        tenant, tags = self._customer
+        needed: dict[int, str] = {}
+        ids = list(tasks) if self._outboxes else []
+        for start in range(0, len(ids), PARENTS_PER_CALL):
+            part = {i: tasks[i].key for i in ids[start : start + PARENTS_PER_CALL]}
+            matching = admin_pb2.OutboxRowFilter(
+                tenant=tenant, tags=tags, dry_run=True, keep_parents=True, tasks=part
+            )
+            try:
+                answer = await self._client._drop_matching(self._outboxes[0], matching)
+            except CronoqError as error:
+                return needed | dict.fromkeys(ids[start:], f"a row may depend on it; {error}")
+            needed |= {i: _needed_by(child) for i, child in answer.needed_tasks.items()}
+        return needed
 
     async def _find_tasks(self) -> dict[int, _Task]:
         """The tasks that match, and their subtasks at any depth, which inherit no tags."""
@@ -311,7 +341,7 @@ class Erasure:
         for task_id in sorted(tasks):
             depth = depths[task_id] = depths.get(tasks[task_id].starter, 0) + 1
             levels.setdefault(depth, []).append(task_id)
-        kept: dict[int, str] = {}
+        kept = await self._needed_by_rows(tasks)
 
         async def delete(task_id: int) -> None:
             if task_id not in kept:
@@ -535,6 +565,10 @@ class Erasure:
                     "events for watchers; a change of leader does that"
                 )
             return await self._client.scrub(rewrite=rewrite)
+
+
+def _needed_by(key: str) -> str:
+    return f"the outbox row {key!r} depends on it; cancel or drop that row, or let its task end"
 
 
 async def _for_each(call: Callable[[int], Awaitable[None]], ids: Sequence[int]) -> None:

@@ -518,11 +518,15 @@ class Operations:
         matching = admin_pb2.OutboxRowFilter(
             tenant=tenant, tags=as_dict(tags or {}), dry_run=dry_run
         )
+        return (await self._drop_matching(name, matching, call_deadline)).changed
+
+    async def _drop_matching(
+        self, name: str, matching: admin_pb2.OutboxRowFilter, call_deadline: Seconds | None = None
+    ) -> admin_pb2.RefusedRowsResponse:
         request = admin_pb2.RefusedRowsRequest(name=name, matching=matching)
-        answer = await self._caller.call(
+        return await self._caller.call(
             _admin.DROP_OUTBOX, request, idempotent=True, ends_at=self._ends_at(call_deadline)
         )
-        return answer.changed
 
     async def scrub(
         self,

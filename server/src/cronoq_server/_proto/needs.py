@@ -75,6 +75,23 @@ def of_preview_recurring_request(message: admin_pb2.PreviewRecurringRequest) -> 
     return need
 
 
+def of_outbox_row_filter(message: admin_pb2.OutboxRowFilter) -> Need:
+    need = NOTHING
+    if message.keep_parents and need.version < 8:
+        need = Need(8, "keep_parents")
+    if message.tasks and need.version < 8:
+        need = Need(8, "tasks")
+    return need
+
+
+def of_refused_rows_request(message: admin_pb2.RefusedRowsRequest) -> Need:
+    need = NOTHING
+    if message.HasField("matching"):
+        found = of_outbox_row_filter(message.matching)
+        need = found if found.version > need.version else need
+    return need
+
+
 def of_release_sequence_request(message: admin_pb2.ReleaseSequenceRequest) -> Need:
     need = NOTHING
     if message.held_by and need.version < 8:
@@ -257,6 +274,7 @@ def of_submit_columns_request(message: tasks_pb2.SubmitColumnsRequest) -> Need:
 _VERSIONED: dict[type, Callable[[Any], Need]] = {
     admin_pb2.RecurringRequest: of_recurring_request,
     admin_pb2.PreviewRecurringRequest: of_preview_recurring_request,
+    admin_pb2.RefusedRowsRequest: of_refused_rows_request,
     admin_pb2.ReleaseSequenceRequest: of_release_sequence_request,
     admin_pb2.ScrubRequest: of_scrub_request,
     tasks_pb2.CancelRequest: of_cancel_request,

@@ -21,7 +21,15 @@ import asyncpg
 
 from cronoq_server.engine import Duration, Refusal
 from cronoq_server.engine.model import SECOND
-from cronoq_server.outbox.erasure import BEGIN, LOCK, Customer, erase_rows
+from cronoq_server.outbox.erasure import (
+    BEGIN,
+    LOCK,
+    Customer,
+    Dependent,
+    erase_rows,
+    read_dependents,
+    read_own_keys,
+)
 from cronoq_server.outbox.schema import VERSION
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.postgres.hosts import (
@@ -580,18 +588,42 @@ class Database:
         await self._run(_check_refused)
         return await self._change(_DROP, keys and await self._storable(keys))
 
+    async def dependents(self, customer: Customer) -> list[Dependent]:
+        """The waiting and refused rows that have dependencies, and which are the customer's."""
+        if not await self._can_have_rows(customer):
+            rows = await self.dependents(Customer("", "", {}))
+            return [row._replace(is_customers=False) for row in rows]
+        return await self._run(partial(read_dependents, customer=customer))
+
+    async def own_keys(self, customer: Customer, keys: Collection[str]) -> list[str]:
+        """Up to `KEPT_SHOWN` of these keys that rows of the customer have."""
+        if not (keys and await self._can_have_rows(customer)):
+            return []
+        keys = await self._storable(keys)
+        return await self._run(partial(read_own_keys, customer=customer, keys=keys))
+
+    async def _can_have_rows(self, customer: Customer) -> bool:
+        texts = [customer.tenant, *customer.tags, *customer.tags.values()]
+        return await self._storable(texts) == texts
+
     async def erase(
-        self, tenant: str, default_tenant: str, tags: Mapping[str, str], *, dry_run: bool
+        self,
+        tenant: str,
+        default_tenant: str,
+        tags: Mapping[str, str],
+        *,
+        dry_run: bool,
+        kept: Collection[str] = (),
     ) -> int:
-        """Deletes or counts the waiting and refused rows with these tags, and this tenant."""
-        texts = [tenant, *tags, *tags.values()]
-        if await self._storable(texts) != texts:
-            return 0
+        """Deletes or counts the rows with these tags and this tenant, unless their key is kept."""
         customer = Customer(tenant, default_tenant, tags)
+        if not await self._can_have_rows(customer):
+            return 0
+        kept = await self._storable(kept)
 
         async def erase(connection: Connection) -> int:
             await _check_refused(connection)
-            count = await erase_rows(connection, customer, dry_run=dry_run)
+            count = await erase_rows(connection, customer, kept, dry_run=dry_run)
             await (self._flush if dry_run else self._confirm)(connection)
             return count
 

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
+
+import msgspec
 
 from cronoq_server.stores.postgres.session import Connection
 
@@ -25,8 +28,11 @@ Only `execute` without arguments may follow, so values are passed as settings. a
 any other query in a round trip of its own, after which PostgreSQL waits without a timeout.
 """
 
+KEPT_SHOWN: Final = 500
+
 _TABLES: Final = ("cronoq_outbox.tasks", "cronoq_outbox.refused")
-_ALL_ROWS: Final = " UNION ALL ".join(f"SELECT tx, id, task FROM {table}" for table in _TABLES)
+_ALL_ROWS: Final = " UNION ALL ".join(f"SELECT tx, id, key, tenant, task FROM {t}" for t in _TABLES)
+_ENCODING: Final = "CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END"
 
 # A DO block returns nothing and the role may not create tables, so a setting carries the result.
 _NOTE_UNPARSABLE: Final = f"""
@@ -47,8 +53,7 @@ END $$
 """
 _READ_UNPARSABLE: Final = f"""
 DECLARE unparsable CURSOR FOR
-SELECT concat(tx, ' ', id), convert_to(task, CASE
-  WHEN getdatabaseencoding() = 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END::name)
+SELECT concat(tx, ' ', id), convert_to(task, {_ENCODING}::name)
 FROM ({_ALL_ROWS}) r
 WHERE concat(tx, ' ', id) IN (SELECT unnest(current_setting('cronoq.unparsable')::text[]))
 """
@@ -73,6 +78,19 @@ current_setting('cronoq.tenant') IN (
   )
 END
 """
+_NOTE_KEPT: Final = "SELECT set_config('cronoq.kept', $1::text[]::text, true)"
+_IS_KEPT: Final = "key IN (SELECT unnest(current_setting('cronoq.kept')::text[]))"
+_READ_KEPT: Final = f"""
+SELECT DISTINCT key FROM ({_ALL_ROWS}) r WHERE {_IS_KEPT} AND {_OF_CUSTOMER} LIMIT {KEPT_SHOWN}
+"""
+_WITH_DEPS: Final = f"""FROM ({_ALL_ROWS}) r WHERE strpos(task, '"deps"') > 0"""
+_READ_DEPS: Final = f"""
+DECLARE deps NO SCROLL CURSOR FOR
+SELECT key, {_OF_CUSTOMER}, convert_to(CASE
+  WHEN concat(tx, ' ', id) IN (SELECT unnest(current_setting('cronoq.unparsable')::text[]))
+  THEN task ELSE json_build_object('deps', task::json -> 'deps')::text END, {_ENCODING}::name)
+{_WITH_DEPS}
+"""
 
 
 class Customer(NamedTuple):
@@ -86,19 +104,93 @@ class Customer(NamedTuple):
     tags: Mapping[str, str]
 
 
-async def erase_rows(connection: Connection, customer: Customer, *, dry_run: bool) -> int:
-    """Deletes the customer's waiting and refused rows, or only counts them."""
-    tenant, default_tenant, tags = customer
+class Dependent(NamedTuple):
+    """A waiting or refused row, with the keys and ids of its parents."""
+
+    key: str
+    is_customers: bool
+    parents: list[str | int]
+
+
+class _Dep(msgspec.Struct):
+    key: str | int | None = None
+    id: str | int | None = None
+
+
+class _Deps(msgspec.Struct):
+    deps: list[_Dep]
+
+
+async def read_dependents(connection: Connection, customer: Customer) -> list[Dependent]:
+    """Everybody's rows that have dependencies."""
+    found: list[Dependent] = []
     await connection.execute(BEGIN)
-    matches = await _match_unparsable(connection, tags) if tags else {}
-    matching = [row for row, is_match in matches.items() if is_match]
+    if await connection.fetchval(f"SELECT EXISTS (SELECT {_WITH_DEPS})"):
+        await _note_customer(connection, customer, parses_rows=True)
+        await connection.execute(_READ_DEPS)
+        while rows := await connection.fetch("FETCH 500 FROM deps"):
+            found += (Dependent(key, is_own, _parents(text)) for key, is_own, text in rows)
+    await connection.execute("COMMIT")
+    return found
+
+
+def _parents(text: bytes) -> list[str | int]:
+    try:
+        deps = msgspec.json.decode(text, type=_Deps).deps
+        return [int(dep.id or 0) if dep.key is None else str(dep.key) for dep in deps]
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return []  # it can never become a task
+
+
+def needed_parents(rows: Iterable[Dependent]) -> dict[str | int, str]:
+    """What others' rows depend on, also through the customer's rows; each with a child's key."""
+    staying: list[Dependent] = []
+    own = defaultdict[str | int, list[Dependent]](list)
+    for row in rows:
+        (own[row.key] if row.is_customers else staying).append(row)
+    needed: dict[str | int, str] = {}
+    while staying:
+        row = staying.pop()
+        for parent in row.parents:
+            needed.setdefault(parent, row.key)
+            staying += own.pop(parent, ())
+    return needed
+
+
+async def read_own_keys(
+    connection: Connection, customer: Customer, keys: Collection[str]
+) -> list[str]:
+    """Up to `KEPT_SHOWN` of these keys that rows of the customer have."""
+    await connection.execute(BEGIN)
+    await _note_customer(connection, customer)
+    await connection.execute(_NOTE_KEPT, keys)
+    rows = await connection.fetch(_READ_KEPT)
+    await connection.execute("COMMIT")
+    return [key for (key,) in rows]
+
+
+async def _note_customer(
+    connection: Connection, customer: Customer, *, parses_rows: bool = False
+) -> None:
+    tenant, default_tenant, tags = customer
+    matches = await _match_unparsable(connection, tags) if tags or parses_rows else {}
+    matching = [row for row, is_match in matches.items() if is_match or not tags]
     values = tenant, default_tenant, [*tags], [*tags.values()], [*matches], matching
     await connection.execute(_NOTE_CUSTOMER, *values)
+
+
+async def erase_rows(
+    connection: Connection, customer: Customer, kept: Collection[str], *, dry_run: bool
+) -> int:
+    """Deletes or counts the customer's waiting and refused rows, except those with a kept key."""
+    await connection.execute(BEGIN)
+    await _note_customer(connection, customer)
+    await connection.execute(_NOTE_KEPT, kept)
     await connection.execute(LOCK)
     count = 0
     # One statement has one snapshot, and would miss a row that the relay refuses meanwhile.
     for number, table in enumerate(_TABLES):
-        rows = f"FROM {table} WHERE {_OF_CUSTOMER}"
+        rows = f"FROM {table} WHERE {_OF_CUSTOMER} AND NOT {_IS_KEPT}"
         counting = f"DECLARE c{number} NO SCROLL CURSOR FOR SELECT {rows}; MOVE ALL c{number}"
         status = await connection.execute(counting if dry_run else f"DELETE {rows}")
         count += int(status.split()[-1])

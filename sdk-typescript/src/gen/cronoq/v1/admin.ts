@@ -711,6 +711,10 @@ export interface OutboxRowFilter {
   tags: Map<string, string>;
   /** Whether to count only and delete nothing. */
   dryRun: boolean;
+  /** Whether to leave out the rows on which a row that stays, in any outbox that is up, depends. */
+  keepParents: boolean;
+  /** With `keep_parents`: tasks to look for in those dependencies, each id with its key. Empty: none. */
+  tasks: Map<bigint, string>;
 }
 
 export interface OutboxRowFilter_TagsEntry {
@@ -718,10 +722,29 @@ export interface OutboxRowFilter_TagsEntry {
   value: string;
 }
 
+export interface OutboxRowFilter_TasksEntry {
+  key: bigint;
+  value: string;
+}
+
 /** What was done to refused rows. */
 export interface RefusedRowsResponse {
   /** Rows requeued or deleted. */
   changed: bigint;
+  /** Up to 500 keys of rows that `keep_parents` left out, each with the key of a row that depends on it. */
+  keptRows: Map<string, string>;
+  /** Those of `matching.tasks` on which a row that stays depends, each with the key of such a row. */
+  neededTasks: Map<bigint, string>;
+}
+
+export interface RefusedRowsResponse_KeptRowsEntry {
+  key: string;
+  value: string;
+}
+
+export interface RefusedRowsResponse_NeededTasksEntry {
+  key: bigint;
+  value: string;
 }
 
 /** Which tenants and resource values to show. */
@@ -5319,7 +5342,7 @@ export const RefusedRowsRequest: MessageFns<RefusedRowsRequest> = {
 };
 
 function createBaseOutboxRowFilter(): OutboxRowFilter {
-  return { tenant: "", tags: new Map(), dryRun: false };
+  return { tenant: "", tags: new Map(), dryRun: false, keepParents: false, tasks: new Map() };
 }
 
 export const OutboxRowFilter: MessageFns<OutboxRowFilter> = {
@@ -5333,6 +5356,12 @@ export const OutboxRowFilter: MessageFns<OutboxRowFilter> = {
     if (message.dryRun !== false) {
       writer.uint32(24).bool(message.dryRun);
     }
+    if (message.keepParents !== false) {
+      writer.uint32(32).bool(message.keepParents);
+    }
+    message.tasks.forEach((value, key) => {
+      OutboxRowFilter_TasksEntry.encode({ key: key as any, value }, writer.uint32(42).fork()).join();
+    });
     return writer;
   },
 
@@ -5376,6 +5405,25 @@ export const OutboxRowFilter: MessageFns<OutboxRowFilter> = {
             message.dryRun = reader.bool();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.keepParents = reader.bool();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            const entry5 = OutboxRowFilter_TasksEntry.decode(reader, reader.uint32());
+            if (entry5.value !== undefined) {
+              message.tasks.set(entry5.key, entry5.value);
+            }
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5404,6 +5452,16 @@ export const OutboxRowFilter: MessageFns<OutboxRowFilter> = {
       return m;
     })();
     message.dryRun = object.dryRun ?? false;
+    message.keepParents = object.keepParents ?? false;
+    message.tasks = (() => {
+      const m = new Map();
+      (object.tasks as Map<bigint, string> ?? new Map()).forEach((value, key) => {
+        if (value !== undefined) {
+          m.set(key, globalThis.String(value));
+        }
+      });
+      return m;
+    })();
     return message;
   },
 };
@@ -5475,8 +5533,78 @@ export const OutboxRowFilter_TagsEntry: MessageFns<OutboxRowFilter_TagsEntry> = 
   },
 };
 
+function createBaseOutboxRowFilter_TasksEntry(): OutboxRowFilter_TasksEntry {
+  return { key: 0n, value: "" };
+}
+
+export const OutboxRowFilter_TasksEntry: MessageFns<OutboxRowFilter_TasksEntry> = {
+  encode(message: OutboxRowFilter_TasksEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== 0n) {
+      if (BigInt.asUintN(64, message.key) !== message.key) {
+        throw new globalThis.Error("value provided for field message.key of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.key);
+    }
+    if (message.value !== "") {
+      writer.uint32(18).string(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): OutboxRowFilter_TasksEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseOutboxRowFilter_TasksEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.key = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.value = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<OutboxRowFilter_TasksEntry>): OutboxRowFilter_TasksEntry {
+    return OutboxRowFilter_TasksEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<OutboxRowFilter_TasksEntry>): OutboxRowFilter_TasksEntry {
+    const message = createBaseOutboxRowFilter_TasksEntry();
+    message.key = (object.key !== undefined && object.key !== null) ? BigInt(object.key) : 0n;
+    message.value = object.value ?? "";
+    return message;
+  },
+};
+
 function createBaseRefusedRowsResponse(): RefusedRowsResponse {
-  return { changed: 0n };
+  return { changed: 0n, keptRows: new Map(), neededTasks: new Map() };
 }
 
 export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
@@ -5487,6 +5615,12 @@ export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
       }
       writer.uint32(8).uint64(message.changed);
     }
+    message.keptRows.forEach((value, key) => {
+      RefusedRowsResponse_KeptRowsEntry.encode({ key: key as any, value }, writer.uint32(18).fork()).join();
+    });
+    message.neededTasks.forEach((value, key) => {
+      RefusedRowsResponse_NeededTasksEntry.encode({ key: key as any, value }, writer.uint32(26).fork()).join();
+    });
     return writer;
   },
 
@@ -5511,6 +5645,28 @@ export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
             message.changed = reader.uint64() as bigint;
             continue;
           }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            const entry2 = RefusedRowsResponse_KeptRowsEntry.decode(reader, reader.uint32());
+            if (entry2.value !== undefined) {
+              message.keptRows.set(entry2.key, entry2.value);
+            }
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            const entry3 = RefusedRowsResponse_NeededTasksEntry.decode(reader, reader.uint32());
+            if (entry3.value !== undefined) {
+              message.neededTasks.set(entry3.key, entry3.value);
+            }
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5529,6 +5685,161 @@ export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
   fromPartial(object: DeepPartial<RefusedRowsResponse>): RefusedRowsResponse {
     const message = createBaseRefusedRowsResponse();
     message.changed = (object.changed !== undefined && object.changed !== null) ? BigInt(object.changed) : 0n;
+    message.keptRows = (() => {
+      const m = new Map();
+      (object.keptRows as Map<string, string> ?? new Map()).forEach((value, key) => {
+        if (value !== undefined) {
+          m.set(key, globalThis.String(value));
+        }
+      });
+      return m;
+    })();
+    message.neededTasks = (() => {
+      const m = new Map();
+      (object.neededTasks as Map<bigint, string> ?? new Map()).forEach((value, key) => {
+        if (value !== undefined) {
+          m.set(key, globalThis.String(value));
+        }
+      });
+      return m;
+    })();
+    return message;
+  },
+};
+
+function createBaseRefusedRowsResponse_KeptRowsEntry(): RefusedRowsResponse_KeptRowsEntry {
+  return { key: "", value: "" };
+}
+
+export const RefusedRowsResponse_KeptRowsEntry: MessageFns<RefusedRowsResponse_KeptRowsEntry> = {
+  encode(message: RefusedRowsResponse_KeptRowsEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value !== "") {
+      writer.uint32(18).string(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RefusedRowsResponse_KeptRowsEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRefusedRowsResponse_KeptRowsEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.value = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RefusedRowsResponse_KeptRowsEntry>): RefusedRowsResponse_KeptRowsEntry {
+    return RefusedRowsResponse_KeptRowsEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RefusedRowsResponse_KeptRowsEntry>): RefusedRowsResponse_KeptRowsEntry {
+    const message = createBaseRefusedRowsResponse_KeptRowsEntry();
+    message.key = object.key ?? "";
+    message.value = object.value ?? "";
+    return message;
+  },
+};
+
+function createBaseRefusedRowsResponse_NeededTasksEntry(): RefusedRowsResponse_NeededTasksEntry {
+  return { key: 0n, value: "" };
+}
+
+export const RefusedRowsResponse_NeededTasksEntry: MessageFns<RefusedRowsResponse_NeededTasksEntry> = {
+  encode(message: RefusedRowsResponse_NeededTasksEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== 0n) {
+      if (BigInt.asUintN(64, message.key) !== message.key) {
+        throw new globalThis.Error("value provided for field message.key of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.key);
+    }
+    if (message.value !== "") {
+      writer.uint32(18).string(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): RefusedRowsResponse_NeededTasksEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRefusedRowsResponse_NeededTasksEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.key = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.value = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<RefusedRowsResponse_NeededTasksEntry>): RefusedRowsResponse_NeededTasksEntry {
+    return RefusedRowsResponse_NeededTasksEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<RefusedRowsResponse_NeededTasksEntry>): RefusedRowsResponse_NeededTasksEntry {
+    const message = createBaseRefusedRowsResponse_NeededTasksEntry();
+    message.key = (object.key !== undefined && object.key !== null) ? BigInt(object.key) : 0n;
+    message.value = object.value ?? "";
     return message;
   },
 };

@@ -15,6 +15,7 @@ from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import NAMES_MAX
 from cronoq_server.engine import SECOND, ErrorReason, Refusal
 from cronoq_server.outbox.database import Database, InUse, OutboxError
+from cronoq_server.outbox.erasure import Customer, Dependent, needed_parents
 from cronoq_server.outbox.registry import Outbox, Outboxes
 from cronoq_server.runtime.refusals import Refused
 
@@ -110,22 +111,46 @@ class OutboxCalls:
         tags = dict(validators.pairs(wanted.tags, "matching.tags", NAMES_MAX))
         if not (tenant or tags):
             raise validators.invalid("matching", "needs a tenant or a tag")
-        name, default_tenant = outbox.config.name, outbox.config.tenant or ""
+        if wanted.tasks and not wanted.keep_parents:
+            raise validators.invalid("matching.tasks", "needs keep_parents")
+        name, customer = outbox.config.name, Customer(tenant, outbox.config.tenant or "", tags)
         facts = {"outbox": name, "filter": {"tenant": tenant, "tags": tags}}
         with audit.change(
             caller(), Operation.OUTBOXES, is_audited=not wanted.dry_run, action="erase", **facts
         ) as record:
             try:
+                needed = await self._needed(outbox, customer) if wanted.keep_parents else {}
+                keys = [parent for parent in needed if isinstance(parent, str)]
                 async with self._lock, outbox.relay.batch_lock:
                     with self._connect(outbox) as database:
-                        count = await database.erase(
-                            tenant, default_tenant, tags, dry_run=wanted.dry_run
-                        )
+                        kept = await database.own_keys(customer, keys)
+                        count = await database.erase(*customer, dry_run=wanted.dry_run, kept=keys)
             except OutboxError as error:
                 raise _refused(name, error) from error
         if count:
             record(changed=count)
-        return admin_pb2.RefusedRowsResponse(changed=count)
+        children = {i: needed.get(i) or needed.get(key or i) for i, key in wanted.tasks.items()}
+        return admin_pb2.RefusedRowsResponse(
+            changed=count,
+            kept_rows={key: needed[key] for key in kept},
+            needed_tasks={i: child for i, child in children.items() if child},
+        )
+
+    async def _needed(self, erased: Outbox, customer: Customer) -> dict[str | int, str]:
+        """Searches all outboxes. Another one that is down fails only its own erasure."""
+        rows: list[Dependent] = []
+        for outbox in list(self._outboxes.running.values()):
+            if outbox is not erased and outbox.relay.error:
+                continue
+            try:
+                async with self._lock:
+                    with self._connect(outbox) as database:
+                        there = customer._replace(default_tenant=outbox.config.tenant or "")
+                        rows += await database.dependents(there)
+            except OutboxError:
+                if outbox is erased:
+                    raise
+        return needed_parents(rows)
 
     def _named(self, name: str) -> Outbox:
         outbox = self._outboxes.running.get(name)
