@@ -112,6 +112,13 @@ func (s *openStep) record(step *pb.StepRecord) error {
 	s.records.confirmed = max(s.records.confirmed, number)
 	s.records.hasOutcome = s.records.hasOutcome || !step.WillRetry
 	if limits.suspendsAfterRecord && !step.WillRetry {
+		// Only the last step suspends, since one that still works may wait for a later one.
+		s.running[s.name] = false
+		for _, isWorking := range s.running {
+			if isWorking {
+				return nil
+			}
+		}
 		return s.decideLocked(ErrSuspended)
 	}
 	return nil

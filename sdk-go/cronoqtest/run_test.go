@@ -227,3 +227,21 @@ func TestRunTask_EnforcesTheServersLimits(t *testing.T) {
 		}
 	}
 }
+
+// A replay in between would leave it waiting forever.
+func TestARunningStepMayWaitForALaterStepOfAnotherBranch(t *testing.T) {
+	run, err := runBody(t, Script{}, func(ctx context.Context) (any, error) {
+		step := func(name string, work func()) error {
+			_, err := cronoq.Step(ctx, name, func(context.Context) (int, error) { work(); return 0, nil })
+			return err
+		}
+		began, gate, ended := make(chan struct{}, 2), make(chan struct{}), make(chan error, 1)
+		go func() {
+			ended <- step("waits", func() { began <- struct{}{}; <-gate })
+			began <- struct{}{}
+		}()
+		<-began
+		return nil, errors.Join(step("first", func() {}), step("opens", func() { close(gate) }), <-ended)
+	})
+	expect(t, err, "true", run.Status == cronoq.Succeeded)
+}

@@ -422,3 +422,22 @@ async def test_a_priority_that_a_server_refuses_is_logged(priority, is_refused, 
 
     assert (await run_task(answer, answer.spec())).value() == 42
     assert ("priority" in caplog.text) == is_refused
+
+
+async def test_a_running_step_may_wait_for_a_later_step_of_another_branch():
+    """A replay in between would leave it waiting forever."""
+
+    async def handler(task: Attempt) -> int:
+        gate = asyncio.Event()
+
+        async def open_gate() -> None:
+            gate.set()
+
+        async def opening() -> None:
+            await task.step("first", asyncio.sleep, 0)
+            await task.step("opens", open_gate)
+
+        await asyncio.gather(task.step("waits", gate.wait), opening())
+        return task.number
+
+    assert (await run_task(handler)).value() == 2

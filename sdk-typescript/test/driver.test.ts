@@ -430,3 +430,22 @@ it("gives an attempt the deadline of its definition, unless the script has one",
   const deadline = new Date(Date.now() + 2 * DAY);
   assert.equal((await runTask(task, daysLeft, undefined, { deadline })).value(), 2);
 });
+
+/** A replay in between would leave it waiting forever. */
+it("lets a running step wait for a later step of another branch", async () => {
+  let runs = 0;
+  const run = await execute((attempt) => {
+    runs += 1;
+    let open: (value: number) => void;
+    const gate = new Promise<number>((resolve) => (open = resolve));
+    const opening = async () => {
+      await attempt.step("first", () => 1);
+      attempt.log("between");
+      await attempt.step("opens", () => {
+        open(1);
+      });
+    };
+    return Promise.all([attempt.step("waits", () => gate), opening()]);
+  });
+  assert.deepEqual([run.status, runs, run.logs.length], ["succeeded", 2, 1]);
+});

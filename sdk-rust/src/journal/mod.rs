@@ -50,6 +50,8 @@ pub(crate) fn is_name(name: &str) -> bool {
 pub(crate) struct Limits {
     pub(crate) version: u32,
     pub(crate) is_stopping: bool,
+    /// A test driver suspends only once no step runs, since that may wait for a later one.
+    pub(crate) is_replay_due: bool,
     /// The highest version that a subtask or compensation may need.
     pub(crate) subtask_version: u32,
     /// Of one report.
@@ -350,7 +352,8 @@ impl Journal {
             }
             None => 0,
         };
-        if attempt.limits().is_stopping {
+        let limits = attempt.limits();
+        if limits.is_stopping || (limits.is_replay_due && state.running.is_empty()) {
             return Err(state.decide(Ending::Suspended(proto::Suspend::default()))); // WP-57
         }
         state.entries.changes.note_begun(call.name);

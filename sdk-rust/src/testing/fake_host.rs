@@ -37,7 +37,7 @@ pub(super) fn report_bytes_max() -> usize {
 /// handler yields, and replayed log lines are dropped, as on a server.
 pub(super) struct Driven {
     pub(super) steps: Arc<StepScripts>,
-    /// Suspend the attempt at the first step that begins after a receipt.
+    /// Suspend the attempt at the first step that begins after a receipt, while no other runs.
     pub(super) replays: bool,
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn play(
         runtime: Handle::try_current().ok(),
         written: Mutex::default(),
         recorded: Notify::new(),
-        is_stopping: false.into(),
+        is_replay_due: false.into(),
     });
     let work =
         execute(handler, Attempt { run: Arc::clone(&run), host: host.clone() }, interceptors);
@@ -87,7 +87,7 @@ struct FakeHost {
     runtime: Option<Handle>,
     written: Mutex<Written>,
     recorded: Notify,
-    is_stopping: AtomicBool,
+    is_replay_due: AtomicBool,
 }
 
 #[derive(Default)]
@@ -110,7 +110,7 @@ impl FakeHost {
 
     /// Gives receipts for the records from this index on, and returns how many.
     fn confirm_from(&self, run: &RunningAttempt, index: usize) -> usize {
-        self.is_stopping
+        self.is_replay_due
             .store(self.driven.as_ref().is_some_and(|it| it.replays), Ordering::Relaxed);
         let records = self.written().records[index..].to_vec();
         for record in &records {
@@ -138,7 +138,8 @@ impl Host for FakeHost {
         Limits {
             version: PROTOCOL_VERSION,
             subtask_version: PROTOCOL_VERSION,
-            is_stopping: self.is_stopping.load(Ordering::Relaxed),
+            is_stopping: false,
+            is_replay_due: self.is_replay_due.load(Ordering::Relaxed),
             max_bytes: report_bytes_max(),
             journal_rows: JOURNAL_ROWS_MAX,
             journal_bytes: JOURNAL_BYTES_MAX,

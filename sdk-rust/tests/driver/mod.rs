@@ -382,3 +382,27 @@ async fn a_deadline_comes_nearer_from_its_first_wait() {
     let outcome = run_task(handler, TaskScript::default()).await.unwrap();
     assert_eq!(outcome.value::<u32>().unwrap(), 3);
 }
+
+/// A replay in between would leave it waiting forever.
+#[tokio::test]
+async fn a_running_step_may_wait_for_a_later_step_of_another_branch() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let gate = tokio::sync::Notify::new();
+        let waiting = attempt.step("waits", || async {
+            gate.notified().await;
+            Ok::<_, HandlerError>(())
+        });
+        let opening = async {
+            attempt.step("first", || charge(0, "")).await?;
+            let open = || async {
+                gate.notify_one();
+                Ok::<_, HandlerError>(())
+            };
+            attempt.step("opens", open).await
+        };
+        tokio::try_join!(waiting, opening)?;
+        Ok::<_, HandlerError>(())
+    };
+    let outcome = run_task(handler, TaskScript::default()).await.unwrap();
+    assert_eq!(outcome.status, TaskStatus::Succeeded);
+}

@@ -227,7 +227,8 @@ export class Journal implements DeliveryListener {
 
   /** WP-57: a stopping worker leaves the next step to another. */
   suspendIfStopping(): void {
-    if (Atomics.load(this.host.limits.stopping, 0) !== 0) {
+    const { stopping, stopsOnlyWhenIdle = false } = this.host.limits;
+    if (Atomics.load(stopping, 0) !== 0 && !(stopsOnlyWhenIdle && this.delivery.running)) {
       this.unwind(NO_WAITS);
     }
   }

@@ -265,7 +265,10 @@ class Driver<T> extends FakeHost<T> {
       lastProgress: this.#lastProgress ?? lease.lastProgress,
     };
     const run = new RunningAttempt({ ...lease, ...stored, lastAttempt }, 0, Infinity);
-    run.replaceStep = (name) => this.journal.scripted("steps", name);
+    run.replaceStep = (name) => {
+      this.#keepTentative(); // A replay is silent up to this step.
+      return this.journal.scripted("steps", name);
+    };
     this.#isCutShort = false;
     this.#tentative = [];
     Atomics.store(this.limits.stopping, 0, 0);
@@ -283,8 +286,12 @@ class Driver<T> extends FakeHost<T> {
       return undefined;
     }
     this.#lastProgress = this.#progress;
-    this.#tentative.forEach((write) => write());
+    this.#keepTentative();
     return outcome;
+  }
+
+  #keepTentative(): void {
+    this.#tentative.splice(0).forEach((write) => write());
   }
 
   /** Does what the server would; returns how the run ends, if it does. */
@@ -419,8 +426,11 @@ class Driver<T> extends FakeHost<T> {
       return Promise.resolve();
     }
     this.#hasProgressed ||= !record.willRetry;
+    if (record.compensation !== undefined) {
+      this.#keepTentative();
+    }
     if (this.#script.replay ?? true) {
-      // As at a deploy: running steps finish, and the next one suspends the attempt.
+      // The next step that begins while no other runs suspends the attempt.
       this.#isCutShort = true;
       Atomics.store(this.limits.stopping, 0, 1);
     }

@@ -126,6 +126,7 @@ export class FakeHost<T> implements Host {
       ...JOURNAL_DEFAULTS,
       maxOutputBytes,
       stopping,
+      stopsOnlyWhenIdle: true, // A running step may wait for a later one.
     };
   }
 

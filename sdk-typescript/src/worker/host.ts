@@ -25,6 +25,8 @@ export interface JournalLimits {
   readonly maxOutputBytes: number;
   /** One cell of shared memory; not 0 once the worker is stopping. */
   readonly stopping: Int32Array;
+  /** For a test driver: `stopping` has no effect beside a running step. */
+  readonly stopsOnlyWhenIdle?: boolean;
 }
 
 /** Runs attempts. */

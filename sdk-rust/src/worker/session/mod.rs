@@ -235,6 +235,7 @@ impl Session {
             journal_rows: answer.max_journal_rows,
             journal_bytes: answer.max_journal_bytes,
             is_stopping: self.is_draining,
+            is_replay_due: false,
             subtask_version,
             max_bytes: self.max_message_bytes.saturating_sub(MESSAGE_ROOM),
         };
