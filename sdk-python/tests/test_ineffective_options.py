@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from cronoq import App, Attempt, Cron, PoolSpec
+from cronoq import App, Attempt, Cron, PoolSpec, TaskSpec
 from cronoq.testing import TestServer, run_task
 from cronoq.worker._declarations import warn_of_unstoppable
 
@@ -124,3 +124,15 @@ def test_options_that_reuse_a_dict(caplog: pytest.LogCaptureFixture) -> None:
         app.task(kind=team, tags=tags)(lambda: None)
     (message,) = caplog.messages
     assert "'sales' and 'support'" in message
+
+
+async def test_a_spec_as_the_payload_of_a_subtask(caplog: pytest.LogCaptureFixture) -> None:
+    """Unlike `compensate`, `subtask` does not take a name first."""
+
+    async def handler(task: Attempt) -> None:
+        await task.compensate("undo", TaskSpec("clean", 1))
+        await task.subtask("cook", TaskSpec("bake", 1))
+
+    await run_task(handler, subtasks={"cook": None})
+    (message,) = caplog.messages
+    assert "'cook' gets a TaskSpec as its payload" in message

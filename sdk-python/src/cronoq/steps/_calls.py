@@ -589,6 +589,8 @@ class JournalCalls:
     def _spec(self, task: str | TaskSpec, payload: Any, options: TaskOptions) -> TaskSpec:
         if callable(task):
             raise self._journal.fail(f"subtask {task!r}: pass a kind, or function.spec(arguments)")
+        if isinstance(payload, TaskSpec) and isinstance(task, str):
+            _warn_of_spec_as_payload(task)
         return make_spec(task, payload, options)
 
     def _fill_subtask(self, what: str, message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
@@ -628,6 +630,15 @@ class JournalCalls:
         if not math.isfinite(message.limit_s):
             raise journal.fail(f"wait {name!r}: {limit} is not a duration")
         return Wait(journal, message, as_type)
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_spec_as_payload(kind: str) -> None:
+    logging.getLogger("cronoq.worker").warning(
+        "the task of kind %r gets a TaskSpec as its payload; to run that spec, "
+        "pass it instead of the kind, as in subtask(spec, name=...)",
+        kind,
+    )
 
 
 @functools.lru_cache(maxsize=1024)
