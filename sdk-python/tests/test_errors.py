@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 from contextlib import closing
 from typing import Any
 
@@ -10,7 +11,7 @@ import grpc
 import pytest
 from scripted_server import make_status
 
-from cronoq import Client, ErrorReason, errors
+from cronoq import Client, ErrorReason, Snooze, errors
 from cronoq._proto import errors_pb2
 from cronoq._tracebacks import error_message
 from cronoq.errors import CronoqError, UnavailableError, error_for
@@ -169,3 +170,14 @@ def test_a_syntax_error_s_summary_has_its_text() -> None:
     """Python formats its position and source line first."""
     error = SyntaxError("never closed", ("rules", 1, 1, "{a: 1"))
     assert error_message(error).startswith("builtins.SyntaxError: never closed\n\n")
+
+
+class _Throttled(Snooze):
+    def __init__(self, reason: str) -> None:
+        super().__init__(5, reason)
+
+
+def test_a_snooze_with_its_own_constructor_can_be_pickled() -> None:
+    """An exception that cannot be unpickled breaks a whole process pool."""
+    copy = pickle.loads(pickle.dumps(_Throttled("429")))
+    assert (type(copy), copy.args, copy.retry_after_s) == (_Throttled, ("429",), 5)

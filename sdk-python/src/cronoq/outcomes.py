@@ -64,7 +64,8 @@ class Snooze(Retryable):
         super().__init__(reason, retry_after=checked_seconds("delay", delay, minimum=0))
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), (self.retry_after, self.message), self.__dict__
+        # Skips the constructor, whose parameters a subclass may change.
+        return type(self).__new__, (type(self), *self.args), self.__dict__
 
 
 class Permanent(Exception):
