@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from cronoq import App, Attempt, PayloadError
+from cronoq import App, Attempt, PayloadError, Step
 from cronoq.testing import run_handler, run_handler_blocking, run_task
 
 if TYPE_CHECKING:
@@ -226,3 +227,38 @@ def test_a_named_partial_with_variadic_arguments_keeps_its_payload() -> None:
 
     task = App().task(_named(total, 100))
     assert run_handler_blocking(task.handler(), {"first": 1, "rest": [2]}).value() == 103
+
+
+@pytest.mark.parametrize("name", ["handler", "options", "spec", "_checked"])
+def test_a_decorators_attribute_does_not_replace_a_task_method(name: str) -> None:
+    """Its other attributes are still visible on the task."""
+    function = Traced(_times)
+    vars(function).update({name: str, "owner": "shop"})
+    task: Any = App().task(function)
+    assert task.options(priority=1).spec(Decimal(2), 3).priority == 1
+    assert run_handler_blocking(task.handler(), {"price": "2", "factor": 3}).value() == "6"
+    assert (task.owner, task.__module__, task.__doc__) == ("shop", __name__, None)
+    assert name not in vars(task)
+
+
+def test_an_extra_keyword_cannot_replace_the_attempt() -> None:
+    """The caller refuses it, and so does the worker."""
+
+    @App().task
+    def note(*, attempt: Attempt, **fields: Any) -> Any:
+        return [str(attempt), fields]
+
+    outcome = run_handler_blocking(note.handler(), {"fields": {"attempt": 3}})
+    assert outcome.is_permanent
+    given: dict[str, Any] = {"attempt": 3}
+    with pytest.raises(TypeError, match="attempt"):
+        note.spec(**given)
+
+
+async def test_a_copied_step_is_decoded_into_the_return_hint() -> None:
+    """A deep copy still has no `as_type` of its own."""
+
+    async def handler(attempt: Attempt) -> bool:
+        return await attempt.step(copy.deepcopy(Step("double")), _double, Decimal(12)) == 24
+
+    assert (await run_task(handler)).value()

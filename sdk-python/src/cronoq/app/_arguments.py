@@ -96,6 +96,16 @@ class Arguments:
         """The parameters that the worker fills."""
         return frozenset(n for n in self._whole.parameters if _is_attempt(n, self.hints.get(n)))
 
+    def _check_keywords(self, keywords: Mapping[str, Any], error: type[Exception]) -> None:
+        """Raises `error` for a keyword that would replace a parameter annotated `Attempt`."""
+        for name in self.attempt_names:
+            if (
+                name in keywords
+                and name in self.hints
+                and self._whole.parameters[name].kind in _NAMED
+            ):
+                raise error(f"task {self._kind!r}: argument {name!r} is filled in by the worker")
+
     @functools.cached_property
     def signature(self) -> inspect.Signature:
         """What callers see: the signature without the parameters of the worker."""
@@ -153,6 +163,7 @@ class Arguments:
             bound = self.signature.bind(*args, **kwargs)
         except TypeError as error:
             raise TypeError(f"task {self._kind!r}: {error}") from None
+        self._check_keywords(kwargs, TypeError)
         if with_defaults:
             bound.apply_defaults()
         return dict(bound.arguments)
@@ -247,13 +258,15 @@ class Arguments:
         """Returns the arguments of the function itself, with the attempt where it wants one.
 
         Raises:
-            PayloadError: An argument without a default is missing; names it.
+            PayloadError: A required argument is missing, or one would replace the attempt.
         """
         bound = inspect.BoundArguments(self._whole, typing.cast("Any", {}))
         for name, parameter in self._whole.parameters.items():
             if name in self.attempt_names:
                 bound.arguments[name] = attempt
             elif name in values:
+                if parameter.kind is parameter.VAR_KEYWORD:
+                    self._check_keywords(values[name], PayloadError)
                 is_rest = parameter.kind is parameter.VAR_POSITIONAL
                 bound.arguments[name] = tuple(values[name]) if is_rest else values[name]
             elif parameter.default is parameter.empty and (

@@ -83,6 +83,8 @@ class TaskFunction(Generic[P, T]):
             TypeError: It is a method, or there is no such option.
         """
         functools.update_wrapper(self, function)
+        for name in _METHODS.intersection(vars(self)):  # Copied from the function's attributes.
+            del vars(self)[name]
         self.function = function
         self.kind = kind
         self.schedule = schedule
@@ -215,6 +217,9 @@ class TaskFunction(Generic[P, T]):
             return self._arguments.call_with(values, attempt)
         except PayloadError as error:
             raise Permanent(str(error)) from error
+
+
+_METHODS = frozenset(name for name in vars(TaskFunction) if not name.startswith("__"))
 
 
 class TaskDecorator(Protocol):

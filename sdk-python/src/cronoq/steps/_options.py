@@ -12,7 +12,18 @@ from cronoq.spec import RetryPolicy
 from cronoq.transport._convert import fill_retry
 
 T = TypeVar("T")
-INFER: Any = type("Infer", (), {"__repr__": lambda _: "INFER"})()
+
+
+class _Infer:
+    def __repr__(self) -> str:
+        return "INFER"
+
+    def __reduce__(self) -> str:
+        """A copy is the same object, since it is compared by identity."""
+        return "INFER"
+
+
+INFER: Any = _Infer()
 
 
 class Inferred:
