@@ -78,6 +78,16 @@ def test_the_innermost_frame_of_the_last_error_comes_first(text: str) -> None:
     assert "outer" in outer["place"]
 
 
+@pytest.mark.parametrize("summary", ["", "E: invalid\n\n"])
+def test_an_error_keeps_its_repeated_lines(summary: str) -> None:
+    """Two fields can have the same fault. Only a summary above the traceback is left out."""
+    message = "E: invalid\nwidth\n  not a number\n\nheight\n  not a number\n\nE: invalid"
+    text = f'{summary}Traceback (most recent call last):\n  File "a.py", line 1, in f\n{message}'
+    (error,) = written(f"exceptions({json.dumps(text)})", SOURCE.with_name("frames.js"))
+
+    assert error["message"] == message
+
+
 def test_a_range_that_began_on_another_day_ends_with_a_date() -> None:
     """A bare time would read as one of that day."""
     assert written("((now) => instant(nanos(now), '1') === day.format(now))(Date.now())")

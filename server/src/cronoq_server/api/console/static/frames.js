@@ -17,7 +17,8 @@ function exception(text) {
   const isPython = lines.some((line) => PYTHON_FRAME.test(line));
   const isRust = /stack backtrace:/i.test(text);
   const start = isPython ? PYTHON_FRAME : isRust ? RUST_FRAME : AT_FRAME;
-  const message = [];
+  const above = [];
+  const below = [];
   const frames = [];
   let open = null;
   lines.forEach((line, index) => {
@@ -28,10 +29,12 @@ function exception(text) {
       open.code.push(line);
     } else if (!PYTHON_START.test(line)) {
       open = null;
-      // A message may stand both before and after its traceback.
-      if (!frames.length || !message.includes(line)) message.push(line);
+      (frames.length ? below : above).push(line);
     }
   });
+  // The start of a message may also stand above its traceback.
+  const isRepeated = below.join("\n").startsWith(above.join("\n").trim());
+  const message = isRepeated ? below : [...above, ...below];
   return { message: message.join("\n").trim(), frames: isPython ? frames.reverse() : frames };
 }
 
