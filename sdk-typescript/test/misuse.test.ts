@@ -281,3 +281,19 @@ it("a worker logs a late handler, an async hook's failure and an idle thread's",
   await stream.reports(1);
   assert.match(await logged.take(), /a thread of .* failed: Error: left behind/);
 });
+
+/** A default handler lets a late handler get tasks, but schedules are put only at the start. */
+it("a worker with a default handler logs a late schedule", async (test) => {
+  const logged: string[] = [];
+  const put = (text: string): void => void logged.push(text);
+  const worker = new Worker({
+    endpoint: server.endpoint,
+    logger: { debug: () => undefined, info: () => undefined, warn: put, error: put },
+  });
+  test.after(() => worker.stop({ drainTimeoutMs: 0 }));
+  worker.defaultHandler(() => null).start();
+  (await server.stream()).accept();
+  await worker.waitReady();
+  worker.handler("late", () => null, { schedule: "@daily" });
+  assert.match(logged.join(), /schedule 'late' was added after start/);
+});

@@ -97,6 +97,11 @@ export class Worker implements AsyncDisposable {
       this.#schedules.push(schedule);
       this.#handlers.schedules.push(schedule.name);
       this.#handlers.scheduleDeclarations.push(...declarationsOf(schedule, this.#settings));
+      if (this.#workerRun !== undefined) {
+        this.#settings.logger.warn(
+          `schedule '${schedule.name}' was added after start() and may not be saved until the next start`,
+        );
+      }
     }
     this.#warnIfStarted(`the handler of '${kind}'`);
     return this;
