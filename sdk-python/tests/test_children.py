@@ -395,6 +395,27 @@ def test_without_children_a_signal_ends_a_stop_hook_after_a_grace(site):
     assert "the stop hook load_model" in site.output
 
 
+BLOCKED_LOOP = """
+import signal, time
+from cronoq.worker import _shutdown
+
+async def block():
+    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGINT)
+    time.sleep(600)
+
+_shutdown.BLOCKED_GRACE_S = 0
+_shutdown.run_loop(_shutdown.run_with_signals(block, None))
+"""
+
+
+def test_a_second_signal_ends_a_blocked_loop_after_a_grace():
+    """The log names the function that blocks it."""
+    command = [sys.executable, "-c", BLOCKED_LOOP]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert (ended.returncode, "in block" in ended.stderr) == (1, True)
+
+
 def test_a_new_child_above_the_memory_limit_causes_a_warning(site):
     site.worker("--processes 1 --max-memory-per-child 10MB")
     assert site.call("pid") == site.call("pid")

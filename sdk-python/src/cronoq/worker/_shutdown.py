@@ -7,8 +7,10 @@ import contextlib
 import logging
 import os
 import signal
+import sys
 import threading
 import traceback
+from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
@@ -18,6 +20,7 @@ from ._executor import AttemptExecutor
 logger = logging.getLogger("cronoq.worker")
 
 SLOW_EXIT_S = 15.0
+BLOCKED_GRACE_S = 10.0
 _SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGINT", "SIGBREAK")]
 
 Serve = Callable[[], Coroutine[Any, Any, None]]
@@ -107,9 +110,31 @@ def run_loop(main: Coroutine[Any, Any, None]) -> None:
         raise
 
 
+def _exit_if_blocked(loop: asyncio.AbstractEventLoop) -> None:
+    """Ends the process unless this thread's loop runs a callback within `BLOCKED_GRACE_S`."""
+    # Not `threading`, whose locks the code that a signal interrupted may hold.
+    caller, blocked = get_ident(), allocate_lock()
+    blocked.acquire()
+
+    def watch() -> None:
+        if not blocked.acquire(timeout=BLOCKED_GRACE_S):
+            frame = sys._current_frames().get(caller)
+            logger.error(
+                "exiting: the event loop is still blocked %g s after a second signal%s",
+                BLOCKED_GRACE_S,
+                "; it is at\n" + "".join(traceback.format_stack(frame)).rstrip() if frame else "",
+            )
+            os._exit(1)
+
+    loop.call_soon_threadsafe(blocked.release)
+    start_new_thread(watch, ())
+
+
 @contextlib.contextmanager
-def _handling(number: int, on_signal: Callable[[int], None]) -> Iterator[None]:
-    """Calls `on_signal` on the running loop, once for each signal.
+def _handling(
+    number: int, on_signal: Callable[[int], None], on_arrival: Callable[[int], None]
+) -> Iterator[None]:
+    """Calls `on_arrival` in the signal handler, and `on_signal` on the loop once for each signal.
 
     asyncio loses a signal if calls from threads have filled its wake-up socket, and the program
     may replace a Python handler. So both count the signals, and the one that is ahead reports.
@@ -123,13 +148,17 @@ def _handling(number: int, on_signal: Callable[[int], None]) -> Iterator[None]:
         if counts[source] > reported:
             on_signal(number)
 
+    def handle(*_: object) -> None:
+        loop.call_soon_threadsafe(count, "handler")
+        on_arrival(number)
+
     with contextlib.ExitStack() as restore:
         if (previous := signal.getsignal(number)) is not None:
             restore.callback(signal.signal, number, previous)
         with contextlib.suppress(NotImplementedError):  # Windows
             loop.add_signal_handler(number, count, "socket")
             restore.callback(loop.remove_signal_handler, number)
-        signal.signal(number, lambda *_: loop.call_soon_threadsafe(count, "handler"))
+        signal.signal(number, handle)
         if hasattr(signal, "siginterrupt"):
             signal.siginterrupt(number, False)  # as asyncio had it
         yield
@@ -144,11 +173,20 @@ async def run_with_signals(
         run: Ends when it is stopped.
         stop: Called at each signal; its argument says whether handlers may finish, which is so at
             the first.
-        signalled: Called with each signal, to decide that instead.
+        signalled: Called with each signal, to decide that instead. Only a second SIGINT then ends
+            a blocked loop.
     """
     loop = asyncio.get_running_loop()
     loop.set_default_executor(AttemptExecutor(thread_name_prefix="asyncio"))
     stops: set[asyncio.Task[None]] = set()
+    arrivals = 0
+
+    def on_arrival(number: int) -> None:
+        nonlocal arrivals
+        if signalled is None or number == signal.SIGINT:
+            arrivals += 1
+            if arrivals > 1:
+                _exit_if_blocked(loop)
 
     def on_signal(number: int) -> None:
         may_drain = not stops if signalled is None else signalled(signal.Signals(number))
@@ -161,5 +199,5 @@ async def run_with_signals(
             ForkGuard.is_active = True
             restore.callback(setattr, ForkGuard, "is_active", False)
         for number in _SIGNALS if is_main else ():
-            restore.enter_context(_handling(number, on_signal))
+            restore.enter_context(_handling(number, on_signal, on_arrival))
         await run()
