@@ -271,9 +271,7 @@ func (m *member) explain(err error) error {
 	if m.queueFull == nil || !errors.Is(err, ErrDeadline) {
 		return err
 	}
-	full := *m.queueFull
-	full.cause = context.DeadlineExceeded
-	return &full
+	return m.queueFull.atDeadline()
 }
 
 // record remembers whether the latest request found the server unavailable.
