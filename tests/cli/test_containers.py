@@ -64,6 +64,6 @@ def test_characters_that_the_output_lacks_are_escaped(encoding):
     environment = {**os.environ, "PYTHONIOENCODING": encoding}
     written = subprocess.check_output([sys.executable, "-c", program], env=environment)
     as_json, line, _, cell = written.decode(encoding).splitlines()
-    assert json.loads(as_json) == key
+    assert json.loads(as_json.encode(encoding)) == key
     assert line.endswith(r"-\u6ce8\u6587-\ud83d\udce6")
     assert cell.strip() == line

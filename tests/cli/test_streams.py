@@ -46,7 +46,7 @@ async def test_feeds_stay_json_in_a_narrow_encoding(terminal: Terminal):  # noqa
     await writer.send(block(task, LIVE, 1, ["\xe9\U0001f680"]))
     await writer.complete()
     command = [sys.executable, "-m", "cronoq.cli", "logs", "--live", "--json", str(task)]
-    environment = {**os.environ, "PYTHONIOENCODING": "ascii", "CRONOQ_ENDPOINT": terminal.endpoint}
+    environment = {**os.environ, "PYTHONIOENCODING": "cp850", "CRONOQ_ENDPOINT": terminal.endpoint}
     written = await asyncio.to_thread(subprocess.check_output, command, env=environment)
     assert json.loads(written)["value"] == "\xe9\U0001f680"
 
@@ -63,6 +63,16 @@ def test_unbuffered_output_is_not_cut_in_silence(tmp_path):
     with (tmp_path / "out").open("wb") as out:
         ended = subprocess.run([*command, "--from", export], stdout=out, stderr=subprocess.PIPE)
     assert (ended.returncode, b"File too large" in ended.stderr) == (cli.WRONG, True)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+@pytest.mark.parametrize("line", ["list >/dev/full", "--version >/dev/full 2>&1"])
+async def test_a_full_disk_gives_a_listed_exit_code(terminal: Terminal, line):  # noqa: F811
+    """Python exits with 120 if its own last flush fails."""
+    await terminal.edge.submit()
+    command = [sys.executable, "-m", "cronoq.cli", "--endpoint", terminal.endpoint]
+    shell = ["sh", "-c", f'PYTHONUNBUFFERED= exec "$@" {line}', "sh", *command]
+    assert await asyncio.to_thread(subprocess.call, shell) == cli.WRONG
 
 
 @pytest.mark.parametrize("start", [b"", b'{"kind": "a"}\n'])

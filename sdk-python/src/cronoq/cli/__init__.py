@@ -38,10 +38,10 @@ def main() -> None:
     # Imports create many objects and little garbage, so collecting them only delays start and exit.
     gc.disable()
     with requiring_extra():
-        from .app import run
+        from .app import flush_output, run
     gc.freeze()
     gc.enable()
-    sys.exit(run())
+    sys.exit(flush_output(run()))
 
 
 class _CompleteWriter(io.FileIO):

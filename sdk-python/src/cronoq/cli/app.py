@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import sys
@@ -105,6 +106,22 @@ def run(arguments: Sequence[str] | None = None) -> int:
     code = _run(sys.argv[1:] if arguments is None else arguments, output)
     if code and output.unconfirmed.requests:
         output.warn("the change may have been made, or may still be; check before you repeat it")
+    return code
+
+
+def flush_output(code: int) -> int:
+    """Flushes before Python does, which exits with 120 if it fails; returns the final exit code."""
+    for name in ("stdout", "stderr"):
+        stream = getattr(sys, name)
+        try:
+            if stream is not None and not stream.closed:
+                stream.flush()
+        except OSError as error:
+            if not code and not isinstance(error, BrokenPipeError):
+                code = WRONG
+                with contextlib.suppress(OSError):
+                    _told(error)
+            setattr(sys, name, None)
     return code
 
 

@@ -22,7 +22,7 @@ from cronoq.transport._calls import Caller
 from .client_warnings import showing_warnings
 from .inputs import target, words
 from .root import FAILED, app, session
-from .show import Output, content, json_escaped, printable
+from .show import Output, content, json_escaped, portable_json, printable
 
 STYLES = {"debug": "dim", "info": "", "warning": "yellow", "error": "red"}
 NO_LINES = "no log lines; workers capture them with cronoq.LogHandler() or write with attempt.log()"
@@ -145,7 +145,7 @@ async def _show_chunks(output: Output, chunks: AsyncIterator[Chunk]) -> bool:
 
 
 def _json(value: Any) -> str:
-    return json_escaped(msgspec.json.encode(value).decode())
+    return portable_json(json_escaped(msgspec.json.encode(value).decode()))
 
 
 def _write(output: Output, text: str) -> None:

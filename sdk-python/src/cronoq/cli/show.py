@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import codecs
 import enum
+import json
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -94,7 +97,7 @@ class Output:
     def value(self, value: Any) -> None:
         """One value as JSON, on one line."""
         self.progress("")
-        self.console.out(dumped(value), highlight=False)
+        self.console.out(portable_json(dumped(value)), highlight=False)
 
     def say(self, text: str) -> None:
         """A line for people."""
@@ -243,6 +246,13 @@ def dumped(value: Any, content_type: str = "") -> str:
 def json_escaped(document: str) -> str:
     """The same JSON value, safe for a terminal."""
     return document if document.isascii() else document.translate(_JSON_ESCAPES)
+
+
+def portable_json(document: str) -> str:
+    """The same JSON value, in ASCII unless standard output is UTF-8, which its readers expect."""
+    if document.isascii() or codecs.lookup(sys.stdout.encoding or "utf-8").name == "utf-8":
+        return document
+    return re.sub(r"[^\x00-\x7f]+", lambda found: json.dumps(found[0])[1:-1], document)
 
 
 def _jsonable(value: Any, name: str = "") -> Any:
