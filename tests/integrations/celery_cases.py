@@ -1449,6 +1449,12 @@ def test_an_unescaped_token_is_refused(user):
     assert "secret" not in str(caught.value)
 
 
+def test_port_zero_is_refused():
+    """It does not stand for the default port."""
+    with pytest.raises(ImproperlyConfigured, match="port"):
+        read_broker("cronoq://host:0", {})
+
+
 def test_celerys_worker_exits_and_names_the_command():
     command = [sys.executable, "-m", "celery", "-A", "proj", "worker", "--pool=solo"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

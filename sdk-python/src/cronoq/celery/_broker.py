@@ -88,6 +88,8 @@ def read_broker(url: str | None, transport_options: dict[str, Any]) -> Broker:
             raise ValueError("expected cronoq://HOST:PORT, or cronoqs://HOST:PORT for TLS")
         if parts.path.strip("/") or parts.query or "@" in parts.fragment:
             raise ValueError("a cronoq URL has no path or query")
+        if parts.port == 0:
+            raise ValueError("the port must be from 1 to 65535")
         host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
         endpoint = f"{SCHEMES[parts.scheme]}://{host}:{parts.port or _DEFAULT_PORT}"
     except ValueError as error:
