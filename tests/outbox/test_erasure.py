@@ -8,13 +8,15 @@ from contextlib import closing
 import asyncpg
 import pytest
 
-from cronoq import Attempt, Dep, EdgeCond, ScheduleSpec, TaskSpec, Worker
+from cronoq import Attempt, Client, Dep, EdgeCond, ScheduleSpec, TaskSpec, Worker
+from cronoq.cli.erase import Customer, Erasure
 from cronoq.errors import InvalidFieldError
 from cronoq_server.outbox.database import Database
 from cronoq_server.outbox.erasure import BEGIN
 from tests.api.web import browsing
 from tests.cli.test_cli import Terminal
 from tests.outbox.rig import POOLS, eventually, relaying, task_keys
+from tests.sharding.conftest import sharded
 from tools.check_text import ROOT
 
 ACME = {"customer": "acme"}
@@ -292,7 +294,7 @@ async def test_a_subtask_without_marks_whose_starter_is_gone_is_named(nested, mo
 
 
 async def test_the_parents_of_other_customers_rows_are_kept_and_named(shop, capsys):
-    """By key or id, and through a row that is kept. Those rows can still be admitted."""
+    """By key or id, and through a row that is kept. That one runs only if it is retried."""
     async with relaying(POOLS + shop.outbox()) as (edge, client):
         me = Terminal(edge, capsys)
         await client.submit("job", key="filler", pool="small")
@@ -310,6 +312,8 @@ async def test_the_parents_of_other_customers_rows_are_kept_and_named(shop, caps
             f"task {b}": "other-2",
             f"task {c}": "acme-1",
         }
+        assert (await shop.count(), await shop.count("refused")) == (3, 1)
+        assert await client.retry_outbox("shop", ["acme-1"]) == 1
         for index, key in enumerate(("filler", "acme-1", "other-1", "other-2", "other-3")):
             await shop.drained(left=4 - index)
             await client.cancel(key)
@@ -332,3 +336,30 @@ async def test_a_refused_row_keeps_its_parent_until_it_is_dropped(shop, capsys):
             report = await me.ask("erase", "--tag", "customer=acme", "--yes")
             assert (me.code, report["tasks"]) == (code, erased)
             await client.drop_outbox("shop", None)
+
+
+async def test_an_erasure_reads_the_dependencies_only_when_it_must(shop, monkeypatch):
+    """That takes seconds with a backlog. A customer without rows needs it only for the tasks."""
+    read, calls = Database.dependents, []
+    monkeypatch.setattr(Database, "dependents", lambda *args: calls.append(1) or read(*args))
+    async with relaying(shop.outbox()) as (_, client):
+        await client.submit("job", tenant="acme")
+        report = await Erasure(client, Customer("acme", {})).erase(rewrite=False)
+    assert (report.counts["tasks"], len(calls)) == (1, 1)
+
+
+async def test_a_kept_row_of_another_shard_does_not_run(shop):
+    """Each erasure names it and its parent, until the row that needs them is gone."""
+    config = "[limits]\nmax_pending_total = 1\n" + shop.outbox()
+    async with sharded(config) as shards, Client(shards.endpoint("web")) as client:
+        await client.cancel(await client.submit("job", key="a", pool="llm", tenant="acme"))
+        await client.submit("job", pool="llm")
+        for key, tenant, parent in ("b", "acme", "a"), ("c", "other", "b"):
+            deps = [Dep(parent, EdgeCond.ON_COMPLETE)]
+            await shop.submit(key=key, pool="llm", tenant=tenant, deps=deps)
+        for _ in range(2):
+            report = await Erasure(client, Customer("acme", {})).erase(rewrite=False)
+            assert (len(report.left), await shop.count("refused")) == (2, 1)
+        await shop.admin.execute("DELETE FROM cronoq_outbox.tasks")
+        report = await Erasure(client, Customer("acme", {})).erase(rewrite=False)
+        assert (report.left, report.counts["tasks"], await shop.count("refused")) == ([], 1, 0)

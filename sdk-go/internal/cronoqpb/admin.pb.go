@@ -3252,8 +3252,10 @@ type OutboxRowFilter struct {
 	// Whether to count only and delete nothing.
 	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// Whether to leave out the rows on which a row that stays, in any outbox that is up, depends.
+	// Those that wait become refused rows.
 	KeepParents bool `protobuf:"varint,4,opt,name=keep_parents,json=keepParents,proto3" json:"keep_parents,omitempty"`
-	// With `keep_parents`: tasks to look for in those dependencies, each id with its key. Empty: none.
+	// With `keep_parents` and `dry_run`: tasks to look for in those dependencies instead of counting
+	// rows, each id with its key. Empty: none.
 	Tasks         map[uint64]string `protobuf:"bytes,5,rep,name=tasks,proto3" json:"tasks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

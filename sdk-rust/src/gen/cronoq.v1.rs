@@ -2347,9 +2347,11 @@ pub struct OutboxRowFilter {
     #[prost(bool, tag="3")]
     pub dry_run: bool,
     /// Whether to leave out the rows on which a row that stays, in any outbox that is up, depends.
+    /// Those that wait become refused rows.
     #[prost(bool, tag="4")]
     pub keep_parents: bool,
-    /// With `keep_parents`: tasks to look for in those dependencies, each id with its key. Empty: none.
+    /// With `keep_parents` and `dry_run`: tasks to look for in those dependencies instead of counting
+    /// rows, each id with its key. Empty: none.
     #[prost(map="uint64, string", tag="5")]
     pub tasks: ::std::collections::HashMap<u64, ::prost::alloc::string::String>,
 }

@@ -1765,14 +1765,18 @@ class OutboxRowFilter(_message.Message):
     dry_run: _builtins.bool
     """Whether to count only and delete nothing."""
     keep_parents: _builtins.bool
-    """Whether to leave out the rows on which a row that stays, in any outbox that is up, depends."""
+    """Whether to leave out the rows on which a row that stays, in any outbox that is up, depends.
+    Those that wait become refused rows.
+    """
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """All of these tags, with these values. Empty: no condition."""
 
     @_builtins.property
     def tasks(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
-        """With `keep_parents`: tasks to look for in those dependencies, each id with its key. Empty: none."""
+        """With `keep_parents` and `dry_run`: tasks to look for in those dependencies instead of counting
+        rows, each id with its key. Empty: none.
+        """
 
     def __init__(
         self,

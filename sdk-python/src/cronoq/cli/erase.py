@@ -41,7 +41,7 @@ LEFT_SHOWN = 50
 SHARD_SHIFT = 56
 KEY_BYTES_PER_CALL = 500_000
 IDS_PER_CALL = 50_000
-PARENTS_PER_CALL = 2000
+PARENT_BYTES_PER_CALL = 2_000_000
 _LIVE = [status for status in TaskStatus if not status.is_terminal]
 _BEHIND = (
     "this shard is too old to tell the others whom to erase; use the endpoint of an upgraded shard"
@@ -277,8 +277,10 @@ class Erasure:
         tenant, tags = self._customer
         needed: dict[int, str] = {}
         ids = list(tasks) if self._outboxes else []
-        for start in range(0, len(ids), PARENTS_PER_CALL):
-            part = {i: tasks[i].key for i in ids[start : start + PARENTS_PER_CALL]}
+        longest = max((len(tasks[i].key.encode()) for i in ids), default=0)
+        count = PARENT_BYTES_PER_CALL // (longest + 100)  # with room for a key in the answer
+        for start in range(0, len(ids), count):
+            part = {i: tasks[i].key for i in ids[start : start + count]}
             matching = admin_pb2.OutboxRowFilter(
                 tenant=tenant, tags=tags, dry_run=True, keep_parents=True, tasks=part
             )

@@ -595,12 +595,11 @@ class Database:
             return [row._replace(is_customers=False) for row in rows]
         return await self._run(partial(read_dependents, customer=customer))
 
-    async def own_keys(self, customer: Customer, keys: Collection[str]) -> list[str]:
-        """Up to `KEPT_SHOWN` of these keys that rows of the customer have."""
-        if not (keys and await self._can_have_rows(customer)):
-            return []
-        keys = await self._storable(keys)
-        return await self._run(partial(read_own_keys, customer=customer, keys=keys))
+    async def own_keys(self, customer: Customer) -> set[str]:
+        """The keys of the customer's waiting and refused rows."""
+        if not await self._can_have_rows(customer):
+            return set()
+        return await self._run(partial(read_own_keys, customer=customer))
 
     async def _can_have_rows(self, customer: Customer) -> bool:
         texts = [customer.tenant, *customer.tags, *customer.tags.values()]

@@ -28,8 +28,6 @@ Only `execute` without arguments may follow, so values are passed as settings. a
 any other query in a round trip of its own, after which PostgreSQL waits without a timeout.
 """
 
-KEPT_SHOWN: Final = 500
-
 _TABLES: Final = ("cronoq_outbox.tasks", "cronoq_outbox.refused")
 _ALL_ROWS: Final = " UNION ALL ".join(f"SELECT tx, id, key, tenant, task FROM {t}" for t in _TABLES)
 _ENCODING: Final = "CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END"
@@ -79,9 +77,14 @@ current_setting('cronoq.tenant') IN (
 END
 """
 _NOTE_KEPT: Final = "SELECT set_config('cronoq.kept', $1::text[]::text, true)"
-_IS_KEPT: Final = "key IN (SELECT unnest(current_setting('cronoq.kept')::text[]))"
-_READ_KEPT: Final = f"""
-SELECT DISTINCT key FROM ({_ALL_ROWS}) r WHERE {_IS_KEPT} AND {_OF_CUSTOMER} LIMIT {KEPT_SHOWN}
+# IS TRUE gives a hash lookup; a join could become a nested loop.
+_IS_KEPT: Final = "(key IN (SELECT unnest(current_setting('cronoq.kept')::text[]))) IS TRUE"
+_READ_KEYS: Final = f"SELECT key FROM ({_ALL_ROWS}) r WHERE {_OF_CUSTOMER}"
+_REFUSE_KEPT: Final = f"""
+WITH moved AS (DELETE FROM cronoq_outbox.tasks WHERE {_IS_KEPT} AND {_OF_CUSTOMER} RETURNING *)
+INSERT INTO cronoq_outbox.refused
+SELECT *, 'invalid_field', 'its customer was erased; it is kept since another row depends on it'
+FROM moved
 """
 _WITH_DEPS: Final = f"""FROM ({_ALL_ROWS}) r WHERE strpos(task, '"deps"') > 0"""
 _READ_DEPS: Final = f"""
@@ -157,16 +160,13 @@ def needed_parents(rows: Iterable[Dependent]) -> dict[str | int, str]:
     return needed
 
 
-async def read_own_keys(
-    connection: Connection, customer: Customer, keys: Collection[str]
-) -> list[str]:
-    """Up to `KEPT_SHOWN` of these keys that rows of the customer have."""
+async def read_own_keys(connection: Connection, customer: Customer) -> set[str]:
+    """The keys of the customer's waiting and refused rows."""
     await connection.execute(BEGIN)
     await _note_customer(connection, customer)
-    await connection.execute(_NOTE_KEPT, keys)
-    rows = await connection.fetch(_READ_KEPT)
+    rows = await connection.fetch(_READ_KEYS)
     await connection.execute("COMMIT")
-    return [key for (key,) in rows]
+    return {key for (key,) in rows}
 
 
 async def _note_customer(
@@ -182,11 +182,13 @@ async def _note_customer(
 async def erase_rows(
     connection: Connection, customer: Customer, kept: Collection[str], *, dry_run: bool
 ) -> int:
-    """Deletes or counts the customer's waiting and refused rows, except those with a kept key."""
+    """Deletes or counts the customer's rows. One with a kept key is refused instead of deleted."""
     await connection.execute(BEGIN)
     await _note_customer(connection, customer)
     await connection.execute(_NOTE_KEPT, kept)
     await connection.execute(LOCK)
+    if kept and not dry_run:
+        await connection.execute(_REFUSE_KEPT)
     count = 0
     # One statement has one snapshot, and would miss a row that the relay refuses meanwhile.
     for number, table in enumerate(_TABLES):

@@ -711,9 +711,15 @@ export interface OutboxRowFilter {
   tags: Map<string, string>;
   /** Whether to count only and delete nothing. */
   dryRun: boolean;
-  /** Whether to leave out the rows on which a row that stays, in any outbox that is up, depends. */
+  /**
+   * Whether to leave out the rows on which a row that stays, in any outbox that is up, depends.
+   * Those that wait become refused rows.
+   */
   keepParents: boolean;
-  /** With `keep_parents`: tasks to look for in those dependencies, each id with its key. Empty: none. */
+  /**
+   * With `keep_parents` and `dry_run`: tasks to look for in those dependencies instead of counting
+   * rows, each id with its key. Empty: none.
+   */
   tasks: Map<bigint, string>;
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import closing
 from typing import Final
 
@@ -20,6 +21,7 @@ from cronoq_server.outbox.registry import Outbox, Outboxes
 from cronoq_server.runtime.refusals import Refused
 
 ROWS_SHOWN: Final = 20
+KEPT_SHOWN: Final = 500
 KEY_MAX: Final = 1024
 """The limit of `cronoq_outbox.submit`: a row may have been refused for exceeding the server's."""
 
@@ -111,30 +113,35 @@ class OutboxCalls:
         tags = dict(validators.pairs(wanted.tags, "matching.tags", NAMES_MAX))
         if not (tenant or tags):
             raise validators.invalid("matching", "needs a tenant or a tag")
-        if wanted.tasks and not wanted.keep_parents:
-            raise validators.invalid("matching.tasks", "needs keep_parents")
+        if wanted.tasks and not (wanted.keep_parents and wanted.dry_run):
+            raise validators.invalid("matching.tasks", "needs keep_parents and dry_run")
         name, customer = outbox.config.name, Customer(tenant, outbox.config.tenant or "", tags)
         facts = {"outbox": name, "filter": {"tenant": tenant, "tags": tags}}
         with audit.change(
             caller(), Operation.OUTBOXES, is_audited=not wanted.dry_run, action="erase", **facts
         ) as record:
             try:
-                needed = await self._needed(outbox, customer) if wanted.keep_parents else {}
-                keys = [parent for parent in needed if isinstance(parent, str)]
+                if wanted.tasks:
+                    return _needed_tasks(wanted.tasks, await self._needed(outbox, customer))
+                kept = await self._kept_rows(outbox, customer) if wanted.keep_parents else {}
                 async with self._lock, outbox.relay.batch_lock:
                     with self._connect(outbox) as database:
-                        kept = await database.own_keys(customer, keys)
-                        count = await database.erase(*customer, dry_run=wanted.dry_run, kept=keys)
+                        count = await database.erase(*customer, dry_run=wanted.dry_run, kept=kept)
             except OutboxError as error:
                 raise _refused(name, error) from error
         if count:
             record(changed=count)
-        children = {i: needed.get(i) or needed.get(key or i) for i, key in wanted.tasks.items()}
         return admin_pb2.RefusedRowsResponse(
-            changed=count,
-            kept_rows={key: needed[key] for key in kept},
-            needed_tasks={i: child for i, child in children.items() if child},
+            changed=count, kept_rows=dict(sorted(kept.items())[:KEPT_SHOWN])
         )
+
+    async def _kept_rows(self, outbox: Outbox, customer: Customer) -> dict[str, str]:
+        """The keys of the customer's rows that others need, each with a child's key."""
+        async with self._lock:
+            with self._connect(outbox) as database:
+                keys = await database.own_keys(customer)
+        needed = await self._needed(outbox, customer) if keys else {}
+        return {key: needed[key] for key in keys if key in needed}
 
     async def _needed(self, erased: Outbox, customer: Customer) -> dict[str | int, str]:
         """Searches all outboxes. Another one that is down fails only its own erasure."""
@@ -161,6 +168,15 @@ class OutboxCalls:
     def _connect(self, outbox: Outbox) -> closing[Database]:
         timeout_s = self._engine.limits.request_timeout_s
         return closing(Database(outbox.config.database(), timeout_s, outbox.relay.claim.pin.check))
+
+
+def _needed_tasks(
+    tasks: Mapping[int, str], needed: Mapping[str | int, str]
+) -> admin_pb2.RefusedRowsResponse:
+    children = {i: needed.get(i) or needed.get(key or i) for i, key in tasks.items()}
+    return admin_pb2.RefusedRowsResponse(
+        needed_tasks={i: child for i, child in children.items() if child}
+    )
 
 
 async def _wait_reason(outbox: Outbox, database: Database, pools: list[str] | None) -> str:
