@@ -193,3 +193,55 @@ async fn schedule_warnings_are_printed_without_a_subscriber() {
     let end = start + Duration::from_secs(86_400);
     client.backfill_schedule("salt", start, end, true).await.unwrap();
 }
+
+fn worker_of(server: &TestServer) -> Worker {
+    let endpoint = server.endpoint().to_owned();
+    let mut worker = Worker::new(WorkerOptions { endpoint, ..Default::default() }).unwrap();
+    worker.handler("log_in", log_in).unwrap();
+    worker
+}
+
+/// A stop that overtakes the first run and each handler added after the start are logged once.
+#[tokio::test]
+async fn lifecycle_calls_without_effect_are_printed() {
+    const CHILD: &str = "LOGGING_TEST_LIFECYCLE";
+    if std::env::var_os(CHILD).is_none() {
+        let name = "lifecycle_calls_without_effect_are_printed";
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", name]).env(CHILD, "1").output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        let counts = ["stop() was called before", "was added after start()"]
+            .map(|text| printed.matches(text).count());
+        assert_eq!(counts, [1, 3], "{output:?}");
+        return;
+    }
+    let server = start_server().await;
+    let mut worker = worker_of(&server);
+    for _ in 0..2 {
+        worker.stop().await;
+        tokio::join!(worker.run(), worker.stop()).0.unwrap();
+    }
+    worker.handler("between_runs", log_in).unwrap().start().unwrap();
+    worker.handler("late", log_in).unwrap().default_handler(log_in).unwrap();
+    worker.handler_blocking("blocking", |_, (): ()| Ok::<_, HandlerError>(())).unwrap();
+    worker.stop().await;
+}
+
+/// Why a worker ended is not only logged: a caller who asks afterwards learns it too.
+#[tokio::test]
+async fn lifecycle_outcome_outlasts_the_run() {
+    use cronoq::ErrorKind::{Closed, GaveUp};
+
+    let server = start_server().await;
+    let mut worker = worker_of(&server);
+    assert_eq!(worker.ended().await.unwrap_err().kind(), Closed);
+    worker.start().unwrap();
+    worker.stop().await;
+    worker.ended().await.unwrap();
+    assert_eq!(worker.wait_ready().await.unwrap_err().kind(), Closed);
+
+    let invalid = cronoq::NewSchedule::cron("invalid", "99 * * * *", TaskSpec::of("log_in"));
+    worker.schedule(invalid).unwrap().run().await.unwrap_err();
+    assert_eq!(worker.ended().await.unwrap_err().kind(), GaveUp);
+    assert_eq!(worker.wait_ready().await.unwrap_err().kind(), GaveUp);
+}

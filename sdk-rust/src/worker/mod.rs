@@ -17,6 +17,7 @@ mod silence;
 use std::fmt;
 use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use crate::attempt::Attempt;
 use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::HandlerError;
 use crate::kinds::KindSpec;
+use crate::outage::{Severity, announce};
 use crate::schedule::NewSchedule;
 use crate::transport::convert::write_schedule;
 use crate::transport::options::ConnectOptions;
@@ -51,6 +53,8 @@ pub struct Worker {
     schedules: Vec<NewSchedule>,
     health: Option<std::net::TcpListener>,
     running: Mutex<Option<Running>>,
+    /// Whether it was stopped before the first start.
+    has_early_stop: AtomicBool,
 }
 
 impl fmt::Debug for Worker {
@@ -104,6 +108,7 @@ impl Worker {
             schedules: Vec::new(),
             health: None,
             running: Mutex::default(),
+            has_early_stop: AtomicBool::new(false),
         })
     }
 
@@ -123,7 +128,9 @@ impl Worker {
         F: Fn(Attempt, In) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Out, E>> + Send + 'static,
     {
-        self.handlers.add(kind.into(), typed(function))?;
+        let kind = kind.into();
+        self.handlers.add(kind.clone(), typed(function))?;
+        self.warn_if_started(format_args!("the handler of {kind:?}"));
         Ok(self)
     }
 
@@ -141,7 +148,9 @@ impl Worker {
         E: Into<HandlerError> + Send + 'static,
         F: Fn(Attempt, In) -> Result<Out, E> + Send + Sync + 'static,
     {
-        self.handlers.add(kind.into(), typed_blocking(function))?;
+        let kind = kind.into();
+        self.handlers.add(kind.clone(), typed_blocking(function))?;
+        self.warn_if_started(format_args!("the handler of {kind:?}"));
         Ok(self)
     }
 
@@ -155,6 +164,7 @@ impl Worker {
         Fut: Future<Output = Result<Out, E>> + Send + 'static,
     {
         self.handlers.add_default(typed(function))?;
+        self.warn_if_started("the default handler");
         Ok(self)
     }
 
@@ -167,7 +177,16 @@ impl Worker {
         F: Fn(Attempt, In) -> Result<Out, E> + Send + Sync + 'static,
     {
         self.handlers.add_default(typed_blocking(function))?;
+        self.warn_if_started("the default handler");
         Ok(self)
+    }
+
+    /// A run keeps the handlers that it was started with.
+    fn warn_if_started(&self, handler: impl fmt::Display) {
+        if self.current().is_some() {
+            let text = "was added after start() and gets no tasks until the next start";
+            announce(Severity::Warning, format_args!("{handler} {text}"));
+        }
     }
 
     pub(crate) fn declaring(&mut self, kind: KindSpec) -> &mut Self {
@@ -245,8 +264,13 @@ impl Worker {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn current(&self) -> Result<Running> {
-        let running = self.running().clone().filter(|running| !running.is_over());
+    fn current(&self) -> Option<Running> {
+        self.running().clone().filter(|running| !running.is_over())
+    }
+
+    /// The last run, even if it is over.
+    fn latest(&self) -> Result<Running> {
+        let running = self.running().clone();
         running.ok_or_else(|| Error::new(ErrorKind::Closed, "the worker is not running"))
     }
 
@@ -258,7 +282,7 @@ impl Worker {
     /// True while this worker receives work: connected, accepted, neither side stopping.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.current().is_ok_and(|running| running.state.borrow().takes_work())
+        self.current().is_some_and(|running| running.state.borrow().takes_work())
     }
 
     /// Starts the worker; returns at once, connects in the background. Call it inside the tokio
@@ -331,25 +355,32 @@ impl Worker {
 
     /// Waits until the worker receives work. Fails with [`ErrorKind::GaveUp`] if it never will.
     pub async fn wait_ready(&self) -> Result<()> {
-        let running = self.current()?;
+        let running = self.latest()?;
         let is_decided =
             |state: &State| state.takes_work() || state.failure.is_some() || state.is_over;
         match running.until(is_decided).await {
-            Some(state) if state.takes_work() => Ok(()),
+            Some(state) if state.takes_work() && !running.is_over() => Ok(()),
             Some(State { failure: Some(failure), .. }) => Err(failure),
             _ => Err(Error::new(ErrorKind::Closed, "the worker was stopped")),
         }
     }
 
     /// Takes no more work, lets handlers finish, reports, disconnects. May be called again, and
-    /// returns when all is over.
+    /// returns when all is over, so a handler must spawn it rather than await it.
+    ///
+    /// It does nothing before the start, as just after spawning [`run`](Self::run); the first run then
+    /// logs a warning. Call [`start`](Self::start) and spawn [`ended`](Self::ended) instead.
     pub async fn stop(&self) {
         self.stop_within(self.options.drain_timeout).await;
     }
 
     /// [`stop`](Self::stop) with another drain timeout; the shortest one wins.
     pub async fn stop_within(&self, drain_timeout: Duration) {
-        let running = self.running().clone();
+        let running = {
+            let running = self.running();
+            self.has_early_stop.store(running.is_none(), Ordering::Relaxed);
+            running.clone()
+        };
         if let Some(running) = running {
             running.order(Command::Stop(drain_timeout));
             running.over().await;
@@ -362,13 +393,22 @@ impl Worker {
     /// Dropping the future leaves the worker running, until it is stopped or dropped itself.
     pub async fn run(&self) -> Result<()> {
         self.start()?;
+        self.warn_of_early_stop();
         self.ended().await
+    }
+
+    /// The run goes on, because a function that restarts a worker also stops it the first time.
+    fn warn_of_early_stop(&self) {
+        if self.has_early_stop.swap(false, Ordering::Relaxed) {
+            let text = "stop() was called before the worker started, and has no effect";
+            announce(Severity::Warning, format_args!("{text}; use start() and ended()"));
+        }
     }
 
     /// Waits until a started worker has ended: normally after a stop, or with [`ErrorKind::GaveUp`]
     /// when a server returns a non-retryable error.
     pub async fn ended(&self) -> Result<()> {
-        let running = self.current()?;
+        let running = self.latest()?;
         let state = running.until(|state| state.is_over || state.failure.is_some()).await;
         match state.and_then(|state| state.failure) {
             Some(failure) => {
@@ -389,7 +429,8 @@ impl Worker {
             Error::new(ErrorKind::Internal, "cannot listen for signals").caused_by(error)
         })?;
         self.start()?;
-        let running = self.current()?;
+        self.warn_of_early_stop();
+        let running = self.latest()?;
         let mut drain_timeout = self.options.drain_timeout;
         let ended = self.ended();
         tokio::pin!(ended);
