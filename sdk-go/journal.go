@@ -65,6 +65,7 @@ type journal struct {
 	running   map[string]bool
 	idle      chan struct{} // Closed when the running steps have ended.
 	unawaited map[*pb.JournalWait]bool
+	replay    pendingReplay
 	records   recordCounts
 	failures  failureLedger
 	isClosed  bool

@@ -3,7 +3,9 @@ package cronoq
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
+	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -74,6 +76,10 @@ func (s *openStep) end() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.running, s.name)
+	if s.replay.ready != nil && !s.hasWorkingStep() {
+		close(s.replay.ready)
+		s.replay.ready = nil
+	}
 	if len(s.running) == 0 {
 		close(s.idle)
 		s.idle = nil
@@ -112,16 +118,44 @@ func (s *openStep) record(step *pb.StepRecord) error {
 	s.records.confirmed = max(s.records.confirmed, number)
 	s.records.hasOutcome = s.records.hasOutcome || !step.WillRetry
 	if limits.suspendsAfterRecord && !step.WillRetry {
-		// Only the last step suspends, since one that still works may wait for a later one.
-		s.running[s.name] = false
-		for _, isWorking := range s.running {
-			if isWorking {
-				return nil
-			}
-		}
-		return s.decideLocked(ErrSuspended)
+		return s.suspendForReplay()
 	}
 	return nil
+}
+
+// replayWait limits a test driver's wait for steps, which may themselves wait for a later one.
+const replayWait = time.Second
+
+// pendingReplay is a test driver's wait for the steps that still work.
+type pendingReplay struct {
+	ready     chan struct{} // Closed when none does.
+	isOverdue bool          // This attempt waits no more.
+}
+
+// suspendForReplay suspends once no step works, unless that takes too long; the lock is held.
+func (s *openStep) suspendForReplay() error {
+	s.running[s.name] = false
+	if s.hasWorkingStep() && !s.replay.isOverdue {
+		if s.replay.ready == nil {
+			s.replay.ready = make(chan struct{})
+		}
+		ready := s.replay.ready
+		s.mu.Unlock()
+		select {
+		case <-ready:
+		case <-time.After(replayWait):
+		}
+		s.mu.Lock()
+	}
+	if s.hasWorkingStep() {
+		s.replay.isOverdue = true
+		return nil
+	}
+	return s.decideLocked(ErrSuspended)
+}
+
+func (j *journal) hasWorkingStep() bool {
+	return slices.Contains(slices.Collect(maps.Values(j.running)), true)
 }
 
 // fail ends the attempt with the step's error. Other steps were running beside this one, so it may

@@ -7,6 +7,7 @@ import (
 	"log"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cronoq/cronoq/sdk-go"
@@ -230,6 +231,7 @@ func TestRunTask_EnforcesTheServersLimits(t *testing.T) {
 
 // A replay in between would leave it waiting forever.
 func TestARunningStepMayWaitForALaterStepOfAnotherBranch(t *testing.T) {
+	t.Parallel()
 	run, err := runBody(t, Script{}, func(ctx context.Context) (any, error) {
 		step := func(name string, work func()) error {
 			_, err := cronoq.Step(ctx, name, func(context.Context) (int, error) { work(); return 0, nil })
@@ -244,4 +246,23 @@ func TestARunningStepMayWaitForALaterStepOfAnotherBranch(t *testing.T) {
 		return nil, errors.Join(step("first", func() {}), step("opens", func() { close(gate) }), <-ended)
 	})
 	expect(t, err, "true", run.Status == cronoq.Succeeded)
+}
+
+// Otherwise a step could rely on a variable that an earlier step has set.
+func TestABranchIsReplayedBetweenItsStepsWhileAnotherRuns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		seen := true
+		_, err := runBody(t, Script{}, func(ctx context.Context) (any, error) {
+			step := func(name string, work func()) error {
+				_, err := cronoq.Step(ctx, name, func(context.Context) (int, error) { work(); return 0, nil })
+				return err
+			}
+			hasRun, ended := false, make(chan error, 1)
+			go func() { ended <- step("slow", func() { time.Sleep(time.Millisecond) }) }()
+			synctest.Wait()
+			err := step("write", func() { hasRun = true })
+			return nil, errors.Join(err, step("read", func() { seen = hasRun }), <-ended)
+		})
+		expect(t, err, "false", seen)
+	})
 }

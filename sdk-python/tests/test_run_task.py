@@ -424,8 +424,9 @@ async def test_a_priority_that_a_server_refuses_is_logged(priority, is_refused, 
     assert ("priority" in caplog.text) == is_refused
 
 
-async def test_a_running_step_may_wait_for_a_later_step_of_another_branch():
+async def test_a_running_step_may_wait_for_a_later_step_of_another_branch(monkeypatch):
     """A replay in between would leave it waiting forever."""
+    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 0)
 
     async def handler(task: Attempt) -> int:
         gate = asyncio.Event()
@@ -441,3 +442,25 @@ async def test_a_running_step_may_wait_for_a_later_step_of_another_branch():
         return task.number
 
     assert (await run_task(handler)).value() == 2
+
+
+async def test_a_branch_is_replayed_between_its_steps_while_another_runs():
+    """Otherwise a step could rely on a variable that an earlier step has set."""
+
+    async def handler(task: Attempt) -> bool:
+        has_run, gate = asyncio.Event(), asyncio.Event()
+
+        async def write() -> None:
+            has_run.set()
+
+        async def read() -> bool:
+            return has_run.is_set()
+
+        async def branch() -> bool:
+            await task.step("write", write)
+            gate.set()
+            return await task.step("read", read)
+
+        return (await asyncio.gather(task.step("slow", gate.wait), branch()))[1]
+
+    assert (await run_task(handler)).value() is False

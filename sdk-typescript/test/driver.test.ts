@@ -449,3 +449,19 @@ it("lets a running step wait for a later step of another branch", async () => {
   });
   assert.deepEqual([run.status, runs, run.logs.length], ["succeeded", 2, 1]);
 });
+
+/** Otherwise a step could rely on a variable that an earlier step has set. */
+it("replays a branch between its steps while another runs", async () => {
+  const run = await execute((attempt) => {
+    let hasRun = false;
+    let open: (value: number) => void;
+    const gate = new Promise<number>((resolve) => (open = resolve));
+    const branch = async () => {
+      await attempt.step("write", () => (hasRun = true));
+      open(1);
+      return attempt.step("read", () => hasRun);
+    };
+    return Promise.all([attempt.step("slow", () => gate), branch()]);
+  });
+  assert.deepEqual(run.value(), [1, false]);
+});

@@ -39,6 +39,8 @@ pub(crate) const JOURNALS_SINCE: u32 = 5;
 /// The protocol version with step retries, `first`, compensations and restarts.
 pub(crate) const WORKFLOWS_SINCE: u32 = 6;
 pub(crate) const NAME_RULE: &str = "a name has 1 to 256 characters and no control characters";
+/// How long a test driver waits for running steps, which may themselves wait for a later one.
+const REPLAY_WAIT: Duration = Duration::from_secs(1);
 const BRANCH_ADVICE: &str = "to wait in concurrent branches, use a subtask for each branch";
 
 pub(crate) fn is_name(name: &str) -> bool {
@@ -97,6 +99,7 @@ pub(crate) struct Journal {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct State {
     entries: Entries,
     used: HashSet<Key>,
@@ -116,6 +119,8 @@ struct State {
     is_parked: bool,
     /// Some call waits for the handler to be dropped, whatever the verdict has become since.
     has_parked_calls: bool,
+    /// A test driver waits no more for running steps.
+    is_replay_overdue: bool,
 }
 
 impl State {
@@ -359,6 +364,24 @@ impl Journal {
         state.entries.changes.note_begun(call.name);
         let receipts = self.ledger().begin_step(call.name);
         Ok(Begun::New(NewStep { durable: state.running.begin(call.name), receipts, failed_tries }))
+    }
+
+    /// Whether a test driver holds this step, to replay the handler once the others have ended.
+    pub(crate) fn holds_for_replay(&self, attempt: &impl Owner, name: &str) -> bool {
+        let state = self.state();
+        !(state.running.is_empty() || state.is_replay_overdue)
+            && attempt.limits().is_replay_due
+            && !state.entries.has_reached(name)
+            && attempt.enclosing_step().is_none()
+    }
+
+    /// Returns when the running steps have ended, or have taken too long.
+    pub(crate) async fn await_replay(&self) {
+        let idle = self.became_idle.notified();
+        let is_idle = self.state().running.is_empty();
+        if !is_idle && tokio::time::timeout(REPLAY_WAIT, idle).await.is_err() {
+            self.state().is_replay_overdue = true;
+        }
     }
 
     pub(crate) fn send(&self, attempt: &impl Owner, step: &NewStep, mut record: proto::StepRecord) {

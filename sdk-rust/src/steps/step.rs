@@ -49,6 +49,9 @@ impl Attempt {
         T: Serialize + DeserializeOwned + 'static,
         Fut: Future<Output = Result<T, HandlerError>>,
     {
+        if self.run.journal().holds_for_replay(self, &step.name) {
+            Box::pin(self.run.journal().await_replay()).await;
+        }
         let begun = self.begin_step(&step);
         let is_new = matches!(begun, Ok(Begun::New(_)));
         let running = async {
@@ -81,6 +84,9 @@ impl Attempt {
         step: Step,
         function: impl FnOnce() -> Result<T, HandlerError>,
     ) -> Result<T, JournalError> {
+        if self.run.journal().holds_for_replay(self, &step.name) {
+            self.host.runtime().block_on(self.run.journal().await_replay());
+        }
         let result = self.begin_step(&step).and_then(|begun| match begun {
             Begun::Recorded(entry) => self.replay(*entry),
             Begun::New(new) => StepRun::new(self, &step, new).call_blocking(function),
@@ -103,6 +109,9 @@ impl Attempt {
         let (step, spec): (_, NewTask) = (Step::new(name.as_ref()), spec.into());
         let call = Call { what: "compensation", name: &step.name, since: WORKFLOWS_SINCE };
         let (journal, kind_defaults) = (self.run.journal(), spec.spec.asks_for_kind_defaults());
+        if self.run.journal().holds_for_replay(self, &step.name) {
+            Box::pin(self.run.journal().await_replay()).await;
+        }
         let registering = async {
             let Begun::New(new) = journal.begin_step(self, call, EntryKind::Compensation)? else {
                 return Ok(());

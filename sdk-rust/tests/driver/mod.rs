@@ -384,7 +384,7 @@ async fn a_deadline_comes_nearer_from_its_first_wait() {
 }
 
 /// A replay in between would leave it waiting forever.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_running_step_may_wait_for_a_later_step_of_another_branch() {
     let handler = |attempt: Attempt, (): ()| async move {
         let gate = tokio::sync::Notify::new();
@@ -401,6 +401,27 @@ async fn a_running_step_may_wait_for_a_later_step_of_another_branch() {
             attempt.step("opens", open).await
         };
         tokio::try_join!(waiting, opening)?;
+        Ok::<_, HandlerError>(())
+    };
+    let outcome = run_task(handler, TaskScript::default()).await.unwrap();
+    assert_eq!(outcome.status, TaskStatus::Succeeded);
+}
+
+/// Otherwise a step could rely on a variable that an earlier step has set.
+#[tokio::test]
+async fn a_branch_is_replayed_between_its_steps_while_another_runs() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let (gate, has_run) = (tokio::sync::Notify::new(), std::sync::OnceLock::new());
+        let slow = attempt.step("slow", || async {
+            gate.notified().await;
+            Ok::<_, HandlerError>(())
+        });
+        let branch = async {
+            attempt.step("write", || async { Ok(has_run.set(()).is_ok()) }).await?;
+            gate.notify_one();
+            attempt.step("read", || async { Ok(has_run.get().is_some()) }).await
+        };
+        assert_eq!(tokio::try_join!(slow, branch)?, ((), false));
         Ok::<_, HandlerError>(())
     };
     let outcome = run_task(handler, TaskScript::default()).await.unwrap();

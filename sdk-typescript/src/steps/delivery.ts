@@ -10,8 +10,12 @@ import { AsyncLocalStorage } from "node:async_hooks";
 
 import { interceptUnhandled } from "./unhandled.js";
 
-// Taken at load, because fake timers replace it.
+/** How long a test driver waits for running steps, which may themselves wait for a later one. */
+const REPLAY_WAIT_MS = 1000;
+
+// Taken at load, because fake timers replace them.
 const nextTick = process.nextTick.bind(process);
+const { setTimeout, clearTimeout } = globalThis;
 // Weak, because a socket that a step opens keeps its async context.
 const currentStep = new AsyncLocalStorage<WeakRef<RunningStep>>();
 
@@ -69,6 +73,8 @@ export class Delivery {
   #withholds = true;
   #endWithholding: (() => void) | undefined;
   #onIdle: (() => void) | undefined;
+  #replayWait: Promise<void> | undefined;
+  #endReplayWait: (() => void) | undefined;
 
   constructor(listener: DeliveryListener) {
     this.#listener = listener;
@@ -94,6 +100,20 @@ export class Delivery {
   /** Undoes `began`; the step's outcome must follow. */
   ended(step: RunningStep): void {
     this.#running.delete(step);
+    if (this.#running.size === 0) {
+      this.#endReplayWait?.();
+    }
+  }
+
+  /** Resolves when the running steps have ended, or have taken too long in this attempt. */
+  awaitReplay(): Promise<void> {
+    return (this.#replayWait ??= new Promise((resolve) => {
+      const timer = setTimeout(resolve, REPLAY_WAIT_MS);
+      this.#endReplayWait = () => {
+        clearTimeout(timer);
+        resolve();
+      };
+    }));
   }
 
   /** Calls a step's function, for which the step is then `enclosing`. */

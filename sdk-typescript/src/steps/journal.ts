@@ -225,6 +225,20 @@ export class Journal implements DeliveryListener {
     }
   }
 
+  /** Whether a test driver wants to replay the handler. */
+  get isReplayDue(): boolean {
+    const { stopping, stopsOnlyWhenIdle = false } = this.host.limits;
+    return stopsOnlyWhenIdle && Atomics.load(stopping, 0) !== 0;
+  }
+
+  /** Suspends for a test driver once the running steps have ended, unless that takes too long. */
+  async awaitReplay(): Promise<void> {
+    await this.delivery.awaitReplay();
+    this.throwVerdict();
+    this.throwIfStopped();
+    this.suspendIfStopping();
+  }
+
   /** WP-57: a stopping worker leaves the next step to another. */
   suspendIfStopping(): void {
     const { stopping, stopsOnlyWhenIdle = false } = this.host.limits;

@@ -52,7 +52,9 @@ export function step(journal: Journal, wanted: Step): Promise<Positioned> {
   }
   if (found === undefined) {
     journal.suspendIfStopping();
-    return new StepTry(journal, wanted).run();
+    return journal.isReplayDue
+      ? journal.awaitReplay().then(() => new StepTry(journal, wanted).run())
+      : new StepTry(journal, wanted).run();
   }
   const { position, value: entry } = found;
   if (entry.state === EntryState.FAILED) {
@@ -74,6 +76,9 @@ export async function compensate(
   let position = claim(journal, name, EntryKind.COMPENSATION, WORKFLOWS_SINCE)?.position;
   if (position === undefined) {
     journal.suspendIfStopping();
+    if (journal.isReplayDue) {
+      await journal.awaitReplay();
+    }
     journal.requireOptions(`compensation '${name}'`, needOfTaskSpec(compensation));
     const validating = journal.validate(validate);
     const running = { name };

@@ -89,6 +89,8 @@ class StepExecution:
     async def run(self) -> Any:
         """Returns the step's result."""
         try:
+            if self._journal.running.is_replay_due and self._may_suspend():
+                await self._journal.running.await_replay()
             if self._begin():
                 try:
                     if self._journal.running.is_failure_propagating:
@@ -115,6 +117,8 @@ class StepExecution:
             )
             raise self._journal.fail(f"step {self._name!r}: {text}")
         try:
+            if self._journal.running.is_replay_due and self._may_suspend():
+                self._journal.running.await_replay_blocking()
             if self._begin():
                 try:
                     self._execute_blocking()
@@ -127,6 +131,10 @@ class StepExecution:
             raise
 
     # --- beginning ------------------------------------------------------------------------------
+
+    def _may_suspend(self) -> bool:
+        entry = self._journal.steps.get(self._name)
+        return self.yields_to_stop and (entry is None or not self._has_outcome(entry))
 
     def _begin(self) -> bool:
         """Replays the step's entry, or returns True if the function has to run."""

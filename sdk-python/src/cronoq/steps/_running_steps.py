@@ -17,6 +17,8 @@ from cronoq.transport._connection import post
 
 # Turns of the loop in which the failure of an asyncio task passes through nested task groups.
 PROPAGATION_TURNS = 32
+# How long a test driver waits for running steps, which may themselves wait for a later one.
+REPLAY_WAIT_S = 1.0
 
 Wake = Callable[[], None]
 
@@ -103,6 +105,8 @@ class RunningSteps:
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.by_name: dict[str, RunningStep] = {}
+        self.is_replay_due = False  # Set by a test driver.
+        self._is_replay_overdue = False
         self._on_idle: set[Wake] = set()
         # With its receiver, whose exception would keep the handler's variables alive.
         self._propagating: dict[object, weakref.ref[asyncio.Task[object]]] = {}
@@ -155,6 +159,26 @@ class RunningSteps:
             event = threading.Event()
             self._call_when_idle(event.set)
             event.wait()
+
+    async def await_replay(self) -> None:
+        """Holds a new step until none runs, unless that has taken too long in this attempt."""
+        if self._delays_replay:
+            future, wake = waker()
+            self._call_when_idle(wake)
+            await asyncio.wait([future], timeout=REPLAY_WAIT_S)
+            self._is_replay_overdue |= not future.done()
+
+    def await_replay_blocking(self) -> None:
+        """See `await_replay`."""
+        if self._delays_replay:
+            event = threading.Event()
+            self._call_when_idle(event.set)
+            if not event.wait(REPLAY_WAIT_S):
+                self._is_replay_overdue = True
+
+    @property
+    def _delays_replay(self) -> bool:
+        return bool(self.by_name) and not self._is_replay_overdue and self.current is None
 
     # --- cancellations that follow from a failure -----------------------------------------------
     #

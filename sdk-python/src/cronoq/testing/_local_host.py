@@ -138,7 +138,7 @@ class LocalHost:
     protocol_version = PROTOCOL_VERSION
     journal_limits = JournalLimits()
     is_stopped = True  # So that a test's own timeout ends the wait for a handler's threads.
-    _is_replay_due = has_logged = False
+    has_logged = False
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class LocalHost:
     def is_stopping(self) -> bool:
         """A replay waits until no step runs, since a running step may wait for a later one."""
         journal = self._run.journal
-        return self._is_replay_due and not (journal and journal.running.by_name)
+        return bool(journal and journal.running.is_replay_due and not journal.running.by_name)
 
     def begin(self, lease: workers_pb2.Lease) -> RunningAttempt:
         lease.parents.extend(self._outputs)

@@ -79,7 +79,7 @@ class SimulatedTask(LocalHost):
         if self._failures + 1 >= self._max_attempts and not is_renewed:
             lease.last_attempt.renewable = is_renewable
             lease.last_attempt.place = self._failed_at
-        self._is_replay_due, self.recorded = False, 0
+        self.recorded = 0
         return self.begin(lease)
 
     def _open_journal(self, run: RunningAttempt) -> Journal:
@@ -112,7 +112,8 @@ class SimulatedTask(LocalHost):
         self.recorded += 1
         self._has_new_outcome |= not record.will_retry
         count = len(self.entries)
-        self._is_replay_due |= count <= ALWAYS_REPLAYED or self.recorded > count // 2
+        if run.journal and (count <= ALWAYS_REPLAYED or self.recorded > count // 2):
+            run.journal.running.is_replay_due = True
         record.on_durable()
 
     def decoded(self, message: task_pb2.TaskSpec) -> TaskSpec:
