@@ -1,6 +1,7 @@
 """`cronoq erase` removes one customer from tasks, schedules, outboxes and logs, and nobody else."""
 
 import asyncio
+import json
 import re
 import shlex
 from contextlib import closing
@@ -363,3 +364,30 @@ async def test_a_kept_row_of_another_shard_does_not_run(shop):
         await shop.admin.execute("DELETE FROM cronoq_outbox.tasks")
         report = await Erasure(client, Customer("acme", {})).erase(rewrite=False)
         assert (report.left, report.counts["tasks"], await shop.count("refused")) == ([], 1, 0)
+
+
+async def test_a_row_keeps_no_parent_by_a_key_of_another_shard(shop):
+    """Neither a task nor a row. An unknown pool may still be added to any shard."""
+    async with sharded(shop.outbox()) as shards, Client(shards.endpoint("web")) as client:
+        ids = {}
+        for pool in "mail", "llm":
+            for key in "a", "b", "c":
+                ids[pool, key] = (await client.submit("job", key=key, pool=pool, tenant="acme")).id
+        for key, pool, tenant, parents in (
+            ("row", "mail", "acme", []),
+            ("row", "llm", "acme", ["b"]),
+            ("child", "", "other", ["a", "row"]),
+            ("early", "unknown", "other", ["c"]),
+        ):
+            await shop.admin.execute(
+                "INSERT INTO cronoq_outbox.refused VALUES "
+                "(1, nextval('cronoq_outbox.ids'), now(), $1, $2, $3, $4, 'invalid_field', '')",
+                pool,
+                key,
+                tenant,
+                json.dumps({"deps": [{"key": one} for one in parents]}),
+            )
+        report = await Erasure(client, Customer("acme", {})).erase(rewrite=False)
+        kept = [task.id async for task in client.list()]
+        assert kept == [ids["mail", "a"], ids["mail", "c"], ids["llm", "c"]]
+        assert (len(report.left), report.counts["outbox_rows"]) == (4, 1)

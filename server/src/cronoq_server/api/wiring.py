@@ -144,7 +144,7 @@ def build_api(
         operators=operators,
         insight=InsightCalls(engine, servers, figures),
         figures=figures,
-        outboxes=OutboxCalls(outboxes, engine),
+        outboxes=OutboxCalls(outboxes, engine, reader, shards.topology if shards else None),
         scrubbing=ScrubCalls(engine, feeds),
         kinds=KindCalls(engine, DeclarationReader(reader, partial(_is_foreign, shards))),
         shards=shards,

@@ -595,8 +595,8 @@ class Database:
             return [row._replace(is_customers=False) for row in rows]
         return await self._run(partial(read_dependents, customer=customer))
 
-    async def own_keys(self, customer: Customer) -> set[str]:
-        """The keys of the customer's waiting and refused rows."""
+    async def own_keys(self, customer: Customer) -> set[tuple[str, str]]:
+        """The pools and keys of the customer's waiting and refused rows."""
         if not await self._can_have_rows(customer):
             return set()
         return await self._run(partial(read_own_keys, customer=customer))
@@ -612,13 +612,12 @@ class Database:
         tags: Mapping[str, str],
         *,
         dry_run: bool,
-        kept: Collection[str] = (),
+        kept: Collection[tuple[str, str]] = (),
     ) -> int:
-        """Deletes or counts the rows with these tags and this tenant, unless their key is kept."""
+        """Deletes or counts the rows with these tags and this tenant, unless they are kept."""
         customer = Customer(tenant, default_tenant, tags)
         if not await self._can_have_rows(customer):
             return 0
-        kept = await self._storable(kept)
 
         async def erase(connection: Connection) -> int:
             await _check_refused(connection)

@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import product
 from typing import Final, NamedTuple
 
 import msgspec
@@ -29,7 +30,9 @@ any other query in a round trip of its own, after which PostgreSQL waits without
 """
 
 _TABLES: Final = ("cronoq_outbox.tasks", "cronoq_outbox.refused")
-_ALL_ROWS: Final = " UNION ALL ".join(f"SELECT tx, id, key, tenant, task FROM {t}" for t in _TABLES)
+_ALL_ROWS: Final = " UNION ALL ".join(
+    f"SELECT tx, id, pool, key, tenant, task FROM {t}" for t in _TABLES
+)
 _ENCODING: Final = "CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END"
 
 # A DO block returns nothing and the role may not create tables, so a setting carries the result.
@@ -78,8 +81,10 @@ END
 """
 _NOTE_KEPT: Final = "SELECT set_config('cronoq.kept', $1::text[]::text, true)"
 # IS TRUE gives a hash lookup; a join could become a nested loop.
-_IS_KEPT: Final = "(key IN (SELECT unnest(current_setting('cronoq.kept')::text[]))) IS TRUE"
-_READ_KEYS: Final = f"SELECT key FROM ({_ALL_ROWS}) r WHERE {_OF_CUSTOMER}"
+_IS_KEPT: Final = """
+(concat(pool, ' ', key) IN (SELECT unnest(current_setting('cronoq.kept')::text[]))) IS TRUE
+"""
+_READ_KEYS: Final = f"SELECT pool, key FROM ({_ALL_ROWS}) r WHERE {_OF_CUSTOMER}"
 _REFUSE_KEPT: Final = f"""
 WITH moved AS (DELETE FROM cronoq_outbox.tasks WHERE {_IS_KEPT} AND {_OF_CUSTOMER} RETURNING *)
 INSERT INTO cronoq_outbox.refused
@@ -89,7 +94,7 @@ FROM moved
 _WITH_DEPS: Final = f"""FROM ({_ALL_ROWS}) r WHERE strpos(task, '"deps"') > 0"""
 _READ_DEPS: Final = f"""
 DECLARE deps NO SCROLL CURSOR FOR
-SELECT key, {_OF_CUSTOMER}, convert_to(CASE
+SELECT pool, key, {_OF_CUSTOMER}, convert_to(CASE
   WHEN concat(tx, ' ', id) IN (SELECT unnest(current_setting('cronoq.unparsable')::text[]))
   THEN task ELSE json_build_object('deps', task::json -> 'deps')::text END, {_ENCODING}::name)
 {_WITH_DEPS}
@@ -110,6 +115,7 @@ class Customer(NamedTuple):
 class Dependent(NamedTuple):
     """A waiting or refused row, with the keys and ids of its parents."""
 
+    pool: str
     key: str
     is_customers: bool
     parents: list[str | int]
@@ -132,7 +138,9 @@ async def read_dependents(connection: Connection, customer: Customer) -> list[De
         await _note_customer(connection, customer, parses_rows=True)
         await connection.execute(_READ_DEPS)
         while rows := await connection.fetch("FETCH 500 FROM deps"):
-            found += (Dependent(key, is_own, _parents(text)) for key, is_own, text in rows)
+            found += (
+                Dependent(pool, key, is_own, _parents(text)) for pool, key, is_own, text in rows
+            )
     await connection.execute("COMMIT")
     return found
 
@@ -145,28 +153,48 @@ def _parents(text: bytes) -> list[str | int]:
         return []  # it can never become a task
 
 
-def needed_parents(rows: Iterable[Dependent]) -> dict[str | int, str]:
-    """What others' rows depend on, also through the customer's rows; each with a child's key."""
-    staying: list[Dependent] = []
-    own = defaultdict[str | int, list[Dependent]](list)
-    for row in rows:
-        (own[row.key] if row.is_customers else staying).append(row)
-    needed: dict[str | int, str] = {}
-    while staying:
-        row = staying.pop()
-        for parent in row.parents:
-            needed.setdefault(parent, row.key)
-            staying += own.pop(parent, ())
-    return needed
+class NeededParents:
+    """What others' rows depend on, also through the customer's rows.
+
+    A key names a parent only in the shard of the row that depends on it.
+    """
+
+    def __init__(self, rows: Iterable[Dependent], shards_of: Callable[[str], list[int]]) -> None:
+        self._shards_of = shards_of
+        self._children: dict[tuple[int, str | int], str] = {}
+        staying: list[Dependent] = []
+        own = defaultdict[tuple[int, str | int], list[Dependent]](list)
+        for row in rows:
+            if row.is_customers:
+                for shard in shards_of(row.pool):
+                    own[shard, row.key].append(row)
+            else:
+                staying.append(row)
+        while staying:
+            row = staying.pop()
+            for parent in product(shards_of(row.pool), row.parents):
+                self._children.setdefault(parent, row.key)
+                staying += own.pop(parent, ())
+
+    def child_of_task(self, shard: int, task_id: int, key: str) -> str:
+        """The key of a row that needs this task; empty if none does."""
+        return self._child([shard], task_id, key or task_id)
+
+    def child_of_row(self, pool: str, key: str) -> str:
+        """The key of a row that needs this row; empty if none does."""
+        return self._child(self._shards_of(pool), key)
+
+    def _child(self, shards: list[int], *names: str | int) -> str:
+        return next(filter(None, map(self._children.get, product(shards, names))), "")
 
 
-async def read_own_keys(connection: Connection, customer: Customer) -> set[str]:
-    """The keys of the customer's waiting and refused rows."""
+async def read_own_keys(connection: Connection, customer: Customer) -> set[tuple[str, str]]:
+    """The pools and keys of the customer's waiting and refused rows."""
     await connection.execute(BEGIN)
     await _note_customer(connection, customer)
     rows = await connection.fetch(_READ_KEYS)
     await connection.execute("COMMIT")
-    return {key for (key,) in rows}
+    return {(pool, key) for pool, key in rows}
 
 
 async def _note_customer(
@@ -180,12 +208,12 @@ async def _note_customer(
 
 
 async def erase_rows(
-    connection: Connection, customer: Customer, kept: Collection[str], *, dry_run: bool
+    connection: Connection, customer: Customer, kept: Collection[tuple[str, str]], *, dry_run: bool
 ) -> int:
-    """Deletes or counts the customer's rows. One with a kept key is refused instead of deleted."""
+    """Deletes or counts the customer's rows. One with a kept pool and key is only refused."""
     await connection.execute(BEGIN)
     await _note_customer(connection, customer)
-    await connection.execute(_NOTE_KEPT, kept)
+    await connection.execute(_NOTE_KEPT, [f"{pool} {key}" for pool, key in kept])
     await connection.execute(LOCK)
     if kept and not dry_run:
         await connection.execute(_REFUSE_KEPT)

@@ -13,12 +13,13 @@ from cronoq_server.api.access.auth import Operation
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
-from cronoq_server.api.messages.read import NAMES_MAX
+from cronoq_server.api.messages.read import NAMES_MAX, SpecReader
 from cronoq_server.engine import SECOND, ErrorReason, Refusal
 from cronoq_server.outbox.database import Database, InUse, OutboxError
-from cronoq_server.outbox.erasure import Customer, Dependent, needed_parents
+from cronoq_server.outbox.erasure import Customer, Dependent, NeededParents
 from cronoq_server.outbox.registry import Outbox, Outboxes
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.sharding import Topology
 
 ROWS_SHOWN: Final = 20
 KEPT_SHOWN: Final = 500
@@ -29,9 +30,17 @@ KEY_MAX: Final = 1024
 class OutboxCalls:
     """One call at a time, on a connection of its own, so that none delays the relay."""
 
-    def __init__(self, outboxes: Outboxes, engine: EngineClient) -> None:
+    def __init__(
+        self,
+        outboxes: Outboxes,
+        engine: EngineClient,
+        reader: SpecReader,
+        topology: Topology | None,
+    ) -> None:
         self._outboxes = outboxes
         self._engine = engine
+        self._reader = reader
+        self._topology = topology or Topology.single(())
         self._lock = asyncio.Lock()
 
     async def list_outboxes(self, _request: task_pb2.Empty) -> admin_pb2.ListOutboxesResponse:
@@ -122,7 +131,7 @@ class OutboxCalls:
         ) as record:
             try:
                 if wanted.tasks:
-                    return _needed_tasks(wanted.tasks, await self._needed(outbox, customer))
+                    return self._needed_tasks(wanted.tasks, await self._needed(outbox, customer))
                 kept = await self._kept_rows(outbox, customer) if wanted.keep_parents else {}
                 async with self._lock, outbox.relay.batch_lock:
                     with self._connect(outbox) as database:
@@ -132,18 +141,36 @@ class OutboxCalls:
         if count:
             record(changed=count)
         return admin_pb2.RefusedRowsResponse(
-            changed=count, kept_rows=dict(sorted(kept.items())[:KEPT_SHOWN])
+            changed=count,
+            kept_rows={key: kept[pool, key] for pool, key in sorted(kept)[:KEPT_SHOWN]},
         )
 
-    async def _kept_rows(self, outbox: Outbox, customer: Customer) -> dict[str, str]:
-        """The keys of the customer's rows that others need, each with a child's key."""
+    async def _kept_rows(self, outbox: Outbox, customer: Customer) -> dict[tuple[str, str], str]:
+        """The pools and keys of the customer's rows that others need, each with a child's key."""
         async with self._lock:
             with self._connect(outbox) as database:
                 keys = await database.own_keys(customer)
-        needed = await self._needed(outbox, customer) if keys else {}
-        return {key: needed[key] for key in keys if key in needed}
+        if not keys:
+            return {}
+        needed = await self._needed(outbox, customer)
+        return {row: child for row in keys if (child := needed.child_of_row(*row))}
 
-    async def _needed(self, erased: Outbox, customer: Customer) -> dict[str | int, str]:
+    def _needed_tasks(
+        self, tasks: Mapping[int, str], needed: NeededParents
+    ) -> admin_pb2.RefusedRowsResponse:
+        response = admin_pb2.RefusedRowsResponse()
+        for task_id, key in tasks.items():
+            shard = self._topology.of_id(task_id)
+            if shard and (child := needed.child_of_task(shard.number, task_id, key)):
+                response.needed_tasks[task_id] = child
+        return response
+
+    def _shards_of(self, pool: str) -> list[int]:
+        """The numbers of the shards that may admit a row: an unknown pool can be added to any."""
+        owner = self._topology.of_pool(pool or self._reader.default_pool)
+        return [owner.number] if owner else [shard.number for shard in self._topology.shards]
+
+    async def _needed(self, erased: Outbox, customer: Customer) -> NeededParents:
         """Searches all outboxes. Another one that is down fails only its own erasure."""
         rows: list[Dependent] = []
         for outbox in list(self._outboxes.running.values()):
@@ -157,7 +184,7 @@ class OutboxCalls:
             except OutboxError:
                 if outbox is erased:
                     raise
-        return needed_parents(rows)
+        return NeededParents(rows, self._shards_of)
 
     def _named(self, name: str) -> Outbox:
         outbox = self._outboxes.running.get(name)
@@ -168,15 +195,6 @@ class OutboxCalls:
     def _connect(self, outbox: Outbox) -> closing[Database]:
         timeout_s = self._engine.limits.request_timeout_s
         return closing(Database(outbox.config.database(), timeout_s, outbox.relay.claim.pin.check))
-
-
-def _needed_tasks(
-    tasks: Mapping[int, str], needed: Mapping[str | int, str]
-) -> admin_pb2.RefusedRowsResponse:
-    children = {i: needed.get(i) or needed.get(key or i) for i, key in tasks.items()}
-    return admin_pb2.RefusedRowsResponse(
-        needed_tasks={i: child for i, child in children.items() if child}
-    )
 
 
 async def _wait_reason(outbox: Outbox, database: Database, pools: list[str] | None) -> str:
