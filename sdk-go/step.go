@@ -160,6 +160,8 @@ func (j *journal) resolveStep(ctx context.Context, call stepCall) (isFailure boo
 	if call.options.Retry != nil {
 		since = workflowsSince
 	}
+	// Now, so that a test driver also learns of a step that a sibling's failure cuts off.
+	call.function = j.attempt.host.stepFunction(call.name, call.function)
 	entry, step, err := j.beginStep(ctx, call.name, EntryStep, since)
 	switch {
 	case err != nil:
@@ -203,7 +205,7 @@ func (s *openStep) run(ctx context.Context, call stepCall) (err error) {
 	}
 	try := newStepTry(call, s.entries[stepKey(s.name)])
 	contexts, began := s.newStepContext(ctx), time.Now()
-	value, err := callStep(contexts.inner, s.attempt, try, s.attempt.host.stepFunction(s.name, call.function))
+	value, err := callStep(contexts.inner, s.attempt, try, call.function)
 	record := &pb.StepRecord{Tries: try.number, DurationS: new(time.Since(began).Seconds())}
 	switch {
 	case err == nil:

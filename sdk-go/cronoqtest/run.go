@@ -250,11 +250,16 @@ func (d *driver) restart(restart *pb.Restart) error {
 func (d *driver) step(name string, given inprocess.Function) inprocess.Function {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.Steps, d.used[scriptKey{"step", name}] = append(d.Steps, name), true
-	if scripted, isScripted := d.script.Steps[name]; isScripted {
-		return func(ctx context.Context) (any, error) { return resultOf(ctx, scripted) }
+	d.used[scriptKey{"step", name}] = true
+	return func(ctx context.Context) (any, error) {
+		d.mu.Lock()
+		d.Steps = append(d.Steps, name)
+		d.mu.Unlock()
+		if scripted, isScripted := d.script.Steps[name]; isScripted {
+			return resultOf(ctx, scripted)
+		}
+		return given(ctx)
 	}
-	return given
 }
 
 func (d *driver) feed(kind pb.Feed, entry *pb.FeedEntry) {

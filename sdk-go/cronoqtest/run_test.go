@@ -266,3 +266,18 @@ func TestABranchIsReplayedBetweenItsStepsWhileAnotherRuns(t *testing.T) {
 		expect(t, err, "false", seen)
 	})
 }
+
+// A scripted error comes at once, possibly before another goroutine has begun its step.
+func TestAScriptedStepThatASiblingsFailureCutsOffCountsAsUsed(t *testing.T) {
+	script := Script{Steps: map[string]any{"a": errors.New("down"), "b": 1}}
+	run, err := runBody(t, script, func(ctx context.Context) (any, error) {
+		step := func(name string) error {
+			_, err := cronoq.Step(ctx, name, func(context.Context) (int, error) { return 0, nil })
+			return err
+		}
+		ended := make(chan error)
+		go func() { ended <- errors.Join(step("a"), step("b")) }()
+		return nil, <-ended
+	})
+	expect(t, err, "true", run.Status == cronoq.DeadLettered)
+}

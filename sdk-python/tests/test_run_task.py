@@ -464,3 +464,13 @@ async def test_a_branch_is_replayed_between_its_steps_while_another_runs():
         return (await asyncio.gather(task.step("slow", gate.wait), branch()))[1]
 
     assert (await run_task(handler)).value() is False
+
+
+async def test_a_scripted_step_that_a_siblings_failure_cuts_off_counts_as_used():
+    """A scripted error comes at once, before the other branch has begun."""
+
+    async def handler(task: Attempt) -> None:
+        await asyncio.gather(task.step("a", asyncio.sleep, 0), task.step("b", asyncio.sleep, 0))
+
+    run = await run_task(handler, steps={"a": OSError, "b": None})
+    assert run.status is TaskStatus.DEAD_LETTERED

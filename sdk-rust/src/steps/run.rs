@@ -59,6 +59,9 @@ impl<'a> StepRun<'a> {
         let result = self
             .tracked(async {
                 if let Some(returned) = self.attempt.host.replace_step(&self.step.name) {
+                    if returned.is_err() {
+                        tokio::task::yield_now().await; // Concurrent steps begin, as during I/O.
+                    }
                     return self.finish(returned).await;
                 }
                 let work =

@@ -427,3 +427,14 @@ async fn a_branch_is_replayed_between_its_steps_while_another_runs() {
     let outcome = run_task(handler, TaskScript::default()).await.unwrap();
     assert_eq!(outcome.status, TaskStatus::Succeeded);
 }
+
+/// Otherwise `try_join!` would drop the other branch, and its script would count as unused.
+#[tokio::test]
+async fn a_scripted_error_lets_a_concurrent_step_begin() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        tokio::try_join!(attempt.step("a", || charge(0, "")), attempt.step("b", || charge(0, "")))?;
+        Ok::<_, HandlerError>(())
+    };
+    let script = TaskScript::default().fail_step("a", "down".into()).step("b", ());
+    assert_eq!(run_task(handler, script).await.unwrap().status, TaskStatus::DeadLettered);
+}

@@ -78,7 +78,11 @@ class StepExecution:
         self._timeout_s = options.timeout_s
         self._as_type = options.as_type
         self._key: Key = ("step", options.name)
-        self._call = call
+        self._call: Callable[[], Any] = call
+        replace = REPLACE_CALL.get()
+        if replace is not None and self.kind != task_pb2.ENTRY_KIND_COMPENSATION:
+            # Now, so that the driver also learns of a step that a sibling's failure cuts off.
+            self._call = replace(self._name, call)
         self._function = call.args[0] if call.func is asyncio.to_thread and call.args else call.func
         self._is_untyped = self._is_retried = False
         self._records = _NO_RECORDS
@@ -301,9 +305,9 @@ class StepExecution:
         return True
 
     def _invoke(self) -> Any:
-        replace, call = REPLACE_CALL.get(), self._call
+        call = self._call
         del self._call  # What a step keeps until its receipt adds to every garbage collection.
-        return (call if replace is None else replace(self._name, call))()
+        return call()
 
     async def _finish_call(self, awaitable: Awaitable[Any]) -> Any:
         run, running = self._journal.run, self._running
