@@ -57,6 +57,26 @@ describe("runTask", () => {
     }
   });
 
+  it("calls the methods of a class instance that scripts steps or subtasks", async () => {
+    class Fakes {
+      [name: string]: unknown;
+      readonly #price = 7;
+      price(): number {
+        return this.#price;
+      }
+    }
+    const run = await execute(
+      async (attempt) => [
+        await attempt.step("price", () => 1),
+        await attempt.step("constructor", () => 2),
+        await attempt.step("toString", () => 3),
+        await attempt.subtask("price", null, { name: "other" }),
+      ],
+      { steps: new Fakes(), subtasks: new Fakes() },
+    );
+    assert.deepEqual(run.value(), [7, 2, 3, 7]);
+  });
+
   it("follows snoozes within their bound", async () => {
     for (const [count, status] of [
       [1000, "succeeded"],

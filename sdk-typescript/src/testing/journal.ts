@@ -116,7 +116,8 @@ export class TestJournal {
   /** Returns what the script has under a name, as a function. */
   scripted(part: "steps" | "subtasks", name: string): ((payload?: unknown) => unknown) | undefined {
     const given = this.#script[part] ?? {};
-    if (!Object.hasOwn(given, name)) {
+    const isInherited = name in given && !(name in Object.prototype);
+    if (!Object.hasOwn(given, name) && !isInherited) {
       return undefined;
     }
     this.#used.add(`${part}.${name}`);
@@ -125,7 +126,7 @@ export class TestJournal {
       return () => Promise.reject(new value());
     }
     if (typeof value === "function") {
-      return value as (payload?: unknown) => unknown;
+      return (value as (payload?: unknown) => unknown).bind(given);
     }
     return () => (isError(value) ? Promise.reject(value) : value);
   }
