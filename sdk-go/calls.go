@@ -163,7 +163,6 @@ func call[Request, Response any](
 	ctx, cancel := c.within(ctx)
 	defer cancel()
 	series := c.newDelays()
-	began := time.Now()
 	var lastError *Error
 	for {
 		if c.isClosed() {
@@ -181,13 +180,8 @@ func call[Request, Response any](
 		}
 		deadline, _ := ctx.Deadline()
 		left := time.Until(deadline)
-		switch {
-		case errors.Is(err, ErrQueueFull) && left < answerMargin(deadline.Sub(began)):
-			return nil, err.atDeadline()
-		case !mayRepeat(err, isIdempotent):
+		if !mayRepeat(err, isIdempotent) || left < lastTry {
 			return nil, err
-		case left < lastTry:
-			return nil, err.atDeadline()
 		}
 		lastError = err
 		// Near its end the delays shrink, so that the deadline is used up.
@@ -196,9 +190,6 @@ func call[Request, Response any](
 		}
 	}
 }
-
-// answerMargin bounds how long before a call's deadline the server stops waiting for room.
-func answerMargin(timeout time.Duration) time.Duration { return min(time.Second, timeout/10) + parkMin }
 
 // outOfTime says that the caller gave up or the deadline passed, and what stood in the way.
 func outOfTime(ctx context.Context, name string, lastError *Error) *Error {
@@ -212,5 +203,5 @@ func outOfTime(ctx context.Context, name string, lastError *Error) *Error {
 		name, lastError.Message)
 	made.Reason = lastError.Reason
 	made.cause = lastError
-	return made.atDeadline()
+	return made
 }

@@ -271,7 +271,9 @@ func (m *member) explain(err error) error {
 	if m.queueFull == nil || !errors.Is(err, ErrDeadline) {
 		return err
 	}
-	return m.queueFull.atDeadline()
+	full := *m.queueFull
+	full.cause = context.DeadlineExceeded
+	return &full
 }
 
 // record remembers whether the latest request found the server unavailable.

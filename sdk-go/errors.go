@@ -1,7 +1,6 @@
 package cronoq
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -99,13 +98,6 @@ func (e *Error) afterLostTry() *Error {
 	marked.Details, marked.NotExecuted = map[string]string{}, false
 	maps.Copy(marked.Details, e.Details)
 	marked.Details["executed"] = "unknown"
-	return &marked
-}
-
-// atDeadline returns a copy that also matches context.DeadlineExceeded.
-func (e *Error) atDeadline() *Error {
-	marked := *e
-	marked.cause = errors.Join(e.cause, context.DeadlineExceeded)
 	return &marked
 }
 

@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -233,41 +232,6 @@ func TestSubmit_IsNotBlamedForAnEarlierFailure(t *testing.T) {
 		}
 	}
 }
-
-// The error matches both the deadline and what stood in the way.
-func TestSubmit_OutOfTimeMatchesTheContextsError(t *testing.T) {
-	late, cancel := context.WithTimeout(within(t), 0)
-	defer cancel()
-	err := outOfTime(late, "submit", failure(ErrUnavailable, "down"))
-	if !errors.Is(err, ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrDeadline) {
-		t.Errorf("got %v", err)
-	}
-	client := newTestClient(t, admitting(), ClientOptions{})
-	full := must(status.New(codes.ResourceExhausted, "full").WithDetails(
-		&errdetails.ErrorInfo{Domain: errorDomain, Reason: string(ReasonQueueFull)}))
-	for _, each := range []struct {
-		refusal, kind error
-		left          time.Duration
-	}{
-		{status.Error(codes.Unavailable, "down"), ErrUnavailable, 0},
-		{full.Err(), ErrQueueFull, parkMin / 2},
-		{full.Err(), ErrQueueFull, time.Hour},
-	} {
-		refuse := func(context.Context, *int, ...grpc.CallOption) (*int, error) { return nil, each.refusal }
-		_, err := call(withTimeLeft{within(t), each.left}, client.caller, "submit", refuse, nil, true)
-		if !errors.Is(err, each.kind) || errors.Is(err, context.DeadlineExceeded) != (each.left < time.Hour) {
-			t.Errorf("with %v left, got %v", each.left, err)
-		}
-	}
-}
-
-// withTimeLeft is a context whose deadline never comes closer.
-type withTimeLeft struct {
-	context.Context
-	left time.Duration
-}
-
-func (c withTimeLeft) Deadline() (time.Time, bool) { return time.Now().Add(c.left), true }
 
 func TestSubmit_OverTheServersLimitIsTooLargeAlone(t *testing.T) {
 	server := startScripted(t, admitting(), nil, grpc.MaxRecvMsgSize(1000))
