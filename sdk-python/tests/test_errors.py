@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import pickle
 from contextlib import closing
+from copy import deepcopy
 from typing import Any
 
 import grpc
 import pytest
 from scripted_server import make_status
 
-from cronoq import Client, ErrorReason, Snooze, errors
+from cronoq import Client, ErrorReason, Snooze, TaskStatus, errors
 from cronoq._proto import errors_pb2
 from cronoq._tracebacks import error_message
 from cronoq.errors import CronoqError, UnavailableError, error_for
@@ -181,3 +182,16 @@ def test_a_snooze_with_its_own_constructor_can_be_pickled() -> None:
     """An exception that cannot be unpickled breaks a whole process pool."""
     copy = pickle.loads(pickle.dumps(_Throttled("429")))
     assert (type(copy), copy.args, copy.retry_after_s) == (_Throttled, ("429",), 5)
+
+
+def test_a_copy_of_an_error_that_is_also_an_os_error_keeps_its_text() -> None:
+    """`OSError.__new__` leaves the arguments to the constructor, which a copy skips."""
+
+    class LateError(Snooze, TimeoutError):
+        pass
+
+    class DownError(errors.TaskFailedError, ConnectionError):
+        pass
+
+    for error in (LateError(5, "late"), DownError(1, TaskStatus.FAILED, "down")):
+        assert str(deepcopy(error)) == str(error) != ""

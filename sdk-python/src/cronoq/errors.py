@@ -65,7 +65,7 @@ class TaskFailedError(CronoqError):
 
     def __reduce__(self) -> tuple[object, ...]:
         # The default calls the constructor with the message alone, which breaks process pools.
-        return type(self).__new__, (type(self), *self.args), self.__dict__
+        return type(self).__new__, (type(self), *self.args), {**self.__dict__, "args": self.args}
 
 
 class OutputUnavailableError(CronoqError):

@@ -65,7 +65,7 @@ class Snooze(Retryable):
 
     def __reduce__(self) -> tuple[object, ...]:
         # Skips the constructor, whose parameters a subclass may change.
-        return type(self).__new__, (type(self), *self.args), self.__dict__
+        return type(self).__new__, (type(self), *self.args), {**self.__dict__, "args": self.args}
 
 
 class Permanent(Exception):
