@@ -474,3 +474,21 @@ async def test_a_scripted_step_that_a_siblings_failure_cuts_off_counts_as_used()
 
     run = await run_task(handler, steps={"a": OSError, "b": None})
     assert run.status is TaskStatus.DEAD_LETTERED
+
+
+async def test_a_timeout_around_a_step_that_is_held_for_a_replay_does_not_fail_the_task():
+    """On a worker, the step would have begun at once."""
+
+    async def handler(task: Attempt) -> None:
+        gate = asyncio.Event()
+        slow = asyncio.ensure_future(task.step("slow", gate.wait))
+        await asyncio.sleep(0)
+        await task.step("a", asyncio.sleep, 0)
+        try:
+            async with asyncio.timeout(None if slow.done() else 0):
+                await task.step("b", asyncio.sleep, 0)
+        finally:
+            gate.set()
+            await slow
+
+    assert (await run_task(handler, max_attempts=1)).status is TaskStatus.SUCCEEDED

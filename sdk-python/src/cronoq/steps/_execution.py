@@ -94,7 +94,7 @@ class StepExecution:
         """Returns the step's result."""
         try:
             if self._journal.running.is_replay_due and self._may_suspend():
-                await self._journal.running.await_replay()
+                await self._await_replay()
             if self._begin():
                 try:
                     if self._journal.running.is_failure_propagating:
@@ -139,6 +139,14 @@ class StepExecution:
     def _may_suspend(self) -> bool:
         entry = self._journal.steps.get(self._name)
         return self.yields_to_stop and (entry is None or not self._has_outcome(entry))
+
+    async def _await_replay(self) -> None:
+        try:
+            await self._journal.running.await_replay()
+        except asyncio.CancelledError:
+            # The driver's delay may have caused a timeout, so this run's outcome must not count.
+            self._journal.decide(Suspended())
+            raise
 
     def _begin(self) -> bool:
         """Replays the step's entry, or returns True if the function has to run."""
