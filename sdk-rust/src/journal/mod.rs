@@ -215,6 +215,15 @@ impl State {
     }
 }
 
+/// Replays the handler if it drops a step that a test driver holds: the hold may have timed it out.
+struct HeldStep<'a>(&'a Journal);
+
+impl Drop for HeldStep<'_> {
+    fn drop(&mut self) {
+        self.0.decide(Ending::Suspended(proto::Suspend::default()));
+    }
+}
+
 pub(crate) enum Begun {
     Recorded(Box<JournalEntry>),
     /// The caller runs the step, then calls [`Journal::end_step`].
@@ -377,11 +386,13 @@ impl Journal {
 
     /// Returns when the running steps have ended, or have taken too long.
     pub(crate) async fn await_replay(&self) {
+        let held = HeldStep(self);
         let idle = self.became_idle.notified();
         let is_idle = self.state().running.is_empty();
         if !is_idle && tokio::time::timeout(REPLAY_WAIT, idle).await.is_err() {
             self.state().is_replay_overdue = true;
         }
+        std::mem::forget(held);
     }
 
     pub(crate) fn send(&self, attempt: &impl Owner, step: &NewStep, mut record: proto::StepRecord) {

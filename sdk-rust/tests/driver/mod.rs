@@ -438,3 +438,24 @@ async fn a_scripted_error_lets_a_concurrent_step_begin() {
     let script = TaskScript::default().fail_step("a", "down".into()).step("b", ());
     assert_eq!(run_task(handler, script).await.unwrap().status, TaskStatus::DeadLettered);
 }
+
+/// On a server, the step would begin at once.
+#[tokio::test(start_paused = true)]
+async fn a_timeout_around_a_step_does_not_count_the_wait_for_a_replay() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let slow = attempt.step("slow", || async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            Ok::<_, HandlerError>(())
+        });
+        let branch = async {
+            attempt.step("first", || charge(0, "")).await?;
+            let second = attempt.step("second", || charge(0, ""));
+            let timed = tokio::time::timeout(Duration::from_millis(200), second).await;
+            timed.map_err(|_| HandlerError::permanent("late"))??;
+            Ok::<_, HandlerError>(())
+        };
+        tokio::join!(slow, branch).1
+    };
+    let outcome = run_task(handler, TaskScript::default()).await.unwrap();
+    assert_eq!(outcome.status, TaskStatus::Succeeded);
+}
