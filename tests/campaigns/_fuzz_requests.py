@@ -108,10 +108,11 @@ class Requests:
         rng = self._rng
         count = rng.choice((0, 1, 2, 2, 40)) if entry.is_repeated else 1
         if entry.message_type is not None and entry.message_type.GetOptions().map_entry:
-            value = entry.message_type.fields_by_name["value"]
+            key, value = entry.message_type.fields
             for _ in range(count):
                 if value.message_type is None:
-                    getattr(message, entry.name)[self._word()] = self._value(value)
+                    index = self._word() if key.type == key.TYPE_STRING else self._value(key)
+                    getattr(message, entry.name)[index] = self._value(value)
         elif entry.message_type is not None:
             for _ in range(min(count, 3) if depth else 0):
                 inner = self._message(entry.message_type, depth - 1)
