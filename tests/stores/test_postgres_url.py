@@ -246,7 +246,7 @@ async def test_a_password_file_is_read_as_psql_reads_it(
 async def test_an_inaccessible_home_ends_the_start(
     hosted: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, query: str
 ) -> None:
-    """A supervisor may change the user and keep `HOME`, which waiting does not cure."""
+    """A supervisor may change the user and keep `HOME`, which waiting does not fix."""
 
     def deny(*_args: object, **_options: object) -> None:
         raise PermissionError
