@@ -7,9 +7,10 @@ import pytest
 from cronoq_server import config
 from cronoq_server._proto.attention_pb2 import GetAttentionRequest
 from cronoq_server.assembly import store_settings
-from cronoq_server.outbox import claims, database
+from cronoq_server.outbox import claims, connecting, database
 from cronoq_server.outbox.claims import Claim
-from cronoq_server.outbox.database import Database, OutboxError
+from cronoq_server.outbox.database import Database
+from cronoq_server.outbox.errors import OutboxError
 from tests.api.conftest import ANY_PORT
 from tests.outbox.rig import eventually, relaying, task_keys
 from tests.stores.pgbouncer import pgbouncer
@@ -136,8 +137,8 @@ async def test_a_logical_subscriber_is_refused_while_it_subscribes(shop):
         "INSERT INTO pg_subscription_rel"
         " SELECT oid, 'cronoq_outbox.tasks'::regclass, 'r' FROM pg_subscription; SET ROLE relay"
     )
-    await database._check(shop.admin)
+    await connecting._check(shop.admin)
     await shop.admin.execute("RESET ROLE; ALTER SUBSCRIPTION copy ENABLE; SET ROLE relay")
     with pytest.raises(OutboxError, match="subscription"):
-        await database._check(shop.admin)
+        await connecting._check(shop.admin)
     await shop.admin.execute("ROLLBACK")

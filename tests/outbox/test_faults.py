@@ -204,14 +204,14 @@ async def test_the_table_lock_of_a_frozen_relay_is_freed(shop, monkeypatch, is_p
     with closing(Database(url, 60)) as frozen, closing(Database(url, 60)) as successor:
         connection = await frozen._connect()
         await (connection.prepare(query) if is_preparing else connection.execute(f"BEGIN; {query}"))
-        monkeypatch.setattr("cronoq_server.outbox.database.STALLED_AFTER", 0)
+        monkeypatch.setattr("cronoq_server.outbox.connecting.STALLED_AFTER", 0)
         await successor.waiting()
         await shop.admin.execute("SET LOCAL lock_timeout = '5s'; TRUNCATE cronoq_outbox.tasks")
 
 
 async def test_an_application_that_shares_the_pool_keeps_its_session(shop, cluster, monkeypatch):
     """PgBouncer leaves the relay's application name to a client that sets none."""
-    monkeypatch.setattr("cronoq_server.outbox.database.STALLED_AFTER", 0)
+    monkeypatch.setattr("cronoq_server.outbox.connecting.STALLED_AFTER", 0)
     with pgbouncer(cluster, pool_mode="transaction") as port:
         with closing(Database(shop.url("relay", port), 60)) as database:
             await database.waiting()

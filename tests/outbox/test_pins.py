@@ -8,7 +8,7 @@ import pytest
 from cronoq.errors import InvalidFieldError
 from cronoq_server import cli, config
 from cronoq_server.outbox.claims import Claim
-from cronoq_server.outbox.database import OutboxError
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.outbox.schema import pin_sql, remove_sql
 from tests.deploy.test_operations import shell

@@ -9,7 +9,8 @@ import pytest
 from cronoq import TaskUnknownError
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.outbox import registry
-from cronoq_server.outbox.database import Database, OutboxError
+from cronoq_server.outbox.database import Database
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.stores.postgres import session
 from tests.outbox.rig import POOLS, Shop, eventually, relaying
 from tests.stores.pg import running_cluster

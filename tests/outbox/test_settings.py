@@ -6,7 +6,8 @@ from contextlib import closing
 import asyncpg
 import pytest
 
-from cronoq_server.outbox.database import Database, OutboxError
+from cronoq_server.outbox.database import Database
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.schema import remove_sql
 from tests.outbox.rig import eventually, relaying, task_keys
 

@@ -27,7 +27,7 @@ from typing import Final
 
 import asyncpg
 
-from cronoq_server.outbox.database import InUse
+from cronoq_server.outbox.errors import InUse
 from cronoq_server.outbox.pins import Pin
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.postgres.hosts import WITHHELD, route_to

@@ -11,7 +11,7 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from itertools import chain
 from operator import itemgetter
@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import asyncpg
 
 from cronoq_server.engine import Duration, Refusal
-from cronoq_server.engine.model import SECOND
+from cronoq_server.outbox.connecting import CONNECT_TIMEOUT_S, check_refused, open_checked
 from cronoq_server.outbox.erasure import (
     BEGIN,
     LOCK,
@@ -30,44 +30,32 @@ from cronoq_server.outbox.erasure import (
     read_dependents,
     read_own_keys,
 )
-from cronoq_server.outbox.schema import VERSION
-from cronoq_server.stores.base import Unavailable
+from cronoq_server.outbox.errors import OutboxError
+from cronoq_server.outbox.wal import Flusher
 from cronoq_server.stores.postgres.hosts import (
-    WITHHELD,
     Instance,
     Location,
     NotPrimary,
-    Reached,
     Route,
     route_to,
     store_locations,
 )
-from cronoq_server.stores.postgres.login import log_in
-from cronoq_server.stores.postgres.proxies import is_proxied
 from cronoq_server.stores.postgres.session import (
     ENCODINGS,
     FAULTS,
     Connection,
-    commit,
     reporting_loss,
     stop_statement,
 )
-from cronoq_server.stores.postgres.stalled import end_stalled
-from cronoq_server.stores.postgres.url import Target, parse_url
+from cronoq_server.stores.postgres.url import parse_url
 
 T = TypeVar("T")
 
 Position: TypeAlias = tuple[int, int]
 """A row's place within its pool: transaction and id."""
 
-CONNECT_TIMEOUT_S: Final = 5
 RENEW_AFTER_S: Final = 10.0
 """A connection is replaced at this age, so that it does not stay on a former primary."""
-STALLED_AFTER: Final = 30 * SECOND
-"""A new connection ends those that a frozen relay has left unfinished for this long."""
-_APPLICATION: Final = "cronoq outbox"
-_UNPOOLED: Final = f"{_APPLICATION} direct"
-"""The name of a session that no other client can inherit, so that it is safe to end."""
 STORE_FOLLOWS_S: Final = 30.0
 """Rows are kept this long for a store that may follow to a new primary. Their keys last longer."""
 BATCH_BYTES: Final = 4 << 20
@@ -79,27 +67,6 @@ _WRITTEN_AT: Final = "(extract(epoch FROM at) * 1e6)::bigint * 1000"
 _AGE: Final = "greatest(0, extract(epoch FROM clock_timestamp() - at) * 1e9)::bigint"
 _IN_POOLS: Final = "($1::text[] IS NULL OR pool = ANY($1::text[]))"
 
-_CHECK: Final = """
-SELECT cronoq_outbox.version(), current_setting('transaction_read_only')::boolean,
-  (SELECT bool_and(has_table_privilege('cronoq_outbox.' || name, privilege))
-   FROM unnest('{tasks,refused}'::text[]) name, unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)
-"""
-# With row-level security, a SELECT (r) or DELETE (d) without a policy skips all rows and succeeds.
-# `refused` needs no policy as long as it has no rows to hide.
-_MISSING_POLICY: Final = """
-SELECT format('CREATE POLICY %I ON %s TO %I USING (true)', 'cronoq_' || role, name, role)
-FROM concat('cronoq_outbox.', $1::text) name, unnest('{r,d}'::text[]) command, current_user role
-WHERE CASE WHEN row_security_active(name) THEN NOT EXISTS (
-  SELECT FROM pg_policy, unnest(polroles) grantee
-  WHERE polrelid = name::regclass AND polcmd::text IN ('*', command)
-    AND polpermissive AND polqual IS NOT NULL AND (grantee = 0 OR pg_has_role(grantee, 'USAGE'))
-) AND (name = 'cronoq_outbox.tasks' OR pg_relation_size(name::regclass) > 0) END
-"""
-# Before PostgreSQL 14, ordinary roles may not read the `oid` of a subscription.
-_IS_SUBSCRIBED: Final = """
-SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'cronoq_outbox.tasks'::regclass
-  AND srsubid IN (SELECT oid FROM pg_subscription WHERE subenabled))
-"""
 _MAY_READ_IDS: Final = "SELECT has_sequence_privilege('cronoq_outbox.ids', 'SELECT')"
 _ARE_IDS_BEHIND: Final = """
 SELECT last_value + is_called::integer <= (SELECT max(id) FROM (
@@ -118,26 +85,6 @@ SELECT current_database(), current_setting('transaction_isolation') = 'read comm
 # The timeout frees the rows that a frozen leader has locked.
 _BEGIN_READ_COMMITTED: Final = """
 BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'
-"""
-# Ways to write WAL, best first: the functions may be withheld. A row can meet locks and triggers.
-_EMIT: Final = "SELECT pg_logical_emit_message(true, 'cronoq', '')"
-_EMIT_IF_UNFLUSHED: Final = (
-    f"{_EMIT} WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()"
-)
-_WAL_WRITES: Final = (
-    _EMIT_IF_UNFLUSHED,
-    _EMIT,
-    "INSERT INTO cronoq_outbox.refused VALUES (txid_current(), 0, now(), '', '', '', '{}', '', '')",
-)
-# Undoing the write hides it from logical decoding. A standby has nothing to confirm.
-_COMMIT_FLUSHED: Final = """
-SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL synchronous_commit = local; COMMIT
-"""
-# Waits for a standby if the session's other commits do. `commit` depends on a warning.
-_COMMIT_REPLICATED: Final = """
-SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL client_min_messages = warning;
-SELECT set_config('synchronous_commit', 'local', true)
-WHERE current_setting('synchronous_commit') = 'off'; COMMIT
 """
 _HEADS: Final = f"""
 WITH RECURSIVE heads AS (
@@ -276,14 +223,6 @@ _UNPARSABLE: Final = (
 )
 
 
-class OutboxError(Exception):
-    """The outbox cannot be used now; the message says why."""
-
-
-class InUse(OutboxError):
-    """A claim or a pin keeps this cluster out."""
-
-
 class Row(NamedTuple):
     """A waiting row; its times are by the database's clock.
 
@@ -347,7 +286,7 @@ class Database:
         self.is_store_behind = False  # so the last delete kept its rows
         self._renew_at = 0.0
         self._is_read_committed = True
-        self._wal_writes = list(_WAL_WRITES)
+        self._wal = Flusher()
         self._unconfirmed: set[str] = set()  # keys that may be withdrawn on the primary alone
         self._route = Route()
         self._survey: asyncio.Task[None] | None = None
@@ -406,7 +345,7 @@ class Database:
             await connection.execute(_BEGIN_INDEXED)
             records = await connection.fetch(query, *arguments)
             read_at = time.monotonic_ns()
-            await (self._flush(connection) if records else connection.execute("COMMIT"))
+            await (self._wal.flush(connection) if records else connection.execute("COMMIT"))
             self._read_from = self._instance
             return [Row._make((*record, read_at)) for record in records]
 
@@ -487,7 +426,7 @@ class Database:
         async def read(connection: Connection) -> list[Any]:
             await connection.execute(_BEGIN_INDEXED)
             records = await connection.fetch(query, argument)
-            await self._flush(connection)
+            await self._wal.flush(connection)
             return list(records)
 
         return await self._run(read)
@@ -531,7 +470,7 @@ class Database:
 
     async def newest_refused(self, limit: int, pools: Sequence[str] | None = None) -> list[Entry]:
         """Refused rows, newest first."""
-        await self._run(_check_refused)
+        await self._run(check_refused)
         columns = ", ".join(Entry._fields)
         query = f"SELECT {columns} FROM cronoq_outbox.refused WHERE {_IN_POOLS}"
         records = await self._fetch(f"{query} ORDER BY id DESC LIMIT $2", pools, limit)
@@ -544,7 +483,7 @@ class Database:
 
     async def refused_ids(self, pools: Sequence[str]) -> set[int]:
         """The ids of the refused rows of some pools."""
-        await self._run(_check_refused)
+        await self._run(check_refused)
         [(ids,)] = await self._fetch(_REFUSED_IDS, pools)
         return set(map(int, ids.split(","))) if ids else set()
 
@@ -569,7 +508,7 @@ class Database:
 
     async def retry_refused(self, keys: Sequence[str] | None) -> int:
         """Puts refused rows (None = all) back in their places; returns how many."""
-        await self._run(_check_refused)
+        await self._run(check_refused)
         storable = keys and await self._storable(keys)
 
         async def retry(connection: Connection) -> int:
@@ -585,7 +524,7 @@ class Database:
 
     async def drop_refused(self, keys: Sequence[str] | None) -> int:
         """Deletes refused rows (None = all); returns how many."""
-        await self._run(_check_refused)
+        await self._run(check_refused)
         return await self._change(_DROP, keys and await self._storable(keys))
 
     async def dependents(self, customer: Customer) -> list[Dependent]:
@@ -620,9 +559,9 @@ class Database:
             return 0
 
         async def erase(connection: Connection) -> int:
-            await _check_refused(connection)
+            await check_refused(connection)
             count = await erase_rows(connection, customer, kept, dry_run=dry_run)
-            await (self._flush if dry_run else self._confirm)(connection)
+            await (self._wal.flush if dry_run else self._confirm)(connection)
             return count
 
         return await self._run(erase)
@@ -665,37 +604,13 @@ class Database:
         return await self._run(change)
 
     async def _confirm(self, connection: Connection) -> None:
-        """Like `_flush`, and waits until a synchronous standby has all earlier commits.
+        """Flushes the WAL, and waits until a synchronous standby has all earlier commits.
 
         A commit whose wait for the standby was interrupted is visible. A repeated call then
         changes nothing, and so would not wait.
         """
-        await self._flush(connection, awaits_standby=True)
+        await self._wal.flush(connection, awaits_standby=True)
         self._unconfirmed.clear()
-
-    async def _flush(self, connection: Connection, *, awaits_standby: bool = False) -> None:
-        """Makes all earlier commits durable, and ends an open transaction that has only read.
-
-        With `synchronous_commit = off`, a commit is visible before it is durable. Only a
-        transaction that has written flushes the WAL.
-        """
-        begin = "" if connection.is_in_transaction() else "BEGIN;"
-        ending = _COMMIT_REPLICATED if awaits_standby else _COMMIT_FLUSHED
-        while True:
-            write = self._wal_writes[0]
-            if awaits_standby and write == _EMIT_IF_UNFLUSHED:
-                write = _EMIT
-            try:
-                await commit(connection, begin + ending.format(write=write))
-            except Unavailable as error:
-                raise OutboxError(str(error)) from error
-            except WITHHELD:
-                if len(self._wal_writes) == 1:
-                    raise
-                del self._wal_writes[0]
-                begin = "ROLLBACK TO flush;"
-            else:
-                return
 
     @asynccontextmanager
     async def _read_committed(self, connection: Connection) -> AsyncIterator[None]:
@@ -742,7 +657,7 @@ class Database:
     async def _connect(self) -> Connection:
         """Connects to the primary among the URL's hosts."""
         target = parse_url(self._url)
-        self._route, attempt = route_to(target), partial(_attempt, target)
+        self._route, attempt = route_to(target), partial(open_checked, target)
         self._hosts = target.hosts
         before = self._instance.started
         self._connection, self._instance = await self._route.connect(target, attempt)
@@ -752,27 +667,6 @@ class Database:
         self._renew_at = time.monotonic() + RENEW_AFTER_S
         self._survey = asyncio.create_task(self._route.survey(target, attempt, CONNECT_TIMEOUT_S))
         return self._connection
-
-
-async def _attempt(target: Target, dsn: str) -> Reached:
-    async with asyncio.timeout(target.connect_timeout_s or CONNECT_TIMEOUT_S):
-        connection = await log_in(
-            target,
-            dsn,
-            statement_cache_size=0,
-            server_settings={"application_name": _APPLICATION},
-        )
-        try:
-            with reporting_loss(connection):
-                instance = await route_to(target).identify(connection, target)
-                if not await is_proxied(connection):
-                    await connection.execute(f"SET application_name = '{_UNPOOLED}'")
-                await end_stalled(connection, _UNPOOLED, STALLED_AFTER)
-                await _check(connection)
-        except BaseException:
-            connection.terminate()
-            raise
-    return Reached(connection, instance)
 
 
 @asynccontextmanager
@@ -798,32 +692,6 @@ async def _past_unreadable_rows(
                 await connection.execute("ROLLBACK")
             await connection.execute(_REFUSE_UNREADABLE)
             return await work(connection)
-
-
-async def _check(connection: Connection) -> None:
-    """Rows that cannot be deleted must not be admitted."""
-    version, is_read_only, has_rights = await connection.fetchrow(_CHECK)
-    if version != VERSION:
-        raise OutboxError(f"its schema has version {version}, this server needs {VERSION}")
-    if is_read_only:
-        raise OutboxError("the database is read-only or a replica")
-    if not has_rights:
-        raise OutboxError("the role lacks grants: see `cronoq-server outbox-sql --relay ROLE`")
-    await _check_policies(connection, "tasks")
-    with suppress(*WITHHELD):
-        if await connection.fetchval(_IS_SUBSCRIBED):
-            raise OutboxError("a subscription copies its rows: relay the publisher, or disable it")
-
-
-async def _check_refused(connection: Connection) -> None:
-    """Not part of `_check`, since most rows can be relayed without reading the refused ones."""
-    await _check_policies(connection, "refused")
-
-
-async def _check_policies(connection: Connection, table: str) -> None:
-    with suppress(*WITHHELD):
-        if statement := await connection.fetchval(_MISSING_POLICY, table):
-            raise OutboxError(f"row-level security withholds its rows: run `{statement}`")
 
 
 def _explained(error: Exception) -> str:

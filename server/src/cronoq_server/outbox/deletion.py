@@ -13,7 +13,8 @@ from contextlib import suppress
 from typing import Final
 
 from cronoq_server.engine import SCHEDULE_TAG, TaskSpec, row_prefix
-from cronoq_server.outbox.database import GENERATED_KEY, OutboxError
+from cronoq_server.outbox.database import GENERATED_KEY
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.registry import Outbox, Outboxes
 
 CHECK_WITHIN_S: Final = 5.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from cronoq_server.outbox.database import InUse
+from cronoq_server.outbox.errors import InUse
 from cronoq_server.stores.postgres.session import Connection
 
 _MAY_PIN: Final = """

@@ -10,7 +10,8 @@ from typing import Any, Final
 
 from cronoq_server.config import OutboxConfig
 from cronoq_server.outbox.claims import Claim
-from cronoq_server.outbox.database import Database, Entry, OutboxError
+from cronoq_server.outbox.database import Database, Entry
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.pins import Pin
 from cronoq_server.outbox.relay import Admission, Relay
 

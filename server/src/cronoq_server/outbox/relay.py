@@ -24,7 +24,8 @@ from typing import Final, NamedTuple, NoReturn, Protocol
 from cronoq_server.config import OutboxConfig
 from cronoq_server.engine import FAR_FUTURE_DETAIL, SECOND, Duration, ErrorReason, Refusal
 from cronoq_server.outbox.claims import RENEW_EVERY_S, Claim
-from cronoq_server.outbox.database import Database, Head, InUse, OutboxError, Position, Row
+from cronoq_server.outbox.database import Database, Head, Position, Row
+from cronoq_server.outbox.errors import InUse, OutboxError
 from cronoq_server.outbox.gaps import Gaps, may_hold
 from cronoq_server.outbox.sequences import Listing, Name, count_until_repeat, sequences_of
 from cronoq_server.runtime.clock import cancel_and_wait

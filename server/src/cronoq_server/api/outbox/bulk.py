@@ -9,7 +9,7 @@ from typing import Final
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api.call_context import call_context, caller
-from cronoq_server.outbox.database import OutboxError
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.registry import Outbox
 
 CHECK_TIMEOUT_S: Final = 1.0

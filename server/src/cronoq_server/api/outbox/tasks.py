@@ -31,7 +31,8 @@ from cronoq_server.api.services.outboxes import unreachable
 from cronoq_server.api.shards.merging import interleaved
 from cronoq_server.api.shards.remote import Method
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskView
-from cronoq_server.outbox.database import Entry, OutboxError
+from cronoq_server.outbox.database import Entry
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.runtime.refusals import Refused
 
 LOOKUPS_AT_ONCE: Final = 50

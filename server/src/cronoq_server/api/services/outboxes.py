@@ -15,8 +15,9 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import NAMES_MAX, SpecReader
 from cronoq_server.engine import SECOND, ErrorReason, Refusal
-from cronoq_server.outbox.database import Database, InUse, OutboxError
+from cronoq_server.outbox.database import Database
 from cronoq_server.outbox.erasure import Customer, Dependent, NeededParents
+from cronoq_server.outbox.errors import InUse, OutboxError
 from cronoq_server.outbox.registry import Outbox, Outboxes
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import Topology
