@@ -125,3 +125,9 @@ async def test_what_is_no_http2_ends_its_own_connection(edge: Edge, rubbish: byt
         broken.end()
         await broken.closed()
     assert await edge.submit()
+
+
+async def test_idle_timeout_beyond_the_range_of_grpc() -> None:
+    """Thirty days in milliseconds do not fit a channel argument."""
+    async with serving("[limits]\nidle_connection_timeout_s = 2592000\n") as edge:
+        assert await edge.submit()

@@ -886,3 +886,15 @@ async def test_streams_count_their_large_messages(monkeypatch: pytest.MonkeyPatc
             lines = answer.aiter_lines()
             assert "output_base64" in await anext(lines)
             await until(lambda: shared.used_bytes == 0)
+
+
+async def test_keepalive_interval_beyond_the_range_of_tcp() -> None:
+    """The longest valid interval is more than Linux accepts for a socket."""
+    stage = Stage(keepalive_interval_s=86_400)
+    await stage.listener.start()
+    try:
+        line = await stage.line()
+        line.send("GET", "/healthz")
+        assert (await line.answer()).status == 200
+    finally:
+        await stage.close()

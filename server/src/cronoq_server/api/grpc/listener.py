@@ -200,7 +200,8 @@ class Listener:
                 ("grpc.experimental.tcp_max_read_buffer_size", self._window_bytes),
             ]
         if leading:
-            idle_ms = round(limits.idle_connection_timeout_s * 1000)
+            # Channel arguments are C ints; the largest, about 25 days, means no limit.
+            idle_ms = min(round(limits.idle_connection_timeout_s * 1000), UINT31_MAX)
             options += [
                 ("grpc.max_connection_idle_ms", idle_ms),
                 ("grpc.server_handshake_timeout_ms", min(HANDSHAKE_TIMEOUT_MS, idle_ms)),

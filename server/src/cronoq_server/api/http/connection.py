@@ -38,6 +38,9 @@ LINGER_S: Final = 10.0
 LINGER_IDLE_S: Final = 1.0
 """How long the body of a refused request is discarded: in total, and while nothing arrives."""
 
+TCP_KEEPALIVE_MAX_S: Final = 32_767
+"""Linux refuses a longer `TCP_KEEPIDLE` or `TCP_KEEPINTVL`."""
+
 WRITE_BYTES_MAX: Final = 64 * 1024
 """A larger body is written in slices, so that a slow reader's progress resets the stall timeout."""
 
@@ -421,7 +424,7 @@ def _keep_alive(transport: asyncio.BaseTransport, interval_s: float) -> None:
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    seconds = max(1, round(interval_s))
+    seconds = min(max(1, round(interval_s)), TCP_KEEPALIVE_MAX_S)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (("TCP_KEEPIDLE", seconds), ("TCP_KEEPINTVL", seconds), ("TCP_KEEPCNT", 3)):
         option = getattr(socket, name, None)
