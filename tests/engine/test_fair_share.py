@@ -50,3 +50,19 @@ def test_usage_ends_with_the_backlog(earlier: str) -> None:
             used[lease.spec.tenant] += 1
             world.complete(session, number)
     assert used == {"a": 20, "b": 20}
+
+
+@pytest.mark.parametrize("unit", [1e-7, 0.0004, 0.0015, 1, 300_000])
+def test_only_the_ratio_of_weights_matters(unit: float) -> None:
+    """Small weights, such as fractions of a total, keep their proportions."""
+    weights = (("a", unit), ("b", 3 * unit))
+    world = World(PoolSettings("default", fair_share=True, tenant_weights=weights), checks=False)
+    world.add(*[spec(tenant="a"), spec(tenant="b")] * 40)
+    session = world.join(slots=1)
+    used: Counter[str] = Counter()
+    for _ in range(40):
+        world.leap(SECOND)
+        ((number, lease),) = world.out[session].items()
+        used[lease.spec.tenant] += 1
+        world.complete(session, number)
+    assert used == {"a": 10, "b": 30}

@@ -315,7 +315,7 @@ def test_turns_go_to_the_least_tag(seed: int, monkeypatch: pytest.MonkeyPatch) -
             turns.start(found)
             waiting.remove(found)
             time = max(time, tags[turn][0])
-            cost = (max(found.fair_share_cost, COST_MIN) << 20) // weights[turn]
+            cost = (max(found.fair_share_cost, COST_MIN) << 40) // weights[turn]
             tags[turn] = (time + cost, tags[turn][1])
     assert len(turns) == len(waiting)
     assert len(turns.task_queues()) <= 80

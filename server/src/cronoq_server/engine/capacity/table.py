@@ -19,7 +19,7 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import ResourceResized
 from cronoq_server.engine.placement import NANO, Placement, PoolRules, ResourceRules, Resources
 
-WEIGHT_ONE = 1000
+WEIGHT_ONE = 1_000_000_000
 """What a tenant of weight 1 weighs in placement, which wants whole numbers."""
 
 

@@ -33,7 +33,7 @@ BLOCK_MAX = 32
 IDLE_MAX = 2048  # idle tenants; then half of them are forgotten
 COST_MIN = 1_000_000  # ns; nobody runs for free
 REFUND_MAX = 4  # in mean attempts of the tenant: a huge estimate must not turn into credit
-_FINENESS = 20  # bits of virtual time below a nanosecond
+_FINENESS = 40  # bits of virtual time below a nanosecond
 _NUMBER_BITS = 64
 _SPARE_MAX = 1024
 
