@@ -87,3 +87,12 @@ def test_a_miss_policy_without_a_fixed_start_is_reported(task, is_reported):
     world = World()
     world.add(task)
     assert (MissPolicyIgnored(task.kind) in world.taken[-1].step.effects) == is_reported
+
+
+@pytest.mark.parametrize(("most", "share", "slots"), [(90, 0.7, 63), (100, 0.29, 29), (7, 0.5, 3)])
+def test_the_whole_reservable_share_can_be_booked(most, share, slots):
+    """EN-130: also if the floating-point product is just below a whole number."""
+    world = World(PoolSettings("default", max=most, reservable_fraction=share), checks=False)
+    for _ in range(slots + 1):
+        world.submit(FIXED)
+    assert world.snapshot().pools[0].reservations == slots

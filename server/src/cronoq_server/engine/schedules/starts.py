@@ -41,7 +41,8 @@ def bookable(settings: PoolSettings) -> int | None:
     """How many bookings may overlap; None = no limit."""
     if settings.max is None:
         return None
-    return max(1, int(settings.max * settings.reservable_fraction))
+    # Rounded first, because 90 * 0.7 is 62.99999999999999.
+    return max(1, int(round(settings.max * settings.reservable_fraction, 6)))
 
 
 def _stretch(pool: Pool, spec: TaskSpec, start: Instant) -> Stretch:
