@@ -888,7 +888,7 @@ async def test_streams_count_their_large_messages(monkeypatch: pytest.MonkeyPatc
             await until(lambda: shared.used_bytes == 0)
 
 
-async def test_keepalive_interval_beyond_the_range_of_tcp() -> None:
+async def test_keepalive_interval_beyond_the_range_of_tcp(caplog: pytest.LogCaptureFixture) -> None:
     """The longest valid interval is more than Linux accepts for a socket."""
     stage = Stage(keepalive_interval_s=86_400)
     await stage.listener.start()
@@ -896,5 +896,6 @@ async def test_keepalive_interval_beyond_the_range_of_tcp() -> None:
         line = await stage.line()
         line.send("GET", "/healthz")
         assert (await line.answer()).status == 200
+        assert not [record for record in caplog.records if record.exc_info]
     finally:
         await stage.close()
