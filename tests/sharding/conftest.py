@@ -13,6 +13,7 @@ import pytest
 from cronoq_server import config as configuration
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.app import Server
+from cronoq_server.stores.base import Store
 from tests.api.conftest import LARGE, Edge
 from tests.ports import free_ports
 
@@ -59,9 +60,9 @@ class Cluster:
         """Where a shard is reached."""
         return f"http://{self._host}:{self._ports[name]}"
 
-    async def start(self, name: str) -> None:
+    async def start(self, name: str, store: Store | None = None) -> None:
         """Starts the server of a shard and waits until it leads."""
-        server = Server(self.config(name))
+        server = Server(self.config(name), store=store)
         ready = asyncio.Event()
         running = asyncio.create_task(server.run(lambda _: ready.set()))
         waiting = asyncio.create_task(ready.wait())

@@ -21,6 +21,8 @@ from cronoq_server.engine.ids import shard_of
 from cronoq_server.runtime import watchers
 from cronoq_server.runtime.cursors import decode_since
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.stores.memory import MemoryDisk, MemoryStore
+from cronoq_server.testing.faults import FaultyStore
 from tests.sharding.conftest import POOLS, SHARDS, Cluster, by_id, by_key, get
 from tests.sharding.test_forwarding import finish_one, refused
 
@@ -482,3 +484,26 @@ async def test_a_replaced_wait_makes_room_before_it_ends(cluster: Cluster, pool:
             assert await code() is grpc.StatusCode.RESOURCE_EXHAUSTED
             assert await code(replaces=[1]) is grpc.StatusCode.OK
             assert await code() is grpc.StatusCode.OK
+
+
+@pytest.mark.parametrize("server", ["web", "gpu"])
+async def test_a_replaced_wait_ends_although_a_shard_hangs(cluster: Cluster, server: str) -> None:
+    """Until it ends, the client holds back the answers of all shards."""
+    store = FaultyStore(MemoryStore(MemoryDisk()))
+    await cluster.stop("gpu")
+    await cluster.start("gpu", store)
+    await cluster.agree()
+    edge = cluster.edges[server]
+    ended, live = [await edge.submit(pool="llm") for _ in range(2)]
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(ended)))
+    old = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[ended, live], stream_id=1))
+    await old.read()
+    store.hold()
+    try:
+        cancel = edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(live)))
+        new = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[live], replaces=[1]))
+        assert await old.read() is grpc.aio.EOF
+    finally:
+        store.let_go()
+    await cancel
+    assert [message.results[0].id async for message in new] == [live]

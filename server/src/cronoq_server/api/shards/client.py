@@ -17,6 +17,7 @@ from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.shards.remote import RemoteShard, Request, Response, Unary
+from cronoq_server.api.shards.wait_route import WaitRoute
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.sharding import (
@@ -76,7 +77,7 @@ class ShardClient:
         }
         self.engine = engine
         self.reader = reader
-        self.wait_routes: dict[StreamKey, list[str]] = {}  # the shards of each open WaitMany
+        self.wait_routes: dict[StreamKey, WaitRoute] = {}  # of each open WaitMany
         self.get_schedule = get_schedule
         self._get_task = get_task
         self._router = router

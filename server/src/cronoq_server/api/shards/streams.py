@@ -19,6 +19,7 @@ from cronoq_server.api.services import Messages
 from cronoq_server.api.shards.client import LOST, ShardClient
 from cronoq_server.api.shards.merging import MARK, MergedWatch, as_merged, interleaved
 from cronoq_server.api.shards.remote import Method, RemoteShard
+from cronoq_server.api.shards.wait_route import WaitRoute
 from cronoq_server.engine import (
     SECOND,
     ErrorReason,
@@ -65,9 +66,11 @@ async def wait_many(
             errors.append((name, refused.refusal))
         else:
             parts.setdefault(owner.name, {}).setdefault(found, []).append(name)
-    handover, route = Handover.of(caller(), request), list(parts)
-    for replaced in handover.replaces:  # its parts must end even where this stream has no task
-        for shard in shards.wait_routes.get(replaced, ()):
+    handover, route = Handover.of(caller(), request), WaitRoute(list(parts))
+    for replaced in filter(None, map(shards.wait_routes.get, handover.replaces)):
+        if not call_context().forwarded:
+            replaced.mark_replaced()
+        for shard in replaced.shards:  # its parts must end even where this stream has no task
             parts.setdefault(shard, {})
     streams = [_errors(errors)]
     for shard, names in parts.items():
@@ -79,7 +82,7 @@ async def wait_many(
             stream_id=request.stream_id,
             replaces=request.replaces,
         )
-        streams.append(_results(shards, method, shard, part, names))
+        streams.append(route.follow(_results(shards, method, shard, part, names)))
     if handover.key is not None:
         shards.wait_routes[handover.key] = route
     try:
