@@ -1,6 +1,7 @@
 /** `runTask`, and through it the calls that span several attempts. */
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { describe, it } from "node:test";
 import { setTimeout as delay } from "node:timers/promises";
 import { runInNewContext } from "node:vm";
@@ -468,6 +469,16 @@ it("lets a running step wait for a later step of another branch", async () => {
     return Promise.all([attempt.step("waits", () => gate), opening()]);
   });
   assert.deepEqual([run.status, runs, run.logs.length], ["succeeded", 2, 1]);
+});
+
+/** A test runner's setup file fakes them that early. */
+it("limits the wait for a replay if timers were faked before the import", () => {
+  const module = new URL("../src/steps/delivery.js", import.meta.url).href;
+  const program = `
+    (await import("node:test")).mock.timers.enable();
+    const { Delivery } = await import(${JSON.stringify(module)});
+    await new Delivery({}).awaitReplay();`;
+  execFileSync(process.execPath, ["--no-warnings", "--input-type=module", "--eval", program]);
 });
 
 /** Otherwise a step could rely on a variable that an earlier step has set. */

@@ -6,18 +6,34 @@
  * the code that handles them never runs beside a step.
  */
 
+/// <reference lib="es2024.sharedmemory" />
+
 import { AsyncLocalStorage } from "node:async_hooks";
+import { MessageChannel } from "node:worker_threads";
 
 import { interceptUnhandled } from "./unhandled.js";
 
 /** How long a test driver waits for running steps, which may themselves wait for a later one. */
 const REPLAY_WAIT_MS = 1000;
 
-// Taken at load, because fake timers replace them.
+// Taken at load, because fake timers replace it.
 const nextTick = process.nextTick.bind(process);
-const { setTimeout, clearTimeout } = globalThis;
 // Weak, because a socket that a step opens keeps its async context.
 const currentStep = new AsyncLocalStorage<WeakRef<RunningStep>>();
+
+/** Starts a timer that fake timers cannot replace. Returns a function that cancels it. */
+function startRealTimer(callback: () => void, delayMs: number): () => void {
+  const cell = new Int32Array(new SharedArrayBuffer(Int32Array.BYTES_PER_ELEMENT));
+  const { port1 } = new MessageChannel();
+  port1.ref(); // The wait alone does not keep the process alive.
+  void Promise.resolve(Atomics.waitAsync(cell, 0, 0, delayMs).value).then((end) => {
+    port1.close();
+    if (end === "timed-out") {
+      callback();
+    }
+  });
+  return () => Atomics.notify(cell, 0);
+}
 
 /** A step whose function has been called and whose outcome is not durable yet. */
 export interface RunningStep {
@@ -108,9 +124,9 @@ export class Delivery {
   /** Resolves when the running steps have ended, or have taken too long in this attempt. */
   awaitReplay(): Promise<void> {
     return (this.#replayWait ??= new Promise((resolve) => {
-      const timer = setTimeout(resolve, REPLAY_WAIT_MS);
+      const cancel = startRealTimer(resolve, REPLAY_WAIT_MS);
       this.#endReplayWait = () => {
-        clearTimeout(timer);
+        cancel();
         resolve();
       };
     }));
