@@ -47,6 +47,8 @@ pub(crate) trait Host: Send + Sync {
     fn write_feed(&self, run: &RunningAttempt, feed: proto::Feed, entry: proto::FeedEntry);
     /// Waits until the attempt's live output has room for a chunk.
     fn live_room<'a>(&'a self, run: &'a RunningAttempt) -> BoxFuture<'a, ()>;
+    /// For tests: the handler has called this step, which may never begin.
+    fn note_step_called(&self, _name: &str) {}
     /// For tests: what a step returns instead of calling its function.
     fn replace_step(&self, _name: &str) -> Option<Returned> {
         None

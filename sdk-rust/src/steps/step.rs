@@ -49,6 +49,7 @@ impl Attempt {
         T: Serialize + DeserializeOwned + 'static,
         Fut: Future<Output = Result<T, HandlerError>>,
     {
+        self.host.note_step_called(&step.name);
         if self.run.journal().holds_for_replay(self, &step.name) {
             Box::pin(self.run.journal().await_replay()).await;
         }
@@ -84,6 +85,7 @@ impl Attempt {
         step: Step,
         function: impl FnOnce() -> Result<T, HandlerError>,
     ) -> Result<T, JournalError> {
+        self.host.note_step_called(&step.name);
         if self.run.journal().holds_for_replay(self, &step.name) {
             self.host.runtime().block_on(self.run.journal().await_replay());
         }

@@ -159,6 +159,12 @@ impl Host for FakeHost {
         }
     }
 
+    fn note_step_called(&self, name: &str) {
+        if let Some(driven) = &self.driven {
+            driven.steps.note_called(name);
+        }
+    }
+
     fn replace_step(&self, name: &str) -> Option<Returned> {
         self.driven.as_ref()?.steps.next(name, self.codec())
     }

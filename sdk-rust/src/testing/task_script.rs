@@ -23,7 +23,14 @@ use crate::transport::convert::unix_ns;
 const MAX_ATTEMPTS: u32 = 3;
 
 /// Results by name. They are used in order, and the last one repeats.
-struct Scripts<T>(BTreeMap<String, (Vec<T>, usize)>);
+struct Scripts<T>(BTreeMap<String, Script<T>>);
+
+struct Script<T> {
+    results: Vec<T>,
+    used: usize,
+    /// A step that a sibling's failure cuts off is called, but takes no result.
+    is_called: bool,
+}
 
 impl<T> Default for Scripts<T> {
     fn default() -> Self {
@@ -33,17 +40,19 @@ impl<T> Default for Scripts<T> {
 
 impl<T: Clone> Scripts<T> {
     fn add(&mut self, name: &str, result: T) {
-        self.0.entry(name.to_owned()).or_default().0.push(result);
+        let empty = Script { results: Vec::new(), used: 0, is_called: false };
+        self.0.entry(name.to_owned()).or_insert(empty).results.push(result);
     }
 
     fn next(&mut self, name: &str) -> Option<T> {
-        let (results, used) = self.0.get_mut(name)?;
+        let Script { results, used, .. } = self.0.get_mut(name)?;
         *used += 1;
         results.get(*used - 1).or(results.last()).cloned()
     }
 
     fn unused<'a>(&'a self, what: &'a str) -> impl Iterator<Item = String> + 'a {
-        let unused = self.0.iter().filter(|(_, (results, used))| *used < results.len());
+        let unused =
+            self.0.iter().filter(|(_, it)| it.used.max(it.is_called.into()) < it.results.len());
         unused.map(move |(name, _)| format!("{what} {name:?}"))
     }
 }
@@ -54,6 +63,12 @@ pub(super) struct StepScripts(Mutex<Scripts<Result<Payload, Ending>>>);
 impl StepScripts {
     fn scripts(&self) -> MutexGuard<'_, Scripts<Result<Payload, Ending>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn note_called(&self, name: &str) {
+        if let Some(script) = self.scripts().0.get_mut(name) {
+            script.is_called = true;
+        }
     }
 
     pub(super) fn next(&self, name: &str, codec: &dyn Codec) -> Option<Returned> {

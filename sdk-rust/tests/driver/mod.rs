@@ -459,3 +459,17 @@ async fn a_timeout_around_a_step_does_not_count_the_wait_for_a_replay() {
     let outcome = run_task(handler, TaskScript::default()).await.unwrap();
     assert_eq!(outcome.status, TaskStatus::Succeeded);
 }
+
+/// The handler has called the step, so its name is not misspelt.
+#[tokio::test]
+async fn a_scripted_step_that_a_siblings_failure_cuts_off_counts_as_used() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        let failing = attempt.step("a", || async { Err::<(), _>("down".into()) });
+        let (first, second) = tokio::join!(failing, attempt.step("b", || charge(0, "")));
+        first.and(second)?;
+        Ok::<_, HandlerError>(())
+    };
+    let script = || TaskScript::default().step("b", ());
+    assert_eq!(run_task(handler, script()).await.unwrap().status, TaskStatus::DeadLettered);
+    assert!(run_task(handler, script().step("b", ())).await.is_err());
+}
