@@ -215,12 +215,25 @@ async def test_what_another_customer_needs_is_named_and_found_again(nested):
     await client.submit("nest", 1, tags=ACME)
     root, subtask = await all_asleep(client, 2)
     child = await client.submit("unserved", deps=[Dep(subtask, EdgeCond.ON_COMPLETE)])
+    plan = (await me.ask("erase", "--tag", "customer=acme", "--dry-run"))["would_keep"]
+    assert [line.split(":")[0] for line in plan] == [f"task {subtask}", f"task {root}"]
     report = await me.ask("erase", "--tag", "customer=acme", "--yes")
     assert me.code == 1
     assert [line.split(":")[0] for line in report["left"]] == [f"task {subtask}", f"task {root}"]
     await client.cancel(child)
     assert (await me.ask("erase", "--tag", "customer=acme", "--yes"))["tasks"] == 2
     assert (me.code, [task.id async for task in client.list()]) == (0, [child.id])
+
+
+async def test_a_dry_run_keeps_no_parent_for_a_child_that_the_erasure_ends(nested):
+    """A child that needs a cancelled task's success is skipped."""
+    me, client = nested
+    parent = await client.submit("unserved", key="parent", tenant="acme")
+    for target in parent.id, "parent":
+        await client.submit("unserved", deps=[Dep(target)])
+    await client.submit("unserved", tenant="acme", deps=[Dep(parent.id, EdgeCond.ON_COMPLETE)])
+    assert (await me.ask("erase", "--tenant", "acme", "--dry-run"))["would_keep"] == []
+    assert (await me.ask("erase", "--tenant", "acme", "--yes"))["left"] == []
 
 
 async def test_a_starter_that_does_not_match_is_named(nested):
@@ -304,8 +317,11 @@ async def test_the_parents_of_other_customers_rows_are_kept_and_named(shop, caps
         for key, parent in rows.items():
             deps = [Dep(parent, EdgeCond.ON_COMPLETE)]
             await shop.submit(key=key, tenant=key[:-2], pool="small", deps=deps)
+        plan = await me.ask("erase", "--tenant", "acme", "--dry-run")
+        assert (me.code, plan["outbox_rows"], await shop.count("refused")) == (0, 2, 0)
         report = await me.ask("erase", "--tenant", "acme", "--yes")
         assert (me.code, report["tasks"], report["outbox_rows"]) == (1, 1, 1)
+        assert sorted(plan["would_keep"]) == sorted(report["left"])
         left = dict(line.split(": ", 1) for line in report["left"])
         assert {what: why.split("'")[1] for what, why in left.items()} == {
             "row 'acme-1' of outbox shop": "other-3",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import groupby
@@ -28,7 +28,7 @@ from cronoq.errors import (
     UnsupportedError,
 )
 from cronoq.operations import Scrubbed
-from cronoq.spec import BulkAction, TaskFilter, TaskStatus
+from cronoq.spec import BulkAction, EdgeCond, TaskFilter, TaskStatus
 
 from .changes import Yes, refusal_of_protocol_8
 from .inputs import pairs
@@ -73,7 +73,7 @@ def erase(
         return here.run(lambda client: work(Erasure(client, customer)))
 
     if dry_run or not yes:
-        report = run(Erasure.count)
+        report = run(lambda erasure: erasure.count(with_parents=dry_run))
         if not dry_run:
             found = f"found {_in_words(report.counts)}"
             if not (sys.stdin and sys.stdin.isatty()):
@@ -87,15 +87,17 @@ def erase(
     if report.warning:
         output.error(report.warning)
     if output.as_json:
-        output.value({**report.counts, "left": report.left, "also_removed": report.also_removed})
+        value = {**report.counts, "left": report.left, "also_removed": report.also_removed}
+        output.value({**value, "would_keep": report.would_keep} if dry_run else value)
     else:
         output.say(f"{'found' if dry_run else 'erased'} {_in_words(report.counts)}")
         for line in report.also_removed:
             output.say(f"also removed: {line}")
-        for line in report.left[:LEFT_SHOWN]:
-            output.say(f"left: {line}")
-        if len(report.left) > LEFT_SHOWN:
-            output.say(f"left: {len(report.left) - LEFT_SHOWN} more; --json lists all")
+        for label, lines in ("would keep", report.would_keep), ("left", report.left):
+            for line in lines[:LEFT_SHOWN]:
+                output.say(f"{label}: {line}")
+            if len(lines) > LEFT_SHOWN:
+                output.say(f"{label}: {len(lines) - LEFT_SHOWN} more; --json lists all")
     if report.left:
         raise typer.Exit(FAILED)
 
@@ -138,6 +140,7 @@ class Report(NamedTuple):
     left: list[str]
     also_removed: list[str]
     warning: str
+    would_keep: Sequence[str] = ()
 
 
 class _Task(NamedTuple):
@@ -160,8 +163,8 @@ class Erasure:
         self._also_removed: list[str] = []
         self._warning = ""
 
-    async def count(self) -> Report:
-        """Changes nothing."""
+    async def count(self, *, with_parents: bool = False) -> Report:
+        """Changes nothing. `with_parents` also names what others need, at one call per task."""
         await self._schedules(dry_run=True)
         await self._outbox_rows(dry_run=True)
         await self._find_gone_starters()
@@ -171,7 +174,63 @@ class Erasure:
             self._left["everything"] = _BEHIND
         elif any(task.key for task in tasks.values()) and await self._is_old():
             self._warning = "this server is too old to remove keys; an erasure reports them as left"
-        return self._report()
+        kept = (
+            [*await self._rows_to_keep(), *await self._tasks_to_keep(tasks)] if with_parents else []
+        )
+        return self._report()._replace(would_keep=kept)
+
+    async def _rows_to_keep(self) -> list[str]:
+        tenant, tags = self._customer
+        matching = admin_pb2.OutboxRowFilter(
+            tenant=tenant, tags=tags, dry_run=True, keep_parents=True
+        )
+        lines = []
+        with suppress(PermissionDeniedError):  # `_outbox_rows` has reported that
+            for outbox in await self._client.outboxes():
+                if (what := f"outbox {outbox.name}") in self._left:
+                    continue
+                try:
+                    answer = await self._client._drop_matching(outbox.name, matching)
+                except UnsupportedError:  # such a server keeps none
+                    break
+                except CronoqError as error:
+                    self._left[what] = str(error)
+                else:
+                    self._outboxes.append(outbox.name)
+                    for key, child in sorted(answer.kept_rows.items()):
+                        lines.append(f"row {key!r} of {what}: {_needed_by(child)}")
+        return lines
+
+    async def _tasks_to_keep(self, tasks: Mapping[int, _Task]) -> list[str]:
+        kept = await self._needed_by_rows(tasks)
+        cancelled = {name for i, task in tasks.items() if task.is_live for name in (i, task.key)}
+
+        async def check(task_id: int) -> None:
+            with suppress(CronoqError):  # such as an expired task or a damaged row
+                for child in (await self._client.detail(task_id)).children:
+                    if child not in tasks and await self._outlives(child, cancelled):
+                        kept[task_id] = f"the live task {child} depends on it"
+                        return
+
+        await _for_each(check, sorted(tasks.keys() - kept.keys()))
+        lines = []
+        for task_id in sorted(tasks, reverse=True):  # subtasks before their starters
+            if task_id in kept:
+                kept[tasks[task_id].starter] = f"its subtask {task_id} is left"
+                lines.append(f"task {task_id}: {kept[task_id]}")
+        return lines
+
+    async def _outlives(self, task_id: int, cancelled: Container[int | str]) -> bool:
+        """Whether a task stays live when the tasks with these ids and keys are cancelled."""
+        try:
+            detail = await self._client.detail(task_id)
+        except NotFoundError:
+            return False
+        return not detail.task.status.is_terminal and not any(
+            parent.target in cancelled and parent.cond is not EdgeCond.ON_COMPLETE
+            for parent in detail.parents
+            if parent.status and not parent.status.is_terminal
+        )
 
     async def erase(self, *, rewrite: bool) -> Report:
         """Repeats until a round changes nothing: sources of new tasks first, then the tasks."""
