@@ -114,6 +114,13 @@ def test_retries_are_tasks_under_one_id():
     assert statuses(result) == [TaskStatus.SUCCEEDED, TaskStatus.SUCCEEDED, TaskStatus.FAILED]
 
 
+def test_retries_keep_a_rescheduled_priority():
+    result = tasks.fetch.apply_async([2], countdown=3600)
+    client.reschedule(tasks_of(result)[0], delay=0.01, priority=Priority.LOW)
+    assert get(result) == 2
+    assert [task.priority for task in tasks_of(result)] == [Priority.LOW] * 3
+
+
 def test_a_failure_has_its_traceback_and_can_be_redriven():
     result = tasks.divide.delay(1, 0)
     (task,) = tasks_of(result)

@@ -76,7 +76,7 @@ class Canvas:
     def attempt(self, task, number):
         made = SimpleNamespace(task_id=task.id, number=number, is_cancelled=False, _host=None)
         made.key, made.tags, made.pool = task.key, task.tags, task.pool
-        made.payload = client.detail(task).spec.payload
+        made.priority, made.payload = task.priority, client.detail(task).spec.payload
         return made
 
     def run(self, task, number=1):

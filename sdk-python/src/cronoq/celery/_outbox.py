@@ -23,12 +23,12 @@ from celery.app import trace
 from celery.backends.base import DisabledBackend
 from kombu.exceptions import EncodeError, OperationalError
 
-from cronoq import Attempt
+from cronoq import Attempt, Priority
 from cronoq.steps._lease import Stop
 from cronoq.worker import Interrupted
 
 from ._broker import Broker, broker_of
-from ._messages import Publish, encode_publishes, warn_once
+from ._messages import Publish, encode_publishes, priority_class, priority_number, warn_once
 from ._notes import forget_note, write_note
 from ._outages import OUTAGES
 from ._outcomes import Outcome, Outcomes, outcomes_of
@@ -98,6 +98,18 @@ class Outbox:
     def is_of(self, context: Any) -> bool:
         """Tells the attempt's request from that of a task which it calls directly."""
         return context is not None and context.id == self._request.id and not context.is_eager
+
+    def rescheduled_priority(
+        self, retry: dict[str, Any], max_priority: Callable[[str], int | None]
+    ) -> Priority | None:
+        """The priority that a reschedule gave the task, if its retry asks for no other."""
+        request, attempt = self._request, self._attempt
+        number = priority_number(request.delivery_info.get("priority")) or 0
+        asked = priority_number(retry["properties"]["priority"]) or 0
+        if retry["headers"]["id"] != request.id or asked != number:
+            return None
+        published = priority_class(number, max_priority(attempt.pool))
+        return None if attempt.priority == published else attempt.priority
 
     def takes(self, broker: Broker, message: Publish) -> bool:
         """Sends the task's retry, and holds back its callbacks."""

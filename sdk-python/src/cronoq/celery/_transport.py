@@ -24,7 +24,7 @@ from ._connecting import check_if_explicit
 from ._inspecting import QUESTIONS, answer
 from ._marks import MARK_KIND
 from ._messages import priority_number, task_of, warn_once
-from ._outbox import publish
+from ._outbox import OUTBOX, publish
 from ._publishing import operational_errors
 from ._reminders import REMINDER_KIND
 from ._revoking import WAITING, revoke
@@ -97,7 +97,11 @@ class Channel(virtual.Channel):
                 exchange=exchange, routing_key=routing_key
             )
             for queue in self._route(exchange, routing_key):
-                publish(self._broker, task_of(message, queue, self._max_priority(queue)))
+                task = task_of(message, queue, self._max_priority(queue))
+                if task.is_retry and (outbox := OUTBOX.get()):
+                    kept = outbox.rescheduled_priority(message, self._max_priority)
+                    task = replace(task, priority=kept or task.priority)
+                publish(self._broker, task)
 
     def _route(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
