@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import datetime
+import functools
 import inspect
 import json
 import logging
@@ -308,6 +309,21 @@ def test_defaults_are_sent_on_request(send_defaults: bool, expected: bytes) -> N
     mark = "" if send_defaults else ";omitted=quantity"
     assert charge.spec("a").content_type == "application/json" + mark
     assert charge.spec("a", 1).content_type == "application/json"
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_partials_keywords_are_not_sent_as_defaults(is_wrapped: bool) -> None:
+    """They are the worker's configuration, and may be secret."""
+
+    def charge(sku: str, quantity: int = 1, token: str = "") -> None:
+        pass
+
+    bound: Any = functools.update_wrapper(functools.partial(charge, token="secret"), charge)
+    if is_wrapped:
+        bound = functools.cache(bound)
+    task = App(send_defaults=True).task(bound)
+    assert task.spec("a").payload == b'{"sku":"a","quantity":1}'
+    assert task.spec("a", token="own").payload == b'{"sku":"a","quantity":1,"token":"own"}'
 
 
 async def _types() -> None:

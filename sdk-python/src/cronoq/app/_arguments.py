@@ -45,7 +45,7 @@ from cronoq._codec.unapplied import unapplied_in_parameters
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
 from cronoq.steps._meaning import reason_of
-from cronoq.worker._handlers import signature_of, type_hints
+from cronoq.worker._handlers import bound_keywords, signature_of, type_hints
 
 # Null is how some SDKs send a task without arguments.
 _PARTS = dict[str, msgspec.Raw] | None
@@ -82,6 +82,7 @@ class Arguments:
         if "self" in whole.parameters:
             raise TypeError(f"task {kind!r}: a method cannot be a task; use a function")
         self._whole = whole
+        self._bound_keywords = bound_keywords(function)
         self._unhinted = tuple(
             name for name, each in whole.parameters.items() if each.annotation is each.empty
         )
@@ -165,7 +166,10 @@ class Arguments:
             raise TypeError(f"task {self._kind!r}: {error}") from None
         self._check_keywords(kwargs, TypeError)
         if with_defaults:
+            withheld = self._bound_keywords - bound.arguments.keys()  # They may be secret.
             bound.apply_defaults()
+            for name in withheld:
+                bound.arguments.pop(name, None)
         return dict(bound.arguments)
 
     def encode(self, values: Mapping[str, Any], codec: Codec, *, check: bool) -> tuple[bytes, str]:

@@ -384,6 +384,14 @@ def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspec
     return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
 
 
+def bound_keywords(function: AnyHandler) -> frozenset[str]:
+    """Returns the keywords that partials bind, which a signature shows as defaults."""
+    inner = _with_plain_partials(function)
+    if not isinstance(inner, functools.partial):
+        return frozenset()
+    return bound_keywords(inner.func).union(inner.keywords)
+
+
 def _with_plain_partials(function: AnyHandler) -> AnyHandler:
     """Undoes `update_wrapper` on partials, which hides their bound arguments from `inspect`."""
     inner = inspect.unwrap(
