@@ -44,6 +44,7 @@ from .failures import FailureInfo
 from .feeds._reader import Chunk, LogLine
 from .insight import Attention, AttentionItem, FailureGroup, ServerInfo, TenantLoad
 from .kinds import Declared, KindInfo, KindSpec, PoolSpec, ResourceSpec
+from .operations import ResourceInfo
 from .options import (
     Backoff,
     ClientOptions,
@@ -157,6 +158,7 @@ __all__ = [
     "RedriveOutcome",
     "Reject",
     "RescheduleOutcome",
+    "ResourceInfo",
     "ResourceSpec",
     "RetryPolicy",
     "Retryable",
