@@ -129,3 +129,26 @@ async def test_a_token_that_fits_no_header_is_not_an_outage(visit) -> None:
     await tab.page.get_by_label("Token").fill(f"{TOKEN}\u200b")
     await tab.page.keyboard.press("Enter")
     assert "character" in await tab.page.get_by_role("alert").inner_text()
+
+
+async def test_the_focus_stays_in_the_content_after_a_confirmation(visit) -> None:
+    """A browser drops it when its button is disabled or removed."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit("pay")
+    await tab.open_task(task.id)
+    await page.get_by_role("button", name="Cancel").press("Enter")
+    await dialog.get_by_role("button", name="Cancel").press("Enter")
+    await expect(page.locator("h1 .badge")).to_have_text("cancelled")
+    await expect(page.locator("main :focus:not(:disabled)")).to_be_visible()
+
+    await tab.go("tasks", "Tasks")
+    await page.get_by_label(f"Select task {task.id}").check()
+    await page.get_by_role("button", name="Delete 1").press("Enter")
+    await dialog.get_by_role("button", name="Delete 1").press("Enter")
+    await expect(page.locator(".selection")).to_have_count(0)
+    await expect(dialog.locator(":focus")).to_be_visible()
+    await page.keyboard.press("Escape")
+    await expect(dialog).to_have_count(0)
+    await expect(page.locator("main:focus-within")).to_be_visible()

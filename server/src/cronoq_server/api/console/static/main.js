@@ -3,6 +3,7 @@
 import { render, useEffect, useLayoutEffect, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, session } from "./api.js";
+import { keepFocusIn } from "./focus.js";
 import { RETRY_MS } from "./hooks.js";
 import { Icon } from "./icons.js";
 import { Who } from "./roles.js";
@@ -137,7 +138,6 @@ function useKeys(pages) {
     let waiting = false;
     function pressed(event) {
       if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, select, textarea")) return;
-      // The focus leaves a dialog when its button is disabled or removed.
       if (document.querySelector("dialog[open]")) return;
       if (waiting) {
         waiting = false;
@@ -181,4 +181,6 @@ function App() {
   return html`<main class="login"><p class="dim">Loading…</p></main>`;
 }
 
-render(html`<${App}/>`, document.getElementById("app"));
+const root = document.getElementById("app");
+keepFocusIn(root);
+render(html`<${App}/>`, root);

@@ -1,0 +1,17 @@
+// Keeps a keyboard user's place when the focused control is disabled, hidden or removed.
+
+const isUsable = (element) => !element.disabled && element.checkVisibility();
+
+// The focus goes to the nearest remaining ancestor. On another button, a held key would act again.
+export function keepFocusIn(root) {
+  let path = [];
+  root.addEventListener("focusin", (event) => { path = event.composedPath().filter((one) => one instanceof Element); });
+  new MutationObserver(() => {
+    const [focused, ...ancestors] = path;
+    if (!focused || ![focused, document.body].includes(document.activeElement) || isUsable(focused)) return;
+    const nearest = ancestors.find(isUsable);
+    if (!nearest?.closest("main")) return;
+    if (nearest.tabIndex < 0) nearest.tabIndex = -1;
+    nearest.focus({ preventScroll: true });
+  }).observe(root, { subtree: true, childList: true, attributeFilter: ["disabled", "open"] });
+}
