@@ -1,10 +1,10 @@
-"""The console shows a payload as it was sent."""
+"""The console shows payloads and other values faithfully."""
 
 from __future__ import annotations
 
 import asyncio
 
-from playwright.async_api import expect
+from playwright.async_api import Route, expect
 
 from cronoq import Client, Permanent, ScheduleSpec, TaskSpec, Worker
 from tests.console.incident import working
@@ -72,3 +72,38 @@ async def test_the_page_of_a_task_that_ends_while_it_waits(visit) -> None:
     )
     assert await first_heading.json_value() == "H1"
     await expect(tab.page.locator(".graph a", has_text=str(child.id))).to_contain_text("child")
+
+
+async def test_a_truncated_payload_can_be_downloaded(visit) -> None:
+    """The file has all of it: numbers with their digits, and bytes instead of base64."""
+    tab = await visit()
+    text = "é".encode() * 100_001
+    async with Client(str(tab.edge.server.address)) as client:
+        for payload, content_type, name in (
+            (b'[9.50,12345678901234567890,"%s"]' % text, "application/json", "payload.json"),
+            (text, "text/plain", "payload.txt"),
+            (bytes(range(256)) * 300, "application/octet-stream", "payload.bin"),
+        ):
+            task = await client.submit("order", payload, content_type=content_type)
+            await tab.open_task(task.id)
+            async with tab.page.expect_download() as started:
+                await tab.page.get_by_role("button", name="Download the whole payload").click()
+            download = await started.value
+            assert download.suggested_filename == name
+            assert (await download.path()).read_bytes() == payload
+
+
+async def test_busy_slots_are_not_part_of_a_smaller_total(visit) -> None:
+    """A worker that shuts down runs attempts but offers no slots."""
+    tab = await visit()
+
+    async def drain(route: Route) -> None:
+        view = await (await route.fetch()).json()
+        view["pools"][0].update(busy=3, capacity=2)
+        await route.fulfill(json=view)
+
+    await tab.page.route("**/v1/pools", drain)
+    await tab.go("", "Overview")
+    await expect(tab.page.locator(".tile", has_text="Busy slots")).to_have_text("Busy slots 3")
+    await expect(tab.page.get_by_role("cell", name="3 busy")).to_be_visible()
+    await tab.page.unroute_all(behavior="ignoreErrors")

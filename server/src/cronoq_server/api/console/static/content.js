@@ -13,14 +13,29 @@ export function textOf(holder, field) {
   return holder[`${field}_text`] ?? holder[`${field}_base64`] ?? "";
 }
 
+const bytesOf = (base64) => Uint8Array.from(atob(base64), (one) => one.charCodeAt(0));
+
 // Bytes without a type are mostly text all the same.
 function decoded(base64) {
   try {
     const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
-    return decoder.decode(Uint8Array.from(atob(base64), (one) => one.charCodeAt(0)));
+    return decoder.decode(bytesOf(base64));
   } catch {
     return null;
   }
+}
+
+export function saveFile(name, content) {
+  // This type keeps a browser from rendering the content with the console's origin.
+  const href = URL.createObjectURL(new Blob([content], { type: "application/octet-stream" }));
+  Object.assign(document.createElement("a"), { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
+function download(holder, field) {
+  if (holder[field] !== undefined) saveFile(`${field}.json`, jsonOf(holder, field));
+  else if (holder[`${field}_text`] !== undefined) saveFile(`${field}.txt`, holder[`${field}_text`]);
+  else saveFile(`${field}.bin`, bytesOf(holder[`${field}_base64`]));
 }
 
 export function Content({ of, field }) {
@@ -30,7 +45,8 @@ export function Content({ of, field }) {
   const text = found ?? textOf(of, field);
   if (!text) return html`<p class="dim">Empty.</p>`;
   return html`${base64 !== undefined && found === null && html`<p class="dim">Binary; shown in base64.</p>`}
-    <pre tabindex="0">${text.slice(0, SHOWN_MAX)}</pre>${text.length > SHOWN_MAX && html`<p class="dim">Truncated.</p>`}`;
+    <pre tabindex="0">${text.slice(0, SHOWN_MAX)}</pre>
+    ${text.length > SHOWN_MAX && html`<p class="dim">Truncated. <button onClick=${() => download(of, field)}>Download the whole ${field.replace("_", " ")}</button></p>`}`;
 }
 
 // The code and details that a handler gave its failure.

@@ -2,7 +2,7 @@
 import { useEffect, useLayoutEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, jsonOf, query } from "./api.js";
-import { Copy, Traceback } from "./content.js";
+import { Copy, Traceback, saveFile } from "./content.js";
 import { counted } from "./format.js";
 import { usePoll } from "./hooks.js";
 import { Choice, Time, Trouble } from "./parts.js";
@@ -93,9 +93,7 @@ export function Log({ task, attempt, setAttempt }) {
   async function download() {
     try {
       const answer = await call(`/v1/tasks/${task.id}/log${query({ ...filter, format: "text" })}`, { raw: true });
-      const href = URL.createObjectURL(await answer.blob());
-      Object.assign(document.createElement("a"), { href, download: `task-${task.id}${attempt ? `-attempt-${attempt}` : ""}.log` }).click();
-      setTimeout(() => URL.revokeObjectURL(href), 60_000);
+      saveFile(`task-${task.id}${attempt ? `-attempt-${attempt}` : ""}.log`, await answer.blob());
       setFailure(null);
     } catch (problem) {
       setFailure(problem);

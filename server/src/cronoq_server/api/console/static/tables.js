@@ -24,7 +24,7 @@ export function Counted({ value, filter, what }) {
   return value ? html`<${Link} href=${to.tasks(filter)} label=${`${count(value)} ${what}`}>${count(value)}<//>` : "0";
 }
 
-const Slots = ({ busy, of }) => (busy && !of ? `${busy} busy` : html`${busy} of ${of}<${Meter} value=${busy} of=${of} label=${`${busy} of ${of} slots busy`}/>`);
+const Slots = ({ busy, of }) => (busy > of ? `${busy} busy` : html`${busy} of ${of}<${Meter} value=${busy} of=${of} label=${`${busy} of ${of} slots busy`}/>`);
 export const pending = (pool) => Object.values(pool.pending_by_class).reduce((a, b) => a + b, 0);
 
 export function Tags({ tags, pool }) {

@@ -16,9 +16,11 @@ export function Overview({ who, values }) {
   useTitle("Overview");
   const [span, period] = usePeriod();
   const orMore = view?.unavailable_shards?.length ? "+" : "";
-  const total = (of) => (view ? count(view.pools.reduce((sum, pool) => sum + (of(pool) ?? 0), 0)) + orMore : "–");
+  const sum = (of) => (view?.pools ?? []).reduce((subtotal, pool) => subtotal + (of(pool) ?? 0), 0);
+  const total = (of) => (view ? count(sum(of)) + orMore : "–");
+  // A finishing worker runs attempts but offers no slots, so more can be busy than are offered.
   const tile = (label, href, of, limit) => html`<div class="tile"><${Link} href=${href}>
-    <span class="dim">${label}</span> <b>${total(of)} ${limit && html`<span class="dim">of ${total(limit)}</span>`}</b><//></div>`;
+    <span class="dim">${label}</span> <b>${total(of)} ${limit && sum(of) <= sum(limit) && html`<span class="dim">of ${total(limit)}</span>`}</b><//></div>`;
   return html`
     <div class="head"><h1>Overview</h1>${period}</div>
     <${Trouble} error=${error}/>
