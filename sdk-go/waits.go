@@ -23,8 +23,9 @@ import (
 // that the server allows.
 //
 // Reopening is a handover: the server registers the new stream and then ends the old ones, whose
-// answers count first. So no end is missed, even if its task is deleted or redriven at once. One
-// handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+// answers count first. So no end is missed, even if its task is deleted or redriven at once. A
+// stream is also handed over when the server says that its slice is expiring. Joins wait for all
+// handovers. On a server before protocol 8, a join cancels the old streams instead.
 //
 // A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
 // an end other than success answers only the waits that began before its request. A later wait
@@ -94,7 +95,7 @@ type sharedWaits struct {
 	gathering     *time.Timer
 	isOld         bool // The server has no WaitMany.
 	lacksHandover bool
-	isHandingOver bool
+	handovers     int // How many are in progress.
 }
 
 func newSharedWaits(c *caller) *sharedWaits {
@@ -189,7 +190,7 @@ func (w *sharedWaits) joinSmallest() {
 	if w.caller.isClosed() {
 		return
 	}
-	if w.isHandingOver {
+	if w.handovers > 0 {
 		w.isScheduled = true
 		w.caller.spawn(w.openFresh)
 		return
@@ -249,7 +250,7 @@ func (w *sharedWaits) drain(replaced []*waitStream) *handover {
 		made.replaces = append(made.replaces, stream.id)
 		context.AfterFunc(ctx, stream.cancel)
 	}
-	w.isHandingOver = true
+	w.handovers++
 	w.caller.spawn(func() {
 		defer abort()
 		for _, stream := range replaced {
@@ -257,7 +258,7 @@ func (w *sharedWaits) drain(replaced []*waitStream) *handover {
 		}
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.isHandingOver = false
+		w.handovers--
 	})
 	return made
 }
@@ -289,7 +290,7 @@ func (w *sharedWaits) open(targets []uint64, pinSpan uint64) {
 	}
 }
 
-func (w *sharedWaits) start(ids []uint64, pinSpan uint64, from *handover) {
+func (w *sharedWaits) start(ids []uint64, pinSpan uint64, from *handover) *waitStream {
 	stream := &waitStream{
 		id: rand.Uint64() | 1, targets: map[uint64]struct{}{}, ended: make(chan struct{}),
 		handover: from, openedAt: w.joins, pinnedUntil: w.joins + pinSpan,
@@ -299,6 +300,21 @@ func (w *sharedWaits) start(ids []uint64, pinSpan uint64, from *handover) {
 	}
 	w.streams[stream] = struct{}{}
 	w.caller.spawn(func() { w.follow(stream) })
+	return stream
+}
+
+// renew replaces an expiring stream with one of the same age and pin.
+func (w *sharedWaits) renew(stream *waitStream) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.dropAnswered(stream.targets)
+	if stream.isReplaced || len(stream.targets) == 0 || w.lacksHandover || w.caller.isClosed() {
+		return
+	}
+	stream.isReplaced = true
+	delete(w.streams, stream)
+	successor := w.start(slices.Collect(maps.Keys(stream.targets)), 0, w.drain([]*waitStream{stream}))
+	successor.openedAt, successor.pinnedUntil = stream.openedAt, stream.pinnedUntil
 }
 
 // follow keeps a stream open until it owes nothing.
@@ -410,6 +426,9 @@ func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 		}
 		w.deliver(stream, results, begun)
 		hasFailedPart = w.noteErrors(message.GetErrors()) || hasFailedPart
+		if message.GetExpiring() {
+			w.renew(stream)
+		}
 	}
 }
 

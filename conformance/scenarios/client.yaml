@@ -1063,3 +1063,24 @@
     - end: old
     - {await: first, expect: {result: {status: cancelled}}}
     - {await: unrelated, expect: {result: {status: succeeded}}}
+
+- name: wait-renewal
+  title: A stream that is about to time out is replaced once, and read to its end first
+  levels: [client, performance]
+  timed: true
+  peers: {a: {knows: [WaitMany_v8]}}
+  steps:
+    - client: {}
+    - {send: wait, with: {target: {id: "1"}}, as: waiting}
+    - {call: a, method: WaitMany, as: first}
+    - {write: first, message: {expiring: true}}
+    - {call: a, method: WaitMany_v8, request: {ids: [1]}, as: second}
+    - {write: first, message: {expiring: true}}
+    - end: first
+    - {write: second, message: {expiring: true}}
+    - {call: a, method: WaitMany_v8, request: {ids: [1]}, as: third}
+    - {wait_error: third, task: 1, code: NOT_FOUND, reason: task_unknown}
+    - pause: 0.05
+    - {write: second, message: {results: [{id: 1, status: cancelled}]}}
+    - end: second
+    - {await: waiting, expect: {result: {status: cancelled}}}

@@ -552,7 +552,12 @@ class Results {
 }
 
 function ended(...ids: bigint[]): TaskResults {
-  return { results: ids.map((id) => makeResult(id, String(id))), succeeded: [], errors: [] };
+  return {
+    results: ids.map((id) => makeResult(id, String(id))),
+    succeeded: [],
+    expiring: false,
+    errors: [],
+  };
 }
 
 describe("waits", () => {
@@ -610,7 +615,7 @@ describe("waits", () => {
   it("survive a broken stream, and the end of a slice", async () => {
     const wait = client.result(1n);
     (await results.opened.take()).put(undefined);
-    (await results.opened.take()).put({ results: [], succeeded: [], errors: [] });
+    (await results.opened.take()).put({ results: [], succeeded: [], expiring: false, errors: [] });
     (await results.opened.take()).put(ended(1n));
     assert.equal(await soon(wait), 1);
   });
@@ -623,6 +628,7 @@ describe("waits", () => {
     stream.put({
       results: [],
       succeeded: [],
+      expiring: false,
       errors: [{ task: { ref: { $case: "id", value: 1n } }, status }],
     });
     await soon(assert.rejects(bad, TaskUnknownError));
@@ -741,6 +747,7 @@ describe("waits", () => {
     (await results.opened.take()).put({
       results: [{ ...failed, output: undefined }],
       succeeded: [],
+      expiring: false,
       errors: [],
     });
     await soon(
@@ -758,7 +765,12 @@ describe("waits", () => {
   it("for an output that is gone are an error", async () => {
     const wait = client.result(1n);
     const gone = { ...makeResult(1n), output: undefined, outputAvailable: false };
-    (await results.opened.take()).put({ results: [gone], succeeded: [], errors: [] });
+    (await results.opened.take()).put({
+      results: [gone],
+      succeeded: [],
+      expiring: false,
+      errors: [],
+    });
     await soon(assert.rejects(wait, OutputUnavailableError));
   });
 
@@ -940,7 +952,14 @@ describe("calls", () => {
     }
     for (const method of ["waitMany", "watchBatches"]) {
       server.on(method, async function* () {
-        yield { results: [], succeeded: [], errors: [], events: [], cursor: Buffer.from("c") };
+        yield {
+          results: [],
+          succeeded: [],
+          expiring: false,
+          errors: [],
+          events: [],
+          cursor: Buffer.from("c"),
+        };
         heard.put(method);
         await new Promise(() => undefined);
       });
@@ -1218,7 +1237,9 @@ describe("tasks in an outbox", () => {
   it("are waited for by key until they have an id", async () => {
     const ids = [0n, 7n];
     server.on("get", () => ({ ...WireInfo.create(), id: ids.shift(), status: WireStatus.BLOCKED }));
-    server.on("waitMany", () => [{ results: [makeResult(7n)], errors: [], succeeded: [] }]);
+    server.on("waitMany", () => [
+      { results: [makeResult(7n)], errors: [], succeeded: [], expiring: false },
+    ]);
     assert.equal(await soon(client.result("k")), "done");
   });
 });

@@ -94,7 +94,7 @@ it("a codec that reuses its buffer gives each validated task its own payload", a
 it("concurrent waits share neither the output nor a failure's details", async () => {
   const result = { ...makeResult(1n, "a"), failure: { code: "c", details: Buffer.from("[1]") } };
   server.on("waitMany", async function* () {
-    yield await Promise.resolve({ results: [result], succeeded: [], errors: [] });
+    yield await Promise.resolve({ results: [result], succeeded: [], expiring: false, errors: [] });
   });
   const [first, second] = await Promise.all([client.wait(1n), client.wait(1n)]);
   first.output?.fill(0);

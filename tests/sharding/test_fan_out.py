@@ -13,6 +13,7 @@ import pytest
 
 from cronoq.cli.app import run
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
+from cronoq_server.api import wait_streams
 from cronoq_server.api.access.auth import ANONYMOUS
 from cronoq_server.api.access.handover import Handover
 from cronoq_server.api.shards.merging import MergedWatch
@@ -507,3 +508,19 @@ async def test_a_replaced_wait_ends_although_a_shard_hangs(cluster: Cluster, ser
         store.let_go()
     await cancel
     assert [message.results[0].id async for message in new] == [live]
+
+
+@pytest.mark.parametrize("pool", ["site", "llm"])
+async def test_a_wait_announces_its_timeout(
+    cluster: Cluster, pool: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It stays registered after that. A stream that cannot be replaced gets no notice."""
+    monkeypatch.setattr(wait_streams, "NOTICE_AT", 0)
+    edge = cluster.edges["web"]
+    live = await edge.submit(pool=pool)
+    unnamed = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[live]))
+    named = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[live], stream_id=1))
+    assert await named.read() == tasks_pb2.TaskResults(expiring=True)
+    await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(live)))
+    for call in (named, unnamed):
+        assert (await call.read()).results[0].id == live

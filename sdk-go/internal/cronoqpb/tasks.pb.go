@@ -1862,7 +1862,7 @@ type WaitManyRequest struct {
 	StreamId uint64 `protobuf:"fixed64,6,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
 	// The streams to end once this one is registered. Each reports the tasks that ended until
 	// then, and omits the others. To miss no end, name their tasks again, and read those streams to
-	// their end before this one.
+	// their end before this one. They do not wait for a shard that is silent for 0.2 s.
 	Replaces      []uint64 `protobuf:"fixed64,7,rep,packed,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1955,7 +1955,10 @@ type TaskResults struct {
 	// Tasks that will not be reported any more.
 	Errors []*WaitError `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
 	// Further tasks that ended; only if the request set `columns`.
-	Succeeded     []*ResultColumns `protobuf:"bytes,3,rep,name=succeeded,proto3" json:"succeeded,omitempty"`
+	Succeeded []*ResultColumns `protobuf:"bytes,3,rep,name=succeeded,proto3" json:"succeeded,omitempty"`
+	// Whether the stream will time out soon: replace it now to miss no end. Only if the request set
+	// `stream_id`; it may come more than once.
+	Expiring      bool `protobuf:"varint,4,opt,name=expiring,proto3" json:"expiring,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2009,6 +2012,13 @@ func (x *TaskResults) GetSucceeded() []*ResultColumns {
 		return x.Succeeded
 	}
 	return nil
+}
+
+func (x *TaskResults) GetExpiring() bool {
+	if x != nil {
+		return x.Expiring
+	}
+	return false
 }
 
 // Why one task of a WaitMany has no result.
@@ -4258,11 +4268,12 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\tstream_id\x18\x06 \x01(\x06B\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bstreamId\x12 \n" +
 	"\breplaces\x18\a \x03(\x06B\x04\xa0\x9f\x19\bR\breplacesB\f\n" +
 	"\n" +
-	"_timeout_s\"\xa4\x01\n" +
+	"_timeout_s\"\xc6\x01\n" +
 	"\vTaskResults\x12/\n" +
 	"\aresults\x18\x01 \x03(\v2\x15.cronoq.v1.TaskResultR\aresults\x12,\n" +
 	"\x06errors\x18\x02 \x03(\v2\x14.cronoq.v1.WaitErrorR\x06errors\x126\n" +
-	"\tsucceeded\x18\x03 \x03(\v2\x18.cronoq.v1.ResultColumnsR\tsucceeded\"_\n" +
+	"\tsucceeded\x18\x03 \x03(\v2\x18.cronoq.v1.ResultColumnsR\tsucceeded\x12 \n" +
+	"\bexpiring\x18\x04 \x01(\bB\x04\xa0\x9f\x19\bR\bexpiring\"_\n" +
 	"\tWaitError\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12*\n" +
 	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\x8a\x02\n" +

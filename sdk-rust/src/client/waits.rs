@@ -6,8 +6,9 @@
 //! breaks is opened again for what is still unanswered, in slices that the server allows.
 //!
 //! Reopening is a handover: the server registers the new stream and then ends the old ones, whose
-//! answers count first. So no end is missed, even if its task is deleted or redriven at once. One
-//! handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+//! answers count first. So no end is missed, even if its task is deleted or redriven at once. A
+//! stream is also handed over when the server says that its slice is expiring. Joins wait for all
+//! handovers. On a server before protocol 8, a join cancels the old streams instead.
 //!
 //! A redrive can overtake an answer. So every wait is sent, even if its task is already awaited,
 //! and an end other than success answers only the waits that began before its request. A later wait
@@ -15,6 +16,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -92,8 +94,8 @@ struct State {
     /// The server has no `WaitMany`.
     is_old: bool,
     lacks_handover: bool,
-    /// `done` of the latest handover.
-    handover: Option<CancellationToken>,
+    /// `done` of the latest handovers.
+    handovers: Vec<CancellationToken>,
 }
 
 impl State {
@@ -127,6 +129,12 @@ impl State {
             }
         }
         (inherited, replaced)
+    }
+
+    /// Returns `done` of a handover that new waits must wait for.
+    fn blocking_handover(&self) -> Option<CancellationToken> {
+        let running = self.handovers.iter().find(|done| !done.is_cancelled());
+        running.filter(|_| self.streams.len() >= STREAMS_MAX).cloned()
     }
 
     /// Notes whether a stream has a call in flight; false if it has been replaced.
@@ -338,15 +346,16 @@ impl SharedWaits {
         if let Some(gathering) = gathering {
             gathering.run_until_cancelled(tokio::time::sleep(GATHER)).await;
         }
-        let handover = {
-            let state = self.state();
-            state.handover.clone().filter(|_| state.streams.len() >= STREAMS_MAX)
-        };
-        if let Some(handover) = handover {
+        let mut state = loop {
+            let handover = {
+                let state = self.state();
+                let Some(handover) = state.blocking_handover() else { break state };
+                handover
+            };
             // The limit is for a handover on another runtime, which may be idle.
             let _ = tokio::time::timeout(HANDOVER, handover.cancelled()).await;
-        }
-        let mut state = self.state();
+            handover.cancel();
+        };
         drop(scheduled);
         state.gathering = CancellationToken::new();
         let targets = state.take_fresh();
@@ -364,13 +373,27 @@ impl SharedWaits {
         }
         let targets: Vec<u64> =
             inherited.iter().chain(targets.difference(&inherited)).copied().collect();
+        let pin = state.joins..state.joins + pin_span;
         let mut first_size = 0;
         if let Some(handover) = self.drain(&mut state, replaced) {
             first_size = inherited.len().max(TARGETS_PER_STREAM).min(targets.len());
-            self.open(&mut state, &targets[..first_size], pin_span, Some(handover));
+            self.open(&mut state, &targets[..first_size], &pin, Some(handover));
         }
         for part in targets[first_size..].chunks(TARGETS_PER_STREAM) {
-            self.open(&mut state, part, pin_span, None);
+            self.open(&mut state, part, &pin, None);
+        }
+    }
+
+    /// Replaces an expiring stream with one of the same age and pin.
+    fn renew(self: &Arc<Self>, number: u64) {
+        let owed = self.still_owed(number);
+        let mut state = self.state();
+        if !owed.is_empty()
+            && !state.lacks_handover
+            && let Some(old) = state.streams.remove(&number)
+        {
+            let handover = self.drain(&mut state, vec![(number, old.ended)]);
+            self.open(&mut state, &owed, &(old.opened_at..old.pinned_until), handover);
         }
     }
 
@@ -385,7 +408,8 @@ impl SharedWaits {
         }
         let ids = replaced.iter().map(|(number, _)| self.stream_ids.hash_one(number)).collect();
         let done = CancellationToken::new();
-        state.handover = Some(done.clone());
+        state.handovers.retain(|earlier| !earlier.is_cancelled());
+        state.handovers.push(done.clone());
         let handover = Handover { replaces: ids, done: done.clone() };
         let tokens = replaced.iter().map(|(_, ended)| ended).chain([&done]);
         let guards: Vec<_> = tokens.cloned().map(CancellationToken::drop_guard).collect();
@@ -405,7 +429,7 @@ impl SharedWaits {
         self: &Arc<Self>,
         state: &mut State,
         targets: &[u64],
-        pin_span: u64,
+        pin: &Range<u64>,
         handover: Option<Handover>,
     ) {
         let number = state.number();
@@ -414,8 +438,8 @@ impl SharedWaits {
             targets: targets.iter().copied().collect(),
             is_open: false,
             ended: ended.clone(),
-            opened_at: state.joins,
-            pinned_until: state.joins + pin_span,
+            opened_at: pin.start,
+            pinned_until: pin.end,
         };
         state.streams.insert(number, stream);
         let this = Arc::clone(self);
@@ -519,6 +543,9 @@ impl SharedWaits {
             }
             self.deliver(number, message.results, asked_at);
             has_failed_part |= self.note_errors(message.errors);
+            if message.expiring {
+                self.renew(number);
+            }
         }
         // A server that ends slices at once must not be asked again and again without a pause.
         Ok(has_failed_part || began_at.elapsed() < slice / 2)

@@ -3489,7 +3489,7 @@ pub struct WaitManyRequest {
     pub stream_id: u64,
     /// The streams to end once this one is registered. Each reports the tasks that ended until
     /// then, and omits the others. To miss no end, name their tasks again, and read those streams to
-    /// their end before this one.
+    /// their end before this one. They do not wait for a shard that is silent for 0.2 s.
     #[prost(fixed64, repeated, packed="false", tag="7")]
     pub replaces: ::prost::alloc::vec::Vec<u64>,
 }
@@ -3505,6 +3505,10 @@ pub struct TaskResults {
     /// Further tasks that ended; only if the request set `columns`.
     #[prost(message, repeated, tag="3")]
     pub succeeded: ::prost::alloc::vec::Vec<ResultColumns>,
+    /// Whether the stream will time out soon: replace it now to miss no end. Only if the request set
+    /// `stream_id`; it may come more than once.
+    #[prost(bool, tag="4")]
+    pub expiring: bool,
 }
 /// Why one task of a WaitMany has no result.
 #[derive(Clone, PartialEq, ::prost::Message)]

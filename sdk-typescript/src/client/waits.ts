@@ -8,8 +8,9 @@
  * the server allows.
  *
  * Reopening is a handover: the server registers the new stream and then ends the old ones, whose
- * answers count first. So no end is missed, even if its task is deleted or redriven at once. One
- * handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+ * answers count first. So no end is missed, even if its task is deleted or redriven at once. A
+ * stream is also handed over when the server says that its slice is expiring. Joins wait for all
+ * handovers. On a server before protocol 8, a join cancels the old streams instead.
  *
  * A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
  * an end other than success answers only the waits that began before its request. A later wait
@@ -260,7 +261,19 @@ export class SharedWaits {
   }
 
   #start(targets: readonly bigint[], pinSpan: number, replaced?: readonly Stream[]): void {
-    const stream = new Stream(new Set(targets), this.#joins, this.#joins + pinSpan);
+    this.#add(new Stream(new Set(targets), this.#joins, this.#joins + pinSpan), replaced);
+  }
+
+  /** Replaces an expiring stream with one of the same age and pin. */
+  #renew(stream: Stream): void {
+    if (this.#knowsHandover && this.#isOwed(stream)) {
+      stream.isReplaced = true;
+      this.#streams.delete(stream);
+      this.#add(new Stream(new Set(stream.targets), stream.openedAt, stream.pinnedUntil), [stream]);
+    }
+  }
+
+  #add(stream: Stream, replaced?: readonly Stream[]): void {
     this.#streams.add(stream);
     if (replaced !== undefined) {
       stream.takeOver(replaced);
@@ -354,6 +367,9 @@ export class SharedWaits {
         }
         this.#settle(message, stream, begun);
         hasFailedPart = this.#noteErrors(message) || hasFailedPart;
+        if (message.expiring) {
+          this.#renew(stream);
+        }
       }
     } finally {
       stream.call = undefined;

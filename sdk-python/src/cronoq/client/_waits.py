@@ -7,8 +7,9 @@ ends or breaks is simply opened again for what is still unanswered, in slices th
 allows.
 
 Reopening is a handover: the server registers the new stream and then ends the old ones, whose
-answers count first. So no end is missed, even if its task is deleted or redriven at once. One
-handover runs at a time. On a server before protocol 8, the old streams are cancelled instead.
+answers count first. So no end is missed, even if its task is deleted or redriven at once. A
+stream is also handed over when the server says that its slice is expiring. Joins wait for all
+handovers. On a server before protocol 8, a join cancels the old streams instead.
 
 A redrive can overtake an answer. So every wait is sent, even if its task is already awaited, and
 an end other than success answers only the waits that began before its request. A later wait
@@ -223,13 +224,25 @@ class SharedWaits:
                 stream.task.cancel()
         targets = list(inherited | dict.fromkeys(self._take_fresh()))
         if replaced:
-            # First, so that it has started before the successor can abort it.
-            handover = self._spawn(_drain([old.task for old in replaced]))
-            successor = self._start(targets[:first_size], pin_span)
-            successor.replaces = [old.id for old in replaced]
-            successor.handover = handover
+            self._hand_over(replaced, targets[:first_size], pin_span)
             del targets[:first_size]
         self._open(targets, pin_span)
+
+    def _hand_over(self, replaced: list[_Stream], targets: list[int], pin_span: int) -> _Stream:
+        # First, so that it has started before the successor can abort it.
+        handover = self._spawn(_drain([old.task for old in replaced]))
+        successor = self._start(targets, pin_span)
+        successor.replaces = [old.id for old in replaced]
+        successor.handover = handover
+        return successor
+
+    def _renew(self, stream: _Stream) -> None:
+        """Replaces an expiring stream with one of the same age and pin."""
+        if self._knows_handover and self._still_owed(stream):
+            stream.is_replaced = True
+            self._streams.discard(stream)
+            successor = self._hand_over([stream], list(stream.targets), 0)
+            successor.opened_at, successor.pinned_until = stream.opened_at, stream.pinned_until
 
     def _streams_to_reopen(self, pin_span: int) -> list[_Stream]:
         """Returns those younger than the span, or else the smallest that is not pinned."""
@@ -320,6 +333,8 @@ class SharedWaits:
                     self._deliver(results, begun)
                     stream.targets.difference_update([result.id for result in results])
                 has_failed_part |= self._note_errors(message)
+                if message.expiring:
+                    self._renew(stream)
         finally:
             call.cancel()
             stream.is_open = False

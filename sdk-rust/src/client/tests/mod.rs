@@ -433,7 +433,7 @@ async fn waits_for_unknown_tasks_fail_alone() {
     let message = proto::TaskResults {
         results: vec![succeeded(2, b"2")],
         errors: vec![error],
-        succeeded: Vec::new(),
+        ..Default::default()
     };
     server.reply("wait_many", Ok(endless(vec![message])));
     let client = client_of(&server);

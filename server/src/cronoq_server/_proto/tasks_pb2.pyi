@@ -1083,7 +1083,7 @@ class WaitManyRequest(_message.Message):
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The streams to end once this one is registered. Each reports the tasks that ended until
         then, and omits the others. To miss no end, name their tasks again, and read those streams to
-        their end before this one.
+        their end before this one. They do not wait for a shard that is silent for 0.2 s.
         """
 
     def __init__(
@@ -1116,6 +1116,11 @@ class TaskResults(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     SUCCEEDED_FIELD_NUMBER: _builtins.int
+    EXPIRING_FIELD_NUMBER: _builtins.int
+    expiring: _builtins.bool
+    """Whether the stream will time out soon: replace it now to miss no end. Only if the request set
+    `stream_id`; it may come more than once.
+    """
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskResult]:
         """Tasks that ended."""
@@ -1134,10 +1139,11 @@ class TaskResults(_message.Message):
         results: _abc.Iterable[_task_pb2.TaskResult] | None = ...,
         errors: _abc.Iterable[Global___WaitError] | None = ...,
         succeeded: _abc.Iterable[Global___ResultColumns] | None = ...,
+        expiring: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "results", b"results", "succeeded", b"succeeded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "expiring", b"expiring", "results", b"results", "succeeded", b"succeeded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -250,7 +250,7 @@ class EngineClient:
                 lambda call: Wait(call, ids, keys, until, scope), outputs=outputs
             )
             async with aclosing(stream):
-                with self._wait_streams.registered(stream, handover):
+                with self._wait_streams.registered(stream, handover, timeout / SECOND):
                     async for results in stream:
                         yield results
                         del results  # the next ones may take long

@@ -145,6 +145,7 @@ class ResultStream:
         "_build",
         "_held_bytes",
         "_inbox",
+        "_is_interrupted",
         "_last",
         "_number",
         "_numbers",
@@ -184,6 +185,7 @@ class ResultStream:
         self._scope: Scope = None
         self._last = False
         self._timed_out = False
+        self._is_interrupted = False
         self._over = False
         self._refusal: Refusal | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -198,6 +200,11 @@ class ResultStream:
         build: Any = self._build
         self._barrier = self._inbox.post(self, lambda call: replace(build(call), ids=(), keys=()))
         self._numbers.append(self._barrier)
+
+    def interrupt(self) -> None:
+        """Yields one empty batch instead of waiting. No other is empty, except the last."""
+        self._is_interrupted = True
+        self._wake()
 
     @property
     def is_finishing(self) -> bool:
@@ -263,6 +270,9 @@ class ResultStream:
                 if self._refusal is not None:
                     self._over = True
                     raise Refused(self._refusal)
+                if self._is_interrupted:
+                    self._is_interrupted = False
+                    return Results(self._number, [], last=False)
                 self._waiter = asyncio.get_running_loop().create_future()
                 await self._waiter
             batch = await self._completed(self._take())

@@ -461,7 +461,7 @@ export interface WaitManyRequest {
   /**
    * The streams to end once this one is registered. Each reports the tasks that ended until
    * then, and omits the others. To miss no end, name their tasks again, and read those streams to
-   * their end before this one.
+   * their end before this one. They do not wait for a shard that is silent for 0.2 s.
    */
   replaces: bigint[];
 }
@@ -474,6 +474,11 @@ export interface TaskResults {
   errors: WaitError[];
   /** Further tasks that ended; only if the request set `columns`. */
   succeeded: ResultColumns[];
+  /**
+   * Whether the stream will time out soon: replace it now to miss no end. Only if the request set
+   * `stream_id`; it may come more than once.
+   */
+  expiring: boolean;
 }
 
 /** Why one task of a WaitMany has no result. */
@@ -3624,7 +3629,7 @@ export const WaitManyRequest: MessageFns<WaitManyRequest> = {
 };
 
 function createBaseTaskResults(): TaskResults {
-  return { results: [], errors: [], succeeded: [] };
+  return { results: [], errors: [], succeeded: [], expiring: false };
 }
 
 export const TaskResults: MessageFns<TaskResults> = {
@@ -3637,6 +3642,9 @@ export const TaskResults: MessageFns<TaskResults> = {
     }
     for (const v of message.succeeded) {
       ResultColumns.encode(v!, writer.uint32(26).fork()).join();
+    }
+    if (message.expiring !== false) {
+      writer.uint32(32).bool(message.expiring);
     }
     return writer;
   },
@@ -3678,6 +3686,14 @@ export const TaskResults: MessageFns<TaskResults> = {
             message.succeeded.push(ResultColumns.decode(reader, reader.uint32()));
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.expiring = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3698,6 +3714,7 @@ export const TaskResults: MessageFns<TaskResults> = {
     message.results = object.results?.map((e) => TaskResult.fromPartial(e)) || [];
     message.errors = object.errors?.map((e) => WaitError.fromPartial(e)) || [];
     message.succeeded = object.succeeded?.map((e) => ResultColumns.fromPartial(e)) || [];
+    message.expiring = object.expiring ?? false;
     return message;
   },
 };

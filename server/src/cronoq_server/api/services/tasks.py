@@ -451,6 +451,9 @@ class TaskCalls:
         )
         async with aclosing(stream):
             async for batch in stream:
+                if not (batch.results or batch.refusals or batch.last):
+                    yield tasks_pb2.TaskResults(expiring=True)
+                    continue
                 ended = [one for one in batch.results for _ in waiting.pop(one.task_id, ())]
                 if outputs:
                     size = sum([len(one.output) for one in ended if one.output])
