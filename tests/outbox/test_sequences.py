@@ -151,6 +151,25 @@ async def test_the_sequence_goes_on_after_a_refused_row(shop, monkeypatch):
     }
 
 
+@pytest.mark.parametrize(
+    "fault", [{"priority": "?"}, {"resources": {"gpu": 2}}], ids=["reader", "engine"]
+)
+async def test_a_refused_row_does_not_reorder_its_transaction(shop, fault):
+    """No later row passes its successor, or takes that one's key."""
+    async with shop.app.transaction():
+        await submit(shop.app, "invalid", sequence="s", **fault)
+        await submit(shop.app, "1", sequence="s", kind="original")
+        await submit(shop.app, "2")
+        await submit(shop.app, "3", sequence="other", hold_on_failure=True)
+        await submit(shop.app, "1", kind="duplicate")
+    gpu = '[[resources]]\nname = "gpu"\npermits = 1\n'
+    async with relaying(gpu + shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == ["1", "2", "3"]
+        assert (await client.get("1")).kind == "original"
+    assert list(await reasons(shop)) == ["invalid"]
+
+
 async def reasons(shop):
     """Those of the refused rows, by key."""
     return dict(await shop.admin.fetch("SELECT key, reason FROM cronoq_outbox.refused"))

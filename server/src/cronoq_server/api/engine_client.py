@@ -186,6 +186,7 @@ class EngineClient:
         mode: SubmitMode,
         parking_s: float | None = None,
         who: Principal = ANONYMOUS,
+        stop_reasons: frozenset[ErrorReason] = frozenset(),
     ) -> Admitted:
         """Admits tasks.
 
@@ -194,6 +195,7 @@ class EngineClient:
             mode: How they belong together; `MANY` never waits for room.
             parking_s: How long to wait for room in a full pool; None = `max_wait_s`.
             who: Whose rate they use, and whose pools and tenant bound their keys.
+            stop_reasons: See `Submit`.
         """
         driver = self.leader()
         now = driver.clock.now()
@@ -206,7 +208,15 @@ class EngineClient:
             try:
                 admitted = await self._ask(
                     Admitted,
-                    lambda call: Submit(call, specs, mode, until, who.pools, tenant=who.tenant),
+                    lambda call: Submit(
+                        call,
+                        specs,
+                        mode,
+                        until,
+                        who.pools,
+                        tenant=who.tenant,
+                        stop_reasons=stop_reasons,
+                    ),
                     None if parks else self.limits.request_timeout_s,
                 )
             except Refused as refused:

@@ -24,6 +24,7 @@ from cronoq_server.engine.model import (
     Declarer,
     Duration,
     EngineSettings,
+    ErrorReason,
     FailureInfo,
     Instant,
     Pairs,
@@ -75,6 +76,8 @@ class Submit(msgspec.Struct, frozen=True, gc=False):
         found: Finished tasks that the store holds under these keys or dependency ids.
         tenant: The tenant that the caller is bound to; another tenant's task cannot serve as
             duplicate or parent. None = bound to none.
+        stop_reasons: In mode `MANY`, a task whose predecessor is refused for one of these ends the
+            call: all later tasks share its refusal, so that they can be sent again in order.
     """
 
     call: int
@@ -84,6 +87,7 @@ class Submit(msgspec.Struct, frozen=True, gc=False):
     scope: Scope = None
     found: Found = None
     tenant: str | None = None
+    stop_reasons: frozenset[ErrorReason] = frozenset()
 
 
 class Cancel(msgspec.Struct, frozen=True, gc=False):

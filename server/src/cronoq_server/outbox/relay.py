@@ -55,6 +55,8 @@ _UNKNOWN: Final = (
     ErrorReason.RESOURCE_UNKNOWN,
     ErrorReason.DEPENDENCY_UNKNOWN,
 )
+FINAL_REASONS: Final = frozenset(ErrorReason).difference(_FULL, _UNKNOWN)
+"""A row that is rejected for one of these is not retried."""
 
 log = logging.getLogger(__name__)
 
@@ -93,6 +95,7 @@ class Admission(Protocol):
 
         A rejected row is never passed: the later rows of its sequence are rejected too. `names` has
         the rows' sequences by id, and `behind_gap` the ids that follow a refused row of theirs.
+        After one of `FINAL_REASONS`, no row passes the sequence's next valid row either.
         """
 
 
@@ -324,6 +327,8 @@ class Relay:
                 name = None if why.leaves_gap else names.get(row.id)
                 if name and first_rejected.setdefault(name, row.id) != row.id:
                     continue  # it has not been validated on its own
+                if why.refusal.reason is ErrorReason.PREDECESSOR_REFUSED and not why.leaves_gap:
+                    continue  # the batch ended before it
                 # A far-future row is deferred instead, so that today's work can pass it.
                 if why.refusal.reason in _FULL and FAR_FUTURE_DETAIL not in why.refusal.details:
                     full.append(row)

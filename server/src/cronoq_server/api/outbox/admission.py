@@ -30,7 +30,7 @@ from cronoq_server.engine import (
     row_prefix,
 )
 from cronoq_server.outbox.database import Row
-from cronoq_server.outbox.relay import Rejection
+from cronoq_server.outbox.relay import FINAL_REASONS, Rejection
 from cronoq_server.outbox.sequences import Name
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import Topology
@@ -124,12 +124,28 @@ class RowAdmission:
             return [("", *(name or ("", ""))) for name in named]
 
         specs, refused = await tenancy.permitted(self._engine, who, read, sequences)
-        if specs:
-            indexes = [index for index in range(len(rows)) if index not in refused]
-            admitted = await self._engine.submit(specs, SubmitMode.MANY, who=who)
+        if refused and names:
+            refused = _postponed(sequences(), refused) | refused
+        if indexes := [index for index in range(len(rows)) if index not in refused]:
+            admitted = await self._engine.submit(
+                specs[: len(indexes)], SubmitMode.MANY, who=who, stop_reasons=FINAL_REASONS
+            )
             refused.update((indexes[index], refusal) for index, refusal in admitted.refusals)
         rejected = {index: _rejection(read[index], refusal) for index, refusal in refused.items()}
         return rejected | {index: Rejection(refused[index], leaves_gap=True) for index in gaps}
+
+
+def _postponed(
+    sequences: Sequence[tuple[str, str, str]], refused: Mapping[int, Refusal]
+) -> dict[int, Refusal]:
+    """Does for refusals ahead of the engine what `Submit.stop_reasons` does within it."""
+    first: dict[tuple[str, str, str], ErrorReason] = {}
+    for index, refusal in sorted(refused.items()):
+        _, _, name = sequences[index]
+        cause = first.setdefault(sequences[index], refusal.reason)
+        if name and refusal.reason is ErrorReason.PREDECESSOR_REFUSED and cause in FINAL_REASONS:
+            return dict.fromkeys(range(index, len(sequences)), refusal)
+    return {}
 
 
 def _gap_refusal(sequence: str) -> Refusal:

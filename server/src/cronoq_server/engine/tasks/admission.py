@@ -27,6 +27,7 @@ from cronoq_server.engine.events import Found, Submit, SubmitMode
 from cronoq_server.engine.memory.limits import is_full, memory_refusal, takes_far_future
 from cronoq_server.engine.memory.table import weigh_specs
 from cronoq_server.engine.model import (
+    ErrorReason,
     MissPolicy,
     Overflow,
     Refusal,
@@ -79,7 +80,7 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
     ids: list[int] = []
     duplicates: list[int] = []
     refusals: list[tuple[int, Refusal]] = []
-    broken: set[SequenceId] = set()  # sequences of which a task was refused
+    broken: dict[SequenceId, ErrorReason] = {}  # the first refusal in each sequence
     while True:
         ids += _admit_simple(unit, event, len(ids), broken)
         index = len(ids)
@@ -87,6 +88,11 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
             break
         spec = event.specs[index]
         is_behind = sequence_of(spec) in broken
+        if is_behind and broken[sequence_of(spec)] in event.stop_reasons:
+            rest = range(index, len(event.specs))
+            ids += [0] * len(rest)
+            refusals += zip(rest, repeat(predecessor_refused(spec.sequence)))
+            break
         outcome = predecessor_refused(spec.sequence) if is_behind else _enter(unit, [spec], event)
         if isinstance(outcome, Pool):
             outcome = queue_full(outcome)
@@ -94,7 +100,7 @@ def _submit_many(unit: UnitOfWork, event: Submit) -> None:
             ids.append(0)
             refusals.append((index, outcome))
             if spec.sequence:
-                broken.add(sequence_of(spec))
+                broken.setdefault(sequence_of(spec), outcome.reason)
             continue
         ids.append(outcome.ids[0])
         if outcome.duplicates:
