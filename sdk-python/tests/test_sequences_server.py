@@ -21,7 +21,7 @@ from cronoq import (
     TaskStatus,
     Worker,
 )
-from cronoq.errors import FieldConflictError, InvalidFieldError
+from cronoq.errors import DependencyUnknownError, FieldConflictError, InvalidFieldError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -150,3 +150,32 @@ async def test_a_failed_subtask_holds_its_sequence_until_it_is_released(client: 
         assert await client.release_sequence("s")
         await behind.result()
     assert not await client.release_sequence("s")
+
+
+async def test_a_child_is_resent_with_a_parent_behind_a_refusal(client: Client) -> None:
+    """So is a grandchild, but the child of a task that stays refused has no parent."""
+    _, parent, child, grandchild, orphan = await client.submit_many(
+        [
+            TaskSpec("k", sequence="s", key="bad", max_delay=1),
+            TaskSpec("k", sequence="s", key="parent"),
+            TaskSpec("k", key="child", deps=["parent"]),
+            TaskSpec("k", deps=["child"]),
+            TaskSpec("k", deps=["parent", "bad"]),
+        ]
+    )
+    assert parent.id < child.id < grandchild.id
+    assert isinstance(orphan, DependencyUnknownError)
+
+
+async def test_a_child_waits_with_a_sequenced_parent_for_room(client: Client) -> None:
+    """The parent is the first task that the pool refuses."""
+    worker = Worker(endpoint=client.options.endpoint)
+
+    @worker.handler
+    async def k() -> None:
+        pass
+
+    family = [TaskSpec("k", sequence="s", key="parent"), TaskSpec("k", deps=["parent"])]
+    async with worker:
+        *_, parent, child = await client.submit_many([TaskSpec("k")] * 20 + family)
+    assert parent.id < child.id

@@ -424,3 +424,17 @@ async def test_sequences_keep_their_order_and_options_between_shards(cluster):
     await edge.admin.AddRecurring(schedule)
     saved = await edge.admin.GetRecurring(admin_pb2.GetRecurringRequest(name="s"))
     assert saved.spec.template.sequence == "c"
+
+
+async def test_a_child_shares_the_refusal_of_a_parent_that_the_router_postpones(cluster):
+    """The owner never sees that parent."""
+    edge = cluster.edges["cpu"]
+    local = (await edge.tasks.Submit(tasks_pb2.SubmitRequest(task=spec("default")))).id
+    tasks = [
+        spec("llm", sequence="s", deps=[{"target": {"id": local}}]),
+        spec("llm", sequence="s", key="parent"),
+        spec("llm", deps=[{"target": {"key": "parent"}}]),
+    ]
+    response = await edge.tasks.SubmitMany(tasks_pb2.SubmitManyRequest(tasks=tasks))
+    reasons = [read_status(outcome.error).reason for outcome in response.outcomes]
+    assert reasons == ["cross_shard_dependency", *["predecessor_refused"] * 2]

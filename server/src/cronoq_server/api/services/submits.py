@@ -9,6 +9,7 @@ from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.call_context import call_context
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import submission, validators
+from cronoq_server.api.messages.postponed import postpone_children
 from cronoq_server.api.messages.read import SpecReader
 from cronoq_server.api.messages.submission import Columns, Outcomes, Specs, Submission
 from cronoq_server.api.services import tenancy
@@ -44,9 +45,9 @@ class Admission:
                 raise Refused(validators.in_batch(refusal, index, len(specs)))
         if not allowed:
             self.engine.leader()
-            return submission.outcomes(Admitted([]), refused)
+            return postpone_children(submission.outcomes(Admitted([]), refused), specs)
         admitted = await self.engine.submit(allowed, request.mode, context.parking_s(), context.who)
-        return submission.outcomes(admitted, refused)
+        return postpone_children(submission.outcomes(admitted, refused), specs)
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from cronoq_server._proto import needs, task_pb2, tasks_pb2
 from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.errors import to_status
 from cronoq_server.api.messages import validators
+from cronoq_server.api.messages.postponed import postpone_children
 from cronoq_server.api.messages.submission import (
     Outcomes,
     Submission,
@@ -163,7 +164,8 @@ async def _admit_each(
 
     await asyncio.gather(*(submit_part(name, indexes) for name, indexes in parts.items()))
     outcomes.update(unsent)
-    return outcomes_of_rows(outcomes[index] for index in range(len(tasks)))
+    done = outcomes_of_rows(outcomes[index] for index in range(len(tasks)))
+    return postpone_children(done, request.tasks)
 
 
 def _split(
