@@ -492,3 +492,32 @@ async def test_a_timeout_around_a_step_that_is_held_for_a_replay_does_not_fail_t
             await slow
 
     assert (await run_task(handler, max_attempts=1)).status is TaskStatus.SUCCEEDED
+
+
+@pytest.mark.parametrize("around", ["step", "handler", "sibling"])
+async def test_no_step_is_held_for_a_replay_while_a_timeout_runs(around, monkeypatch):
+    """The delay would use up the timeout, and cut off the sibling or leave it waiting."""
+    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 3600)
+    limits, calls = {around: 5}, []
+
+    async def handler(task: Attempt) -> None:
+        gate = asyncio.Event()
+
+        async def sibling() -> None:
+            calls.append(task.number)
+            await gate.wait()
+
+        async def release() -> None:
+            gate.set()
+
+        async def branch() -> None:
+            await task.step("first", asyncio.sleep, 0)
+            async with asyncio.timeout(limits.get("step")):
+                await task.step("release", release)
+
+        async with asyncio.timeout(limits.get("handler")), asyncio.TaskGroup() as group:
+            group.create_task(task.step(Step("sibling", timeout=limits.get("sibling")), sibling))
+            group.create_task(branch())
+
+    assert (await run_task(handler, max_attempts=1)).status is TaskStatus.SUCCEEDED
+    assert calls == [1]

@@ -142,9 +142,9 @@ class StepExecution:
 
     async def _await_replay(self) -> None:
         try:
-            await self._journal.running.await_replay()
+            await self._journal.running.await_replay(REPLACE_CALL)
         except asyncio.CancelledError:
-            # The driver's delay may have caused a timeout, so this run's outcome must not count.
+            # A timeout may have begun during the driver's delay, so this outcome must not count.
             self._journal.decide(Suspended())
             raise
 

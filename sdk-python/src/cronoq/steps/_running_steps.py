@@ -12,6 +12,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from typing import Any
 
 from cronoq.transport._connection import post
 
@@ -160,13 +161,21 @@ class RunningSteps:
             self._call_when_idle(event.set)
             event.wait()
 
-    async def await_replay(self) -> None:
-        """Holds a new step until none runs, unless that has taken too long in this attempt."""
-        if self._delays_replay:
+    async def await_replay(self, marker: contextvars.ContextVar[Any]) -> None:
+        """Holds a new step until none runs, unless that has taken too long in this attempt.
+
+        Nothing is held while a timeout runs. `marker` has one value in all of the handler's code.
+        """
+        if self._delays_replay and not _may_time_out(marker):
             future, wake = waker()
             self._call_when_idle(wake)
-            await asyncio.wait([future], timeout=REPLAY_WAIT_S)
-            self._is_replay_overdue |= not future.done()
+            # In an empty context, so that other steps do not take it for the handler's timer.
+            timer = future.get_loop().call_later(REPLAY_WAIT_S, wake, context=contextvars.Context())
+            try:
+                await future
+            finally:
+                timer.cancel()
+            self._is_replay_overdue |= bool(self.by_name)
 
     def await_replay_blocking(self) -> None:
         """See `await_replay`."""
@@ -225,6 +234,18 @@ class RunningSteps:
 
         loop = task.get_loop()
         count_down(PROPAGATION_TURNS)
+
+
+def _may_time_out(marker: contextvars.ContextVar[Any]) -> bool:
+    """Whether the handler has any timer outside its steps, or an `asyncio.timeout` inside one."""
+    # asyncio has no public list of timers, and other loops have none at all.
+    timers = getattr(asyncio.get_running_loop(), "_scheduled", None)
+    return timers is None or any(
+        timer._context.get(INSIDE) is None
+        or isinstance(getattr(timer._callback, "__self__", None), asyncio.Timeout)
+        for timer in timers
+        if not timer.cancelled() and timer._context.get(marker) is marker.get()
+    )
 
 
 class CancelWatch:
