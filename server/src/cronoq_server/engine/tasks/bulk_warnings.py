@@ -16,7 +16,7 @@ from cronoq_server.engine.steps.repair import failed_compensations
 
 _BY_CAUSE: Final = {
     "compensated": (
-        "compensations have undone their work; "
+        "compensations may have undone their work; "
         "redrive them from their start or their first compensation"
     ),
     "stale_compensation": (
