@@ -129,7 +129,9 @@ WORDS = {
     "`shed_oldest` (sheds the oldest `low` task)",
     "pools.lease_ttl_s": "a lease without heartbeat ends after this",
     "pools.default_duration_s": "expected duration of a task while nothing is known of its kind",
-    "pools.reservable_fraction": "share of `max` that fixed starts may reserve at any instant",
+    "pools.reservable_fraction": (
+        "share of `max` that fixed starts may reserve at any instant; at least one slot, even at 0"
+    ),
     "pools.max_hold_s": "how long before a fixed start a slot is kept free for it",
     "pools.await_unknown_dependencies_s": "how long a dependency on an unknown key is awaited",
     "pools.fair_share": "share slots among tenants",
@@ -143,7 +145,7 @@ WORDS = {
     "resources.name": "name of the resource",
     "resources.kind": "`semaphore` limits how many at once, `token_bucket` how many per second",
     "resources.permits": "of a semaphore: how many at once",
-    "resources.rate": "of a token bucket: tokens per second",
+    "resources.rate": "of a token bucket: tokens per second; less than 1e-9 counts as 1e-9",
     "resources.burst": "of a token bucket: tokens when full",
     "resources.per_value": "count `name:value` for each value on its own",
     "resources.shard": "the shard that owns it; must be given where there are `[[shards]]`",

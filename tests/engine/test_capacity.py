@@ -290,3 +290,13 @@ def test_a_removed_resource_that_is_still_in_force_hides_no_reason() -> None:
     note = "(resource gpu is removed, and lasts only until a restart or failover)"
     assert world.view(task).waiting_for == (*reasons, note)
     assert world.lease(world.join()).task_id == task
+
+
+def test_a_tiny_configured_rate_is_not_rounded_to_zero() -> None:
+    """A resize that was stored while it counted as zero still holds."""
+    world = World(resources=(ResourceSettings("mail", "token_bucket", rate=0, burst=1),))
+    resize(world, "mail", rate=NANO)
+    tiny = (ResourceSettings("mail", "token_bucket", rate=1e-10, burst=1),)
+    world.crash(resources=tiny)
+    assert shown(world)["mail"].rate == NANO
+    assert shown(World(resources=tiny))["mail"].rate == 1

@@ -464,7 +464,9 @@ def _resume_resize(unit: UnitOfWork, resized: ResourceResized, *, fits_any_size:
         capacity.keep_dormant(resized)
         return
     is_bucket = rules.permits is None
-    has_new_base = rules.name == resized.name and _size(rules) != resized.configured
+    permits, rate, burst = resized.configured
+    base = permits, rate or min(1, rules.rate), burst  # 0.5 rounded a tiny rate to zero
+    has_new_base = rules.name == resized.name and _size(rules) != base
     if is_bucket != (resized.burst > 0) or (has_new_base and not fits_any_size):
         _end_resize(unit, resized)
         return

@@ -247,6 +247,6 @@ def _pool_rules(settings: PoolSettings) -> PoolRules:
 def resource_rules(settings: ResourceSettings) -> ResourceRules:
     """Converts a configured resource to placement's rules."""
     if settings.kind == "token_bucket":
-        rate = round(settings.rate * NANO)
+        rate = max(1, round(settings.rate * NANO)) if settings.rate else 0
         return ResourceRules(settings.name, None, rate, settings.burst, settings.per_value)
     return ResourceRules(settings.name, settings.permits, per_value=settings.per_value)
