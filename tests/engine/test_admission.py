@@ -17,6 +17,8 @@ from cronoq_server.engine.model import (
     Refusal,
     ResourceSettings,
     Status,
+    Supersede,
+    TaskSpec,
 )
 from tests.engine.harness import World, after, spec
 
@@ -436,6 +438,42 @@ def test_batch_over_two_pools_waits_for_each() -> None:
     assert isinstance(world.replies[event.call], effects.Admitted)
 
 
+def test_overdue_batch_is_refused_for_the_pool_that_is_full() -> None:
+    """EN-20: the pool of its first task decides neither the reason nor the message."""
+    world = World(
+        PoolSettings("a", overflow=Overflow.SHED_LOWEST), PoolSettings("b", max_pending=1)
+    )
+    world.add(spec(pool="b"))
+    event = world.submission(spec(pool="a"), spec(pool="b"), patience=SECOND)
+    world.step(event)
+    world.advance(SECOND)
+    assert "'b'" in refused(world.replies[event.call], ErrorReason.QUEUE_FULL).message
+
+
+@pytest.mark.parametrize("twin", [spec(key="k"), spec(sequence="s", supersede=Supersede.WAITING)])
+def test_parked_call_that_no_longer_needs_room_is_answered(twin: TaskSpec) -> None:
+    """EN-15, EN-197: it passes the calls ahead, unlike a batch that still needs room."""
+    world = World(PoolSettings("default", max_pending=2))
+    blockers = world.add(spec(), spec())
+    batches = [twin], [spec(), spec()], [twin, spec()], [twin], [twin]
+    events = [world.submission(*batch, patience=SECOND) for batch in batches]
+    world.step(*events)
+    world.step(*(Cancel(world.call(), task) for task in blockers))
+    assert [event.call in world.replies for event in events] == [True, False, False, True, True]
+    assert world.status(world.replies[events[-1].call].ids[0]) == Status.READY
+
+
+def test_parked_call_is_answered_when_another_pool_admits_its_key() -> None:
+    """EN-15: it is a duplicate from then on, although no room was made."""
+    world = World(PoolSettings("default", max_pending=1), PoolSettings("other"))
+    world.add(spec())
+    event = world.submission(spec(key="k"), patience=SECOND)
+    world.step(event)
+    task = world.add(spec(key="k", pool="other"))
+    world.advance(SECOND)
+    assert world.replies[event.call] == effects.Admitted([task], (0,))
+
+
 def test_key_that_arrives_through_parking_wakes_who_awaited_it() -> None:
     """EN-34: a child that awaited the key of a parked task goes on in the step that admits it."""
     waiting = PoolSettings("default", max_pending=2, await_unknown_dependencies=60 * SECOND)
@@ -509,6 +547,23 @@ def test_shed_oldest_pushes_out_the_longest_waiting_low_task() -> None:
     assert world.status(second) == Status.READY
     world.add(spec(), spec())
     refused(world.submit(spec(priority=1)), ErrorReason.SHED_NONE)
+
+
+def test_shed_oldest_keeps_its_order_behind_a_protected_task() -> None:
+    """EN-21: ready tasks still go first, by the time that they have waited."""
+    world = _shedding(Overflow.SHED_OLDEST, 5)
+    scheduled = world.add(spec(priority=4, delay=60 * SECOND))
+    late = world.add(spec(priority=4, delay=SECOND))
+    world.add(spec(priority=4, sequence="s"))
+    ready, cancelled = world.add(spec(priority=4), spec(priority=4))
+    world.advance(SECOND)
+    newest = world.add(spec(priority=4))
+    assert world.status(ready) == Status.SHED
+    world.cancel(cancelled)
+    world.add(spec())
+    for victim in late, newest, scheduled:
+        world.add(spec())
+        assert world.status(victim) == Status.SHED
 
 
 def test_shedding_is_all_or_none() -> None:

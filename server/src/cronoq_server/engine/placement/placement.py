@@ -16,7 +16,7 @@ This module does not know attempts, leases, statuses or messages.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 
 from cronoq_server.engine.placement.ahead import best_tasks
 from cronoq_server.engine.placement.dispatcher import Dispatcher
@@ -434,6 +434,15 @@ class Placement:
     def longest_waiting(self, pool_name: str, priority: int) -> WaitingTask | None:
         """Returns the task of a class that waits longest."""
         return self._by_name[pool_name].queues[priority].oldest()
+
+    def oldest_sheddable(
+        self,
+        pool_name: str,
+        candidates: Iterable[WaitingTask],
+        find: Callable[[int], WaitingTask | None],
+    ) -> WaitingTask | None:
+        """Returns a pool's `PoolQueues.oldest_sheddable`."""
+        return self._by_name[pool_name].oldest_sheddable(candidates, find)
 
     def unstartable(self, pool_name: str) -> tuple[int, int]:
         """Returns how many waiting tasks no free slot would start, and how many are paused."""

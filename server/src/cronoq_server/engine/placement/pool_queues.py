@@ -9,13 +9,14 @@ so that counts and demand overrides (`queued_as`, `private_demand`) can't leak.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from heapq import heappop, heappush
 from typing import TypeAlias
 
 import msgspec
 
 from cronoq_server.engine.placement.fair_queue import FairQueue
-from cronoq_server.engine.placement.fifo_queue import ResourceWaiters
+from cronoq_server.engine.placement.fifo_queue import ResourceWaiters, queue_order
 from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
 from cronoq_server.engine.placement.resources import Resources
@@ -24,6 +25,8 @@ from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, Deadlin
 from cronoq_server.engine.placement.worker_index import WorkerIndex
 
 PRIORITIES = (1, 2, 3, 4)  # critical, high, normal, low
+_LOW = PRIORITIES[-1]
+_STALE_MIN = 1024  # stale entries that the heap for shedding always tolerates
 
 Queue: TypeAlias = TaskQueue | FairQueue
 
@@ -52,6 +55,7 @@ class PoolQueues:
     """One pool: its sessions, its gates, its queues and its held slots."""
 
     __slots__ = (
+        "_shed_order",
         "classes",
         "fair_queues",
         "gates",
@@ -98,6 +102,8 @@ class PoolQueues:
         self.patience: dict[int, tuple[int, int]] = {}
         # By id of a starved task that could have started: until when it waits for its turn.
         self.yields_until: dict[int, int] = {}
+        # A heap of the low tasks' `queue_order`, with stale entries; see `oldest_sheddable`.
+        self._shed_order: list[tuple[int, int]] | None = None
 
     @property
     def room(self) -> int | None:
@@ -144,6 +150,35 @@ class PoolQueues:
                 queues[task.priority].push_urgent(task)
             else:
                 queues[task.priority].push(task)
+            if self._shed_order is not None and task.priority == _LOW:
+                heappush(self._shed_order, queue_order(task))
+                if len(self._shed_order) > _STALE_MIN + 2 * len(queues[_LOW]):
+                    self._shed_order = None
+
+    def oldest_sheddable(
+        self, candidates: Iterable[WaitingTask], find: Callable[[int], WaitingTask | None]
+    ) -> WaitingTask | None:
+        """Returns the queued low task that waits longest among those that may be shed.
+
+        Protected tasks gather at the front of an overloaded queue. To skip them without a scan,
+        a heap is built on demand, and dropped once it is mostly stale.
+
+        Args:
+            candidates: All low tasks that may be shed; read only to build the heap.
+            find: Returns the task with an id, if it may be shed.
+        """
+        task = self.queues[_LOW].oldest()
+        if task is None or find(task.id) is not None:
+            return task
+        if self._shed_order is None:
+            self._shed_order = sorted(map(queue_order, filter(is_waiting, candidates)))
+        while self._shed_order:
+            since, task_id = self._shed_order[0]
+            task = find(task_id)
+            if task and is_waiting(task) and (task.priority, task.since) == (_LOW, since):
+                return task
+            heappop(self._shed_order)
+        return None
 
     def leave(self, task: WaitingTask, starts: bool) -> None:
         """Dequeues a waiting task; one that starts uses its tenant's turn."""

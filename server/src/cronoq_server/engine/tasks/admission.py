@@ -3,7 +3,8 @@
 An admitted task is never refused later: retries, redrives, schedule occurrences and recovered tasks
 bypass this module. Ids are allocated only after the whole call is validated.
 
-Parked calls wait in FIFO order per pool, and are validated again when there is capacity.
+Parked calls wait in FIFO order per pool, and are validated again when there is capacity, or
+when a task arrives that they duplicate or supersede.
 """
 
 from __future__ import annotations
@@ -235,8 +236,7 @@ def unpark(unit: UnitOfWork) -> None:
     for call in unit.overdue:
         event = unpark_call(state, call)
         if event is not None:
-            pool = state.capacity.pools[event.specs[0].pool]
-            unit.reply(call, queue_full(pool))
+            unit.reply(call, queue_full(_parked_at(state, event)))
             unit.room_made = True  # those behind it may want less
     unit.overdue.clear()
     if not unit.room_made or not state.calls.parked:
@@ -256,9 +256,35 @@ def unpark(unit: UnitOfWork) -> None:
             if isinstance(outcome, Pool):
                 outcome.parked.append(event.call)
                 continue
-            unpark_call(state, event.call)
-            state.timers.mono.disarmed()
-            unit.reply(event.call, outcome)
+            _answer_parked(unit, event, outcome)
+    _admit_matched(unit)
+
+
+def _admit_matched(unit: UnitOfWork) -> None:
+    """Admits the parked calls that have ceased to need room, wherever they are in their queue."""
+    state = unit.state
+    for event in state.calls.take_matched():
+        # It is tried as a new call, which takes no room that others wait for.
+        state.memory.remove_parked(event.specs)
+        outcome = _admit_together(unit, event)
+        state.memory.add_parked(event.specs)
+        if isinstance(outcome, Admitted):
+            _answer_parked(unit, event, outcome)
+            unit.room_made = True  # those behind it may want less
+
+
+def _answer_parked(unit: UnitOfWork, event: Submit, outcome: Admitted | Refusal) -> None:
+    """Ends a parked call before its deadline."""
+    unpark_call(unit.state, event.call)
+    unit.state.timers.mono.disarmed()
+    unit.reply(event.call, outcome)
+
+
+def _parked_at(state: State, event: Submit) -> Pool:
+    """The pool in whose queue a call waits; only a batch over several pools needs a search."""
+    names = dict.fromkeys(spec.pool for spec in event.specs)
+    *others, last = filter(None, map(state.capacity.pools.get, names))
+    return next((pool for pool in others if event.call in pool.parked), last)
 
 
 def new_task(unit: UnitOfWork, task_id: int, spec: TaskSpec) -> Task:
@@ -284,6 +310,8 @@ def new_tasks(unit: UnitOfWork, ids: Sequence[int], specs: Sequence[TaskSpec]) -
                 derive_instants(task)
                 rows[index] = TaskInserted(task.id, task.created_at, task.spec)
     state.adopt_all(tasks)
+    if state.calls.parked and state.calls.match_parked(specs):
+        unit.room_made = True
     unit.inserted += rows
     state.totals.events[_SUBMITTED] += len(tasks)
     state.tally.submitted(tasks, unit.now.wall)

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from cronoq_server.engine.events import Submit
-from cronoq_server.engine.model import TaskRef
+from cronoq_server.engine.model import TaskRef, TaskSpec
+from cronoq_server.engine.sequences.options import SequenceId, sequence_of
 
 
 class WaitState:
@@ -32,6 +33,8 @@ class Calls:
     def __init__(self) -> None:
         self._parked: dict[int, Submit] = {}
         self._named: dict[TaskRef, int] = {}
+        self._by_exemption: dict[str | SequenceId, set[int]] = {}
+        self._matched: set[int] = set()
         self._waits: dict[int, WaitState] = {}
         self._waiters: dict[int, tuple[int, ...]] = {}
         self._watches = 0
@@ -45,9 +48,32 @@ class Calls:
         self._parked[event.call] = event
         for name in _names_in(event):
             self._named[name] = self._named.get(name, 0) + 1
+        for exemption in _exemptions(event.specs):
+            self._by_exemption.setdefault(exemption, set()).add(event.call)
+
+    def match_parked(self, specs: Sequence[TaskSpec]) -> bool:
+        """Marks the parked submits that duplicate or supersede new tasks; True if any is marked.
+
+        Each key or sequence marks a call only once, so a burst costs linear time.
+        """
+        for exemption in _exemptions(specs):
+            self._matched.update(self._by_exemption.pop(exemption, ()))
+        return bool(self._matched)
+
+    def take_matched(self) -> list[Submit]:
+        """Returns the marked submits in the order of their calls, and clears the marks."""
+        events = [self._parked[call] for call in sorted(self._matched)]
+        self._matched.clear()
+        return events
 
     def unpark(self, call: int) -> list[TaskRef]:
         """Removes a parked submit; returns the names that no other one has."""
+        self._matched.discard(call)
+        for exemption in _exemptions(self._parked[call].specs):
+            calls = self._by_exemption.get(exemption, set())
+            calls.discard(call)
+            if not calls:
+                self._by_exemption.pop(exemption, None)
         released = []
         for name in _names_in(self._parked.pop(call)):
             self._named[name] -= 1
@@ -96,6 +122,12 @@ class Calls:
     def close(self) -> None:
         """Drops the parked specs."""
         self._parked.clear()
+
+
+def _exemptions(specs: Sequence[TaskSpec]) -> list[str | SequenceId]:
+    """The distinct keys and superseding sequences, under which a second task needs no room."""
+    keys = dict.fromkeys(spec.key for spec in specs if spec.key)
+    return [*keys, *dict.fromkeys(sequence_of(spec) for spec in specs if spec.supersede)]
 
 
 def _names_in(event: Submit) -> Iterator[TaskRef]:

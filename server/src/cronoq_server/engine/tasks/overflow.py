@@ -101,8 +101,12 @@ def _victim(unit: UnitOfWork, pool: Pool, lowest: int) -> Task:
         classes = range(Priority.LOW, lowest, -1)
         return next(task for p in classes for task in _pending(state, pool, p, newest_first=True))
     enqueue_ready(unit)
-    longest = state.placement.longest_waiting(pool.settings.name, Priority.LOW)
-    if longest is not None and longest.id in state.sheddable:
+    longest = state.placement.oldest_sheddable(
+        pool.settings.name,
+        _pending(state, pool, Priority.LOW, newest_first=False),
+        lambda task_id: state.tasks.live[task_id] if task_id in state.sheddable else None,
+    )
+    if longest is not None:
         assert isinstance(longest, Task)
         return longest
     return next(_pending(state, pool, Priority.LOW, newest_first=False))
