@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -14,7 +15,7 @@ from cronoq_server.stores.forks import Fork
 from cronoq_server.stores.postgres import forks, hosts
 from cronoq_server.stores.postgres.arrival import Arrival
 from cronoq_server.stores.postgres.forks import Origin
-from cronoq_server.stores.postgres.hosts import Instance, NotPrimary, Route
+from cronoq_server.stores.postgres.hosts import Instance, NotPrimary, Reached, Route
 from cronoq_server.stores.postgres.url import parse_url
 
 
@@ -31,6 +32,23 @@ class Primary:
     async def copy_from_query(self, query: str, output: Callable[[bytes], Awaitable[None]]) -> None:
         """As in asyncpg."""
         await output(f"{self._answers[query]}\n".encode())
+
+    def terminate(self) -> None:
+        """As in asyncpg."""
+
+
+async def test_the_shortest_survey_waits_for_a_login_to_the_later_primary() -> None:
+    """Its timeout follows `store.keepalive_s`, which may be less than a login takes."""
+    target, route = parse_url("postgresql://old,new/db"), Route()
+
+    async def attempt(dsn: str) -> Reached:
+        for _ in range(10):  # round trips
+            await asyncio.sleep(0)
+        connection = Primary(target.dsns.index(dsn) + 1)
+        return Reached(connection, await route.identify(connection, target))
+
+    await route.survey(target, attempt, 0)
+    assert (await route.connect(target, attempt)).instance.timeline == 2
 
 
 async def test_a_failover_that_one_user_has_seen_holds_for_the_others() -> None:

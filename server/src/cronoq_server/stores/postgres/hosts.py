@@ -27,6 +27,9 @@ log = logging.getLogger(__name__)
 
 HEAD_START_S: Final = 1.0
 
+SURVEY_MIN_S: Final = 1.0
+"""A survey's shortest timeout. One that is shorter than a login never finds a later primary."""
+
 _STATE: Final = (
     "SELECT extract(epoch FROM pg_postmaster_start_time()), pg_is_in_recovery(), "
     "current_setting('transaction_read_only')"
@@ -175,7 +178,7 @@ class Route:
         hosts = sorted(range(len(target.dsns)), key=lambda host: host != self._preferred)
         running = {asyncio.ensure_future(attempt(target.dsns[host])): host for host in hosts}
         try:
-            await asyncio.wait(running, timeout=timeout_s)
+            await asyncio.wait(running, timeout=max(timeout_s, SURVEY_MIN_S))
             found = [
                 (future.result().instance, host)
                 for future, host in running.items()
