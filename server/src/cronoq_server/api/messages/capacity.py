@@ -30,8 +30,8 @@ ENTRIES_MAX: Final = 1000
 
 
 def nanoseconds(seconds: float) -> Duration:
-    """Seconds of the configuration in the engine's unit."""
-    return round(seconds * SECOND)
+    """Seconds of the configuration in the engine's unit; only 0 gives 0, which can mean unset."""
+    return round(seconds * SECOND) or int(seconds > 0)
 
 
 def pool_settings(pool: PoolConfig) -> PoolSettings:

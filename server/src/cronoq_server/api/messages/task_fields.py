@@ -90,6 +90,11 @@ def fill_reference(target: task_pb2.TaskRef, ref: TaskRef) -> None:
         target.id = ref
 
 
+def _backoff(seconds: float, field: str) -> int:
+    """Only 0 gives 0, which means unset."""
+    return validators.duration(seconds, field) or int(seconds > 0)
+
+
 def read_retry_policy(value: task_pb2.RetryPolicy, field: str) -> RetryPolicy:
     """Validates the retry policy of a task or a step."""
     multiplier = value.multiplier
@@ -98,9 +103,9 @@ def read_retry_policy(value: task_pb2.RetryPolicy, field: str) -> RetryPolicy:
         raise validators.invalid(f"{field}.multiplier", text, MULTIPLIER_MAX)
     return RetryPolicy(
         max_attempts=value.max_attempts,
-        initial_backoff=validators.duration(value.initial_backoff_s, f"{field}.initial_backoff_s"),
+        initial_backoff=_backoff(value.initial_backoff_s, f"{field}.initial_backoff_s"),
         multiplier=multiplier,
-        max_backoff=validators.duration(value.max_backoff_s, f"{field}.max_backoff_s"),
+        max_backoff=_backoff(value.max_backoff_s, f"{field}.max_backoff_s"),
         jitter=value.jitter,
         inherit_jitter=value.inherit_jitter,
     )
