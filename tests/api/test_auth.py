@@ -24,6 +24,7 @@ from cronoq_server.api.access.auth import (
     require,
     require_labels,
 )
+from cronoq_server.api.access.rates import SubmitRates
 from cronoq_server.engine import ErrorReason
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.telemetry import JsonFormatter
@@ -447,3 +448,11 @@ async def test_a_rate_is_audited_in_tokens_per_second(caplog: pytest.LogCaptureF
     async with serving(bucket) as edge:
         await edge.admin.SetResource(admin_pb2.SetResourceRequest(name="api", rate=0.02))
     assert "rate=0.02 " in caplog.text
+
+
+def test_the_lowest_submit_rate_refuses_like_any_other():
+    """The time until the next token exceeds the largest float."""
+    rates = SubmitRates(5e-324)
+    rates.take("shop", 1, 0)
+    with pytest.raises(Refused):
+        rates.take("shop", 1, 0)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 
-from cronoq_server.engine import SECOND, ErrorReason, Instant, Refusal
+from cronoq_server.engine import SECOND, YEAR, ErrorReason, Instant, Refusal
 from cronoq_server.runtime.refusals import Refused
 
 CALLERS_KEPT = 10_000
@@ -48,7 +48,7 @@ class SubmitRates:
             left -= tasks
         else:
             self._buckets[caller] = (left, now)
-            wait_s = math.ceil((1 - left) / rate * 1000) / 1000
+            wait_s = math.ceil(min((1 - left) / rate, YEAR / SECOND) * 1000) / 1000
             text = (
                 f"this credential may submit {rate:g} tasks per second; try again in {wait_s:g} s"
             )
