@@ -121,10 +121,6 @@ IN_POOL_C = "role = 'client'\npools = ['c']"
         (('name = "two"', 'name = "one"'), "shards[1].name", "also the name of shards[0]"),
         (('shard = "one"', ""), "resources[0].shard", "must be given"),
         (('shard = "one"', 'shard = "six"'), "resources[0].shard", "no shard 'six'"),
-        (("two.test:7070", "zwölf.test"), "shards[1].endpoint", "ASCII"),
-        (("two.test:7070", "\u212a.test"), "shards[1].endpoint", "ASCII"),
-        (("two.test:7070", "a.test,b.test:1"), "shards[1].endpoint", "one host"),
-        (("two.test:7070", "[fe80::1%eth0]:1"), "shards[1].endpoint", "zone"),
         (("http://two.test:7070/", "ftp://two.test"), "shards[1].endpoint", "http"),
         (("http://two.test:7070/", "http://u:p@two.test"), "shards[1].endpoint", "http"),
         (("http://two.test:7070/", "http://two.test/x"), "shards[1].endpoint", "nothing after"),
@@ -211,3 +207,16 @@ def test_a_value_belongs_to_the_shard_of_a_resource_with_a_colon() -> None:
     for owners in (fresh, reloaded):
         for name, shard in {"ra:eu:1": "two", "ra:eu:x": "one", "ra:eu:x:1": "two"}.items():
             assert owners.of_resource(name) is owners.named(shard)
+
+
+@pytest.mark.parametrize("host", ["zwölf.test", "\u212a.test", "a.test,b.test:1", "[fe80::1%eth0]"])
+def test_a_host_that_no_redirect_can_name_is_a_warning(
+    host: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Workers that connect to their own shard need no redirect."""
+    file = tmp_path / "cronoq.toml"
+    file.write_text(BASE.replace("two.test:7070", host), encoding="utf-8")
+    assert cli.main(["--config", str(file), "--check"]) == cli.OK
+    warnings = capsys.readouterr().err
+    assert "shards[1].endpoint" in warnings
+    assert "shards[0]" not in warnings

@@ -62,6 +62,7 @@ from cronoq_server.config import (
     ignored_variables,
     localized,
     pools_outside_file,
+    redirect_warnings,
     within_store_limits,
 )
 from cronoq_server.engine import Engine, Reconfigured
@@ -565,6 +566,8 @@ def run(
         log.warning("%s", warning, extra={"action": "variable_ignored"})
     for warning in overrides:
         log.warning("%s", warning, extra={"action": "setting_overridden"})
+    for warning in redirect_warnings(config):
+        log.warning("%s", warning, extra={"action": "redirect_unusable"})
     try:
         with asyncio.Runner(loop_factory=_new_loop) as runner:
             return runner.run(_until_signal(config, announce, reread, test_clock))

@@ -37,6 +37,7 @@ from cronoq_server.config import (
     localized,
     parse,
     pools_outside_file,
+    redirect_warnings,
     rules,
     sharding_problems,
     to_toml,
@@ -85,6 +86,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for warning in (*ignored_variables(config, os.environ), *overrides):
             print(f"cronoq-server: {warning}", file=sys.stderr)
     if given.check:
+        for warning in redirect_warnings(config):
+            print(f"cronoq-server: {warning}", file=sys.stderr)
         for path, pool in pools_outside_file(config):
             text = f"{path}: there is no pool {pool!r} in [[pools]], so code must declare it"
             print(f"cronoq-server: {text}", file=sys.stderr)

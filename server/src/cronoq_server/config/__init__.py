@@ -46,7 +46,7 @@ from cronoq_server.config.sections import (
     TokenConfig,
     WebhookConfig,
 )
-from cronoq_server.config.sharding import localized, own_shard, sharding_problems
+from cronoq_server.config.sharding import localized, own_shard, redirect_warnings, sharding_problems
 from cronoq_server.config.shown import to_toml
 from cronoq_server.config.store_limits import within_store_limits
 from cronoq_server.config.values import Address, ConfigError, Problem, parse_address
@@ -92,6 +92,7 @@ __all__ = [
     "parse",
     "parse_address",
     "pools_outside_file",
+    "redirect_warnings",
     "read",
     "client_context",
     "read_pem",

@@ -22,7 +22,6 @@ from cronoq_server.config.values import Address, parse_address
 
 YEAR_S = 366 * 86_400.0
 
-_REDIRECT = re.compile(r"https?://(\[[0-9a-fA-F:.]+\]|[\w-]+(\.[\w-]+)*\.*)(:\d*)?", re.ASCII)
 _SCHEMA = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _DNS_NAME = re.compile(r"(?:[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9])?\.)*[A-Za-z0-9_-]{1,63}")
@@ -297,17 +296,6 @@ def endpoint(value: object) -> str:
     except ValueError:
         pass
     raise ValueError("must be http://host:port or https://host:port, with nothing after the port")
-
-
-def redirect_endpoint(value: object) -> str:
-    """An endpoint that SDKs accept in a redirect (RR-13)."""
-    text = endpoint(value)
-    if _REDIRECT.fullmatch(text) is None:
-        raise ValueError(
-            "must name one host that workers can be redirected to: an IP address without a zone, "
-            "or a name of ASCII letters, digits and '_.-' (the xn-- form of an international name)"
-        )
-    return text
 
 
 def schema(value: object) -> str:

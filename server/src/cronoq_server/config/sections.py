@@ -344,7 +344,7 @@ class ShardConfig:
     name: str = rules.entry(rules.name)
     number: int = rules.entry(rules.whole(1, 255))
     pools: frozenset[str] = rules.entry(rules.names)
-    endpoint: str = rules.entry(rules.redirect_endpoint)
+    endpoint: str = rules.entry(rules.endpoint)
     http_endpoint: str | None = rules.entry(rules.endpoint, None)
     alert_pool: str | None = rules.entry(rules.name, None)
 

@@ -7,6 +7,7 @@ server's own shard; routing uses the full configuration.
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final
@@ -20,6 +21,20 @@ MARK: Final = "{shard}"
 
 PLAIN_SCHEMA: Final = "public"
 SHARDED_SCHEMA: Final = f"cronoq_{MARK}"
+
+_REDIRECT: Final = re.compile(
+    r"https?://(\[[0-9a-fA-F:.]+\]|[\w-]+(\.[\w-]+)*\.*)(:\d*)?", re.ASCII
+)
+
+
+def redirect_warnings(config: Config) -> list[str]:
+    """A warning for each endpoint that SDKs refuse in a redirect (RR-13)."""
+    return [
+        f"shards[{index}].endpoint: workers cannot be redirected to {shard.endpoint!r}; use one "
+        "IP address without a zone, or one ASCII name (the xn-- form of an international name)"
+        for index, shard in enumerate(config.shards)
+        if _REDIRECT.fullmatch(shard.endpoint) is None
+    ]
 
 
 def sharding_problems(config: Config) -> list[Problem]:
