@@ -170,6 +170,32 @@ async def test_a_refused_row_does_not_reorder_its_transaction(shop, fault):
     assert list(await reasons(shop)) == ["invalid"]
 
 
+async def test_invalid_rows_of_one_sequence_are_refused_together(shop, caplog):
+    """A batch for each would hold up the pool and flood the log."""
+    await shop.submit_many(20, sequence="s", priority="?")
+    await submit(shop.app, "valid", sequence="s")
+    async with relaying(shop.outbox()) as (_, client):
+        await shop.drained()
+        assert await task_keys(client) == ["valid"]
+    assert [getattr(one, "action", "") for one in caplog.records].count("outbox_rows_refused") == 1
+
+
+async def test_a_refusal_does_not_read_the_whole_backlog(shop, monkeypatch):
+    """Each of these rows takes a batch, so that would be quadratic."""
+    reads, waiting_keys = [], Database.waiting_keys
+
+    async def counted(database, limit):
+        reads.append(limit)
+        return await waiting_keys(database, limit)
+
+    monkeypatch.setattr(Database, "waiting_keys", counted)
+    monkeypatch.setattr(relay, "COUNT_EVERY_S", 3600)
+    await shop.submit_many(5, sequence="s", resources={"gpu": 2})
+    async with relaying('[[resources]]\nname = "gpu"\npermits = 1\n' + shop.outbox()):
+        await shop.drained()
+    assert len(reads) == 1
+
+
 async def reasons(shop):
     """Those of the refused rows, by key."""
     return dict(await shop.admin.fetch("SELECT key, reason FROM cronoq_outbox.refused"))

@@ -318,19 +318,23 @@ class Relay:
         rejected = {tried[index].id: why for index, why in by_index.items()}
         admitted = [row for row in tried if row.id not in rejected]
         self._admitted += admitted
-        first_rejected: dict[Name, int] = {}
+        stopped: set[Name] = set()  # sequences with a row that stays
         full, others = [], []
         if rejected:
             for row in tried:
                 if (why := rejected.get(row.id)) is None:
                     continue
                 name = None if why.leaves_gap else names.get(row.id)
-                if name and first_rejected.setdefault(name, row.id) != row.id:
-                    continue  # it has not been validated on its own
-                if why.refusal.reason is ErrorReason.PREDECESSOR_REFUSED and not why.leaves_gap:
+                if name in stopped:
+                    continue  # it is not its turn yet
+                reason = why.refusal.reason
+                is_postponed = reason is ErrorReason.PREDECESSOR_REFUSED and not why.leaves_gap
+                if name and (is_postponed or reason not in FINAL_REASONS):
+                    stopped.add(name)
+                if is_postponed:
                     continue  # the batch ended before it
                 # A far-future row is deferred instead, so that today's work can pass it.
-                if why.refusal.reason in _FULL and FAR_FUTURE_DETAIL not in why.refusal.details:
+                if reason in _FULL and FAR_FUTURE_DETAIL not in why.refusal.details:
                     full.append(row)
                 else:
                     others.append((row, why))
@@ -398,7 +402,7 @@ class Relay:
             for row, _ in refused:
                 queue.gaps.add(row.id, names.get(row.id))
             await self._database.refuse(refused)
-            self._count_at = 0.0
+            self.refused = min(COUNT_MAX, self.refused + len(refused))
             reasons = ", ".join(sorted({refusal.reason.name.lower() for _, refusal in refused}))
             text = f"refused {len(refused)} rows ({reasons}); see `cronoq outbox`"
             self._log(logging.WARNING, "outbox_rows_refused", text)
