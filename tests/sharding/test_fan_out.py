@@ -16,6 +16,7 @@ from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 from cronoq_server.api import wait_streams
 from cronoq_server.api.access.auth import ANONYMOUS
 from cronoq_server.api.access.handover import Handover
+from cronoq_server.api.shards import wait_route
 from cronoq_server.api.shards.merging import MergedWatch
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine.ids import shard_of
@@ -488,26 +489,49 @@ async def test_a_replaced_wait_makes_room_before_it_ends(cluster: Cluster, pool:
 
 
 @pytest.mark.parametrize("server", ["web", "gpu"])
-async def test_a_replaced_wait_ends_although_a_shard_hangs(cluster: Cluster, server: str) -> None:
-    """Until it ends, the client holds back the answers of all shards."""
+async def test_a_replaced_wait_ends_although_a_shard_hangs(
+    cluster: Cluster, server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Until it ends, the client holds back all answers. The short limit lasts while it hangs."""
     store = FaultyStore(MemoryStore(MemoryDisk()))
     await cluster.stop("gpu")
     await cluster.start("gpu", store)
     await cluster.agree()
     edge = cluster.edges[server]
-    ended, live = [await edge.submit(pool="llm") for _ in range(2)]
+    ended, live, later = [await edge.submit(pool="llm") for _ in range(3)]
     await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(ended)))
-    old = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[ended, live], stream_id=1))
-    await old.read()
-    store.hold()
+    first, second, third = streams = [
+        edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[ended, task], stream_id=number))
+        for number, task in enumerate((live, live, later), 1)
+    ]
+    for stream in streams:
+        await stream.read()
+
+    async def stall(task: int) -> Any:
+        store.hold()
+        cancel = edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(task)))
+        await edge.submit(pool="mail")
+        return cancel
+
+    monkeypatch.setattr(wait_route, "HUNG_SILENCE_MAX_S", 0)
     try:
-        cancel = edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(live)))
-        new = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[live], replaces=[1]))
-        assert await old.read() is grpc.aio.EOF
+        cancel = await stall(live)
+        for number, old, limit_s in (1, first, 0), (2, second, 3600):
+            monkeypatch.setattr(wait_route, "SILENCE_MAX_S", limit_s)
+            new = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[live], replaces=[number]))
+            assert await old.read() is grpc.aio.EOF
+        store.let_go()
+        await cancel
+        assert [message.results[0].id async for message in new] == [live]
+
+        cancel = await stall(later)
+        new = edge.tasks.WaitMany(tasks_pb2.WaitManyRequest(ids=[later], replaces=[3]))
+        await edge.submit(pool="mail")
     finally:
         store.let_go()
     await cancel
-    assert [message.results[0].id async for message in new] == [live]
+    for stream in third, new:
+        assert (await stream.read()).results[0].id == later
 
 
 @pytest.mark.parametrize("pool", ["site", "llm"])

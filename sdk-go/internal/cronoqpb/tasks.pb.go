@@ -1862,7 +1862,7 @@ type WaitManyRequest struct {
 	StreamId uint64 `protobuf:"fixed64,6,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
 	// The streams to end once this one is registered. Each reports the tasks that ended until
 	// then, and omits the others. To miss no end, name their tasks again, and read those streams to
-	// their end before this one. They do not wait for a shard that is silent for 0.2 s.
+	// their end before this one. They do not wait for a shard that stays silent.
 	Replaces      []uint64 `protobuf:"fixed64,7,rep,packed,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -3489,7 +3489,7 @@ pub struct WaitManyRequest {
     pub stream_id: u64,
     /// The streams to end once this one is registered. Each reports the tasks that ended until
     /// then, and omits the others. To miss no end, name their tasks again, and read those streams to
-    /// their end before this one. They do not wait for a shard that is silent for 0.2 s.
+    /// their end before this one. They do not wait for a shard that stays silent.
     #[prost(fixed64, repeated, packed="false", tag="7")]
     pub replaces: ::prost::alloc::vec::Vec<u64>,
 }

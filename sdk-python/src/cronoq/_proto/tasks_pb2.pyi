@@ -1083,7 +1083,7 @@ class WaitManyRequest(_message.Message):
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The streams to end once this one is registered. Each reports the tasks that ended until
         then, and omits the others. To miss no end, name their tasks again, and read those streams to
-        their end before this one. They do not wait for a shard that is silent for 0.2 s.
+        their end before this one. They do not wait for a shard that stays silent.
         """
 
     def __init__(

@@ -461,7 +461,7 @@ export interface WaitManyRequest {
   /**
    * The streams to end once this one is registered. Each reports the tasks that ended until
    * then, and omits the others. To miss no end, name their tasks again, and read those streams to
-   * their end before this one. They do not wait for a shard that is silent for 0.2 s.
+   * their end before this one. They do not wait for a shard that stays silent.
    */
   replaces: bigint[];
 }

@@ -78,6 +78,7 @@ class ShardClient:
         self.engine = engine
         self.reader = reader
         self.wait_routes: dict[StreamKey, WaitRoute] = {}  # of each open WaitMany
+        self.hung_shards: set[str] = set()  # see `WaitRoute`
         self.get_schedule = get_schedule
         self._get_task = get_task
         self._router = router

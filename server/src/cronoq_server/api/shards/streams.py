@@ -66,7 +66,7 @@ async def wait_many(
             errors.append((name, refused.refusal))
         else:
             parts.setdefault(owner.name, {}).setdefault(found, []).append(name)
-    handover, route = Handover.of(caller(), request), WaitRoute(list(parts))
+    handover, route = Handover.of(caller(), request), WaitRoute(list(parts), shards.hung_shards)
     for replaced in filter(None, map(shards.wait_routes.get, handover.replaces)):
         if not call_context().forwarded:
             replaced.mark_replaced()
@@ -82,7 +82,7 @@ async def wait_many(
             stream_id=request.stream_id,
             replaces=request.replaces,
         )
-        streams.append(route.follow(_results(shards, method, shard, part, names)))
+        streams.append(route.follow(shard, _results(shards, method, shard, part, names)))
     if handover.key is not None:
         shards.wait_routes[handover.key] = route
     try:

@@ -9,42 +9,56 @@ from typing import Final
 
 from cronoq_server._proto import tasks_pb2
 
-SILENCE_MAX_S: Final = 0.2
+SILENCE_MAX_S: Final = 1.0
 """A replaced stream gives up on a shard that sends nothing for this long.
 
 Until that stream ends, the client holds back its successor's answers, from all shards.
 """
 
+HUNG_SILENCE_MAX_S: Final = 0.2
+"""The limit from then on, until the shard answers. Giving up on a slow shard can lose an end."""
+
 
 class WaitRoute:
-    """The parts of one stream."""
+    """The parts of one stream. All routes share the set of hung shards."""
 
-    def __init__(self, shards: list[str]) -> None:
+    def __init__(self, shards: list[str], hung_shards: set[str]) -> None:
         self.shards = shards
-        self._silence_max_s: float | None = None
-        self._reads: set[asyncio.Timeout] = set()
+        self._hung_shards = hung_shards
+        self._is_replaced = False
+        self._reads: dict[str, asyncio.Timeout] = {}
 
     def mark_replaced(self) -> None:
         """Limits the silence of all parts from now on."""
-        if self._silence_max_s is None:
-            self._silence_max_s = SILENCE_MAX_S
-            for read in self._reads:
-                read.reschedule(asyncio.get_running_loop().time() + SILENCE_MAX_S)
+        if not self._is_replaced:
+            self._is_replaced = True
+            for shard, read in self._reads.items():
+                read.reschedule(self._deadline(shard))
+
+    def _deadline(self, shard: str) -> float | None:
+        if not self._is_replaced:
+            return None
+        limit_s = HUNG_SILENCE_MAX_S if shard in self._hung_shards else SILENCE_MAX_S
+        return asyncio.get_running_loop().time() + limit_s
 
     async def follow(
-        self, part: AsyncGenerator[tasks_pb2.TaskResults, None]
+        self, shard: str, part: AsyncGenerator[tasks_pb2.TaskResults, None]
     ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
         """One shard's messages. Time that the client takes to read them is not silence."""
         async with aclosing(part):
             while True:
-                read = asyncio.timeout(self._silence_max_s)
-                self._reads.add(read)
+                read = self._reads[shard] = asyncio.timeout_at(self._deadline(shard))
                 try:
                     async with read:
-                        message = await anext(part)
-                except (StopAsyncIteration, TimeoutError):
+                        message = await anext(part, None)
+                except TimeoutError:
+                    self._hung_shards.add(shard)
                     return
                 finally:
-                    self._reads.remove(read)
+                    del self._reads[shard]
+                if message is None or not message.expiring:  # a notice needs no store
+                    self._hung_shards.discard(shard)
+                if message is None:
+                    return
                 yield message
                 del message  # the next one may take long
