@@ -548,3 +548,32 @@ async def test_a_wait_announces_its_timeout(
     await edge.tasks.Cancel(tasks_pb2.CancelRequest(task=by_id(live)))
     for call in (named, unnamed):
         assert (await call.read()).results[0].id == live
+
+
+@pytest.mark.parametrize("is_down_at_start", [False, True])
+async def test_a_shared_wait_is_reopened_when_its_shard_is_back(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_down_at_start: bool
+) -> None:
+    """It gets a notice, and ends if the client cannot hand it over."""
+    monkeypatch.setattr(wait_route, "REOPEN_AFTER_S", 0)
+    monkeypatch.setattr(wait_route, "REOPEN_GRACE_S", 0)
+    monkeypatch.setattr("cronoq_server.api.shards.client.PROBE_EVERY_S", 0.01)
+    edge = cluster.edges["cpu"]
+    ids = [await edge.submit(pool=pool) for pool in ("default", "llm")]
+    if is_down_at_start:
+        await cluster.stop("gpu")
+        await cluster.agree("gpu")
+    request = tasks_pb2.WaitManyRequest(ids=[*ids, 5], stream_id=1, timeout_s=60)
+    stream = edge.tasks.WaitMany(request)
+    message = await stream.read()
+    if not is_down_at_start:
+        await cluster.stop("gpu")
+    while ids[1] not in [error.task.id for error in message.errors]:
+        message = await stream.read()
+    await cluster.start("gpu")
+    await cluster.agree()
+    async with asyncio.timeout(10):
+        while not (await stream.read()).expiring:
+            pass
+    code, reason, _ = await refused(_to_its_end(stream))
+    assert (code, reason) == (grpc.StatusCode.UNAVAILABLE, "SHARD_UNAVAILABLE")

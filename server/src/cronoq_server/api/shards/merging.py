@@ -136,8 +136,13 @@ class MergedWatch:
         return [tasks_pb2.StatusEvents(events=[one], cursor=one.cursor) for one in batch.events]
 
 
-async def interleaved(streams: Sequence[AsyncGenerator[T, None]]) -> AsyncGenerator[T, None]:
-    """The items of several streams as they come, until all have ended or one raises."""
+async def interleaved(
+    streams: Sequence[AsyncGenerator[T, None]], extras: Sequence[AsyncGenerator[T, None]] = ()
+) -> AsyncGenerator[T, None]:
+    """The items of several streams as they come, until all have ended or one raises.
+
+    `extras` are read too, but are cancelled once `streams` have ended.
+    """
     queue: asyncio.Queue[tuple[T] | Exception | None] = asyncio.Queue(AHEAD)
 
     async def pump(stream: AsyncGenerator[T, None]) -> None:
@@ -147,11 +152,12 @@ async def interleaved(streams: Sequence[AsyncGenerator[T, None]]) -> AsyncGenera
                     await queue.put((one,))
         except Exception as error:  # noqa: BLE001 - raised again, where the reader waits for it
             await queue.put(error)
-        await queue.put(None)
+        if stream not in extras:
+            await queue.put(None)
 
-    pumps = [asyncio.create_task(pump(stream)) for stream in streams]
+    pumps = [asyncio.create_task(pump(stream)) for stream in (*streams, *extras)]
     try:
-        left = len(pumps)
+        left = len(streams)
         while left:
             found = await queue.get()
             if found is None:

@@ -72,6 +72,10 @@ async def wait_many(
             replaced.mark_replaced()
         for shard in replaced.shards:  # its parts must end even where this stream has no task
             parts.setdefault(shard, {})
+    for name, refusal in errors:
+        is_lost = refusal.reason in LOST
+        if is_lost and isinstance(name, int) and (lost := shards.topology.of_id(name)):
+            route.mark_lost(lost)
     streams = [_errors(errors)]
     for shard, names in parts.items():
         part = tasks_pb2.WaitManyRequest(
@@ -82,11 +86,12 @@ async def wait_many(
             stream_id=request.stream_id,
             replaces=request.replaces,
         )
-        streams.append(route.follow(shard, _results(shards, method, shard, part, names)))
+        streams.append(route.follow(shard, _results(shards, method, shard, part, names, route)))
+    notices = [route.expire_on_return(shards.until_back)] if request.stream_id else []
     if handover.key is not None:
         shards.wait_routes[handover.key] = route
     try:
-        async with aclosing(interleaved(streams)) as merged:
+        async with aclosing(interleaved(streams, notices)) as merged:
             yield merged
     finally:
         if handover.key is not None and shards.wait_routes.get(handover.key) is route:
@@ -106,6 +111,7 @@ async def _results(
     shard: str,
     request: tasks_pb2.WaitManyRequest,
     names: Names,
+    route: WaitRoute,
 ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
     """One shard's results, with errors named as the caller named their tasks."""
     is_own = shard == shards.own.name
@@ -130,6 +136,8 @@ async def _results(
         if is_own or refused.refusal.reason not in LOST:
             raise
         lost = [(name, refused.refusal) for asked in names.values() for name in asked]
+        if lost:
+            route.mark_lost(shards.topology.named(shard))
         for message in write.error_messages(lost):
             yield message
 

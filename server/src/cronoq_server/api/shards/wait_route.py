@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Final
 
 from cronoq_server._proto import tasks_pb2
+from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.runtime.refusals import Refused
+from cronoq_server.sharding import Shard
 
 SILENCE_MAX_S: Final = 1.0
 """A replaced stream gives up on a shard that sends nothing for this long.
@@ -18,6 +21,12 @@ Until that stream ends, the client holds back its successor's answers, from all 
 HUNG_SILENCE_MAX_S: Final = 0.2
 """The limit from then on, until the shard answers. Giving up on a slow shard can lose an end."""
 
+REOPEN_AFTER_S: Final = 1.0
+"""The least time from a shard's loss to the notice, since its last probe may be out of date."""
+
+REOPEN_GRACE_S: Final = 5.0
+"""How long the client then has to replace the stream. One that met an older server does not."""
+
 
 class WaitRoute:
     """The parts of one stream. All routes share the set of hung shards."""
@@ -27,6 +36,27 @@ class WaitRoute:
         self._hung_shards = hung_shards
         self._is_replaced = False
         self._reads: dict[str, asyncio.Timeout] = {}
+        self._lost: list[Shard] = []
+        self._has_lost = asyncio.Event()
+
+    def mark_lost(self, shard: Shard) -> None:
+        """Notes that the stream no longer covers its tasks in a shard."""
+        if shard not in self._lost:
+            self._lost.append(shard)
+            self._has_lost.set()
+
+    async def expire_on_return(
+        self, until_back: Callable[[list[Shard]], Awaitable[object]]
+    ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+        """Ends the stream early once a lost shard is back: SDKs retry tasks only on a new one."""
+        await self._has_lost.wait()
+        await asyncio.sleep(REOPEN_AFTER_S)
+        await until_back(self._lost)
+        yield tasks_pb2.TaskResults(expiring=True)
+        await asyncio.sleep(REOPEN_GRACE_S)
+        if not self._is_replaced:
+            text = "a shard is available again: repeat the wait"
+            raise Refused(Refusal(ErrorReason.SHARD_UNAVAILABLE, text))
 
     def mark_replaced(self) -> None:
         """Limits the silence of all parts from now on."""
