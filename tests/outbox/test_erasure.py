@@ -236,6 +236,23 @@ async def test_a_dry_run_keeps_no_parent_for_a_child_that_the_erasure_ends(neste
     assert (await me.ask("erase", "--tenant", "acme", "--yes"))["left"] == []
 
 
+async def test_a_dry_run_reads_only_possible_parents(nested, monkeypatch):
+    """Reading every task takes longer than the erasure. A shared child is judged once."""
+    me, client = nested
+    own = [await client.submit("unserved", key=key, tenant="acme") for key in "abc"]
+    deps = [Dep(target, EdgeCond.ON_COMPLETE) for target in ("a", own[1].id)]
+    child = await client.submit("unserved", deps=deps)
+    reads, detail = [], Client.detail
+
+    async def counted(self, task_id):
+        reads.append(task_id)
+        return await detail(self, task_id)
+
+    monkeypatch.setattr(Client, "detail", counted)
+    assert len((await me.ask("erase", "--tenant", "acme", "--dry-run"))["would_keep"]) == 2
+    assert sorted(reads) == [own[0].id, own[1].id, child.id, child.id]
+
+
 async def test_a_starter_that_does_not_match_is_named(nested):
     """Its journal holds what the subtask returned."""
     me, client = nested

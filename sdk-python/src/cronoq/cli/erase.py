@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from hashlib import blake2b
 from itertools import groupby
 from typing import Annotated, NamedTuple
@@ -164,7 +165,7 @@ class Erasure:
         self._warning = ""
 
     async def count(self, *, with_parents: bool = False) -> Report:
-        """Changes nothing. `with_parents` also names what others need, at one call per task."""
+        """Changes nothing. `with_parents` also names what others need, which takes many calls."""
         await self._schedules(dry_run=True)
         await self._outbox_rows(dry_run=True)
         await self._find_gone_starters()
@@ -205,20 +206,42 @@ class Erasure:
         kept = await self._needed_by_rows(tasks)
         cancelled = {name for i, task in tasks.items() if task.is_live for name in (i, task.key)}
 
+        @cache
+        def outlives(child: int) -> asyncio.Task[bool]:
+            return asyncio.create_task(self._outlives(child, cancelled))
+
         async def check(task_id: int) -> None:
             with suppress(CronoqError):  # such as an expired task or a damaged row
                 for child in (await self._client.detail(task_id)).children:
-                    if child not in tasks and await self._outlives(child, cancelled):
+                    if child not in tasks and await outlives(child):
                         kept[task_id] = f"the live task {child} depends on it"
                         return
 
-        await _for_each(check, sorted(tasks.keys() - kept.keys()))
+        await _for_each(check, sorted(await self._possible_parents(tasks) - kept.keys()))
         lines = []
         for task_id in sorted(tasks, reverse=True):  # subtasks before their starters
             if task_id in kept:
                 kept[tasks[task_id].starter] = f"its subtask {task_id} is left"
                 lines.append(f"task {task_id}: {kept[task_id]}")
         return lines
+
+    async def _possible_parents(self, tasks: Mapping[int, _Task]) -> set[int]:
+        """Those that other live tasks depend on; all, if that takes more calls to find out."""
+        others = []
+        async for task in self._client.list(TaskFilter(statuses=_LIVE))._without_warnings():
+            if task.id not in tasks:
+                others.append(task.id)
+                if len(others) >= len(tasks):
+                    return set(tasks)
+        named: set[int | str] = set()
+
+        async def read(task_id: int) -> None:
+            with suppress(CronoqError):
+                detail = await self._client.detail(task_id)
+                named.update(parent.target for parent in detail.parents)
+
+        await _for_each(read, others)
+        return {task_id for task_id, task in tasks.items() if task_id in named or task.key in named}
 
     async def _outlives(self, task_id: int, cancelled: Container[int | str]) -> bool:
         """Whether a task stays live when the tasks with these ids and keys are cancelled."""
