@@ -94,6 +94,17 @@ def test_one_refusal_does_not_speak_for_all_rows():
     assert item.detail == "131 rows refused (see `cronoq outbox`); the newest: no such pool"
 
 
+def test_a_refused_row_does_not_hide_a_backlog():
+    """Rows that have only just arrived are no backlog."""
+    outbox = admin_pb2.OutboxInfo(refused=1, waiting=40, oldest_s=1, wait_reason="no room")
+    assert [item.count for item in conditions.of_outbox(outbox)] == [1]
+    outbox.oldest_s = conditions.LONG_WAIT_S
+    (item,) = conditions.of_outbox(outbox)
+    assert item.count == 41
+    for part in "40 rows waiting", "no room", "1 row refused":
+        assert part in item.detail
+
+
 async def test_a_shard_that_ends_with_a_page_leaves_the_next_its_limit(monkeypatch):
     """The page after it begins with the tasks of another shard."""
     monkeypatch.setattr(survey, "FAILURES_PAGE", 2)

@@ -392,16 +392,17 @@ def of_servers(servers: Sequence[admin_pb2.ServerInfo]) -> Iterator[Item]:
 
 def of_outbox(one: admin_pb2.OutboxInfo) -> Iterator[Item]:
     """An outbox whose rows do not become tasks."""
-    if one.error:
-        detail = one.error
-    elif one.refused:
+    problems: list[str] = []
+    is_behind = one.oldest_s >= LONG_WAIT_S
+    if is_behind:
+        rows = counted(one.waiting, "row")
+        cause = f": {one.wait_reason}" if one.wait_reason else ""
+        problems.append(f"{rows} waiting, the oldest for {rounded(one.oldest_s)}{cause}.")
+    if one.refused:
         which = "; the newest" if one.refused > 1 else ""
         cause = f"{which}: {one.refused_rows[0].message}" if one.refused_rows else ""
-        detail = f"{counted(one.refused, 'row')} refused (see `cronoq outbox`){cause}"
-    elif one.oldest_s >= LONG_WAIT_S:
-        detail = f"{counted(one.waiting, 'row')} waiting, the oldest for {rounded(one.oldest_s)}"
-        detail += f": {one.wait_reason}" if one.wait_reason else "."
-    else:
-        return
-    title, count = f"Outbox {one.name} holds tasks back", one.refused or one.waiting
-    yield _critical(Condition.OUTBOX_BLOCKED, title, detail, count=count, name=one.name)
+        problems.append(f"{counted(one.refused, 'row')} refused (see `cronoq outbox`){cause}")
+    if detail := one.error or " ".join(problems):
+        title = f"Outbox {one.name} holds tasks back"
+        count = one.refused + (one.waiting if is_behind or one.error else 0)
+        yield _critical(Condition.OUTBOX_BLOCKED, title, detail, count=count, name=one.name)
