@@ -1,7 +1,8 @@
 /** Tests what readers of logs and live output are told about losses. */
 
 import assert from "node:assert/strict";
-import { EventEmitter, once } from "node:events";
+import { EventEmitter, getEventListeners, once } from "node:events";
+import { Readable } from "node:stream";
 import { it } from "node:test";
 
 import { Client, Worker } from "../src/index.js";
@@ -57,4 +58,26 @@ it("a read without follow leaves out later lines", async () => {
   handler.emit("resume");
   await soon(task.result());
   assert.equal((await soon(lines.next())).done, true);
+});
+
+it("an idle watch or feed ends when its stream is destroyed", async () => {
+  await using server = await startTestServer();
+  await using client = new Client({ endpoint: server.endpoint, logger });
+  const task = await client.submit("unserved", null);
+  const { signal } = new AbortController();
+  for (const open of [
+    () => client.watch({ signal }),
+    () => client.follow(task, { signal }),
+    () => client.logs(task, { follow: true, signal }),
+  ]) {
+    for (const error of [undefined, new Error("the reader left")]) {
+      const items = open();
+      const pending = items.next();
+      await client.get(task);
+      const stream = Readable.from(items).destroy(error);
+      assert.equal((await soon(once(stream, error ? "error" : "close")))[0], error);
+      assert.equal((await pending).done, true);
+    }
+  }
+  assert.equal(getEventListeners(signal, "abort").length, 0);
 });

@@ -67,7 +67,7 @@ import {
 } from "../transport/convert.js";
 import { copyOptions } from "../transport/inherited.js";
 import { admittedOf, columnsOf, rowsOf, TaskSplitter } from "../transport/submit-columns.js";
-import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { addAbortCallback, interruptible, removeAbortCallback } from "../util/abort.js";
 import { checkFields, warnIfUnread } from "../util/fields.js";
 import type {
   BulkOutcome,
@@ -523,7 +523,8 @@ export class Client extends KindCalls implements AsyncDisposable {
       ageMs: 0n,
       firstTryUnixNs: 0n,
     };
-    return watchEvents(this.caller, request, options.signal);
+    const { signal } = options;
+    return interruptible((link) => watchEvents(this.caller, request, link(signal)));
   }
 
   /**
@@ -536,12 +537,12 @@ export class Client extends KindCalls implements AsyncDisposable {
     target: Target,
     options: FollowOptions<T> = {},
   ): AsyncGenerator<Chunk<T>, void, undefined> {
-    return readChunks(this.caller, target, options);
+    return interruptible((link) => readChunks(this.caller, target, options, link));
   }
 
   /** Reads the log lines of a task's attempts. Iterates and throws as `follow` does. */
   logs(target: Target, options: LogsOptions = {}): AsyncGenerator<LogLine, void, undefined> {
-    return readLogs(this.caller, target, options);
+    return interruptible((link) => readLogs(this.caller, target, options, link));
   }
 
   // --- waiting ----------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import { type FeedPart, type ReadFeedRequest, TasksService } from "../gen/cronoq
 import { decodeOutput, type Parser } from "../payloads/codecs.js";
 import { LogLevel, type Target } from "../spec.js";
 import { instantOf, writeRef } from "../transport/convert.js";
+import type { LinkSignal } from "../util/abort.js";
 import { monotonicMs } from "../util/clock.js";
 import { checkFields, type Shape } from "../util/fields.js";
 import { type Poller, pollerOf } from "./poller.js";
@@ -78,10 +79,12 @@ export async function* readLogs(
   caller: Caller,
   target: Target,
   options: LogsOptions,
+  link: LinkSignal,
 ): AsyncGenerator<LogLine, void, undefined> {
   checkFields(options, LOGS);
   const request = requestOf(target, Feed.LOG, options);
-  for await (const [position, { content, level }] of entries(caller, request, options)) {
+  const wanted = { follow: options.follow, attempt: options.attempt, signal: link(options.signal) };
+  for await (const [position, { content, level }] of entries(caller, request, wanted)) {
     yield {
       ...position,
       level: LEVELS[level - 1] ?? "info",
@@ -95,6 +98,7 @@ export async function* readChunks<T>(
   caller: Caller,
   target: Target,
   options: FollowOptions<T>,
+  link: LinkSignal,
 ): AsyncGenerator<Chunk<T>, void, undefined> {
   checkFields(options, { ...READ, as: "any" });
   const { as, signal } = options;
@@ -102,7 +106,7 @@ export async function* readChunks<T>(
   const poller = pollerOf(caller);
   poller.followers += 1;
   try {
-    const all = entries(caller, request, { follow: true, signal }, poller);
+    const all = entries(caller, request, { follow: true, signal: link(signal) }, poller);
     for await (const [position, entry, first] of all) {
       const value = decodeOutput(caller.settings.codec, entry.content, entry.contentType, as) as T;
       yield { ...position, first, value };

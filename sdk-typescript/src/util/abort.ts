@@ -59,3 +59,50 @@ function dispatch(this: AbortSignal): void {
   }
   callbacks.delete(this);
 }
+
+/** Returns a signal that is aborted with the caller's, or when the generator is closed. Call it once. */
+export type LinkSignal = (signal: AbortSignal | undefined) => AbortSignal;
+
+/**
+ * Makes a generator whose `return` and `throw` end a pending `next`. They would otherwise queue
+ * behind it, so that a stream over an idle generator could not be destroyed.
+ */
+export function interruptible<T>(
+  open: (link: LinkSignal) => AsyncGenerator<T, void, undefined>,
+): AsyncGenerator<T, void, undefined> {
+  const controller = new AbortController();
+  const closed = new Error("the iterator is closed");
+  let linked: AbortSignal | undefined;
+  const onAbort = (): void => {
+    controller.abort(linked?.reason);
+  };
+  const link: LinkSignal = (signal) => {
+    linked = signal;
+    addAbortCallback(signal, onAbort);
+    if (signal?.aborted === true) {
+      onAbort();
+    }
+    return controller.signal;
+  };
+  const generator = (async function* () {
+    try {
+      yield* open(link);
+    } catch (error) {
+      if (error !== closed) {
+        throw error;
+      }
+    } finally {
+      removeAbortCallback(linked, onAbort);
+    }
+  })();
+  const [finish, fail] = [generator.return.bind(generator), generator.throw.bind(generator)];
+  generator.return = (value) => {
+    controller.abort(closed);
+    return finish(value);
+  };
+  generator.throw = async (error) => {
+    await generator.return(); // The source would take the error for a failed call, and may retry.
+    return await fail(error);
+  };
+  return generator;
+}
