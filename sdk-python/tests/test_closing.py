@@ -123,3 +123,23 @@ async def test_a_certificate_that_cannot_be_read_reaches_every_caller(name: str)
     async with Client("https://127.0.0.1:1", tls=TlsOptions(ca="/none.pem")) as client:
         with pytest.raises(FileNotFoundError, match=r"none\.pem"):
             await asyncio.wait_for(CALLS[name](client), PATIENCE_S)
+
+
+@pytest.mark.parametrize("name", ["follow", "logs", "list", "watch"])
+async def test_a_cancelled_read_does_not_look_like_the_end(
+    server: ScriptedServer, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A timeout around one read closes the iterator, and the next read says so."""
+    async with Client(server.endpoint) as client:
+        call = getattr(client, name)
+        items = aiter(call(1) if name in ("follow", "logs") else call())
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await anext(items)
+        if name == "watch":
+            assert await anext(items, None) is None
+            assert "cancelled" in caplog.text
+        else:
+            with pytest.raises(ClosedError):
+                await anext(items, None)
+        await items.aclose()

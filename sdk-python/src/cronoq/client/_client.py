@@ -18,6 +18,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 import msgspec
 
+from cronoq._cancelled_reads import GuardedGenerator
 from cronoq._codec.given_types import signal_type
 from cronoq._codec.payload import Codec
 from cronoq._hooks import HookTasks
@@ -890,7 +891,7 @@ class Client(FigureCalls, KindCalls):
             TaskUnknownError: There is no such task.
             UnsupportedError: The server is too old for it, or has feeds disabled.
         """
-        return read_chunks(self._caller, target, as_type, after)
+        return GuardedGenerator(read_chunks(self._caller, target, as_type, after))
 
     def logs(
         self,
@@ -914,8 +915,8 @@ class Client(FigureCalls, KindCalls):
             TaskUnknownError: There is no such task.
             UnsupportedError: The server is too old for it, or has feeds disabled.
         """
-        return read_logs(
-            self._caller, target, follow=follow, after=after, attempt=attempt, last=last
+        return GuardedGenerator(
+            read_logs(self._caller, target, follow=follow, after=after, attempt=attempt, last=last)
         )
 
     def watch(
@@ -951,4 +952,4 @@ class Client(FigureCalls, KindCalls):
             after_cursor=after_cursor,
             bookmarks=True,
         )
-        return watch_events(self._caller, request)
+        return GuardedGenerator(watch_events(self._caller, request), is_endless=True)

@@ -7,6 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 
+from cronoq._cancelled_reads import GuardedGenerator
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, UnsupportedError
 from cronoq.spec import TaskFilter
@@ -80,7 +81,10 @@ class TaskPages:
         self.unavailable_shards.update(page.unavailable_shards)
         return page
 
-    async def __aiter__(self) -> AsyncIterator[TaskInfo]:
+    def __aiter__(self) -> AsyncIterator[TaskInfo]:
+        return GuardedGenerator(self._tasks())
+
+    async def _tasks(self) -> AsyncIterator[TaskInfo]:
         request = tasks_pb2.ListTasksRequest()
         request.CopyFrom(self._request)
         while True:
