@@ -6,7 +6,13 @@ import pytest
 
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.insight.autoscale import Autoscaler
-from cronoq_server.engine.model import SECOND, AutoscaleSettings, PoolSettings, ResourceSettings
+from cronoq_server.engine.model import (
+    SECOND,
+    AutoscaleSettings,
+    PoolSettings,
+    ResourceSettings,
+    Supersede,
+)
 from tests.engine.harness import World, spec
 
 PLAIN = AutoscaleSettings()
@@ -229,3 +235,40 @@ def test_a_value_that_many_demands_share_counts_once(monkeypatch, organisations)
     world.add(*[spec(resources=one) for one in needs])
     world.advance(SECOND)
     assert world.scaled["default"] == pytest.approx(5 * organisations, rel=0.2)
+
+
+@pytest.mark.parametrize("most", [None, 40])
+@pytest.mark.parametrize("running", [0, 6])
+def test_held_slots_are_wanted_beside_other_work(most: int | None, running: int) -> None:
+    """EN-150: also without a `max`, where nothing is booked."""
+    world = World(PoolSettings("default", max=most, lease_ttl=HOUR))
+    if running:
+        world.join(slots=running)
+        world.add(*[spec()] * running)
+    world.add(*[spec(start_in=60 * SECOND)] * 5)
+    world.advance(55 * SECOND)
+    assert world.scaled == {"default": running + 5}
+
+
+@pytest.mark.parametrize("needs", [(), (("db", 1),)])
+@pytest.mark.parametrize("others", [0, 1])
+def test_superseded_tasks_are_no_arrivals(needs, others: int) -> None:
+    """EN-150: one of them is left to run; other arrivals count in full."""
+    world = World(resources=(ResourceSettings("db", permits=1),), checks=False)
+    latest = spec(sequence="doc", supersede=Supersede.WAITING, resources=needs)
+    for _ in range(150):
+        world.add(latest, *[spec()] * others)
+        world.advance(SECOND // 5)
+    assert world.scaled["default"] == (7 if others else 1)
+
+
+def test_superseded_attempts_are_no_arrivals() -> None:
+    """EN-150: each gives its slot to the next."""
+    world = World(PATIENT, checks=False)
+    session = world.join(slots=1)
+    for index in range(50):
+        world.add(spec(sequence="doc", supersede=Supersede.ALL))
+        if index:
+            world.fail(session)
+        world.advance(SECOND // 5)
+    assert world.scaled["default"] == 1

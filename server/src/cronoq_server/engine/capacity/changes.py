@@ -262,10 +262,13 @@ def sample_pools(unit: UnitOfWork) -> None:
     if capacity.is_sampling_suspended:
         capacity.resume_sampling(now.mono)
     has_sampled_backlog = False
+    held: Counter[str] | None = None
     for name, pool in capacity.pools.items():
         autoscaler = pool.autoscaler
         if now.mono < autoscaler.due_at():
             continue
+        if held is None:
+            held = _held_ahead(unit.state)
         settings = pool.settings
         horizon = now.wall + settings.autoscale.drain_time
         long_running, stalled = _attempt_ages(unit.state, pool, now.mono)
@@ -283,12 +286,24 @@ def sample_pools(unit: UnitOfWork) -> None:
             running=pool.counts[Status.RUNNING] - pool.ahead,
             long_running=long_running,
             stalled=stalled,
+            held=held[name],
         )
         if changed:
             unit.effects.append(Scaled(name, autoscaler.desired))
         has_sampled_backlog |= pool.counts[Status.READY] > 0
     if has_sampled_backlog and all(_is_steady(unit, pool) for pool in capacity.pools.values()):
         capacity.suspend_sampling()
+
+
+def _held_ahead(state: State) -> Counter[str]:
+    """Counts each pool's fixed starts that want a slot kept free. Those due are in its backlog."""
+    paused = state.capacity.paused_kinds
+    tasks = (state.tasks.live[task_id] for task_id in state.starts.held)
+    return Counter(
+        task.spec.pool
+        for task in tasks
+        if task.status == Status.SCHEDULED and (task.spec.pool, task.spec.kind) not in paused
+    )
 
 
 def _is_steady(unit: UnitOfWork, pool: Pool) -> bool:
@@ -331,7 +346,7 @@ def next_sample(state: State) -> int:
     first = NEVER
     for pool in state.capacity.pools.values():
         has_work = pool.counts[Status.READY] or pool.counts[Status.RUNNING] or pool.bookings.total
-        if has_work or not pool.autoscaler.is_quiet:
+        if has_work or state.starts.held or not pool.autoscaler.is_quiet:
             first = min(first, pool.autoscaler.due_at())
     return first
 

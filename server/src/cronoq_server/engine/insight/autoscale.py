@@ -8,7 +8,8 @@ within the cooldown after a rise; but when there is no demand at all, the window
 don't hold it up. Demand of less than a hundredth of a slot is none.
 
 Running attempts are demand too, and no step limits that part: a new leader starts at the minimum,
-and an autoscaler that followed it would stop busy workers.
+and an autoscaler that followed it would stop busy workers. Slots held for coming fixed starts serve
+no other task, so they are added to those for arrivals, backlog and running attempts.
 
 No task asks for more than one slot, however long it runs. An attempt that has run for the drain
 time is not expected to end within it, so its slot is added to those for the backlog. And since the
@@ -120,11 +121,12 @@ class Autoscaler:
         running: int = 0,
         long_running: int = 0,
         stalled: Duration = 0,
+        held: int = 0,
     ) -> bool:
         """Samples the load; returns whether `desired` has changed.
 
         Args:
-            arrived: Tasks that have arrived so far, ever.
+            arrived: Tasks that have arrived so far, less the superseded ones.
             backlog: Tasks that are ready and wait.
             service: Mean run time, nanoseconds.
             reserved: Fixed starts that count within the drain time.
@@ -133,6 +135,7 @@ class Autoscaler:
             running: Attempts that run now.
             long_running: Those of them that have run for at least the drain time.
             stalled: The age of the newest attempt if no slot is free, else 0.
+            held: Fixed starts that are not yet due, but want a slot kept free.
         """
         fresh, startable = float(arrived - self._arrived), float(backlog)
         drain_time = max(1, self._settings.drain_time)
@@ -148,7 +151,7 @@ class Autoscaler:
         drain = int(startable * slot_time * MILLI / drain_time)
         if startable:
             drain = max(drain, NONE_BELOW) + long_running * MILLI
-        demand = max(flow, drain, reserved * MILLI, running * MILLI)
+        demand = max(max(flow, drain, running * MILLI) + held * MILLI, reserved * MILLI)
         wanted = self._bounded(0 if demand < NONE_BELOW else -(-demand // MILLI))
         self._remember(wanted, now)
         before = self.desired

@@ -37,9 +37,20 @@ def admit(unit: UnitOfWork, task: Task) -> None:
         unit.replaced += [(old, message) for old in waiting]
         superseded = waiting if started is None else (*waiting, started)
         for old in superseded:
+            _discount_arrival(state, old)
             state.sequences.supersede(old.id, task.id)
             unit.to_supersede.append((old.id, message))
     join_sequence(unit, task)
+
+
+def _discount_arrival(state: State, old: Task) -> None:
+    """For the autoscaler, a newcomer takes the place of the task that it supersedes."""
+    if old.status not in (Status.READY, Status.RUNNING) or old.id in state.sequences.superseded:
+        return
+    if (old.spec.pool, old.spec.kind) not in state.capacity.paused_kinds:
+        state.capacity.pools[old.spec.pool].arrived -= 1
+        if old.demand.needs:
+            old.demand.arrived -= 1
 
 
 def end_replaced(unit: UnitOfWork) -> None:
