@@ -459,3 +459,14 @@ async def test_watch_refuses_the_filter_of_a_listing() -> None:
     async with Scheduler(pools=[Pool("default", str.upper)]) as scheduler:
         with pytest.raises(SchedulerError, match="WatchFilter"):
             await anext(scheduler.watch(wanted))
+
+
+async def test_a_watch_warns_after_a_cancelled_read(caplog: pytest.LogCaptureFixture) -> None:
+    """A timeout around one read closes the watch."""
+    async with Scheduler(pools=[Pool("default", str.upper)]) as scheduler:
+        changes = scheduler.watch()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await anext(changes)
+        assert await anext(changes, None) is None
+    assert "cancelled" in caplog.text

@@ -3,6 +3,7 @@
 Another package imports these names: keep them working.
 """
 
+from ._cancelled_reads import GuardedGenerator
 from ._proto import task_pb2, workers_pb2
 from ._zones import zone_name
 from .options import check_prefetch, seconds
@@ -31,6 +32,7 @@ __all__ = [
     "Cancelled",
     "Completed",
     "Failed",
+    "GuardedGenerator",
     "Handler",
     "HandlerThreads",
     "Journal",

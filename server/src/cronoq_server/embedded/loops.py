@@ -7,6 +7,7 @@ import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar, cast
 
+from cronoq._embedding import GuardedGenerator
 from cronoq_server.embedded.errors import scheduler_error
 from cronoq_server.engine import ErrorReason
 
@@ -59,7 +60,6 @@ def on_own_loop(method: Call) -> Call:
 def stream_on_own_loop(method: Stream) -> Stream:
     """Lets any event loop iterate over a method of the scheduler, which must not yield None."""
 
-    @functools.wraps(method)
     async def stream(self: _Owner, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         items = method(self, *args, **kwargs)
 
@@ -78,4 +78,8 @@ def stream_on_own_loop(method: Stream) -> Stream:
         finally:
             await _moved(self, close())
 
-    return cast(Stream, stream)
+    @functools.wraps(method)
+    def guarded(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        return GuardedGenerator(stream(*args, **kwargs), is_endless=method.__name__ == "watch")
+
+    return cast(Stream, guarded)
