@@ -323,6 +323,16 @@ def test_parked_calls_get_in_by_order_of_arrival() -> None:
     assert single.call in world.replies
 
 
+def test_room_in_the_total_goes_to_the_oldest_call_of_any_pool() -> None:
+    """EN-20: a busy pool does not starve those that are configured after it."""
+    world = World(PoolSettings("a"), PoolSettings("b"), max_pending_total=2)
+    blockers = world.add(spec(pool="a"), spec(pool="a"))
+    events = [world.submission(spec(pool=pool), patience=SECOND) for pool in "abab"]
+    world.step(*events)
+    world.step(*(Cancel(world.call(), task) for task in blockers))
+    assert [event.call in world.replies for event in events] == [True, True, False, False]
+
+
 def test_new_call_does_not_overtake_parked_ones() -> None:
     """EN-20: room that a parked batch waits for is not taken by whoever comes later."""
     world = _full_world(2)
@@ -601,6 +611,24 @@ def test_newcomer_whose_parent_it_pushes_out_is_skipped() -> None:
     child = world.add(spec(priority=1, dependencies=after(parent)))
     assert world.status(parent) == Status.SHED
     assert world.status(child) == Status.SKIPPED
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize(
+    ("overflow", "bound"), [(Overflow.SHED_LOWEST, 1), (Overflow.REJECT, 1), (Overflow.WAIT, 2)]
+)
+def test_batch_sheds_no_more_than_it_needs_in_any_order(
+    order: str, overflow: Overflow, bound: int
+) -> None:
+    """EN-21: what one pool of a batch sheds counts towards the total for the others."""
+    world = World(
+        PoolSettings("a", overflow=overflow),
+        PoolSettings("b", max_pending=bound, overflow=Overflow.SHED_LOWEST),
+        max_pending_total=3,
+    )
+    lows = world.add(spec(pool="a", priority=4), spec(pool="b", priority=4))
+    world.add(*(spec(pool=pool) for pool in order))
+    assert [world.status(task) for task in lows] == [Status.READY, Status.SHED]
 
 
 def test_shedding_over_two_pools_counts_the_total_once() -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Sequence
+from heapq import heappop, heappush
 from itertools import repeat
 from typing import Final
 
@@ -242,21 +243,23 @@ def unpark(unit: UnitOfWork) -> None:
     if not unit.room_made or not state.calls.parked:
         return
     unit.room_made = False
-    for pool in state.capacity.pools.values():
-        parked = pool.parked
-        while parked:
-            event = state.calls.parked.get(parked[0])
-            if event is None:
-                parked.popleft()
-                continue
+    # Pools share the total, so the oldest head goes first: call ids rise with arrival.
+    pools = state.capacity.pools
+    heads = sorted((pool.parked[0], name) for name, pool in pools.items() if pool.parked)
+    while heads:
+        call, name = heappop(heads)
+        pool = pools[name]
+        if (event := state.calls.parked.get(call)) is not None:
             outcome = _admit_together(unit, event, was_parked=True)
             if outcome is pool:
-                break
-            parked.popleft()
-            if isinstance(outcome, Pool):
-                outcome.parked.append(event.call)
                 continue
-            _answer_parked(unit, event, outcome)
+            if isinstance(outcome, Pool):
+                outcome.parked.append(call)
+            else:
+                _answer_parked(unit, event, outcome)
+        pool.parked.popleft()
+        if pool.parked:
+            heappush(heads, (pool.parked[0], name))
     _admit_matched(unit)
 
 

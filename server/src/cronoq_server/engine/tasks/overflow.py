@@ -54,27 +54,46 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False
     for planned in plan:
         if not planned.unsatisfiable_reason and planned.index not in exempt:
             wanted.setdefault(planned.spec.pool, []).append(planned.spec.priority)
-    total = sum(len(priorities) for priorities in wanted.values())
-    over = state.capacity.pending + total - state.settings.max_pending_total
+    counts, over = _shed_counts(state, wanted)
     excess: list[tuple[Pool, int, int]] = []
     for name, priorities in wanted.items():
         pool = state.capacity.pools[name]
         if not was_parked and _has_parked(state, pool):
             return pool
-        lacking = pool.pending + len(priorities) - pool.settings.max_pending
-        lacking = max(lacking, min(over, len(priorities)))
-        if lacking <= 0:
-            continue
-        if lacking > _sheddable(pool, max(priorities)):
+        growth = len(priorities) - counts[name]
+        if pool.pending + growth > pool.settings.max_pending or (over > 0 and growth > 0):
             return pool
-        excess.append((pool, max(priorities), pool.pending - lacking))
-        over -= lacking
+        if counts[name]:
+            excess.append((pool, max(priorities), pool.pending - counts[name]))
     for pool, lowest, most in excess:
         # A victim's end may skip others, in any pool, which makes the same room.
         while pool.pending > most:
             victim = _victim(unit, pool, lowest)
             finish(unit, victim, Cause.SHED, "pushed out of a full queue")
     return None
+
+
+def _shed_counts(state: State, wanted: dict[str, list[int]]) -> tuple[dict[str, int], int]:
+    """How many tasks each pool sheds for these priorities, and the total's remaining excess.
+
+    The pools' own bounds come first, since the room made for them counts towards the total.
+    For the total, a pool sheds at most as many tasks as it gains.
+    """
+    over = state.capacity.pending - state.settings.max_pending_total
+    counts: dict[str, int] = {}
+    spare: dict[str, int] = {}
+    for name, priorities in wanted.items():
+        pool = state.capacity.pools[name]
+        sheddable = _sheddable(pool, max(priorities))
+        lacking = pool.pending + len(priorities) - pool.settings.max_pending
+        counts[name] = max(0, min(lacking, sheddable))
+        spare[name] = min(len(priorities), sheddable) - counts[name]
+        over += len(priorities) - counts[name]
+    for name, most in spare.items():
+        more = max(0, min(over, most))
+        counts[name] += more
+        over -= more
+    return counts, over
 
 
 def _has_parked(state: State, pool: Pool) -> bool:
