@@ -64,6 +64,8 @@ func (b *batch) prepend(front *batch) {
 // keepsPlace reports whether a refused task stays in its request, to be sent again in order.
 func (c *poolBatcher) keepsPlace(waiting *member, index int, err *Error) bool {
 	switch {
+	case errors.Is(err, ErrQueueFull) && err.Details["has_children"] != "":
+		waiting.isOrdered = true
 	case errors.Is(err, ErrQueueFull):
 		c.caller.findOrder(waiting)
 	case errors.Is(err, ErrPredecessorRefused) && index > 0:

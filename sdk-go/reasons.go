@@ -103,8 +103,9 @@ var (
 	// ErrDataDamaged: The answer needs stored data that is damaged. It is left as it is. It wraps
 	// ErrConflict.
 	ErrDataDamaged = under(ErrConflict, ReasonDataDamaged)
-	// ErrPredecessorRefused: An earlier task of the same sequence in this request was refused. This one
-	// was not admitted: send it again once that task is admitted or given up. It wraps ErrConflict.
+	// ErrPredecessorRefused: A parent, or an earlier task of the same sequence, was refused in this
+	// request. This one was not admitted: send it again once that task is admitted or given up. It
+	// wraps ErrConflict.
 	ErrPredecessorRefused = under(ErrConflict, ReasonPredecessorRefused)
 	// ErrNotReschedulable: The task cannot be rescheduled this way, and is unchanged. Metadata `cause`
 	// is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`, `memory`
@@ -112,7 +113,8 @@ var (
 	ErrNotReschedulable = under(ErrConflict, ReasonNotReschedulable)
 	// ErrExhausted: A limit is reached; the same call may pass later.
 	ErrExhausted = top("a limit is reached; the same call may pass later")
-	// ErrQueueFull: The queue is full and has not drained before the call's deadline. It wraps
+	// ErrQueueFull: The queue is full and has not drained before the call's deadline. Metadata
+	// `has_children` is `true` if later tasks of the request must be resent after this parent. It wraps
 	// ErrExhausted.
 	ErrQueueFull = under(ErrExhausted, ReasonQueueFull)
 	// ErrShedNone: The queue is full and holds no task that may be shed. It wraps ErrExhausted.

@@ -84,6 +84,25 @@
     - await: sent
       expect: {outcomes: [{task_id: "1"}, {type: invalid_field}, {task_id: "3"}, {task_id: "4"}, {task_id: "5"}]}
 
+- name: parent-at-a-full-pool
+  title: A child is sent again only after its parent has found room
+  levels: [client]
+  rules: [SR-03, SR-04]
+  peers: *current
+  steps:
+    - client: {}
+    - send: submit_many
+      with:
+        tasks:
+          - {kind: work, key: "1"}
+          - {kind: work, key: "2", deps: [{key: "1"}]}
+      as: sent
+    # `declared` makes the peer refuse the child behind its parent; the client learns of no sequence.
+    - {admit: a, count: 0, any_call: true, park: true, full: ["1"], declared: family, details: {has_children: "true"}, tasks: []}
+    - {admit: a, count: 1, any_call: true, unpark: true, in_order: true}
+    - await: sent
+    - numbered_outcomes: sent
+
 - name: no-gap
   title: After a refusal, the list's later tasks of that sequence that hold it are refused, in any request
   levels: [client]

@@ -179,3 +179,20 @@ async def test_a_child_waits_with_a_sequenced_parent_for_room(client: Client) ->
     async with worker:
         *_, parent, child = await client.submit_many([TaskSpec("k")] * 20 + family)
     assert parent.id < child.id
+
+
+@pytest.mark.parametrize("sequence", ["", "s"])
+async def test_a_child_waits_with_unsequenced_parents(client: Client, sequence: str) -> None:
+    """Also if it was refused for its own sequence, and if the parents take several resends."""
+    worker = Worker(endpoint=client.options.endpoint)
+
+    @worker.handler
+    async def k() -> None:
+        pass
+
+    keys = [f"parent-{n}" for n in range(60)]
+    tasks = [TaskSpec("k", key=key) for key in keys]
+    tasks += [TaskSpec("k", sequence=sequence), TaskSpec("k", sequence=sequence, deps=keys)]
+    async with worker, Client(client.options.endpoint) as unsplit:
+        *parents, _, child = await unsplit.submit_many(tasks)
+    assert max(parent.id for parent in parents) < child.id

@@ -79,7 +79,8 @@ class Admission:
             response.ids.append(0 if reason else int(key))
             if reason:
                 stopped |= {sequence} - {""}
-                status = make_status(CODES[reason], "refused", reason, {})
+                details = self._fields.get("details", {})
+                status = make_status(CODES[reason], "refused", reason, details)
                 response.errors.add(index=index, status=status)
             else:
                 self.admitted.append(row)
@@ -104,13 +105,17 @@ async def admit(runner: Runner, name: Any, fields: Fields) -> None:
     key, and no request may come while another is open. `declared` is the sequence of
     tasks that name none, or maps their kinds to sequences. With `park`, the step also waits for
     a call for one task and leaves it open, until a step has `unpark`. With `any_call`, tasks may
-    also come in SubmitMany, and park in Submit.
+    also come in SubmitMany, and park in Submit. `details` is the metadata of refusals.
     """
     peer, admission = runner.peers[name], Admission(fields)
     endings = list(fields.get("end_first", ()))
     must_park = fields.get("park", False)
     older = ("SubmitMany", "Submit") if fields.get("any_call") else ()
     if fields.get("unpark"):
+        if fields.get("in_order"):
+            await _round_trip(runner, peer)
+            if peer.waiting("SubmitTasks") or peer.waiting("SubmitMany"):
+                raise Failure("a request has passed the task that waits for room")
         parked = runner.exchanges["parked"]
         await parked.write({"id": 1} if "task" in runner.saved["parked"] else {"ids": [1]})
         parked.end({})

@@ -119,6 +119,7 @@ const (
 	// FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not.
 	ErrorReason_ERROR_REASON_NOT_TERMINAL ErrorReason = 30
 	// RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
+	// Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
 	ErrorReason_ERROR_REASON_QUEUE_FULL ErrorReason = 31
 	// RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed.
 	ErrorReason_ERROR_REASON_SHED_NONE ErrorReason = 32
@@ -162,8 +163,8 @@ const (
 	ErrorReason_ERROR_REASON_NOT_REDRIVABLE ErrorReason = 48
 	// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
 	ErrorReason_ERROR_REASON_DATA_DAMAGED ErrorReason = 49
-	// FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
-	// one was not admitted: send it again once that task is admitted or given up.
+	// FAILED_PRECONDITION, 409: a parent, or an earlier task of the same sequence, was refused in this
+	// request. This one was not admitted: send it again once that task is admitted or given up.
 	ErrorReason_ERROR_REASON_PREDECESSOR_REFUSED ErrorReason = 50
 	// FAILED_PRECONDITION, 409: the task cannot be rescheduled this way, and is unchanged. Metadata
 	// `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`,

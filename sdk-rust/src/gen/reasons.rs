@@ -31,7 +31,7 @@ reasons! {
     KeyAmbiguous, "key_ambiguous", Conflict, "A key or a schedule name exists in more than one shard.", "A key or a schedule name exists in more than one shard.";
     DependencyImpossible, "dependency_impossible", Conflict, "A redriven task has a dependency that can no longer be met.", "A redriven task has a dependency that can no longer be met.";
     NotTerminal, "not_terminal", Conflict, "The call is for finished tasks and this one is not.", "The call is for finished tasks and this one is not.";
-    QueueFull, "queue_full", Exhausted, "The queue is full and has not drained before the call's deadline.", "The queue is full and has not drained before the call's deadline.";
+    QueueFull, "queue_full", Exhausted, "The queue is full and has not drained before the call's deadline.", "The queue is full and has not drained before the call's deadline. Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.";
     ShedNone, "shed_none", Exhausted, "The queue is full and holds no task that may be shed.", "The queue is full and holds no task that may be shed.";
     TooManyRequests, "too_many_requests", Exhausted, "Too many calls are being served at this moment.", "Too many calls are being served at this moment.";
     TooManyStreams, "too_many_streams", Exhausted, "Too many streams are open at this moment.", "Too many streams are open at this moment.";
@@ -50,6 +50,6 @@ reasons! {
     MailboxFull, "mailbox_full", Exhausted, "The task has too many unread signals, or its journal is full.", "The task has too many unread signals, or its journal is full.";
     NotRedrivable, "not_redrivable", Conflict, "The task cannot be redriven this way.", "The task cannot be redriven this way. Metadata `cause` is `compensated`, `stale_compensation`, `lost`, `forgotten`, `several_winners`, `subtask_gone`, `starter_gone`, `superseded` or `damaged`, and `task_id` names the task that prevents it.";
     DataDamaged, "data_damaged", Conflict, "The answer needs stored data that is damaged.", "The answer needs stored data that is damaged. It is left as it is.";
-    PredecessorRefused, "predecessor_refused", Conflict, "An earlier task of the same sequence in this request was refused.", "An earlier task of the same sequence in this request was refused. This one was not admitted: send it again once that task is admitted or given up.";
+    PredecessorRefused, "predecessor_refused", Conflict, "A parent, or an earlier task of the same sequence, was refused in this request.", "A parent, or an earlier task of the same sequence, was refused in this request. This one was not admitted: send it again once that task is admitted or given up.";
     NotReschedulable, "not_reschedulable", Conflict, "The task cannot be rescheduled this way, and is unchanged.", "The task cannot be rescheduled this way, and is unchanged. Metadata `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`, `memory` or `expiry`.";
 }

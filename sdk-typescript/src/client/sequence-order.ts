@@ -49,7 +49,7 @@ export function orderedResend(
   error: CronoqError,
   index: number,
 ): Resend | undefined {
-  member.isOrdered ||= error instanceof PredecessorRefusedError;
+  member.isOrdered ||= error instanceof PredecessorRefusedError || "has_children" in error.details;
   if (!hasSequence(member)) {
     return undefined;
   }

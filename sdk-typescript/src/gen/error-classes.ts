@@ -258,11 +258,11 @@ export class DataDamagedError extends ConflictError {
   static override readonly defaultMessage: string = "The answer needs stored data that is damaged.";
 }
 
-/** An earlier task of the same sequence in this request was refused. This one was not admitted: send it again once that task is admitted or given up. */
+/** A parent, or an earlier task of the same sequence, was refused in this request. This one was not admitted: send it again once that task is admitted or given up. */
 export class PredecessorRefusedError extends ConflictError {
   static override readonly errorName: string = "PredecessorRefusedError";
   static override readonly defaultReason: ErrorReason = "predecessor_refused";
-  static override readonly defaultMessage: string = "An earlier task of the same sequence in this request was refused.";
+  static override readonly defaultMessage: string = "A parent, or an earlier task of the same sequence, was refused in this request.";
 }
 
 /** The task cannot be rescheduled this way, and is unchanged. Metadata `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`, `memory` or `expiry`. */
@@ -278,7 +278,7 @@ export class ExhaustedError extends CronoqError {
   static override readonly defaultMessage: string = "A limit is reached; the same call may pass later.";
 }
 
-/** The queue is full and has not drained before the call's deadline. */
+/** The queue is full and has not drained before the call's deadline. Metadata `has_children` is `true` if later tasks of the request must be resent after this parent. */
 export class QueueFullError extends ExhaustedError {
   static override readonly errorName: string = "QueueFullError";
   static override readonly defaultReason: ErrorReason = "queue_full";

@@ -233,7 +233,7 @@ class DataDamagedError(ConflictError):
 
 
 class PredecessorRefusedError(ConflictError):
-    """An earlier task of the same sequence in this request was refused.
+    """A parent, or an earlier task of the same sequence, was refused in this request.
 
     This one was not admitted: send it again once that task is admitted or given up.
     """
@@ -256,7 +256,11 @@ class ExhaustedError(CronoqError):
 
 
 class QueueFullError(ExhaustedError):
-    """The queue is full and has not drained before the call's deadline."""
+    """The queue is full and has not drained before the call's deadline.
+
+    Metadata `has_children` is `true` if later tasks of the request must be resent after this
+    parent.
+    """
 
     default_reason = ErrorReason.QUEUE_FULL
 

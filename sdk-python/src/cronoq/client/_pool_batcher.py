@@ -435,6 +435,8 @@ class PoolBatcher:
             if isinstance(error, QueueFullError):
                 member.queue_full = full[sequence] = error
                 member.found_no_room = True
+                if "has_children" in error.details:
+                    member.is_ordered = batch.is_sequenced = True
                 if member.is_sequenced or member.is_ordered:
                     again.append(member)
                 else:

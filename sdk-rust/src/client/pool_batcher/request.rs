@@ -147,6 +147,7 @@ impl PoolBatcher {
                 Some(SubmitOutcome::Error(status)) => {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
+                        member.is_ordered |= error.details().contains_key("has_children");
                         member.reached(Stage::Refused(member.explain(error)));
                         if member.is_ordered {
                             // The first waits for room, and then the others try again together.

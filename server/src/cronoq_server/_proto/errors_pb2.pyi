@@ -115,7 +115,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_NOT_TERMINAL: _ErrorReason.ValueType  # 30
     """FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not."""
     ERROR_REASON_QUEUE_FULL: _ErrorReason.ValueType  # 31
-    """RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline."""
+    """RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
+    Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+    """
     ERROR_REASON_SHED_NONE: _ErrorReason.ValueType  # 32
     """RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed."""
     ERROR_REASON_TOO_MANY_REQUESTS: _ErrorReason.ValueType  # 33
@@ -163,8 +165,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_DATA_DAMAGED: _ErrorReason.ValueType  # 49
     """FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""
     ERROR_REASON_PREDECESSOR_REFUSED: _ErrorReason.ValueType  # 50
-    """FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
-    one was not admitted: send it again once that task is admitted or given up.
+    """FAILED_PRECONDITION, 409: a parent, or an earlier task of the same sequence, was refused in this
+    request. This one was not admitted: send it again once that task is admitted or given up.
     """
     ERROR_REASON_NOT_RESCHEDULABLE: _ErrorReason.ValueType  # 51
     """FAILED_PRECONDITION, 409: the task cannot be rescheduled this way, and is unchanged. Metadata
@@ -245,7 +247,9 @@ ERROR_REASON_DEPENDENCY_IMPOSSIBLE: ErrorReason.ValueType  # 29
 ERROR_REASON_NOT_TERMINAL: ErrorReason.ValueType  # 30
 """FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not."""
 ERROR_REASON_QUEUE_FULL: ErrorReason.ValueType  # 31
-"""RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline."""
+"""RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
+Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+"""
 ERROR_REASON_SHED_NONE: ErrorReason.ValueType  # 32
 """RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed."""
 ERROR_REASON_TOO_MANY_REQUESTS: ErrorReason.ValueType  # 33
@@ -293,8 +297,8 @@ ERROR_REASON_NOT_REDRIVABLE: ErrorReason.ValueType  # 48
 ERROR_REASON_DATA_DAMAGED: ErrorReason.ValueType  # 49
 """FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is."""
 ERROR_REASON_PREDECESSOR_REFUSED: ErrorReason.ValueType  # 50
-"""FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
-one was not admitted: send it again once that task is admitted or given up.
+"""FAILED_PRECONDITION, 409: a parent, or an earlier task of the same sequence, was refused in this
+request. This one was not admitted: send it again once that task is admitted or given up.
 """
 ERROR_REASON_NOT_RESCHEDULABLE: ErrorReason.ValueType  # 51
 """FAILED_PRECONDITION, 409: the task cannot be rescheduled this way, and is unchanged. Metadata

@@ -111,7 +111,10 @@ export enum ErrorReason {
   DEPENDENCY_IMPOSSIBLE = 29,
   /** NOT_TERMINAL - FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not. */
   NOT_TERMINAL = 30,
-  /** QUEUE_FULL - RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline. */
+  /**
+   * QUEUE_FULL - RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
+   * Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+   */
   QUEUE_FULL = 31,
   /** SHED_NONE - RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed. */
   SHED_NONE = 32,
@@ -164,8 +167,8 @@ export enum ErrorReason {
   /** DATA_DAMAGED - FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is. */
   DATA_DAMAGED = 49,
   /**
-   * PREDECESSOR_REFUSED - FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
-   * one was not admitted: send it again once that task is admitted or given up.
+   * PREDECESSOR_REFUSED - FAILED_PRECONDITION, 409: a parent, or an earlier task of the same sequence, was refused in this
+   * request. This one was not admitted: send it again once that task is admitted or given up.
    */
   PREDECESSOR_REFUSED = 50,
   /**
