@@ -6,7 +6,7 @@ import asyncio
 
 from playwright.async_api import Route, expect
 
-from cronoq import Client, Permanent, ScheduleSpec, TaskSpec, Worker
+from cronoq import Attempt, Client, Permanent, ScheduleSpec, TaskSpec, Worker
 from tests.console.incident import working
 
 
@@ -91,6 +91,32 @@ async def test_a_truncated_payload_can_be_downloaded(visit) -> None:
             download = await started.value
             assert download.suggested_filename == name
             assert (await download.path()).read_bytes() == payload
+
+
+async def test_an_omitted_result_and_a_binary_output_can_be_downloaded(visit) -> None:
+    """Five results of this size do not fit into one response."""
+    tab = await visit()
+    endpoint, size = str(tab.edge.server.address), 900_000
+    worker = Worker(endpoint=endpoint)
+
+    async def fill(byte: int) -> bytes:
+        return bytes([byte]) * size
+
+    @worker.handler
+    async def render(task: Attempt) -> bytes:
+        for number in range(6):
+            await task.step(f"page-{number}", fill, number)
+        return b"\xff\x00"
+
+    async with worker, Client(endpoint) as client:
+        task = await client.submit("render")
+        await client.wait(task.id)
+    await tab.open_task(task.id)
+    for name, content in (("result of page-1", b"\x01" * size), ("output", b"\xff\x00")):
+        async with tab.page.expect_download() as started:
+            await tab.page.get_by_role("button", name=f"Download the {name}").click()
+        assert (await (await started.value).path()).read_bytes() == content
+    assert not tab.complaints
 
 
 async def test_busy_slots_are_not_part_of_a_smaller_total(visit) -> None:

@@ -218,6 +218,17 @@ func (x *CancelRequest) Need() (need Need) {
 }
 
 // Need returns the protocol version that the message needs.
+func (x *GetRequest) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	if x.EntryIndex != nil {
+		need = need.Or(Need{8, "entry_index"})
+	}
+	return need
+}
+
+// Need returns the protocol version that the message needs.
 func (x *ListTasksRequest) Need() (need Need) {
 	if x == nil {
 		return need
@@ -367,6 +378,8 @@ func RequestNeed(request any) Need {
 	case *ScrubRequest:
 		return x.Need()
 	case *CancelRequest:
+		return x.Need()
+	case *GetRequest:
 		return x.Need()
 	case *ListTasksRequest:
 		return x.Need()

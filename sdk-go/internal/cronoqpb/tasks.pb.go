@@ -1444,7 +1444,10 @@ func (x *DeleteResponse) GetDeleted() bool {
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Which one. Required.
-	Task          *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	Task *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// Describe only: returns just the journal entry at this index, from 0, if there is one. The payload
+	// and the attempts are left out, to make room for its content. Absent: as many entries as fit.
+	EntryIndex    *uint32 `protobuf:"varint,2,opt,name=entry_index,json=entryIndex,proto3,oneof" json:"entry_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1484,6 +1487,13 @@ func (x *GetRequest) GetTask() *TaskRef {
 		return x.Task
 	}
 	return nil
+}
+
+func (x *GetRequest) GetEntryIndex() uint32 {
+	if x != nil && x.EntryIndex != nil {
+		return *x.EntryIndex
+	}
+	return 0
 }
 
 // Requests one page of the tasks that match every field that is set.
@@ -4215,10 +4225,13 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\rDeleteRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"*\n" +
 	"\x0eDeleteResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted\"4\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted\"p\n" +
 	"\n" +
 	"GetRequest\x12&\n" +
-	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\"\xd8\x06\n" +
+	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12*\n" +
+	"\ventry_index\x18\x02 \x01(\rB\x04\xa0\x9f\x19\bH\x00R\n" +
+	"entryIndex\x88\x01\x01B\x0e\n" +
+	"\f_entry_index\"\xd8\x06\n" +
 	"\x10ListTasksRequest\x12\x14\n" +
 	"\x05pools\x18\x01 \x03(\tR\x05pools\x121\n" +
 	"\bstatuses\x18\x02 \x03(\x0e2\x15.cronoq.v1.TaskStatusR\bstatuses\x12\x14\n" +
@@ -4701,6 +4714,7 @@ func file_cronoq_v1_tasks_proto_init() {
 		(*SubmitOutcome_Error)(nil),
 	}
 	file_cronoq_v1_tasks_proto_msgTypes[12].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[18].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[19].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[21].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[22].OneofWrappers = []any{}

@@ -338,14 +338,14 @@ impl Client {
 
     /// Returns a task's current state.
     pub async fn get(&self, target: impl Into<TaskRef>) -> Result<TaskInfo> {
-        let request = proto::GetRequest { task: Some(write_ref(target.into())) };
+        let request = proto::GetRequest { task: Some(write_ref(target.into())), entry_index: None };
         read_info(self.ask("get", rpc!(tasks, get), request, true).await?)
     }
 
     /// Returns all that is known about a task: spec, payload, attempts, parents, children.
     /// [`ErrorKind::Unsupported`] means that the server is too old for it.
     pub async fn detail(&self, target: impl Into<TaskRef>) -> Result<TaskDetail> {
-        let request = proto::GetRequest { task: Some(write_ref(target.into())) };
+        let request = proto::GetRequest { task: Some(write_ref(target.into())), entry_index: None };
         read_detail(self.ask("detail", rpc!(tasks, describe), request, true).await?)
     }
 

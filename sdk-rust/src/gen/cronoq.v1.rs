@@ -2900,6 +2900,7 @@ pub enum ErrorReason {
     /// FAILED_PRECONDITION, 409: the call is for finished tasks and this one is not.
     NotTerminal = 30,
     /// RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
+    /// Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
     QueueFull = 31,
     /// RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed.
     ShedNone = 32,
@@ -2943,8 +2944,8 @@ pub enum ErrorReason {
     NotRedrivable = 48,
     /// FAILED_PRECONDITION, 409: the answer needs stored data that is damaged. It is left as it is.
     DataDamaged = 49,
-    /// FAILED_PRECONDITION, 409: an earlier task of the same sequence in this request was refused. This
-    /// one was not admitted: send it again once that task is admitted or given up.
+    /// FAILED_PRECONDITION, 409: a parent, or an earlier task of the same sequence, was refused in this
+    /// request. This one was not admitted: send it again once that task is admitted or given up.
     PredecessorRefused = 50,
     /// FAILED_PRECONDITION, 409: the task cannot be rescheduled this way, and is unchanged. Metadata
     /// `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`,
@@ -3367,6 +3368,10 @@ pub struct GetRequest {
     /// Which one. Required.
     #[prost(message, optional, tag="1")]
     pub task: ::core::option::Option<TaskRef>,
+    /// Describe only: returns just the journal entry at this index, from 0, if there is one. The payload
+    /// and the attempts are left out, to make room for its content. Absent: as many entries as fit.
+    #[prost(uint32, optional, tag="2")]
+    pub entry_index: ::core::option::Option<u32>,
 }
 /// Requests one page of the tasks that match every field that is set.
 #[derive(Clone, PartialEq, ::prost::Message)]

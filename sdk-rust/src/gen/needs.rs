@@ -155,6 +155,14 @@ impl CancelRequest {
     }
 }
 
+impl GetRequest {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if let Some(_) = &self.r#entry_index { need = need.or(Need { version: 8, field: "entry_index" }); }
+        need
+    }
+}
+
 impl ListTasksRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
@@ -267,7 +275,7 @@ impl CallRequest for SubmitManyRequest {}
 impl CallRequest for SubmitBatchRequest {}
 impl CallRequest for SubmitTasksRequest {}
 impl CallRequest for CancelRequest { fn request_need(&self) -> Need { self.need() } }
-impl CallRequest for GetRequest {}
+impl CallRequest for GetRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for ListTasksRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for WaitRequest {}
 impl CallRequest for WaitManyRequest { fn request_need(&self) -> Need { self.need() } }

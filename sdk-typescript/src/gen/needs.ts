@@ -137,6 +137,13 @@ export function needOfCancelRequest(message: tasks.CancelRequest | undefined): N
   return need;
 }
 
+export function needOfGetRequest(message: tasks.GetRequest | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  if (message.entryIndex !== undefined) need = higher(need, { version: 8, field: "entry_index" });
+  return need;
+}
+
 export function needOfListTasksRequest(message: tasks.ListTasksRequest | undefined): Need {
   let need = NOTHING;
   if (message === undefined) return need;
@@ -222,9 +229,11 @@ export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Admin/AddRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Admin/PutRecurring", needOfRecurringRequest],
   ["/cronoq.v1.Tasks/Cancel", needOfCancelRequest],
+  ["/cronoq.v1.Tasks/Get", needOfGetRequest],
   ["/cronoq.v1.Tasks/ListTasks", needOfListTasksRequest],
   ["/cronoq.v1.Tasks/WaitMany", needOfWaitManyRequest],
   ["/cronoq.v1.Tasks/Bulk", needOfBulkRequest],
+  ["/cronoq.v1.Tasks/Describe", needOfGetRequest],
   ["/cronoq.v1.Tasks/ListFailures", needOfListTasksRequest],
   ["/cronoq.v1.Tasks/Redrive", needOfRedriveRequest],
   ["/cronoq.v1.Tasks/RedriveMany", needOfRedriveManyRequest],

@@ -175,6 +175,13 @@ def of_cancel_request(message: tasks_pb2.CancelRequest) -> Need:
     return need
 
 
+def of_get_request(message: tasks_pb2.GetRequest) -> Need:
+    need = NOTHING
+    if message.HasField("entry_index") and need.version < 8:
+        need = Need(8, "entry_index")
+    return need
+
+
 def of_list_tasks_request(message: tasks_pb2.ListTasksRequest) -> Need:
     need = NOTHING
     if message.text and need.version < 5:
@@ -278,6 +285,7 @@ _VERSIONED: dict[type, Callable[[Any], Need]] = {
     admin_pb2.ReleaseSequenceRequest: of_release_sequence_request,
     admin_pb2.ScrubRequest: of_scrub_request,
     tasks_pb2.CancelRequest: of_cancel_request,
+    tasks_pb2.GetRequest: of_get_request,
     tasks_pb2.ListTasksRequest: of_list_tasks_request,
     tasks_pb2.WaitManyRequest: of_wait_many_request,
     tasks_pb2.BulkRequest: of_bulk_request,

@@ -347,7 +347,14 @@ export interface DeleteResponse {
 /** One task to show. */
 export interface GetRequest {
   /** Which one. Required. */
-  task: TaskRef | undefined;
+  task:
+    | TaskRef
+    | undefined;
+  /**
+   * Describe only: returns just the journal entry at this index, from 0, if there is one. The payload
+   * and the attempts are left out, to make room for its content. Absent: as many entries as fit.
+   */
+  entryIndex?: number | undefined;
 }
 
 /** Requests one page of the tasks that match every field that is set. */
@@ -2829,13 +2836,16 @@ export const DeleteResponse: MessageFns<DeleteResponse> = {
 };
 
 function createBaseGetRequest(): GetRequest {
-  return { task: undefined };
+  return { task: undefined, entryIndex: undefined };
 }
 
 export const GetRequest: MessageFns<GetRequest> = {
   encode(message: GetRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.task !== undefined) {
       TaskRef.encode(message.task, writer.uint32(10).fork()).join();
+    }
+    if (message.entryIndex !== undefined) {
+      writer.uint32(16).uint32(message.entryIndex);
     }
     return writer;
   },
@@ -2861,6 +2871,14 @@ export const GetRequest: MessageFns<GetRequest> = {
             message.task = TaskRef.decode(reader, reader.uint32());
             continue;
           }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.entryIndex = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2879,6 +2897,7 @@ export const GetRequest: MessageFns<GetRequest> = {
   fromPartial(object: DeepPartial<GetRequest>): GetRequest {
     const message = createBaseGetRequest();
     message.task = (object.task !== undefined && object.task !== null) ? TaskRef.fromPartial(object.task) : undefined;
+    message.entryIndex = object.entryIndex ?? undefined;
     return message;
   },
 };

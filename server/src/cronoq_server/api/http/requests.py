@@ -301,6 +301,21 @@ class KeyQuery(Request, kw_only=True):
     key: Annotated[str, Meta(description="The key.")]
 
 
+class DetailQuery(Request, kw_only=True):
+    """Which details to show."""
+
+    entry_index: Annotated[
+        Uint32 | None,
+        Meta(description="Only this journal entry, from 0, and no payload or attempts."),
+    ] = None
+
+
+class KeyDetailQuery(DetailQuery, kw_only=True):
+    """A task by its key, and which details to show."""
+
+    key: Annotated[str, Meta(description="The key.")]
+
+
 class CancelQuery(Request, kw_only=True):
     """How to cancel."""
 

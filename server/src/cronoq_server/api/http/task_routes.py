@@ -21,7 +21,9 @@ from cronoq_server.api.http.requests import (
     BatchQuery,
     BulkOrder,
     CancelQuery,
+    DetailQuery,
     KeyCancelQuery,
+    KeyDetailQuery,
     KeyQuery,
     KeyWaitQuery,
     NewBatch,
@@ -255,10 +257,16 @@ async def _get_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
 
 
 @on_task(
-    "GET {}/detail", "Show the details of {}", calls.DESCRIBE, answers=_DETAIL, refusals=(409,)
+    "GET {}/detail",
+    "Show the details of {}",
+    calls.DESCRIBE,
+    (DetailQuery, KeyDetailQuery),
+    answers=_DETAIL,
+    refusals=(409,),
 )
 async def _get_task_detail(call: HttpCall, task: task_pb2.TaskRef) -> Response:
-    result = serialize.detail(await call.backend[calls.DESCRIBE](tasks_pb2.GetRequest(task=task)))
+    request = tasks_pb2.GetRequest(task=task, entry_index=call.query(DetailQuery).entry_index)
+    result = serialize.detail(await call.backend[calls.DESCRIBE](request))
     result.unavailable_shards = missing_shards()
     return answers.json(result)
 

@@ -188,6 +188,8 @@ class TaskCalls:
 
     async def get(self, request: tasks_pb2.GetRequest) -> task_pb2.TaskInfo:
         """Shows a task."""
+        if request.HasField("entry_index"):
+            raise validators.invalid("entry_index", "applies only to Describe")
         who, target = await self._own(request.task)
         response = task_pb2.TaskInfo()
         write.fill_info(response, await self._engine.get(target, who.pools))
@@ -205,8 +207,13 @@ class TaskCalls:
             response.queue.ClearField("ahead")  # it counts the tasks of other tenants
         if who.tenant is not None or who.pools is not None:
             response.ClearField("starter_marks")  # they confirm guesses about hidden starters
-        if detail.journal:
-            journal.add_entries(response, detail.journal, self._bytes_max)
+        entries = detail.journal
+        if request.HasField("entry_index"):
+            entries = entries[request.entry_index : request.entry_index + 1]
+            response.spec.ClearField("payload")
+            response.ClearField("attempts")
+        if entries:
+            journal.add_entries(response, entries, self._bytes_max)
         if answer_room.current.get() is not None:  # measuring a message serializes it
             await answer_room.reserve(response.ByteSize())
         return response

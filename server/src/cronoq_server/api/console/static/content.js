@@ -32,7 +32,7 @@ export function saveFile(name, content) {
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }
 
-function download(holder, field) {
+export function download(holder, field) {
   if (holder[field] !== undefined) saveFile(`${field}.json`, jsonOf(holder, field));
   else if (holder[`${field}_text`] !== undefined) saveFile(`${field}.txt`, holder[`${field}_text`]);
   else saveFile(`${field}.bin`, bytesOf(holder[`${field}_base64`]));
@@ -44,9 +44,11 @@ export function Content({ of, field }) {
   const found = base64 === undefined || /^\s*application\/msgpack/i.test(of.content_type ?? "") ? null : decoded(base64);
   const text = found ?? textOf(of, field);
   if (!text) return html`<p class="dim">Empty.</p>`;
-  return html`${base64 !== undefined && found === null && html`<p class="dim">Binary; shown in base64.</p>`}
+  const isTruncated = text.length > SHOWN_MAX;
+  const button = html`<button onClick=${() => download(of, field)}>Download the ${isTruncated && "whole "}${field.replace("_", " ")}</button>`;
+  return html`${base64 !== undefined && found === null && html`<p class="dim">Binary; shown in base64. ${!isTruncated && button}</p>`}
     <pre tabindex="0">${text.slice(0, SHOWN_MAX)}</pre>
-    ${text.length > SHOWN_MAX && html`<p class="dim">Truncated. <button onClick=${() => download(of, field)}>Download the whole ${field.replace("_", " ")}</button></p>`}`;
+    ${isTruncated && html`<p class="dim">Truncated. ${button}</p>`}`;
 }
 
 // The code and details that a handler gave its failure.

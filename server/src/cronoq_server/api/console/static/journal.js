@@ -2,7 +2,7 @@
 import { useEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call } from "./api.js";
-import { Content, FailureInfo, Traceback, textOf } from "./content.js";
+import { Content, FailureInfo, Traceback, download, textOf } from "./content.js";
 import { count, entryName, entryState, millis, seconds } from "./format.js";
 import { ENDED, Link, Named, isRedrivable, to } from "./links.js";
 import { Status, Time, Trouble, isRepeatedClick } from "./parts.js";
@@ -58,7 +58,7 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
     ${axis.shortened.length > 0 && html`<p class="dim small">Long waits are shaded, and not drawn to scale.</p>`}
     <div class="axis" aria-hidden="true"><${Time} ns=${String(BigInt(start) * 1_000_000n)}/>${mark(0.5)}${mark(1)}</div>
     <ol class="journal">${rows.map(({ entry, number, ...span }) => html`
-      <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} span=${span} axis=${axis}
+      <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} index=${omitted + number} span=${span} axis=${axis}
         receiver=${receivers.get(entry.signal)}
         redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
     ${[...signalErrors].map(([name, error]) => error && html`<${SignalError} key=${name} error=${error}/>`)}
@@ -80,7 +80,7 @@ function Bar({ span, axis }) {
     <line class="span" x1=${place(span.from)} x2=${place(span.to)} y1="50%" y2="50%"/></svg>`;
 }
 
-function Entry({ task, entry, span, axis, receiver, redrive, sent }) {
+function Entry({ task, entry, index, span, axis, receiver, redrive, sent }) {
   const who = useWho();
   const state = stateOf(entry, task);
   const level = ["registered", "not needed", "skipped", "abandoned", "cancelled"].includes(state) ? "quiet" : LEVELS[entry.state];
@@ -103,6 +103,7 @@ function Entry({ task, entry, span, axis, receiver, redrive, sent }) {
       ${entry.task_id && html`<span>task <${Named} of="task" name=${entry.task_id}/> ${entry.status && html`<${Status} of=${entry.status} isSuperseded=${entry.superseded_by}/>`}
         ${entry.superseded_by && html` by <${Named} of="task" name=${entry.superseded_by}/>`}</span>`}
       ${redrive && html`<button aria-label=${`Redrive from here: ${entry.kind} ${entryName(entry)}`} onClick=${redrive}>Redrive from here</button>`}
+      ${entry.content_omitted && !who.hide_contents && html`<${OmittedContent} id=${task.id} entry=${entry} index=${index}/>`}
       ${textOf(entry, "content") && html`<details><summary>${CONTENTS[entry.kind] ?? "Result"}</summary><${Content} of=${entry} field="content"/></details>`}
     </div>
     ${entry.message && html`<${Traceback} text=${entry.message}/>`}
@@ -111,6 +112,25 @@ function Entry({ task, entry, span, axis, receiver, redrive, sent }) {
       ? html`<${SignalForm} key=${waitKey} id=${task.id} name=${entry.signal} sent=${sent}/>`
       : html`<div class="more dim">The next signal ${entry.signal} goes to ${entryName(receiver)}, an earlier entry.</div>`)}
   </li>`;
+}
+
+function OmittedContent({ id, entry, index }) {
+  const [error, setError] = useState(null);
+  async function save() {
+    setError(null);
+    try {
+      const { entries: [found] = [] } = await call(`/v1/tasks/${id}/detail?entry_index=${index}`);
+      // A redrive, a restart or a received signal can move entries.
+      if (["kind", "name", "at_unix_ns"].some((field) => found?.[field] !== entry[field])) throw new Error("The journal has changed. Try again.");
+      if (found.content_omitted) throw new Error("The content exceeds the server's message limit.");
+      download(found, "content");
+    } catch (problem) {
+      setError(problem);
+    }
+  }
+  const label = `Download the ${CONTENTS[entry.kind] ? "payload" : "result"}`;
+  return html`<button aria-label=${`${label} of ${entryName(entry)}`} onClick=${(event) => isRepeatedClick(event) || save()}>${label}</button>
+    <${Trouble} error=${error}/>`;
 }
 
 function SignalForm({ id, name, sent }) {
