@@ -38,17 +38,16 @@ impl Schemas {
         let reader = || settings().for_deserialize().into_generator();
         let mut payload = without_changing_defaults(|| {
             let mut read = reader().into_root_schema_for::<T>().to_value();
-            visit_pairs(
-                &mut read,
-                writer().into_root_schema_for::<T>().as_value(),
-                &state_null_defaults,
-            );
+            let written = writer().into_root_schema_for::<T>();
+            visit_pairs(&mut read, written.as_value(), &state_null_defaults);
+            state_enum_maps(&mut read, written.as_value());
             read
         });
         let mut output = without_changing_defaults(|| {
             let mut written = writer().into_root_schema_for::<T::Output>().to_value();
             let read = reader().into_root_schema_for::<T::Output>();
             visit_pairs(&mut written, read.as_value(), &state_optional_fields);
+            state_enum_maps(&mut written, read.as_value());
             written
         });
         state_encoded_bytes::<T>(&mut payload);
@@ -203,6 +202,34 @@ fn state_optional_fields(written: &mut Value, read: &Value) {
     }
 }
 
+/// Declares a map with enum keys as a map, as pydantic and zod do.
+///
+/// schemars lists its keys as optional properties. Generated callers would get a struct, which drops
+/// the keys of another version of the enum. Both forms accept the same values.
+fn state_enum_maps(schema: &mut Value, other_root: &Value) {
+    visit_pairs(schema, other_root, &|part, other| {
+        let Some(entries) = part["properties"].as_object() else { return };
+        let Some(value) = entries.values().next().cloned() else { return };
+        let has_map_form = part["additionalProperties"] == false
+            && part.get("required").or(other.get("required")).is_none()
+            && entries.values().all(|one| *one == value);
+        // A struct with `deny_unknown_fields` has that form too, if it skips each `None`.
+        let mut definitions = other_root["$defs"].as_object().into_iter().flatten();
+        let is_named = definitions.any(|(_, one)| std::ptr::eq(one, other))
+            || part["title"].as_str().is_some_and(|title| !title.contains("Map_from_"));
+        let is_option = lists(&value["type"], "null") || value["anyOf"][1]["type"] == "null";
+        if !has_map_form || (is_named && is_option) {
+            return;
+        }
+        let keys: Value = entries.keys().cloned().collect();
+        part["propertyNames"]["enum"] = keys;
+        part["additionalProperties"] = value;
+        if let Some(keywords) = part.as_object_mut() {
+            keywords.remove("properties");
+        }
+    });
+}
+
 fn properties(schema: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
     schema.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten()
 }
@@ -289,5 +316,45 @@ mod tests {
         assert_eq!(output["oneOf"][1]["required"], json!(["type"]));
         let default = payload.pointer("/oneOf/0/properties/Voucher/properties/code/default");
         assert_eq!(default, Some(&Value::Null));
+    }
+
+    /// As a struct, a generated caller would drop the keys of another version of the enum.
+    #[test]
+    fn maps_with_enum_keys_are_maps() {
+        use std::collections::BTreeMap;
+
+        #[derive(Deserialize, Serialize, JsonSchema, PartialEq, Eq, PartialOrd, Ord)]
+        enum Tier {
+            Circle,
+            Stalls,
+        }
+
+        #[derive(Deserialize, Serialize, JsonSchema)]
+        #[serde(deny_unknown_fields)]
+        struct Change {
+            #[serde(skip_serializing_if = "Option::is_none")]
+            name: Option<String>,
+        }
+
+        #[derive(Deserialize, Serialize, JsonSchema)]
+        struct Sale {
+            seats: Option<BTreeMap<Tier, Option<u8>>>,
+            change: Change,
+        }
+
+        impl Task for Sale {
+            const KIND: &str = "sale";
+            type Output = BTreeMap<Tier, u8>;
+        }
+
+        let schemas = Schemas::of::<Sale>();
+        let [payload, output] = [schemas.payload, schemas.output]
+            .map(|text| serde_json::from_str::<Value>(&text.unwrap()).unwrap());
+        for map in [&payload["properties"]["seats"], &output] {
+            assert_eq!(map.get("properties"), None);
+            assert_eq!(map["propertyNames"]["enum"], json!(["Circle", "Stalls"]));
+            assert_eq!(map["additionalProperties"]["format"], "uint8");
+        }
+        assert!(payload["$defs"]["Change"]["properties"]["name"].is_object());
     }
 }
