@@ -521,3 +521,30 @@ async def test_no_step_is_held_for_a_replay_while_a_timeout_runs(around, monkeyp
 
     assert (await run_task(handler, max_attempts=1)).status is TaskStatus.SUCCEEDED
     assert calls == [1]
+
+
+@pytest.mark.parametrize("begins_late", [False, True])
+async def test_a_held_step_does_not_use_up_a_wait_in_its_sibling(begins_late, monkeypatch):
+    """That wait uses no `asyncio.timeout`, like `wait_for` in Python 3.11."""
+    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 3600)
+
+    async def handler(task: Attempt) -> None:
+        held, gate = asyncio.Event(), asyncio.Future()
+
+        async def sibling() -> None:
+            if begins_late:
+                await held.wait()
+            await asyncio.wait([gate], timeout=5)
+            assert gate.done()
+
+        async def release() -> None:
+            gate.set_result(None)
+
+        async def branch() -> None:
+            await task.step("first", asyncio.sleep, 0)
+            held.set()
+            await task.step("release", release)
+
+        await asyncio.gather(task.step("sibling", sibling), branch())
+
+    assert (await run_task(handler, max_attempts=1)).status is TaskStatus.SUCCEEDED

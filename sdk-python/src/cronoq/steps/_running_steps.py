@@ -20,6 +20,8 @@ from cronoq.transport._connection import post
 PROPAGATION_TURNS = 32
 # How long a test driver waits for running steps, which may themselves wait for a later one.
 REPLAY_WAIT_S = 1.0
+# How often it checks meanwhile whether a timeout has begun.
+TIMER_CHECK_S = 0.005
 
 Wake = Callable[[], None]
 
@@ -166,16 +168,18 @@ class RunningSteps:
 
         Nothing is held while a timeout runs. `marker` has one value in all of the handler's code.
         """
-        if self._delays_replay and not _may_time_out(marker):
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + REPLAY_WAIT_S
+        while self._delays_replay and not _may_time_out(marker):
             future, wake = waker()
             self._call_when_idle(wake)
             # In an empty context, so that other steps do not take it for the handler's timer.
-            timer = future.get_loop().call_later(REPLAY_WAIT_S, wake, context=contextvars.Context())
+            timer = loop.call_later(TIMER_CHECK_S, wake, context=contextvars.Context())
             try:
                 await future
             finally:
                 timer.cancel()
-            self._is_replay_overdue |= bool(self.by_name)
+            self._is_replay_overdue |= bool(self.by_name) and loop.time() >= ends_at
 
     def await_replay_blocking(self) -> None:
         """See `await_replay`."""
@@ -237,12 +241,12 @@ class RunningSteps:
 
 
 def _may_time_out(marker: contextvars.ContextVar[Any]) -> bool:
-    """Whether the handler has any timer outside its steps, or an `asyncio.timeout` inside one."""
+    """Whether the handler has any timer outside its steps, or any but a sleep inside one."""
     # asyncio has no public list of timers, and other loops have none at all.
     timers = getattr(asyncio.get_running_loop(), "_scheduled", None)
+    ends_sleep = getattr(asyncio.futures, "_set_result_unless_cancelled", None)
     return timers is None or any(
-        timer._context.get(INSIDE) is None
-        or isinstance(getattr(timer._callback, "__self__", None), asyncio.Timeout)
+        timer._context.get(INSIDE) is None or timer._callback is not ends_sleep
         for timer in timers
         if not timer.cancelled() and timer._context.get(marker) is marker.get()
     )
