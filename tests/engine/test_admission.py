@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from unittest.mock import patch
 
 import pytest
 
@@ -20,6 +21,7 @@ from cronoq_server.engine.model import (
     Supersede,
     TaskSpec,
 )
+from cronoq_server.engine.tasks import admission
 from tests.engine.harness import World, after, spec
 
 
@@ -446,6 +448,84 @@ def test_batch_over_two_pools_waits_for_each() -> None:
     assert event.call not in world.replies
     world.cancel(blockers[1])
     assert isinstance(world.replies[event.call], effects.Admitted)
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_batches_over_two_busy_pools_do_not_starve(order: str) -> None:
+    """EN-20: later calls would take each place before the other pool has one."""
+    world = World(PoolSettings("a", max_pending=1), PoolSettings("b", max_pending=1))
+    sessions = [world.join(pool=pool, slots=1) for pool in "ab"]
+    for pool in "aabb":
+        world.add(spec(pool=pool))
+    calls = [order, order[::-1], *"abab"]
+    events = [world.submission(*(spec(pool=p) for p in call), patience=SECOND) for call in calls]
+    world.step(*events)
+    for session in sessions * 3:
+        world.complete(session)
+    assert all(isinstance(world.replies.get(e.call), effects.Admitted) for e in events[:2])
+
+
+def test_batch_reserves_only_its_share_and_only_while_it_waits() -> None:
+    """EN-20: the rest of a pool stays open while the batch waits for a stalled one."""
+    world = World(PoolSettings("a", max_pending=2), PoolSettings("b", max_pending=1))
+    blockers = world.add(*(spec(pool=pool) for pool in "aab"))
+    batch = spec(pool="a"), spec(pool="b")
+    world.step(*(world.submission(*batch, patience=SECOND) for _ in range(3)))
+    world.step(*(Cancel(world.call(), task) for task in blockers[:2]))
+    world.add(spec(pool="a"))
+    event = world.submission(spec(pool="a"), patience=2 * SECOND)
+    world.step(event)
+    assert event.call not in world.replies
+    world.advance(SECOND)
+    assert isinstance(world.replies[event.call], effects.Admitted)
+
+
+def test_reserved_room_leaves_no_worker_idle() -> None:
+    """EN-20: a stalled pool does not block another, even if a batch reserves all of that."""
+    world = World(PoolSettings("a", max_pending=1), PoolSettings("b", max_pending=1))
+    batch = spec(pool="a"), spec(pool="b")
+    world.add(*batch)
+    world.step(world.submission(*batch, patience=SECOND))
+    events = [world.submission(spec(pool="a"), patience=SECOND) for _ in range(3)]
+    world.step(*events)
+    session = world.join(pool="a", slots=1)
+    for event in events:
+        world.complete(session)
+        assert world.status(world.replies[event.call].ids[0]) == Status.RUNNING
+
+
+def test_batch_stays_in_the_queue_of_a_stalled_pool() -> None:
+    """EN-20: it does not block its other pool, whose room it could not use yet."""
+    world = World(PoolSettings("a", max_pending=2), PoolSettings("b", max_pending=1))
+    world.add(spec(pool="b"))
+    world.step(world.submission(*(spec(pool=pool) for pool in "aab"), patience=SECOND))
+    world.cancel(world.add(spec(pool="a"), spec(pool="a"))[0])
+    assert isinstance(world.submit(spec(pool="a")), effects.Admitted)
+
+
+def test_parked_batch_does_not_overtake_in_its_other_pool() -> None:
+    """EN-20: its turn in one pool gives it no room that an older call waits for in another."""
+    world = World(PoolSettings("a", max_pending=1), PoolSettings("b", max_pending=2))
+    blockers = world.add(spec(pool="a"), spec(pool="b"))
+    older = world.submission(spec(pool="b"), spec(pool="b"), patience=SECOND)
+    newer = world.submission(spec(pool="a"), spec(pool="b"), patience=SECOND)
+    world.step(older, newer)
+    for task in blockers:
+        world.cancel(task)
+    assert [event.call in world.replies for event in (older, newer)] == [True, False]
+
+
+def test_parked_batch_is_not_validated_for_each_of_its_keys() -> None:
+    """EN-20: that would take quadratic time when its tasks are also submitted one by one."""
+    world = World(PoolSettings("default", max_pending=5), PoolSettings("other"))
+    world.add(*[spec()] * 5)
+    batch = world.submission(*(spec(key=key) for key in "vwxyz"), patience=SECOND)
+    world.step(world.submission(spec(), patience=SECOND), batch)
+    with patch.object(admission, "validate_batch", wraps=admission.validate_batch) as validate:
+        for key in "zvywx":
+            world.add(spec(key=key, pool="other"))
+    assert sum(call.args[2] is batch for call in validate.call_args_list) == 1
+    assert len(world.replies[batch.call].duplicates) == 5
 
 
 def test_overdue_batch_is_refused_for_the_pool_that_is_full() -> None:

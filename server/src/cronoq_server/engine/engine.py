@@ -78,6 +78,7 @@ from cronoq_server.engine.tasks import (
     cancellation,
     deciding,
     deletion,
+    overflow,
     readiness,
     recovery,
     redrive,
@@ -386,6 +387,7 @@ class Engine:
     def _finish(self, unit: UnitOfWork) -> Step:
         """Settles what the events left open, dispatches, and puts the step together."""
         state = self._state
+        has_lent = False
         while True:
             if state.calls.parked:
                 admission.unpark(unit)
@@ -394,6 +396,8 @@ class Engine:
                 fan_out.release(unit)
             readiness.enqueue_ready(unit)
             attempts.dispatch(unit)
+            if state.calls.reserved and not has_lent and overflow.has_idle_reservation(state):
+                unit.room_made = has_lent = True  # an idle pool lends its reserved room
             # Dispatch makes room in the queue, and tasks admitted then may start at once.
             if not (unit.room_made and state.calls.parked):
                 break

@@ -27,7 +27,7 @@ from cronoq_server.engine.placement.resources import Resource, Resources
 from cronoq_server.engine.placement.urgency import deadline_window
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, WaitingTask
 from cronoq_server.engine.placement.window_timers import WindowTimers
-from cronoq_server.engine.placement.worker_index import SessionSlots
+from cronoq_server.engine.placement.worker_index import HELD_BIT, SessionSlots
 
 SLOTS_HELD = "the free slots are held for fixed starts"
 
@@ -443,6 +443,11 @@ class Placement:
     ) -> WaitingTask | None:
         """Returns a pool's `PoolQueues.oldest_sheddable`."""
         return self._by_name[pool_name].oldest_sheddable(candidates, find)
+
+    def has_free_slot(self, pool_name: str) -> bool:
+        """Returns True if a worker has a free slot that the pool's `max` lets it use."""
+        pool = self._by_name[pool_name]
+        return pool.workers.free != HELD_BIT and (pool.room is None or pool.room > 0)
 
     def unstartable(self, pool_name: str) -> tuple[int, int]:
         """Returns how many waiting tasks no free slot would start, and how many are paused."""

@@ -61,6 +61,11 @@ def end_replaced(unit: UnitOfWork) -> None:
     unit.replaced.clear()
 
 
+def supersedes_any(state: State, spec: TaskSpec) -> bool:
+    """Whether a new task would supersede a live one."""
+    return bool(spec.supersede) and _superseded_by(state, spec) != ([], None)
+
+
 def replacing(state: State, plan: Iterable[PlannedTask]) -> set[int]:
     """The indexes of the new tasks that supersede another, and so need no room in their pool."""
     found: set[int] = set()
@@ -68,7 +73,7 @@ def replacing(state: State, plan: Iterable[PlannedTask]) -> set[int]:
     for planned in plan:
         if planned.spec.supersede:
             which = sequence_of(planned.spec)
-            if which in seen or _superseded_by(state, planned.spec) != ([], None):
+            if which in seen or supersedes_any(state, planned.spec):
                 found.add(planned.index)
             seen.add(which)
     return found

@@ -4,13 +4,16 @@ An admitted task is never refused later: retries, redrives, schedule occurrences
 bypass this module. Ids are allocated only after the whole call is validated.
 
 Parked calls wait in FIFO order per pool, and are validated again when there is capacity, or
-when a task arrives that they duplicate or supersede.
+when new tasks leave them only duplicates and superseders. A batch over several pools waits in one
+queue at a time, and reserves its room in the pools where it has had its turn.
 """
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import deque
 from collections.abc import Container, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from itertools import repeat
 from typing import Final
@@ -51,9 +54,19 @@ from cronoq_server.engine.sequences.options import (
     predecessor_refused,
     sequence_of,
 )
-from cronoq_server.engine.sequences.superseding import admit, end_replaced, staying_and_leaving
+from cronoq_server.engine.sequences.superseding import (
+    admit,
+    end_replaced,
+    staying_and_leaving,
+    supersedes_any,
+)
 from cronoq_server.engine.tasks.ending import finish
-from cronoq_server.engine.tasks.overflow import queue_full, shed_for
+from cronoq_server.engine.tasks.overflow import (
+    has_parked,
+    queue_full,
+    room_for,
+    shed_for,
+)
 from cronoq_server.engine.tasks.readiness import settle, settle_all
 from cronoq_server.engine.tasks.retention import unpark_call
 from cronoq_server.engine.tasks.validation import task_refusal, validate_batch
@@ -166,7 +179,7 @@ def _room_in(state: State, pool_name: str) -> int:
     pool = state.capacity.pools.get(pool_name)
     if pool is None or not pool.configured or pool.parked:
         return 0
-    return pool.settings.max_pending - pool.pending
+    return room_for(state, pool)
 
 
 def _admit_together(
@@ -197,7 +210,7 @@ def _enter(
     if isinstance(booked, Refusal):
         return booked
     pending = unit.state.capacity.pending
-    full = shed_for(unit, plan, was_parked)
+    full = shed_for(unit, plan, event.call if was_parked else None)
     if full is not None:
         give_back_all(unit.state, plan, booked)
         return full
@@ -224,6 +237,7 @@ def _park(unit: UnitOfWork, event: Submit, pool: Pool) -> None:
         return
     pool.parked.append(event.call)
     state.calls.park(event)
+    state.calls.lacks_room(event, pool.settings.name)
     state.memory.add_parked(event.specs)
     if len(pool.parked) > PARKED_GONE_MIN + 2 * len(state.calls.parked):
         # Otherwise abandoned calls would stay as long as the waiting call ahead of them.
@@ -245,20 +259,24 @@ def unpark(unit: UnitOfWork) -> None:
     unit.room_made = False
     # Pools share the total, so the oldest head goes first: call ids rise with arrival.
     pools = state.capacity.pools
-    heads = sorted((pool.parked[0], name) for name, pool in pools.items() if pool.parked)
+    heads = sorted((p.parked[0], name) for name, p in pools.items() if has_parked(state, p))
     while heads:
         call, name = heappop(heads)
-        pool = pools[name]
-        if (event := state.calls.parked.get(call)) is not None:
-            outcome = _admit_together(unit, event, was_parked=True)
-            if outcome is pool:
-                continue
-            if isinstance(outcome, Pool):
-                outcome.parked.append(call)
-            else:
-                _answer_parked(unit, event, outcome)
+        pool, event = pools[name], state.calls.parked[call]
+        if pool.parked[0] != call:
+            continue  # an older call has moved here, and found no room
+        outcome = _admit_together(unit, event, was_parked=True)
+        if outcome is pool:
+            continue
         pool.parked.popleft()
-        if pool.parked:
+        if isinstance(outcome, Pool):
+            count = sum(_needs_room(state, event, s) for s in event.specs if s.pool == name)
+            state.calls.reserve(call, name, count)
+            state.calls.lacks_room(event, outcome.settings.name)
+            insort(outcome.parked, call)
+        else:
+            _answer_parked(unit, event, outcome)
+        if has_parked(state, pool):
             heappush(heads, (pool.parked[0], name))
     _admit_matched(unit)
 
@@ -266,7 +284,7 @@ def unpark(unit: UnitOfWork) -> None:
 def _admit_matched(unit: UnitOfWork) -> None:
     """Admits the parked calls that have ceased to need room, wherever they are in their queue."""
     state = unit.state
-    for event in state.calls.take_matched():
+    for event in state.calls.take_matched(partial(_needs_room, state)):
         # It is tried as a new call, which takes no room that others wait for.
         state.memory.remove_parked(event.specs)
         outcome = _admit_together(unit, event)
@@ -274,6 +292,15 @@ def _admit_matched(unit: UnitOfWork) -> None:
         if isinstance(outcome, Admitted):
             _answer_parked(unit, event, outcome)
             unit.room_made = True  # those behind it may want less
+        elif isinstance(outcome, Pool):
+            state.calls.lacks_room(event, outcome.settings.name)
+
+
+def _needs_room(state: State, event: Submit, spec: TaskSpec) -> bool:
+    """Whether a task of a call neither duplicates nor supersedes another."""
+    if spec.key and (spec.key in state.tasks.keys or (event.found and event.found.get(spec.key))):
+        return False
+    return not supersedes_any(state, spec)
 
 
 def _answer_parked(unit: UnitOfWork, event: Submit, outcome: Admitted | Refusal) -> None:

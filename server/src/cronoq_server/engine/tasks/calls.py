@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from cronoq_server.engine.events import Submit
@@ -25,7 +25,8 @@ class Calls:
 
     Attributes:
         parked: Submits that wait for room, by call.
-        named: How many of those name each key or parent; their store look-ups go stale meanwhile.
+        reserved: The room that a parked submit keeps, by pool, where it has had its turn.
+        named: How many parked submits name each key or parent; their store look-ups go stale.
         waits: Calls that wait for results.
         waiters: The calls that wait for each live task.
     """
@@ -35,10 +36,13 @@ class Calls:
         self._named: dict[TaskRef, int] = {}
         self._by_exemption: dict[str | SequenceId, set[int]] = {}
         self._matched: set[int] = set()
+        self._lacking: dict[int, list[TaskSpec]] = {}
+        self._reserved: dict[int, dict[str, int]] = {}
         self._waits: dict[int, WaitState] = {}
         self._waiters: dict[int, tuple[int, ...]] = {}
         self._watches = 0
         self.parked: Final[Mapping[int, Submit]] = self._parked
+        self.reserved: Final[Mapping[int, Mapping[str, int]]] = self._reserved
         self.named: Final[Mapping[TaskRef, int]] = self._named
         self.waits: Final[Mapping[int, WaitState]] = self._waits
         self.waiters: Final[Mapping[int, Sequence[int]]] = self._waiters
@@ -51,6 +55,14 @@ class Calls:
         for exemption in _exemptions(event.specs):
             self._by_exemption.setdefault(exemption, set()).add(event.call)
 
+    def reserve(self, call: int, pool_name: str, count: int) -> None:
+        """Keeps room in a pool for a parked submit."""
+        self._reserved.setdefault(call, {})[pool_name] = count
+
+    def lacks_room(self, event: Submit, pool_name: str) -> None:
+        """Notes the pool that a parked submit has found full."""
+        self._lacking[event.call] = [spec for spec in event.specs if spec.pool == pool_name]
+
     def match_parked(self, specs: Sequence[TaskSpec]) -> bool:
         """Marks the parked submits that duplicate or supersede new tasks; True if any is marked.
 
@@ -60,15 +72,26 @@ class Calls:
             self._matched.update(self._by_exemption.pop(exemption, ()))
         return bool(self._matched)
 
-    def take_matched(self) -> list[Submit]:
-        """Returns the marked submits in the order of their calls, and clears the marks."""
-        events = [self._parked[call] for call in sorted(self._matched)]
+    def take_matched(self, needs_room: Callable[[Submit, TaskSpec], bool]) -> list[Submit]:
+        """Clears the marks; returns the marked submits that need nothing of their full pool.
+
+        They come oldest first. A task that needs no room is not checked again.
+        """
+        events = []
+        for call in sorted(self._matched):
+            event, lacking = self._parked[call], self._lacking[call]
+            while lacking and not needs_room(event, lacking[-1]):
+                lacking.pop()
+                if not lacking:
+                    events.append(event)
         self._matched.clear()
         return events
 
     def unpark(self, call: int) -> list[TaskRef]:
         """Removes a parked submit; returns the names that no other one has."""
         self._matched.discard(call)
+        self._lacking.pop(call, None)
+        self._reserved.pop(call, None)
         for exemption in _exemptions(self._parked[call].specs):
             calls = self._by_exemption.get(exemption, set())
             calls.discard(call)
@@ -122,6 +145,7 @@ class Calls:
     def close(self) -> None:
         """Drops the parked specs."""
         self._parked.clear()
+        self._lacking.clear()
 
 
 def _exemptions(specs: Sequence[TaskSpec]) -> list[str | SequenceId]:

@@ -6,7 +6,7 @@ shed, so a refused batch evicts nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Pool, Task
@@ -19,6 +19,7 @@ from cronoq_server.engine.model import (
     Overflow,
     Priority,
     Refusal,
+    Status,
 )
 from cronoq_server.engine.sequences.superseding import replacing
 from cronoq_server.engine.tasks.ending import finish
@@ -37,13 +38,13 @@ def queue_full(pool: Pool) -> Refusal:
     )
 
 
-def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False) -> Pool | None:
+def shed_for(unit: UnitOfWork, plan: list[PlannedTask], call: int | None = None) -> Pool | None:
     """Makes room as the pools' policies say, in all of them or in none.
 
     Args:
         unit: The step.
         plan: The tasks to be admitted.
-        was_parked: Whether the call was parked already.
+        call: The call, if it was parked already: it yields only to older ones.
 
     Returns:
         The first pool that stays full. While calls wait for a pool it is full for new tasks.
@@ -56,12 +57,17 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], was_parked: bool = False
             wanted.setdefault(planned.spec.pool, []).append(planned.spec.priority)
     counts, over = _shed_counts(state, wanted)
     excess: list[tuple[Pool, int, int]] = []
-    for name, priorities in wanted.items():
-        pool = state.capacity.pools[name]
-        if not was_parked and _has_parked(state, pool):
+    pools = [state.capacity.pools[name] for name in wanted]
+    if call is not None:
+        # Its own queue comes first, so that it stays there until that pool has room.
+        pools.sort(key=lambda pool: not pool.parked or pool.parked[0] != call)
+    for pool in pools:
+        name = pool.settings.name
+        priorities = wanted[name]
+        if has_parked(state, pool) and (call is None or pool.parked[0] < call):
             return pool
         growth = len(priorities) - counts[name]
-        if pool.pending + growth > pool.settings.max_pending or (over > 0 and growth > 0):
+        if growth > room_for(state, pool, call) or (over > 0 and growth > 0):
             return pool
         if counts[name]:
             excess.append((pool, max(priorities), pool.pending - counts[name]))
@@ -96,8 +102,42 @@ def _shed_counts(state: State, wanted: dict[str, list[int]]) -> tuple[dict[str, 
     return counts, over
 
 
-def _has_parked(state: State, pool: Pool) -> bool:
-    """Whether calls wait for room in a pool."""
+def room_for(state: State, pool: Pool, call: int | None = None) -> int:
+    """The room in a pool, less what is reserved ahead of a parked call, or of a new one.
+
+    So that a stalled pool blocks no other, only the reservations of each queue's first call
+    count, and none in an idle pool.
+    """
+    room = pool.settings.max_pending - pool.pending
+    if state.calls.reserved and not _is_idle(state, pool):
+        for holder, counts in _reservations(state):
+            if call is None or holder < call:
+                room -= counts.get(pool.settings.name, 0)
+    return room
+
+
+def has_idle_reservation(state: State) -> bool:
+    """Whether calls wait for an idle pool in which room is reserved."""
+    pools = (state.capacity.pools[name] for _, counts in _reservations(state) for name in counts)
+    return any(pool.parked and _is_idle(state, pool) for pool in pools)
+
+
+def _reservations(state: State) -> Iterator[tuple[int, Mapping[str, int]]]:
+    """The first call of each queue, and the room that it keeps by pool."""
+    for pool in state.capacity.pools.values():
+        if has_parked(state, pool):
+            yield pool.parked[0], state.calls.reserved.get(pool.parked[0], {})
+
+
+def _is_idle(state: State, pool: Pool) -> bool:
+    """Whether a pool has a free slot, and no ready task that its workers could run."""
+    name, placement = pool.settings.name, state.placement
+    ready = pool.counts[Status.READY]
+    return placement.has_free_slot(name) and ready <= placement.unstartable(name)[0]
+
+
+def has_parked(state: State, pool: Pool) -> bool:
+    """Whether calls wait for room in a pool; drops abandoned ones from the front."""
     parked = pool.parked
     while parked and parked[0] not in state.calls.parked:
         parked.popleft()
