@@ -200,7 +200,8 @@ func (s *session) warnOfLostCodes(sent *sentReports) {
 	}
 	for _, row := range sent.rows {
 		if row.report.GetFail().GetFailure() != nil || row.report.GetRecord().GetFailureInfo() != nil {
-			s.codesLogger.Warn("cronoq: this server drops the codes and details of failures", "needs_protocol", failureInfoSince)
+			// The session is locked, and the logger may call the worker.
+			go s.codesLogger.Warn("cronoq: this server drops the codes and details of failures", "needs_protocol", failureInfoSince)
 			s.codesLogger = nil
 			return
 		}

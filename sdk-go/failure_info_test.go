@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -79,15 +80,23 @@ func TestTryHandler_CarriesCodes(t *testing.T) {
 	}
 }
 
+// TestSession_WarnsOnceThatCodesAreLost uses a logger that asks whether the worker is ready.
 func TestSession_WarnsOnceThatCodesAreLost(t *testing.T) {
 	for version, warnings := range map[uint32]int{7: 1, 8: 0} {
 		var logged bytes.Buffer
-		made, _ := openSession(&pb.Registered{ProtocolVersion: version})
-		made.codesLogger = slog.New(slog.NewTextHandler(&logged, nil))
-		for lease := range uint64(2) {
-			report := writeReport(lease, failed{info: FailureInfo{Code: "declined"}})
-			made.putReports(&sentReports{rows: []sentReport{{report: report}}})
-		}
+		synctest.Test(t, func(*testing.T) {
+			made, _ := openSession(&pb.Registered{ProtocolVersion: version})
+			made.codesLogger = slog.New(slog.NewTextHandler(&logged, &slog.HandlerOptions{
+				ReplaceAttr: func([]string, slog.Attr) slog.Attr { return slog.Bool("ready", made.isReady()) },
+			}))
+			made.mu.Lock()
+			for lease := range uint64(2) {
+				report := writeReport(lease, failed{info: FailureInfo{Code: "declined"}})
+				made.putReports(&sentReports{rows: []sentReport{{report: report}}})
+			}
+			made.mu.Unlock()
+			synctest.Wait()
+		})
 		if got := strings.Count(logged.String(), "\n"); got != warnings {
 			t.Errorf("version %d gave %d warnings", version, got)
 		}
