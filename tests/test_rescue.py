@@ -610,6 +610,8 @@ def test_the_commands_of_the_manual(offline: Offline) -> None:
         (["delete", "--all", "--kind", "a"], "either a filter"),
         (["cancel", "--kind", ""], "must not be empty"),
         (["cancel", "--tag", "name"], "NAME=VALUE"),
+        (["delete", "--text", "a", "--text", "b"], "--text: takes one value"),
+        (["cancel", "--schedule", "a", "--schedule", "b"], "--schedule: takes one value"),
         (["cancel", "--status", "ready"], "must be one of: retrying"),
         (["delete", "--all", "--force"], "unrecognized arguments: --force"),
         (["serve", "--kind", "a"], "unrecognized arguments"),

@@ -35,7 +35,7 @@ def add_flags(command: str, parser: argparse.ArgumentParser) -> None:
         "--tag", action="append", type=_tag, default=[], metavar="NAME=VALUE", help="all of these"
     )
     for name, text in _TEXTS.items():
-        group.add_argument(f"--{name}", type=_given, help=text)
+        group.add_argument(f"--{name}", action=_OneValue, type=_given, help=text)
     group.add_argument("--all", action="store_true", help="every task, instead of a filter")
     parser.add_argument("--dry-run", action="store_true", help="only count, by pool and kind")
     parser.set_defaults(force=False)
@@ -50,6 +50,21 @@ def check_flags(parser: argparse.ArgumentParser, given: argparse.Namespace) -> N
         parser.error(f"{given.command} takes either a filter, such as --kind, or --all")
     elif not set(given.status) <= set(known := _STATUSES[given.command]):
         parser.error(f"--status of {given.command} must be one of: {', '.join(known)}")
+
+
+class _OneValue(argparse.Action):
+    """Refuses a second value, where argparse would drop the first."""
+
+    def __call__(
+        self,
+        _parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        _option_string: str | None = None,
+    ) -> None:
+        if getattr(namespace, self.dest) not in (None, values):
+            raise argparse.ArgumentError(self, "takes one value")
+        setattr(namespace, self.dest, values)
 
 
 def _given(text: str) -> str:
