@@ -331,6 +331,16 @@ def command_line() -> str:
         if code.isdecimal():
             lines.append(f"| {code} | {meaning.strip()} |")
     lines += ["", "## Options of every command", "", *_options(root)]
+    lines += [
+        "",
+        "A profile is a table `[profiles.NAME]` in the file that `CRONOQ_CONFIG` names, or else in",
+        "`cronoq/config.toml` below `XDG_CONFIG_HOME` or `~/.config`. Its keys are `endpoint`,",
+        "`token` or `token_env` (a variable's name), and the paths `ca`, `cert` and `key`, which",
+        "are relative to the file. The profile `default` applies unless another is named.",
+        "",
+        "Each setting comes from its option, else its variable, else the profile. So",
+        "`CRONOQ_ENDPOINT` overrides even the endpoint of `--profile`, with a warning.",
+    ]
     for path, command in _commands(root, "cronoq"):
         arguments = [
             one.name.upper() for one in command.params if one.param_type_name == "argument"

@@ -471,6 +471,35 @@ def test_a_profile_gives_way_to_the_environment_and_that_to_the_command_line(
 
 
 @pytest.mark.parametrize(
+    ("given", "profile", "variables", "warning"),
+    [
+        ({}, "b", {"CRONOQ_ENDPOINT": "c:3"}, "CRONOQ_ENDPOINT overrides"),
+        ({}, "b", {"CRONOQ_TOKEN": "secret-c"}, "CRONOQ_TOKEN overrides"),
+        ({}, None, {"CRONOQ_PROFILE": "b", "CRONOQ_ENDPOINT": "c:3"}, "CRONOQ_ENDPOINT overrides"),
+        ({}, "", {}, "--profile is empty"),
+        ({"endpoint": ""}, None, {}, "--endpoint is empty"),
+        ({"token": ""}, "b", {}, "--token is empty"),
+        ({"ca": ""}, None, {"CRONOQ_CA": "ca.pem"}, "--tls-ca is empty"),
+        ({}, None, {"CRONOQ_CONFIG": "missing.toml"}, "no missing.toml"),
+        ({}, "b", {"CRONOQ_ENDPOINT": "b:2"}, None),
+        ({}, None, {"CRONOQ_ENDPOINT": "c:3"}, None),
+        ({"endpoint": "d:4"}, "b", {"CRONOQ_ENDPOINT": "c:3"}, None),
+        ({"token": ""}, None, {}, None),
+    ],
+)
+def test_an_ignored_choice_of_server_is_reported(tmp_path, given, profile, variables, warning):
+    """A leftover or unset shell variable sends the command elsewhere. No token is shown."""
+    file = tmp_path / "config.toml"
+    file.write_text(
+        '[profiles.default]\nendpoint = "a:1"\n[profiles.b]\nendpoint = "b:2"\ntoken = "secret-b"\n'
+    )
+    said: list[str] = []
+    choose(given, profile, {"CRONOQ_CONFIG": str(file), **variables}, warn=said.append)
+    assert len(said) == (1 if warning else 0)
+    assert all(warning in line and "secret" not in line for line in said)
+
+
+@pytest.mark.parametrize(
     ("text", "profile", "said"),
     [
         ("[profiles.x]\n", "y", "no profile 'y'; there is x"),

@@ -24,6 +24,13 @@ from cronoq.options import TlsOptions
 
 ENDPOINT = "127.0.0.1:7070"
 KEYS = ("endpoint", "token", "token_env", "ca", "cert", "key")
+_OPTIONS = {
+    "endpoint": "--endpoint",
+    "token": "--token",
+    "ca": "--tls-ca",
+    "cert": "--tls-cert",
+    "key": "--tls-key",
+}
 _LOCAL = (ENDPOINT, "localhost:7070", f"http://{ENDPOINT}", "http://localhost:7070")
 
 
@@ -97,7 +104,7 @@ def choose(
         profile: The profile that it names.
         environment: Variables: CRONOQ_ENDPOINT, CRONOQ_TOKEN, CRONOQ_CA, CRONOQ_CERT, CRONOQ_KEY,
             CRONOQ_PROFILE, CRONOQ_CONFIG.
-        warn: Is told of settings outside a profile.
+        warn: Is told of settings and options that have no effect.
 
     Raises:
         Misconfigured: The file can't be read, or has no such profile.
@@ -107,11 +114,20 @@ def choose(
     kept, stray = _profile(path, named, environment)
     if stray:
         warn(f"{path}: {', '.join(stray)} ignored: settings belong under [profiles.default]")
+    if profile == "":
+        warn("--profile is empty, so it is ignored")
     chosen: dict[str, str] = {}
-    for name in ("endpoint", "token", "ca", "cert", "key"):
-        value = given.get(name) or environment.get(f"CRONOQ_{name.upper()}") or kept.get(name)
+    for name, option in _OPTIONS.items():
+        variable = f"CRONOQ_{name.upper()}"
+        value = given.get(name) or environment.get(variable) or kept.get(name)
         if value:
             chosen[name] = value
+        if given.get(name) == "" and (value or name == "endpoint"):
+            warn(f"{option} is empty, so it is ignored")
+        if named and not given.get(name) and kept.get(name) and kept[name] != value:
+            warn(f"{variable} overrides the {name} of profile {named!r}")
+    if "endpoint" not in chosen and environment.get("CRONOQ_CONFIG") and not os.path.exists(path):
+        warn(f"CRONOQ_CONFIG: there is no {path}, so the endpoint is {ENDPOINT}")
     if "endpoint" not in chosen and (stray.get("endpoint") or ENDPOINT) not in _LOCAL:
         return _Misdirected(**chosen)
     return Target(**chosen)
