@@ -6,9 +6,10 @@ import asyncio
 import concurrent.futures
 import logging
 import queue
+import threading
 from logging.handlers import MemoryHandler, QueueListener
 
-from scripted_server import make_lease
+from scripted_server import PATIENCE_S, make_lease
 
 import cronoq.attempt
 from cronoq import Attempt, LogHandler, Worker
@@ -92,3 +93,31 @@ async def test_records_that_are_passed_on_later_are_refused(monkeypatch, capsys)
     assert list((await run_handler(handler, "b")).log) == ["b"]
     QueueListener(queue.Queue(), LogHandler()).handle(logging.makeLogRecord({"levelno": 20}))
     assert capsys.readouterr().err.count("copies nothing") == 2
+
+
+async def test_a_finalizer_may_log_on_a_thread_that_sends_feeds(monkeypatch):
+    """That thread holds the sender's lock, which an attempt's record is waiting for."""
+    monkeypatch.setattr(LogHandler, "is_used", False)
+    log_handler, sender, could_log = LogHandler(), FeedSender(), []
+    is_sending, is_formatted = threading.Event(), threading.Event()
+
+    class Line:
+        def __str__(self):
+            is_formatted.set()
+            return "second"
+
+    def write(_message):
+        is_sending.set()
+        if is_formatted.wait(PATIENCE_S) and log_handler.lock.acquire(timeout=PATIENCE_S):
+            log_handler.lock.release()
+            could_log.append(True)
+
+    def handler(task: Attempt):
+        task._run.feeds = BufferedFeeds(sender, 1, 1, continues=False)
+        task.log("first")
+        is_sending.wait(PATIENCE_S)
+        log_handler.handle(logging.makeLogRecord({"levelno": logging.INFO, "msg": Line()}))
+
+    sender.connected(write, enabled=True)
+    await run_handler(handler)
+    assert could_log

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import weakref
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache
 from logging.handlers import MemoryHandler, QueueListener
 from typing import Any, ClassVar
@@ -80,7 +80,15 @@ class LogHandler(logging.Handler):
         fallback = logging.lastResort
         if fallback and record.levelno >= fallback.level and self._stands_in(record.name):
             fallback.handle(record)
-        return record.levelno >= self._copy_level and super().handle(record)
+        if record.levelno < self._copy_level:
+            return False
+        if type(self).emit is not LogHandler.emit:
+            return super().handle(record)  # A subclass may rely on the lock.
+        # Without the handler's lock: a finalizer may log on a thread that holds the feeds' lock.
+        kept: Any = self.filter(record)  # Since Python 3.12, it may be another record.
+        if kept:
+            self.emit(kept if isinstance(kept, logging.LogRecord) else record)
+        return bool(kept)
 
     def _refuse(self) -> None:
         if not self._has_refused and sys.stderr:
@@ -106,6 +114,8 @@ class LogHandler(logging.Handler):
             return
         try:
             if not attempt.is_replaying and (feeds := attempt._feeds()) is not None:
-                feeds.log(self.format(record), record.levelno)
+                with self.lock or nullcontext():
+                    text = self.format(record)
+                feeds.log(text, record.levelno)
         except Exception:  # noqa: BLE001 - the contract of logging handlers
             self.handleError(record)
