@@ -467,3 +467,38 @@ def test_other_tenants_are_not_blamed_while_all_workers_drain(fair: bool) -> Non
 
     world.step(events.SlotsSet(session, 0))
     assert world.detail(waiting).view.waiting_for == ("no free slot",)
+
+
+@pytest.mark.parametrize(
+    "shared",
+    [ResourceSettings("a", permits=1), ResourceSettings("a", "token_bucket", rate=1, burst=1)],
+)
+@pytest.mark.parametrize(("rate", "values"), [(0.001, 1), (0.25, 1), (0.25, 5), (2, 1)])
+def test_the_estimate_passes_tasks_at_another_limit(shared, rate: float, values: int) -> None:
+    """They take a shared resource only as fast as their own quotas refill."""
+    quota = ResourceSettings("b", "token_bucket", rate=rate, burst=1, per_value=True)
+    world = World(resources=(shared, quota))
+    world.add(*[spec(resources=(("a", 1), (f"b:{n % values}", 1))) for n in range(40)])
+    last = world.add(*[spec(resources=(("a", 1),))] * 12)[-1]
+    session = world.join(slots=8)
+    world.advance(SECOND)
+    world.complete(session)
+    detail, began = world.detail(last), world.mono
+
+    while world.status(last) is Status.READY:
+        world.advance(SECOND)
+        world.complete(session)
+    assert detail.queue.start_in == pytest.approx(world.mono - began, rel=0.2)
+
+
+def test_the_estimate_passes_tasks_of_a_stopped_resource() -> None:
+    """With no permits, they take none of the tokens that they also need."""
+    bucket = ResourceSettings("a", "token_bucket", rate=0.1, burst=1)
+    world = World(resources=(bucket, ResourceSettings("b", permits=1)))
+    world.add(*[spec(resources=(("a", 1), ("b", 1)))] * 20)
+    last = world.add(spec(resources=(("a", 1),)))
+    session = world.join()
+    world.ask(events.ResizeResource(world.call(), "b", permits=0))
+    world.advance(SECOND)
+    world.complete(session)
+    assert world.detail(last).queue.start_in == pytest.approx(9 * SECOND, rel=0.2)

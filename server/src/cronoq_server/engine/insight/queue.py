@@ -250,10 +250,45 @@ def _start_in(
                 permits -= _stuck_permits(state, account)
             if permits < amount:
                 return None
-            longest = max(longest, begins + lacking * mean // permits)
+            supply, period = permits, mean
         elif account.rate:
-            longest = max(longest, begins + lacking * SECOND // account.rate)
+            supply, period = account.rate, SECOND
+        else:
+            continue
+        wait = lacking * period // supply
+        throttled, per_s = _throttled(state, task, queue, account)
+        # The task passes throttled rivals with the supply that they cannot use.
+        if (spare := supply - per_s * period / SECOND) > 0 and throttled:
+            wait = min(wait, round((lacking - throttled) * period / spare))
+        longest = max(longest, begins + wait)
     return longest
+
+
+def _throttled(state: State, task: Task, queue: TaskQueue, account: Resource) -> tuple[int, float]:
+    """How much of an account is wanted by tasks ahead that wait at another limit.
+
+    Also returns how much of it those limits let them take per second.
+    """
+    pool = state.capacity.pools[task.spec.pool]
+    connected = state.placement.connected_profiles(task.spec.pool)
+    flows: dict[Resource, float] = {}
+
+    def throttled_amount(other: WaitingTask) -> int:
+        amount = _amount(account, other)
+        if not amount or not other.demand.fits & connected or not _has_own_limit(other, task):
+            return 0
+        mean = pool.means.get(other.demand.kind, pool.mean) or 1
+        starts_per_s = {
+            limit: (limit.rate if limit.is_bucket else limit.capacity * SECOND / mean) / needed
+            for limit, needed in other.demand.needs
+            if limit.closed and not _needs(limit, task)
+        }
+        slowest = min(starts_per_s, key=starts_per_s.__getitem__)
+        flows[slowest] = starts_per_s[slowest] * amount
+        return amount
+
+    _, total = _sum_before(queue, task, throttled_amount)
+    return total, sum(flows.values())
 
 
 def _held_for(state: State, account: Resource, mono: Instant) -> Duration:
