@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import signal
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -11,6 +13,8 @@ import pytest
 from scripted_server import PATIENCE_S, ScriptedServer
 
 from cronoq import Backoff, Client, TaskSpec, TlsOptions, blocking
+from cronoq._proto import task_pb2, tasks_pb2
+from cronoq.client._loop_thread import LoopThread
 from cronoq.errors import ClosedError
 
 QUICK = Backoff(initial=0.001, maximum=0.01)
@@ -126,20 +130,107 @@ async def test_a_certificate_that_cannot_be_read_reaches_every_caller(name: str)
 
 
 @pytest.mark.parametrize("name", ["follow", "logs", "list", "watch"])
-async def test_a_cancelled_read_does_not_look_like_the_end(
-    server: ScriptedServer, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A timeout around one read closes the iterator, and the next read says so."""
+async def test_reading_continues_after_a_cancelled_read(server: ScriptedServer, name: str) -> None:
+    """No item is lost or repeated. A watch keeps its stream, since not all events are replayed."""
+    gates = [asyncio.Event() for _ in range(3)]
+    entries = task_pb2.FeedEntries(entries=[{}]).SerializeToString()
+
+    async def feed(request: Any) -> Any:
+        await gates[request.after].wait()
+        first = 3 if request.last else request.after + 1
+        return tasks_pb2.FeedPart(task_id=1, attempt=1, first=first, count=1, entries=entries)
+
+    async def page(request: Any) -> Any:
+        await gates[request.after].wait()
+        number = request.after + 1
+        return tasks_pb2.ListTasksResponse(
+            tasks=[{"id": number, "status": task_pb2.TASK_STATUS_READY}], next_after=number
+        )
+
+    async def events(_request: Any) -> AsyncIterator[Any]:
+        for number, gate in enumerate(gates, start=1):
+            await gate.wait()
+            yield tasks_pb2.StatusEvents(
+                events=[{"id": number, "status": task_pb2.TASK_STATUS_READY}]
+            )
+
+    server.on("ReadFeed", feed)
+    server.on("ListTasks", page)
+    server.on("WatchBatches", events)  # type: ignore[arg-type]
     async with Client(server.endpoint) as client:
-        call = getattr(client, name)
-        items = aiter(call(1) if name in ("follow", "logs") else call())
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0):
-                await anext(items)
-        if name == "watch":
-            assert await anext(items, None) is None
-            assert "cancelled" in caplog.text
-        else:
-            with pytest.raises(ClosedError):
-                await anext(items, None)
+        call, is_feed = getattr(client, name), name in ("follow", "logs")
+        items = aiter(call(1) if is_feed else call())
+        for number, gate in enumerate(gates, start=1):
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await anext(items)
+            gate.set()
+            item = await asyncio.create_task(anext(items))
+            assert (item.number if is_feed else item.id) == number
         await items.aclose()
+
+
+async def test_cancelled_reads_do_not_hide_a_silent_watch(
+    server: ScriptedServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither the silence timeout nor the backoff starts again with each read."""
+    monkeypatch.setattr("cronoq.client._watch.SILENCE_TIMEOUT_S", 0.05)
+    Silence(server)
+    async with Client(server.endpoint, backoff=QUICK) as client, asyncio.timeout(PATIENCE_S):
+        events = client.watch()
+        while len(server.calls) < 2:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(anext(events), 0.002)
+
+
+async def test_a_cancelled_loop_closes_its_watch(server: ScriptedServer) -> None:
+    """Also while the cancelled task, and so its traceback, is still referenced."""
+    opened, closed = asyncio.Event(), asyncio.Event()
+
+    async def events(_request: Any) -> AsyncIterator[Any]:
+        opened.set()
+        try:
+            yield await asyncio.Future()
+        finally:
+            closed.set()
+
+    async def read() -> None:
+        async for _ in client.watch():
+            pass
+
+    server.on("WatchBatches", events)  # type: ignore[arg-type]
+    async with Client(server.endpoint) as client, asyncio.timeout(PATIENCE_S):
+        reader = asyncio.create_task(read())
+        await opened.wait()
+        reader.cancel()
+        await closed.wait()
+        assert reader.cancelled()
+
+
+def test_a_blocking_iterator_continues_after_an_interrupt() -> None:
+    """An item that arrives together with the interrupt is kept."""
+    reader, interrupted = threading.get_ident(), threading.Event()
+
+    async def numbers() -> AsyncIterator[int]:
+        yield 1
+        while not interrupted.is_set():  # A signal just before a wait does not end that wait.
+            signal.pthread_kill(reader, signal.SIGUSR1)
+            interrupted.wait(0.05)
+        yield 2
+        yield 3
+
+    def interrupt(*_: Any) -> None:
+        signal.signal(signal.SIGUSR1, lambda *_: None)
+        raise KeyboardInterrupt
+
+    previous = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        with contextlib.closing(LoopThread()) as thread:
+            items = thread.iterate(numbers())
+            assert next(items) == 1
+            with pytest.raises(KeyboardInterrupt):
+                next(items)
+            interrupted.set()
+            assert list(items) == [2, 3]
+    finally:
+        signal.signal(signal.SIGUSR1, previous)

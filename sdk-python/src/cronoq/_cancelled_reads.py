@@ -1,10 +1,14 @@
-"""Tells a generator that a cancelled read has closed from one that has reached its end."""
+"""Lets an iterator outlive a cancelled read, such as a timeout around `anext`.
+
+A generator that raises is finished. So it yields the cancellation, and a wrapper raises it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
+from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from cronoq.errors import ClosedError
@@ -19,14 +23,32 @@ _CLOSED = (
 )
 
 
-class GuardedGenerator(AsyncGenerator[T, None]):
-    """Raises `ClosedError` at a read that follows a cancelled one.
+@dataclass(frozen=True)
+class CancelledRead:
+    """The arguments of a `CancelledError`. A generator must yield this before it awaits again."""
 
+    args: tuple[Any, ...]
+
+
+async def or_cancelled(work: Awaitable[T]) -> T | CancelledRead:
+    """Returns a cancellation instead of raising it."""
+    try:
+        return await work
+    except asyncio.CancelledError as error:
+        return CancelledRead(error.args)
+
+
+class GuardedGenerator(AsyncGenerator[T, None]):
+    """Raises `CancelledError` for each `CancelledRead` of a generator.
+
+    If a cancellation has closed the generator instead, the next read raises `ClosedError`.
     An endless generator only warns: its end is unambiguous, and programs may reopen it then.
     """
 
-    def __init__(self, generator: AsyncIterator[T], *, is_endless: bool = False) -> None:
-        self._generator = cast("AsyncGenerator[T, None]", generator)
+    def __init__(
+        self, generator: AsyncIterator[T | CancelledRead], *, is_endless: bool = False
+    ) -> None:
+        self._generator = cast("AsyncGenerator[T | CancelledRead, None]", generator)
         self._is_endless = is_endless
         self._is_cancelled = False
 
@@ -37,16 +59,20 @@ class GuardedGenerator(AsyncGenerator[T, None]):
                 raise ClosedError(_CLOSED)
             logger.warning(_CLOSED)
         try:
-            return await self._generator.asend(value)
+            item = await self._generator.asend(value)
         except asyncio.CancelledError:
             self._is_cancelled = True
             raise
+        if isinstance(item, CancelledRead):
+            del self  # The traceback must not keep an abandoned stream open.
+            raise asyncio.CancelledError(*item.args)
+        return item
 
     __anext__ = asend
 
     async def athrow(self, *error: Any) -> T:
         """Raises an error in the generator."""
-        return await self._generator.athrow(*error)
+        return cast("T", await self._generator.athrow(*error))
 
     async def aclose(self) -> None:
         """Closes the generator."""

@@ -12,6 +12,7 @@ import msgspec
 import typer
 from rich.text import Text
 
+from cronoq._cancelled_reads import GuardedGenerator
 from cronoq._codec.payload import JsonCodec
 from cronoq.client import Client
 from cronoq.errors import PayloadError
@@ -75,7 +76,8 @@ def logs(
         if live:
             lenient = dataclasses.replace(client.options, codec=_AnyContent())
             caller = Caller(lenient, client._caller.connection)
-            found = await _show_chunks(here.output, read_chunks(caller, task_id, Any, **options))
+            chunks = read_chunks(caller, task_id, Any, **options)
+            found = await _show_chunks(here.output, GuardedGenerator(chunks))
         else:
             if last and lowest is not Level.DEBUG:
                 whole = client.logs(task_id, attempt=attempt or 0)

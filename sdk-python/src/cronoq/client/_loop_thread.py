@@ -11,7 +11,7 @@ import os
 import queue
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import chain
 from typing import Any, Generic, TypeVar
 
@@ -168,17 +168,7 @@ class LoopThread:
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         """Iterates over an async iterator; leaving early closes it."""
-        try:
-            while (item := self.run(_next(items))) is not None:
-                yield item[0]
-        finally:
-            # The collector gets here on any thread, and at exit, so this must not lock or wait.
-            loop, close = self._loop, getattr(items, "aclose", None)
-            if loop is not None and close is not None:
-                with contextlib.suppress(RuntimeError):  # The loop has just been closed.
-                    loop.call_soon_threadsafe(
-                        lambda: asyncio.run_coroutine_threadsafe(_close(close), loop)
-                    )
+        return _Items(self, items)
 
     def close(self) -> None:
         """Ends the loop and its thread, and with them the calls that other threads wait for."""
@@ -192,6 +182,71 @@ class LoopThread:
         _Call(loop, _cancel_others()).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
+
+
+class _Items(Generator[T, None, None]):
+    """A blocking iterator that continues after an interrupt, which would finish a generator."""
+
+    def __init__(self, thread: LoopThread, items: AsyncIterator[T]) -> None:
+        self._thread: LoopThread | None = thread
+        self._reader = _Reader(items)
+        self._reading = threading.Lock()
+
+    def send(self, _value: None = None, /) -> T:
+        """Returns the next item."""
+        if self._reading.locked():
+            raise ValueError("generator already executing")
+        with self._reading:
+            if self._thread is None:
+                raise StopIteration
+            self._thread.run(self._reader.fill())
+            outcome = self._reader.unread.pop()
+        if isinstance(outcome, tuple):
+            return outcome[0]
+        self.close()
+        raise outcome or StopIteration
+
+    __next__ = send
+
+    def throw(self, *error: Any) -> T:
+        """Closes the iterator and raises the error."""
+        self.close()
+        return super().throw(*error)
+
+    def close(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        """The collector gets here on any thread, and at exit, so this must not lock or wait."""
+        thread, self._thread, reader = self._thread, None, self._reader
+        if thread is not None and (loop := thread._loop) is not None and not is_finalizing():
+            with contextlib.suppress(RuntimeError):  # The loop has just been closed.
+                loop.call_soon_threadsafe(
+                    lambda: asyncio.run_coroutine_threadsafe(reader.close(), loop)
+                )
+
+    __del__ = close
+
+
+class _Reader(Generic[T]):
+    """The loop's side of `_Items`. It keeps what arrives for a caller that was interrupted."""
+
+    def __init__(self, items: AsyncIterator[T]) -> None:
+        self._items = items
+        self._lock = asyncio.Lock()  # An interrupted read may not have ended yet.
+        self.unread: list[tuple[T] | Exception | None] = []
+
+    async def fill(self) -> None:
+        """Makes `unread` hold an item, an error, or None for the end."""
+        async with self._lock:
+            if not self.unread:
+                try:
+                    self.unread.append(await _next(self._items))
+                except Exception as error:  # noqa: BLE001 - the caller raises it
+                    self.unread.append(error)
+
+    async def close(self) -> None:
+        """Closes the iterator."""
+        async with self._lock:
+            if (close := getattr(self._items, "aclose", None)) is not None:
+                await close()
 
 
 def read_here(items: Iterable[T]) -> Iterable[T]:
@@ -216,10 +271,6 @@ async def _stop_when_idle() -> None:
     loop = asyncio.get_running_loop()
     await loop.shutdown_asyncgens()
     loop.stop()
-
-
-async def _close(close: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    await close()
 
 
 async def _cancel_others() -> None:

@@ -7,7 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 
-from cronoq._cancelled_reads import GuardedGenerator
+from cronoq._cancelled_reads import CancelledRead, GuardedGenerator, or_cancelled
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, UnsupportedError
 from cronoq.spec import TaskFilter
@@ -84,11 +84,12 @@ class TaskPages:
     def __aiter__(self) -> AsyncIterator[TaskInfo]:
         return GuardedGenerator(self._tasks())
 
-    async def _tasks(self) -> AsyncIterator[TaskInfo]:
+    async def _tasks(self) -> AsyncIterator[TaskInfo | CancelledRead]:
         request = tasks_pb2.ListTasksRequest()
         request.CopyFrom(self._request)
         while True:
-            page = await self._page(request)
+            while isinstance(page := await or_cancelled(self._page(request)), CancelledRead):
+                yield page
             for message in page.tasks:
                 yield read_info(message)
             # Pages may be short or empty; only 0 is the end.

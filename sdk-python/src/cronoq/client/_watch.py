@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from typing import Any
 
+from cronoq._cancelled_reads import CancelledRead, or_cancelled
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, UnsupportedError, WatchTooSlowError
 from cronoq.transport._calls import WATCH, WATCH_BATCHES, BackoffSeries, Caller
@@ -21,7 +22,7 @@ SILENCE_TIMEOUT_S = 30.0
 
 async def watch_events(
     caller: Caller, request: tasks_pb2.WatchRequest
-) -> AsyncIterator[StatusEvent]:
+) -> AsyncIterator[StatusEvent | CancelledRead]:
     """Yields events forever, over as many streams as it takes.
 
     Raises:
@@ -39,7 +40,8 @@ async def watch_events(
                 if has_batches
                 else _read_singles(caller, request)
             ):
-                backoff.reset()
+                if isinstance(event, StatusEvent):
+                    backoff.reset()
                 yield event
         except TimeoutError:
             timeout_s *= 2  # A long replay from the store is silent too.
@@ -57,17 +59,22 @@ async def watch_events(
         if request.after_cursor != cursor:
             timeout_s = SILENCE_TIMEOUT_S
         # A stream that ends without an error ends for its server's reasons: go on likewise.
-        await asyncio.sleep(backoff.next_delay(last_error))
+        retry_at = time.monotonic() + backoff.next_delay(last_error)
+        while cancelled := await or_cancelled(asyncio.sleep(retry_at - time.monotonic())):
+            yield cancelled
         request.age_ms = 0 if request.after_cursor else math.ceil((time.monotonic() - began) * 1000)
         request.first_try_unix_ns = began_unix_ns
 
 
 async def _read_batches(
     caller: Caller, request: tasks_pb2.WatchRequest, timeout_s: float
-) -> AsyncIterator[StatusEvent]:
+) -> AsyncIterator[StatusEvent | CancelledRead]:
     stream = caller.connection.channel().stream(WATCH_BATCHES, request, None)
     try:
         async for message in stream.messages(timeout_s):
+            if isinstance(message, CancelledRead):
+                yield message
+                continue
             for number, item in enumerate(message.events, start=1):
                 if not item.cursor:
                     # Older servers send one cursor per message, which lies after its last event.
@@ -86,10 +93,13 @@ async def _read_batches(
 
 async def _read_singles(
     caller: Caller, request: tasks_pb2.WatchRequest
-) -> AsyncIterator[StatusEvent]:
+) -> AsyncIterator[StatusEvent | CancelledRead]:
     stream: Any = caller.connection.channel().stream(WATCH, request, None)
     try:
-        async for item in stream:
+        async for item in stream.messages():
+            if isinstance(item, CancelledRead):
+                yield item
+                continue
             if item.id:  # Otherwise it is only a bookmark.
                 yield read_event(item)
             if item.cursor:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from cronoq._cancelled_reads import CancelledRead, or_cancelled
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
 from cronoq.options import FOREVER_S, seconds
@@ -74,10 +75,13 @@ class Chunk(_Entry, frozen=True):
 
 async def read_logs(
     caller: Caller, target: Target, *, follow: bool, after: str, attempt: int, last: int
-) -> AsyncIterator[LogLine]:
+) -> AsyncIterator[LogLine | CancelledRead]:
     """See `Client.logs`."""
     request = _request(target, task_pb2.FEED_LOG, after, attempt, last)
     async for part in _parts(caller, request, attempt, follow=follow):
+        if isinstance(part, CancelledRead):
+            yield part
+            continue
         of, missed = part.attempt, part.missed
         for number, entry in _numbered(part):
             at, text = instant_of(entry.at_unix_ns), entry.content.decode(errors="replace")
@@ -95,13 +99,16 @@ async def read_chunks(
     follow: bool = True,
     attempt: int = 0,
     last: int = 0,
-) -> AsyncIterator[Chunk]:
+) -> AsyncIterator[Chunk | CancelledRead]:
     """See `Client.follow`."""
     request = _request(target, task_pb2.FEED_LIVE, after, attempt, last)
     decode = caller.options.codec.decode
     with following(caller) as poller:
         parts = _parts(caller, request, attempt, poller if follow else None, follow=follow)
         async for part in parts:
+            if isinstance(part, CancelledRead):
+                yield part
+                continue
             of, missed, first = part.attempt, part.missed, part.restarts
             for number, entry in _numbered(part):
                 at = instant_of(entry.at_unix_ns)
@@ -139,11 +146,14 @@ async def _parts(
     poller: Poller | None = None,
     *,
     follow: bool,
-) -> AsyncIterator[Part]:
+) -> AsyncIterator[Part | CancelledRead]:
     """Each part that has entries, and perhaps an empty one at the end."""
     end: tuple[int, int] | None = None
     while True:
-        read = await (_wait_for_part if follow else _read_part)(caller, request)
+        read = await or_cancelled((_wait_for_part if follow else _read_part)(caller, request))
+        if isinstance(read, CancelledRead):
+            yield read
+            continue
         task_id = request.task.id = read.task_id
         request.last = 0
         for number in read.incomplete_attempts:
@@ -159,7 +169,11 @@ async def _parts(
         if 0 < only_attempt < attempt:
             return
         if not (follow or end or read.ended):
-            end = await _find_end(caller, request, only_attempt)
+            while isinstance(
+                found := await or_cancelled(_find_end(caller, request, only_attempt)), CancelledRead
+            ):
+                yield found
+            end = found
         if end and (request.attempt, request.after) >= end:
             return
         count = read.count
@@ -169,7 +183,14 @@ async def _parts(
         is_last = bool(read.ended)
         part = Part(attempt, read.first, count, read.entries, is_last, read.missed, restarts)
         yield part
-        while poller and not part.is_last and (polled := await poller.next(task_id, part)):
+        while (
+            poller
+            and not part.is_last
+            and (polled := await or_cancelled(poller.next(task_id, part)))
+        ):
+            if isinstance(polled, CancelledRead):
+                yield polled
+                break  # The reader's timeout may be shorter than the polling interval.
             part = polled
             yield part
         if part.is_last:

@@ -19,8 +19,9 @@ import functools
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
+from cronoq._cancelled_reads import CancelledRead
 from cronoq._proto import needs
 from cronoq.errors import ClosedError, CronoqError, NotLeaderError, StoppingError, UnavailableError
 from cronoq.options import ConnectOptions, TlsOptions, seconds
@@ -432,10 +433,13 @@ class ServerStream(Generic[Response]):
             post(self._loop, self._wakeup.set)
 
     def __aiter__(self) -> AsyncIterator[Response]:
-        return self.messages()
+        return cast("AsyncIterator[Response]", self.messages(is_resumable=False))
 
-    async def messages(self, silence_timeout_s: float | None = None) -> AsyncIterator[Response]:
+    async def messages(
+        self, silence_timeout_s: float | None = None, *, is_resumable: bool = True
+    ) -> AsyncIterator[Response | CancelledRead]:
         """Yields the messages; raises TimeoutError if the wait for one outlasts the timeout."""
+        ends_at: float | None = None
         while True:
             self._awake = False
             self._wakeup.clear()
@@ -444,13 +448,20 @@ class ServerStream(Generic[Response]):
                 message = self._items.popleft()
                 self._room.release()
                 self._on_message()
+                ends_at = None
                 yield message
             if ended and not self._items:
                 break
             if not self._items and not self._ended:
+                if ends_at is None and silence_timeout_s is not None:
+                    ends_at = self._loop.time() + silence_timeout_s
                 try:
-                    async with asyncio.timeout(silence_timeout_s):
+                    async with asyncio.timeout_at(ends_at):
                         await self._wakeup.wait()
+                except asyncio.CancelledError as error:
+                    if not is_resumable:
+                        raise
+                    yield CancelledRead(error.args)
                 except TimeoutError:
                     if not self._items and not self._ended:  # Otherwise the loop was blocked.
                         raise
