@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server.engine.effects import BulkResult, Done, FromStore
-from cronoq_server.engine.events import Bulk, Failed, Reschedule, SlotsSet
+from cronoq_server.engine.events import Bulk, Failed, Reschedule, SetPoolPaused, SlotsSet
 from cronoq_server.engine.model import (
     SECOND,
     BulkAction,
@@ -346,3 +346,16 @@ def test_a_start_that_the_task_has_already_is_no_change():
         assert move(world, task, change) == Done(True)
         assert move(world, task, change, dry_run=True) == move(world, task, change) == Done(False)
         assert move(world, task, LATER) == move(world, task, change) == Done(True)
+
+
+def test_new_priority_does_not_pass_a_held_slot_to_a_later_start():
+    """EN-322: neither before its start, nor while it is ready."""
+    world = World()
+    world.join()
+    first, _ = world.add(spec(start_in=SECOND), spec(start_in=9 * SECOND))
+    move(world, first, URGENT)
+    world.ask(SetPoolPaused(world.call(), "default", True))
+    world.advance(SECOND)
+    move(world, first, Rescheduling(priority=Priority.HIGH))
+    world.ask(SetPoolPaused(world.call(), "default", False))
+    assert world.status(first) == Status.RUNNING

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cronoq_server.engine.events import SubmitMode
+from cronoq_server.engine.events import Nacked, SlotsSet, SubmitMode
 from cronoq_server.engine.model import (
     SECOND,
     ErrorReason,
@@ -155,6 +155,55 @@ def test_hold_moves_to_the_next_suitable_slot() -> None:
     assert not world.out.get(wrong)
     world.advance(5 * SECOND)
     assert world.lease(second).task_id == start
+
+
+def test_due_start_is_held_after_a_failover() -> None:
+    """EN-132: within its tolerance it still gets the first slot."""
+    world = _bounded()
+    world.add(spec())
+    start = world.add(spec(start_in=SECOND, tolerance=MINUTE))
+    world.advance(2 * SECOND)
+    world.crash()
+    assert world.lease(world.join()).task_id == start
+
+
+def test_start_that_is_due_at_once_is_held() -> None:
+    """EN-132: also one whose parent ends within the tolerance, but not one that is late."""
+    world = World()
+    session = world.join()
+    parent, other = world.add(spec(), spec())
+    child = world.add(spec(start_in=SECOND, tolerance=MINUTE, dependencies=after(parent)))
+    world.advance(2 * SECOND)
+    world.complete(session)
+    assert world.status(child) == Status.RUNNING
+    _, due = world.add(spec(start_at=1), spec(start_in=0))
+    world.complete(session)
+    assert world.status(due) == Status.RUNNING
+    world.complete(session)
+    assert world.status(other) == Status.RUNNING
+
+
+def test_earliest_start_gets_the_first_slot_after_a_failover() -> None:
+    """EN-132: as before the failover, although it was submitted last."""
+    world = World()
+    _, first = world.add(spec(start_in=MINUTE + 5 * SECOND), spec(start_in=MINUTE))
+    world.advance(MINUTE - SECOND)
+    world.crash()
+    world.join()
+    world.advance(SECOND)
+    assert world.status(first) == Status.RUNNING
+
+
+def test_start_that_was_given_back_is_held_again() -> None:
+    """EN-132: its worker stopped before it ran."""
+    world = World()
+    session = world.join(kinds=("mail",))
+    world.add(spec())
+    start = world.add(spec("mail", start_in=SECOND, on_miss=MissPolicy.SKIP))
+    world.advance(SECOND)
+    world.step(SlotsSet(session, 0))
+    world.report(session, Nacked(world.lease(session).lease, "", unstarted=True))
+    assert world.lease(world.join()).task_id == start
 
 
 def test_hold_ends_with_its_task() -> None:

@@ -117,6 +117,11 @@ class Task(WaitingTask, gc=False, eq=False, kw_only=True):
     put_back: int = 0
 
     @property
+    def hold_order(self) -> int:
+        """Its fixed start."""
+        return self.due_at or 0
+
+    @property
     def schedule(self) -> str:
         """The schedule whose occurrence it is; empty = none."""
         return next((value for name, value in self.spec.tags if name == SCHEDULE_TAG), "")

@@ -171,7 +171,7 @@ class State:
         return [(index, sorted(task_ids)) for index, task_ids in listed.items()]
 
     def set_priority(self, task: Task, priority: int) -> None:
-        """Moves a task that is in no queue and holds no slot to another class."""
+        """Moves a task that is in no queue and not running to another class."""
         pool, before = self.capacity.pools[task.spec.pool], task.priority
         is_sheddable = bool(pool.by_class) and task.id in self.sheddable
         if is_sheddable:

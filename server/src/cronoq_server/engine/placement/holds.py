@@ -1,14 +1,15 @@
 """Holds free slots for tasks with a fixed start.
 
 A hold reserves one suitable free slot, at once or as soon as there is one. If its session goes or
-loses the slot, the hold waits for the next one. Holds that wait are served in the order in which
-they were asked for, before anything is dispatched.
+loses the slot, the hold waits for the next one. Holds that wait are served by their starts, then
+in the order in which they were asked for, before anything is dispatched.
 
 This module does not know when a hold begins or ends: the engine says so.
 """
 
 from __future__ import annotations
 
+from bisect import insort
 from itertools import islice
 
 from cronoq_server.engine.placement.waiting import WaitingTask
@@ -18,10 +19,10 @@ from cronoq_server.engine.placement.worker_index import HELD_BIT, SessionSlots, 
 class Hold:
     """One task's claim on a slot; `session` is None while there is no slot for it."""
 
-    __slots__ = ("number", "session", "task")
+    __slots__ = ("order", "session", "task")
 
     def __init__(self, number: int, task: WaitingTask) -> None:
-        self.number = number
+        self.order = (task.hold_order, number)
         self.task = task
         self.session: SessionSlots | None = None
 
@@ -69,7 +70,7 @@ class Holds:
         self._numbers += 1
         hold = Hold(self._numbers, task)
         self.by_task[task.id] = hold
-        self._waiting.append(hold)
+        insort(self._waiting, hold, key=lambda each: each.order)
 
     def drop(self, task: WaitingTask) -> bool:
         """Ends the hold of a task; returns True if a slot became free for others."""
@@ -125,7 +126,7 @@ class Holds:
                 self._workers.set_free(session, session.free + 1)
                 self._waiting.append(hold)
                 lost.append(hold.task)
-        self._waiting.sort(key=lambda hold: hold.number)
+        self._waiting.sort(key=lambda hold: hold.order)
         return lost
 
     def lose(self, session: SessionSlots, slots: int) -> list[WaitingTask]:
@@ -142,5 +143,5 @@ class Holds:
                 session.held -= 1
                 self._waiting.append(hold)
                 lost.append(hold.task)
-            self._waiting.sort(key=lambda hold: hold.number)
+            self._waiting.sort(key=lambda hold: hold.order)
         return lost

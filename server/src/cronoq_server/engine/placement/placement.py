@@ -268,6 +268,11 @@ class Placement:
             pool.turn_to(task, excluding)
             self._dispatcher.touch(pool)
 
+    def dequeue(self, task: WaitingTask) -> None:
+        """Takes a task out of its queue, to be requeued in this step; its hold stays."""
+        if is_waiting(task):
+            self._dispatcher.leave(task, self._pools[task.demand.pool])
+
     def withdraw(self, task: WaitingTask) -> None:
         """Takes a waiting task out of its queue, for whatever reason; ends its hold."""
         pool = self._pools[task.demand.pool]

@@ -58,3 +58,8 @@ class WaitingTask(msgspec.Struct, gc=False, eq=False):
     queued_as: Demand | None = None
     private_demand: Demand | None = None
     deadline_window: DeadlineWindow | None = None
+
+    @property
+    def hold_order(self) -> int:
+        """Of the holds that wait for a slot, the lowest is served first."""
+        return 0

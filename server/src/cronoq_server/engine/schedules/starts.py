@@ -160,6 +160,14 @@ def hold(unit: UnitOfWork, task: Task) -> None:
     unit.state.placement.hold(task)
 
 
+def hold_if_on_time(unit: UnitOfWork, task: Task) -> None:
+    """Keeps a slot for a ready task that can still meet its fixed start, but for no occurrence."""
+    if task.miss_at is None or task.miss_at < unit.now.wall:
+        return
+    if not (task.attempt or task.id in unit.state.starts.held or task.schedule):
+        hold(unit, task)
+
+
 def miss_if_late(unit: UnitOfWork, task: Task) -> None:
     """Applies the miss policy to a new task whose start is already past.
 

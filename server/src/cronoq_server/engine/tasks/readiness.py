@@ -18,7 +18,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Results
 from cronoq_server.engine.model import Instant, Now, Status
-from cronoq_server.engine.schedules.starts import hold, start_missed, watch_start
+from cronoq_server.engine.schedules.starts import hold, hold_if_on_time, start_missed, watch_start
 from cronoq_server.engine.sequences.turns import has_turns, inherit_ages, on_their_turn
 from cronoq_server.engine.steps.waits import expire_waits
 from cronoq_server.engine.tasks.ending import finish
@@ -140,6 +140,8 @@ def enqueue_ready(unit: UnitOfWork) -> None:
     for task in ready:
         if task.status != _READY:
             continue
+        if task.miss_at is not None:
+            hold_if_on_time(unit, task)
         spec = task.spec
         is_plain = task.deadline_at is None and (task.offers is None or not task.offers.refusals)
         if not is_plain or spec.pool != pool_name:

@@ -215,13 +215,9 @@ def _has_start(state: State, task: Task, start: Instant) -> bool:
 def _set_priority(unit: UnitOfWork, task: Task, priority: int) -> None:
     """A ready task keeps the time that it has waited, and a fixed start its slot."""
     state, is_ready = unit.state, task.status == Status.READY
-    is_held = task.id in state.starts.held
-    if is_ready or is_held:
-        state.placement.withdraw(task)
+    state.placement.dequeue(task)
     state.set_priority(task, priority)
     state.steps.journal(task).priority = priority
-    if is_held:
-        state.placement.hold(task)
     if is_ready:
         unit.requeue(task)
 

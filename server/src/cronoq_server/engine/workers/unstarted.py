@@ -21,7 +21,7 @@ from __future__ import annotations
 from cronoq_server.engine.core.records import Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import SECOND, Instant, MissPolicy
-from cronoq_server.engine.schedules.starts import start_missed
+from cronoq_server.engine.schedules.starts import hold_if_on_time, start_missed
 from cronoq_server.engine.tasks.missing import expire
 from cronoq_server.engine.workers.prefetch import has_fixed_start
 
@@ -68,7 +68,7 @@ def undo_start(unit: UnitOfWork, task: Task) -> bool:
 
 
 def restore_start_limits(unit: UnitOfWork, task: Task) -> None:
-    """Applies expiry and miss policy again to a queued task whose first start was undone.
+    """Applies expiry, miss policy and hold again to a queued task whose first start was undone.
 
     A timer that is due would fire only in the next step, after a free slot had taken the task.
     """
@@ -82,3 +82,5 @@ def restore_start_limits(unit: UnitOfWork, task: Task) -> None:
             return
     if expires_at is not None and expires_at <= wall:
         expire(unit, task)
+    else:
+        hold_if_on_time(unit, task)
