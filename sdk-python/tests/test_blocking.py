@@ -8,6 +8,7 @@ import contextvars
 import importlib.util
 import inspect
 import itertools
+import logging
 import signal
 import sys
 import threading
@@ -372,3 +373,27 @@ def test_a_signal_handler_may_close_at_any_point_of_a_call() -> None:
 
     threading.Thread(target=script, daemon=True).start()
     assert has_finished.wait(PATIENCE_S)
+
+
+def test_a_log_handler_may_make_a_call_that_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The handler holds its lock meanwhile. A call for the client's own record is refused."""
+    thread, logger = LoopThread(), logging.getLogger("cronoq.client")
+    sent, refused, has_finished = [], [], threading.Event()
+
+    async def send(text: str) -> None:
+        logger.warning("outage")
+        sent.append(text)
+
+    class Forwarder(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            try:
+                thread.run(send(record.msg))
+            except RuntimeError:
+                refused.append(record.msg)
+                has_finished.set()
+
+    monkeypatch.setattr(logger, "handlers", [Forwarder()])
+    threading.Thread(target=logger.error, args=("disk full",), daemon=True).start()
+    assert has_finished.wait(PATIENCE_S)
+    thread.close()
+    assert (sent, refused) == (["disk full"], ["outage"])

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import logging
 import os
 import queue
 import sys
@@ -21,6 +23,36 @@ from cronoq.transport._gevent import run_loop
 from ._snapshots import NextChunk
 
 T = TypeVar("T")
+
+_THREAD_NAME = "cronoq-blocking"
+_LOG_WAIT_S = 0.2
+# The loop's thread whose record is being handled. Calls to it could log again, without end.
+_LOGGING_FOR = contextvars.ContextVar[threading.Thread]("cronoq_logging_for")
+
+
+def _log_off_loop(record: logging.LogRecord) -> bool:
+    """A filter that hands a loop's record to another thread, and waits only briefly for it.
+
+    A log handler that makes a blocking call holds its lock until the loop has answered.
+    """
+    current = threading.current_thread()
+    if current.name != _THREAD_NAME:
+        return True
+    context = contextvars.copy_context()
+    context.run(_LOGGING_FOR.set, current)
+    thread = threading.Thread(
+        target=context.run, args=(_logger.handle, record), name="cronoq-log", daemon=True
+    )
+    try:
+        thread.start()
+    except RuntimeError:  # At exit, or at the limit of threads.
+        return True
+    thread.join(_LOG_WAIT_S)
+    return False
+
+
+_logger = logging.getLogger("cronoq.client")
+_logger.filters.insert(0, _log_off_loop)  # First, so that other filters see a record once.
 
 
 class _Call(Generic[T]):
@@ -103,7 +135,8 @@ class LoopThread:
             work.close()
             raise ClosedError("the client is closed, since the interpreter is shutting down")
         pid = os.getpid()
-        if threading.current_thread() is self._thread and self._pid == pid:
+        current = threading.current_thread()
+        if self._thread in (current, _LOGGING_FOR.get(current)) and self._pid == pid:
             work.close()
             raise RuntimeError("a blocking call on its own event loop never ends")
         if self._pid != pid:
@@ -115,7 +148,7 @@ class LoopThread:
             if (loop := self._loop) is None:
                 loop = asyncio.new_event_loop()
                 thread = threading.Thread(
-                    target=_run_and_close, args=(loop,), name="cronoq-blocking", daemon=True
+                    target=_run_and_close, args=(loop,), name=_THREAD_NAME, daemon=True
                 )
                 thread.start()
                 self._loop, self._thread = loop, thread
