@@ -494,6 +494,16 @@ def test_reserved_room_leaves_no_worker_idle() -> None:
         assert world.status(world.replies[event.call].ids[0]) == Status.RUNNING
 
 
+def test_reserved_room_keeps_no_pool_scaled_to_zero() -> None:
+    """EN-20: without a task, the pool would never ask for a worker."""
+    world = World(PoolSettings("a", max_pending=1), PoolSettings("b", max_pending=1))
+    batch = spec(pool="a"), spec(pool="b")
+    blocker, _ = world.add(*batch)
+    world.step(world.submission(*batch, patience=SECOND))
+    world.cancel(blocker)
+    assert isinstance(world.submit(spec(pool="a")), effects.Admitted)
+
+
 def test_batch_stays_in_the_queue_of_a_stalled_pool() -> None:
     """EN-20: it does not block its other pool, whose room it could not use yet."""
     world = World(PoolSettings("a", max_pending=2), PoolSettings("b", max_pending=1))

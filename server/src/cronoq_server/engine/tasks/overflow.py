@@ -130,9 +130,11 @@ def _reservations(state: State) -> Iterator[tuple[int, Mapping[str, int]]]:
 
 
 def _is_idle(state: State, pool: Pool) -> bool:
-    """Whether a pool has a free slot, and no ready task that its workers could run."""
+    """Whether a pool has no work, or a free slot and no ready task that its workers could run."""
     name, placement = pool.settings.name, state.placement
     ready = pool.counts[Status.READY]
+    if not ready and not pool.counts[Status.RUNNING]:
+        return True  # it may be scaled to zero
     return placement.has_free_slot(name) and ready <= placement.unstartable(name)[0]
 
 
