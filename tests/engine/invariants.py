@@ -275,7 +275,6 @@ def _check_kinds(state: State) -> None:
         return
     for task in state.tasks.live.values():
         if (task.spec.pool, task.spec.kind) in state.capacity.paused_kinds and not task.attempt:
-            assert task.id not in state.starts.booked
             assert state.placement._by_name[task.spec.pool].holds.session_for(task) is None
 
 
@@ -284,6 +283,13 @@ def _check_starts(state: State) -> None:
     booked = Counter(state.tasks.live[task_id].spec.pool for task_id in state.starts.booked)
     for name, pool in state.capacity.pools.items():
         assert pool.bookings.total == booked[name]
+        specs = (state.tasks.live[task_id].spec for task_id in state.starts.booked)
+        paused = state.capacity.paused_kinds
+        assert pool.paused_bookings.total == sum(
+            s.pool == name and (name, s.kind) in paused for s in specs
+        )
+        if holds := state.placement._by_name[name].holds:
+            assert holds._demands == Counter(hold.task.demand for hold in holds._waiting)
     kept: dict[str, list[int]] = {}
     for task in state.tasks.live.values():
         if task.schedule:

@@ -475,8 +475,8 @@ def test_a_task_with_two_values_waits_once_for_their_resource():
     assert waiting() == {"host": 1, "host:a": 0, "host:b": 1}
 
 
-def test_a_paused_kind_holds_no_slot_and_books_none():
-    """Both come back with the resume."""
+def test_a_paused_kind_holds_no_slot_but_keeps_its_booking():
+    """The slot comes back with the resume."""
     world = World(PoolSettings("default", max=2))
     worker = world.join()
     fixed = world.add(spec(start_in=5 * SECOND))
@@ -486,12 +486,42 @@ def test_a_paused_kind_holds_no_slot_and_books_none():
     assert world.status(other) == Status.RUNNING
     world.complete(worker)
     (pool,) = world.snapshot().pools
-    assert (pool.held, pool.reservations) == (0, 0)
+    assert (pool.held, pool.reservations) == (0, 1)
     pause(world, paused=False)
     (pool,) = world.snapshot().pools
     assert (pool.held, pool.reservations) == (1, 1)
     world.advance(5 * SECOND)
     assert world.status(fixed) == Status.RUNNING
+
+
+@pytest.mark.parametrize("kinds", [("work", "news"), ("news", "work")])
+def test_a_pause_lets_no_fixed_start_overbook_the_pool(kinds):
+    """After the resume, one would take the slot of the other."""
+    world = World(PoolSettings("default", max=1))
+    first, second = (spec(kind, start_in=60 * SECOND) for kind in kinds)
+    world.add(first)
+    pause(world)
+    for _ in range(2):
+        assert world.submit(second).reason == ErrorReason.RESERVATION_CONFLICT
+        world.crash()
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_bookings_of_a_paused_kind_are_no_demand_for_autoscaling(crashes):
+    """Those of other kinds are, and its own after the resume."""
+    world = World(PoolSettings("default", max=20, max_hold=0))
+    fixed = {"start_in": 60 * SECOND, "tolerance": 60 * SECOND}
+    world.advance(SECOND)
+    gone, *_ = world.add(spec(**fixed), spec(**fixed), spec("news", **fixed))
+    pause(world)
+    world.add(spec(**fixed))
+    world.cancel(gone)
+    if crashes:
+        world.crash()
+    for desired in (1, 3):
+        world.advance(2 * SECOND)
+        assert world.snapshot().pools[0].desired == desired
+        pause(world, paused=False)
 
 
 def test_a_paused_kind_is_no_demand_for_autoscaling():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import cProfile
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -167,20 +169,42 @@ def test_due_start_is_held_after_a_failover() -> None:
     assert world.lease(world.join()).task_id == start
 
 
-def test_start_that_is_due_at_once_is_held() -> None:
-    """EN-132: also one whose parent ends within the tolerance, but not one that is late."""
+def test_start_that_is_due_at_its_submit_is_not_held() -> None:
+    """EN-132: it waits its turn, also after a failover."""
+    world = World()
+    first, _ = world.add(spec(), spec(start_in=0, tolerance=MINUTE))
+    assert world.lease(world.join()).task_id == first
+    world = World()
+    first, _ = world.add(spec(), spec(start_in=0, tolerance=MINUTE))
+    world.crash()
+    assert world.lease(world.join()).task_id == first
+
+
+def test_a_free_slot_does_not_scan_all_waiting_holds() -> None:
+    """EN-132: that would drain a backlog in quadratic time, as would an unsuitable idle worker."""
+
+    def calls(count: int) -> int:
+        world = World(checks=False)
+        world.add(*[spec(start_in=SECOND)] * count)
+        world.advance(SECOND)
+        world.join(kinds=("mail",))
+        session = world.join()
+        with cProfile.Profile() as profile:
+            world.complete(session)
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert calls(1000) < 2 * calls(10)
+
+
+def test_start_whose_parent_ends_within_the_tolerance_is_held() -> None:
+    """EN-132: it was never scheduled."""
     world = World()
     session = world.join()
-    parent, other = world.add(spec(), spec())
+    parent, _ = world.add(spec(), spec())
     child = world.add(spec(start_in=SECOND, tolerance=MINUTE, dependencies=after(parent)))
     world.advance(2 * SECOND)
     world.complete(session)
     assert world.status(child) == Status.RUNNING
-    _, due = world.add(spec(start_at=1), spec(start_in=0))
-    world.complete(session)
-    assert world.status(due) == Status.RUNNING
-    world.complete(session)
-    assert world.status(other) == Status.RUNNING
 
 
 def test_earliest_start_gets_the_first_slot_after_a_failover() -> None:

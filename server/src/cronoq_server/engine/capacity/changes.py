@@ -280,7 +280,7 @@ def sample_pools(unit: UnitOfWork) -> None:
             pool.arrived,
             backlog + pool.ahead,
             settings.default_duration if pool.mean is None else pool.mean,
-            pool.bookings.most(now.wall, horizon),
+            pool.bookings.most_without(pool.paused_bookings, now.wall, horizon),
             now.mono,
             demands,
             running=pool.counts[Status.RUNNING] - pool.ahead,

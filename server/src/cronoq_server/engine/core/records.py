@@ -462,6 +462,7 @@ class Pool:
         arrived: Tasks that have become ready under this leadership.
         autoscaler: The signal of how many slots it wants.
         bookings: Stretches of time booked for fixed starts.
+        paused_bookings: Those of paused kinds, which are no demand for autoscaling.
         by_class: Live tasks that may be shed, by priority; kept only where the pool sheds.
         pending: Tasks that count against the queue's bound.
         pending_by_class: The same by priority.
@@ -494,6 +495,7 @@ class Pool:
         "means",
         "parked",
         "paused",
+        "paused_bookings",
         "pending",
         "pending_by_class",
         "protected_by_class",
@@ -509,6 +511,7 @@ class Pool:
         self.configure(settings, leases)
         self.by_class: tuple[IdIndex, ...] = ()
         self.bookings = Bookings()
+        self.paused_bookings = Bookings()
         self.quality = Quality()
         self.tenants = Tenants()
         self.ahead = 0

@@ -42,7 +42,7 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.mutations import JournalState
 from cronoq_server.engine.placement import Demand
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL, EXTENDED_LABEL, JOURNAL_LABEL
-from cronoq_server.engine.schedules.table import Schedules, Starts
+from cronoq_server.engine.schedules.table import Schedules, Starts, Stretch
 from cronoq_server.engine.sequences.table import Sequences
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.steps.table import Steps
@@ -185,10 +185,19 @@ class State:
                 pool.protected_by_class[priority] += 1
         task.priority, task.spec = priority, replace(task.spec, priority=priority)
 
+    def assign_booking(self, task: Task, stretch: Stretch) -> None:
+        """Gives a task an interval that has been added to its pool's bookings."""
+        self.starts.assign(task, stretch)
+        if (task.spec.pool, task.spec.kind) in self.capacity.paused_kinds:
+            self.capacity.pools[task.spec.pool].paused_bookings.add(*stretch)
+
     def unbook(self, task: Task) -> None:
         """Releases the interval booked for a task's fixed start, if any."""
         if task.id in self.starts.booked:
-            self.starts.unbook(task, self.capacity.pools[task.spec.pool])
+            pool = self.capacity.pools[task.spec.pool]
+            if (task.spec.pool, task.spec.kind) in self.capacity.paused_kinds:
+                pool.paused_bookings.remove(*self.starts.booked[task.id])
+            self.starts.unbook(task, pool)
 
     def demand(self, spec: TaskSpec, labels: tuple[str, ...] = ()) -> Demand:
         """What a spec asks of its pool's slots and of resources, shared by all that ask alike."""

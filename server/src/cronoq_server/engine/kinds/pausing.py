@@ -1,4 +1,4 @@
-"""Pausing a kind: its tasks keep their places, and take no slot, permit or booking meanwhile."""
+"""Pausing a kind: its tasks keep their places and bookings, and take no slot or permit."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done
 from cronoq_server.engine.events import SetKindPaused
 from cronoq_server.engine.kinds.declaring import pool_refusal, store_refusal
-from cronoq_server.engine.model import ErrorReason, Refusal, Status
+from cronoq_server.engine.model import ErrorReason, Refusal
 from cronoq_server.engine.mutations import DeclarationsChanged, PausedKind
-from cronoq_server.engine.schedules.starts import book_again
 from cronoq_server.engine.workers.undecided import answer_after
 
 PAUSED_MAX: Final = 10_000
@@ -31,29 +30,20 @@ def set_paused(unit: UnitOfWork, event: SetKindPaused) -> None:
             unit.reply(event.call, Refusal(ErrorReason.TOO_LARGE, text, details))
             return
         state.capacity.set_kind_paused(pool, name, event.paused)
+        _update_paused_bookings(state, event)
         row = PausedKind(pool, name)
         if event.paused:
-            _release_bookings(state, pool, name)
             unit.others.append(DeclarationsChanged((row,)))
         else:
-            _restore_bookings(state, pool, name)
             unit.others.append(DeclarationsChanged(removed=(row.key,)))
     prefetched = state.workers.prefetched(pool) if event.paused else ()
     answer_after(unit, event, Done(True), (task for task in prefetched if task.spec.kind == name))
 
 
-def _release_bookings(state: State, pool: str, name: str) -> None:
-    for task in [state.tasks.live[task_id] for task_id in state.starts.booked]:
-        if task.spec.kind == name and task.spec.pool == pool and task.status != Status.RUNNING:
-            state.unbook(task)
-
-
-def _restore_bookings(state: State, pool: str, name: str) -> None:
-    """Only a pool with a `max` has bookings. No index leads to a kind's tasks, so this scans."""
-    if state.capacity.pools[pool].settings.max is None:
-        return
-    for task in state.tasks.live.values():
-        if task.miss_at is not None and not task.attempt and task.id not in state.starts.booked:
-            spec = task.spec
-            if spec.kind == name and spec.pool == pool:
-                book_again(state, task)
+def _update_paused_bookings(state: State, event: SetKindPaused) -> None:
+    bookings = state.capacity.pools[event.pool].paused_bookings
+    update = bookings.add if event.paused else bookings.remove
+    for task_id, stretch in state.starts.booked.items():
+        spec = state.tasks.live[task_id].spec
+        if spec.kind == event.name and spec.pool == event.pool:
+            update(*stretch)

@@ -9,9 +9,11 @@ This module does not know when a hold begins or ends: the engine says so.
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_left, insort
+from collections import Counter
 from itertools import islice
 
+from cronoq_server.engine.placement.gates import Demand
 from cronoq_server.engine.placement.waiting import WaitingTask
 from cronoq_server.engine.placement.worker_index import HELD_BIT, SessionSlots, WorkerIndex
 
@@ -30,12 +32,13 @@ class Hold:
 class Holds:
     """The holds of one pool."""
 
-    __slots__ = ("_numbers", "_waiting", "_workers", "by_task")
+    __slots__ = ("_demands", "_numbers", "_waiting", "_workers", "by_task")
 
     def __init__(self, workers: WorkerIndex) -> None:
         self._workers = workers
         self.by_task: dict[int, Hold] = {}
         self._waiting: list[Hold] = []
+        self._demands: Counter[Demand] = Counter()  # of the waiting holds
         self._numbers = 0
 
     def __len__(self) -> int:
@@ -65,12 +68,24 @@ class Holds:
         return any(hold.task.demand.fits & bit for hold in self.by_task.values())
 
     def add(self, task: WaitingTask) -> None:
-        """Asks for a slot; `serve` gives it."""
+        """Asks for a slot; `serve` gives it. The task keeps its demand until the hold ends."""
         assert task.id not in self.by_task, task.id
         self._numbers += 1
         hold = Hold(self._numbers, task)
         self.by_task[task.id] = hold
+        self._wait(hold)
+
+    def _wait(self, hold: Hold) -> None:
         insort(self._waiting, hold, key=lambda each: each.order)
+        self._demands[hold.task.demand] += 1
+
+    def _stop_waiting(self, index: int) -> Hold:
+        hold = self._waiting.pop(index)
+        demand = hold.task.demand
+        self._demands[demand] -= 1
+        if not self._demands[demand]:
+            del self._demands[demand]
+        return hold
 
     def drop(self, task: WaitingTask) -> bool:
         """Ends the hold of a task; returns True if a slot became free for others."""
@@ -79,7 +94,7 @@ class Holds:
             return False
         session = hold.session
         if session is None:
-            self._waiting.remove(hold)
+            self._stop_waiting(bisect_left(self._waiting, hold.order, key=lambda each: each.order))
             return False
         session.held -= 1
         return self._workers.set_free(session, session.free + 1)
@@ -95,18 +110,17 @@ class Holds:
     def serve(self, room: int | None) -> list[WaitingTask]:
         """Keeps up to `room` free slots for waiting holds; returns the tasks that have one now."""
         served: list[WaitingTask] = []
-        if self._waiting and room != 0 and self._workers.free != HELD_BIT:
-            unserved = []
-            for hold in self._waiting:
-                demand = hold.task.demand
-                if demand.fits & self._workers.free and (room is None or len(served) < room):
-                    session = self._workers.take(demand.fits)
-                    session.held += 1
-                    hold.session = session
-                    served.append(hold.task)
-                else:
-                    unserved.append(hold)
-            self._waiting = unserved
+        index = 0
+        while self._waiting and (room is None or len(served) < room):
+            free = self._workers.free
+            if free == HELD_BIT or not any(demand.fits & free for demand in self._demands):
+                break
+            while not self._waiting[index].task.demand.fits & free:
+                index += 1
+            hold = self._stop_waiting(index)
+            hold.session = self._workers.take(hold.task.demand.fits)
+            hold.session.held += 1
+            served.append(hold.task)
         return served
 
     def suspend(self, kind: str) -> list[WaitingTask]:
@@ -124,9 +138,8 @@ class Holds:
                 hold.session = None
                 session.held -= 1
                 self._workers.set_free(session, session.free + 1)
-                self._waiting.append(hold)
+                self._wait(hold)
                 lost.append(hold.task)
-        self._waiting.sort(key=lambda hold: hold.order)
         return lost
 
     def lose(self, session: SessionSlots, slots: int) -> list[WaitingTask]:
@@ -141,7 +154,6 @@ class Holds:
             for hold in at_session[slots:]:
                 hold.session = None
                 session.held -= 1
-                self._waiting.append(hold)
+                self._wait(hold)
                 lost.append(hold.task)
-            self._waiting.sort(key=lambda hold: hold.order)
         return lost

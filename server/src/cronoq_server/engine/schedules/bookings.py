@@ -8,6 +8,7 @@ likewise. Neighbours with equal counts are merged, so that what is removed leave
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from itertools import pairwise
 
 from cronoq_server.engine.model import Instant
 
@@ -26,6 +27,11 @@ class Bookings:
         """The highest number of bookings that overlap anywhere from `start` to `end`."""
         first = max(0, bisect_right(self._times, start) - 1)
         return max(self._counts[first : bisect_left(self._times, end)], default=0)
+
+    def most_without(self, subset: Bookings, start: Instant, end: Instant) -> int:
+        """Like `most`, but does not count a subset of the bookings."""
+        cuts = subset._times[bisect_right(subset._times, start) : bisect_left(subset._times, end)]
+        return max(self.most(*part) - subset.most(*part) for part in pairwise([start, *cuts, end]))
 
     def add(self, start: Instant, end: Instant) -> None:
         """Books an interval."""

@@ -100,8 +100,6 @@ def _book(unit: UnitOfWork, plan: list[PlannedTask]) -> dict[int, Stretch] | Ref
         limit = bookable(pool.settings)
         if start is None or limit is None or planned.unsatisfiable_reason:
             continue
-        if (spec.pool, spec.kind) in unit.state.capacity.paused_kinds:
-            continue
         stretch = _stretch(pool, spec, start)
         if pool.bookings.most(*stretch) >= limit:
             give_back_all(unit.state, plan, booked)
@@ -129,13 +127,11 @@ def book_again(state: State, task: Task) -> None:
     pool = state.capacity.pools[task.spec.pool]
     if task.miss_at is None or bookable(pool.settings) is None:
         return
-    if (task.spec.pool, task.spec.kind) in state.capacity.paused_kinds:
-        return
     assert task.due_at is not None
     if task.put_back and is_fully_booked(pool, task.spec, task.due_at):
         return
     stretch = _stretch(pool, task.spec, task.due_at)
-    state.starts.assign(task, stretch)
+    state.assign_booking(task, stretch)
     pool.bookings.add(*stretch)
 
 
@@ -161,8 +157,13 @@ def hold(unit: UnitOfWork, task: Task) -> None:
 
 
 def hold_if_on_time(unit: UnitOfWork, task: Task) -> None:
-    """Keeps a slot for a ready task that can still meet its fixed start, but for no occurrence."""
+    """Keeps a slot for a ready task that can still meet its fixed start.
+
+    A task that was due when it was created, such as an occurrence, waits its turn instead.
+    """
     if task.miss_at is None or task.miss_at < unit.now.wall:
+        return
+    if task.due_at is None or task.due_at <= task.created_at:
         return
     if not (task.attempt or task.id in unit.state.starts.held or task.schedule):
         hold(unit, task)

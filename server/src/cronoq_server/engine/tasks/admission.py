@@ -422,7 +422,7 @@ def _create(
     for planned, task in zip(plan, tasks, strict=True):
         known[planned.index] = task.id
         if planned.index in booked:
-            state.starts.assign(task, booked[planned.index])
+            state.assign_booking(task, booked[planned.index])
         created[planned.index] = task
     for planned in plan:
         if planned.spec.dependencies:
