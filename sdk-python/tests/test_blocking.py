@@ -375,9 +375,12 @@ def test_a_signal_handler_may_close_at_any_point_of_a_call() -> None:
     assert has_finished.wait(PATIENCE_S)
 
 
-def test_a_log_handler_may_make_a_call_that_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", ["cronoq.client", "cronoq", "cronoq.worker"])
+def test_a_log_handler_may_make_a_call_that_logs(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     """The handler holds its lock meanwhile. A call for the client's own record is refused."""
-    thread, logger = LoopThread(), logging.getLogger("cronoq.client")
+    thread, logger = LoopThread(), logging.getLogger(name)
     sent, refused, has_finished = [], [], threading.Event()
 
     async def send(text: str) -> None:
@@ -389,11 +392,11 @@ def test_a_log_handler_may_make_a_call_that_logs(monkeypatch: pytest.MonkeyPatch
             try:
                 thread.run(send(record.msg))
             except RuntimeError:
-                refused.append(record.msg)
+                refused.append((record.msg, threading.current_thread().daemon))
                 has_finished.set()
 
     monkeypatch.setattr(logger, "handlers", [Forwarder()])
     threading.Thread(target=logger.error, args=("disk full",), daemon=True).start()
     assert has_finished.wait(PATIENCE_S)
     thread.close()
-    assert (sent, refused) == (["disk full"], ["outage"])
+    assert (sent, refused) == (["disk full"], [("outage", False)])  # The exit waits for it.

@@ -14,6 +14,7 @@ import queue
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
+from functools import partial
 from itertools import chain
 from typing import Any, Generic, TypeVar
 
@@ -30,7 +31,7 @@ _LOG_WAIT_S = 0.2
 _LOGGING_FOR = contextvars.ContextVar[threading.Thread]("cronoq_logging_for")
 
 
-def _log_off_loop(record: logging.LogRecord) -> bool:
+def _log_off_loop(logger: logging.Logger, record: logging.LogRecord) -> bool:
     """A filter that hands a loop's record to another thread, and waits only briefly for it.
 
     A log handler that makes a blocking call holds its lock until the loop has answered.
@@ -40,8 +41,10 @@ def _log_off_loop(record: logging.LogRecord) -> bool:
         return True
     context = contextvars.copy_context()
     context.run(_LOGGING_FOR.set, current)
+    # The exit waits for earlier records, which it would cut off. Later ones might never end.
+    is_exiting = not threading.main_thread().is_alive()
     thread = threading.Thread(
-        target=context.run, args=(_logger.handle, record), name="cronoq-log", daemon=True
+        target=context.run, args=(logger.handle, record), name="cronoq-log", daemon=is_exiting
     )
     try:
         thread.start()
@@ -51,8 +54,9 @@ def _log_off_loop(record: logging.LogRecord) -> bool:
     return False
 
 
-_logger = logging.getLogger("cronoq.client")
-_logger.filters.insert(0, _log_off_loop)  # First, so that other filters see a record once.
+for _logger in map(logging.getLogger, ("cronoq", "cronoq.client", "cronoq.worker")):
+    # First, so that other filters see a record once.
+    _logger.filters.insert(0, partial(_log_off_loop, _logger))
 
 
 class _Call(Generic[T]):
