@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -15,7 +16,7 @@ from scripted_server import PATIENCE_S, ScriptedServer
 from cronoq import Backoff, Client, TaskSpec, TlsOptions, blocking
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.client._loop_thread import LoopThread
-from cronoq.errors import ClosedError
+from cronoq.errors import ClosedError, UnsupportedError
 
 QUICK = Backoff(initial=0.001, maximum=0.01)
 
@@ -183,7 +184,46 @@ async def test_cancelled_reads_do_not_hide_a_silent_watch(
                 await asyncio.wait_for(anext(events), 0.002)
 
 
-async def test_a_cancelled_loop_closes_its_watch(server: ScriptedServer) -> None:
+@pytest.mark.parametrize("name", ["follow", "logs", "list"])
+async def test_reads_that_are_shorter_than_a_request_make_progress(
+    server: ScriptedServer, name: str
+) -> None:
+    """The server's answer arrives although each read is cancelled at once."""
+    async with Client(server.endpoint) as client, asyncio.timeout(PATIENCE_S):
+        items = aiter(client.list() if name == "list" else getattr(client, name)(1))
+
+        async def poll() -> None:
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(0):
+                        await anext(items)
+                assert len(server.calls) <= 2
+
+        with pytest.raises(UnsupportedError):
+            await poll()
+
+
+@pytest.mark.parametrize("name", ["follow", "logs", "list", "watch"])
+async def test_an_iterator_dropped_after_a_cancelled_read_needs_no_task(
+    server: ScriptedServer, name: str
+) -> None:
+    """The program may close its loop next, which would destroy that task."""
+    hooks, left_to_loop = sys.get_asyncgen_hooks(), []
+    async with Client(server.endpoint) as client:
+        call = getattr(client, name)
+        sys.set_asyncgen_hooks(finalizer=left_to_loop.append)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    async for _ in call(1) if name in ("follow", "logs") else call():
+                        pass
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+    assert not left_to_loop
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_a_cancelled_loop_closes_its_watch(server: ScriptedServer, is_kept: bool) -> None:
     """Also while the cancelled task, and so its traceback, is still referenced."""
     opened, closed = asyncio.Event(), asyncio.Event()
 
@@ -195,11 +235,12 @@ async def test_a_cancelled_loop_closes_its_watch(server: ScriptedServer) -> None
             closed.set()
 
     async def read() -> None:
-        async for _ in client.watch():
+        async for _ in kept or client.watch():
             pass
 
     server.on("WatchBatches", events)  # type: ignore[arg-type]
     async with Client(server.endpoint) as client, asyncio.timeout(PATIENCE_S):
+        kept = client.watch() if is_kept else None
         reader = asyncio.create_task(read())
         await opened.wait()
         reader.cancel()

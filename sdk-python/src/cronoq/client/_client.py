@@ -952,4 +952,4 @@ class Client(FigureCalls, KindCalls):
             after_cursor=after_cursor,
             bookmarks=True,
         )
-        return GuardedGenerator(watch_events(self._caller, request))
+        return GuardedGenerator(watch_events(self._caller, request), is_endless=True)

@@ -6,8 +6,9 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 
-from cronoq._cancelled_reads import CancelledRead, GuardedGenerator, or_cancelled
+from cronoq._cancelled_reads import CancelledRead, GuardedGenerator, Requests
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, UnsupportedError
 from cronoq.spec import TaskFilter
@@ -87,17 +88,18 @@ class TaskPages:
     async def _tasks(self) -> AsyncIterator[TaskInfo | CancelledRead]:
         request = tasks_pb2.ListTasksRequest()
         request.CopyFrom(self._request)
-        while True:
-            while isinstance(page := await or_cancelled(self._page(request)), CancelledRead):
-                yield page
-            for message in page.tasks:
-                yield read_info(message)
-            # Pages may be short or empty; only 0 is the end.
-            if not page.next_after:
-                return
-            step = abs(page.next_after - request.after)
-            self.scanned += step if step < _ID_JUMP else len(page.tasks)
-            request.after = page.next_after
+        with closing(Requests()) as requests:
+            while True:
+                while isinstance(page := await requests.run(self._page, request), CancelledRead):
+                    yield page
+                for message in page.tasks:
+                    yield read_info(message)
+                # Pages may be short or empty; only 0 is the end.
+                if not page.next_after:
+                    return
+                step = abs(page.next_after - request.after)
+                self.scanned += step if step < _ID_JUMP else len(page.tasks)
+                request.after = page.next_after
 
 
 def fill_bulk_filter(message: tasks_pb2.TaskFilter, wanted: TaskFilter) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from typing import Any
 
 from cronoq._cancelled_reads import CancelledRead, or_cancelled
@@ -35,14 +36,15 @@ async def watch_events(
         last_error: CronoqError | None = None
         cursor = request.after_cursor
         try:
-            async for event in (
+            async with aclosing(
                 _read_batches(caller, request, timeout_s)
                 if has_batches
                 else _read_singles(caller, request)
-            ):
-                if isinstance(event, StatusEvent):
-                    backoff.reset()
-                yield event
+            ) as events:
+                async for event in events:
+                    if isinstance(event, StatusEvent):
+                        backoff.reset()
+                    yield event
         except TimeoutError:
             timeout_s *= 2  # A long replay from the store is silent too.
         except UnsupportedError:
@@ -68,10 +70,11 @@ async def watch_events(
 
 async def _read_batches(
     caller: Caller, request: tasks_pb2.WatchRequest, timeout_s: float
-) -> AsyncIterator[StatusEvent | CancelledRead]:
+) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
     stream = caller.connection.channel().stream(WATCH_BATCHES, request, None)
+    messages = stream.messages(timeout_s)
     try:
-        async for message in stream.messages(timeout_s):
+        async for message in messages:
             if isinstance(message, CancelledRead):
                 yield message
                 continue
@@ -89,14 +92,16 @@ async def _read_batches(
                 request.after_cursor = message.cursor
     finally:
         stream.cancel()
+        await messages.aclose()
 
 
 async def _read_singles(
     caller: Caller, request: tasks_pb2.WatchRequest
-) -> AsyncIterator[StatusEvent | CancelledRead]:
+) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
     stream: Any = caller.connection.channel().stream(WATCH, request, None)
+    messages = stream.messages()
     try:
-        async for item in stream.messages():
+        async for item in messages:
             if isinstance(item, CancelledRead):
                 yield item
                 continue
@@ -106,3 +111,4 @@ async def _read_singles(
                 request.after_cursor = item.cursor
     finally:
         stream.cancel()
+        await messages.aclose()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, closing
 from datetime import datetime
 from typing import Any
 
 import msgspec
 
-from cronoq._cancelled_reads import CancelledRead, or_cancelled
+from cronoq._cancelled_reads import CancelledRead, Requests, or_cancelled
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
 from cronoq.options import FOREVER_S, seconds
@@ -78,16 +79,17 @@ async def read_logs(
 ) -> AsyncIterator[LogLine | CancelledRead]:
     """See `Client.logs`."""
     request = _request(target, task_pb2.FEED_LOG, after, attempt, last)
-    async for part in _parts(caller, request, attempt, follow=follow):
-        if isinstance(part, CancelledRead):
-            yield part
-            continue
-        of, missed = part.attempt, part.missed
-        for number, entry in _numbered(part):
-            at, text = instant_of(entry.at_unix_ns), entry.content.decode(errors="replace")
-            level = LEVELS.get(entry.level, "info")
-            yield LogLine(f"{of}-{number}", of, number, at, missed, level, text)
-            missed = 0
+    async with aclosing(_parts(caller, request, attempt, follow=follow)) as parts:
+        async for part in parts:
+            if isinstance(part, CancelledRead):
+                yield part
+                continue
+            of, missed = part.attempt, part.missed
+            for number, entry in _numbered(part):
+                at, text = instant_of(entry.at_unix_ns), entry.content.decode(errors="replace")
+                level = LEVELS.get(entry.level, "info")
+                yield LogLine(f"{of}-{number}", of, number, at, missed, level, text)
+                missed = 0
 
 
 async def read_chunks(
@@ -105,16 +107,17 @@ async def read_chunks(
     decode = caller.options.codec.decode
     with following(caller) as poller:
         parts = _parts(caller, request, attempt, poller if follow else None, follow=follow)
-        async for part in parts:
-            if isinstance(part, CancelledRead):
-                yield part
-                continue
-            of, missed, first = part.attempt, part.missed, part.restarts
-            for number, entry in _numbered(part):
-                at = instant_of(entry.at_unix_ns)
-                value = decode(entry.content, entry.content_type, as_type)
-                yield Chunk(f"{of}-{number}", of, number, at, missed, first, value)
-                missed, first = 0, False
+        async with aclosing(parts):
+            async for part in parts:
+                if isinstance(part, CancelledRead):
+                    yield part
+                    continue
+                of, missed, first = part.attempt, part.missed, part.restarts
+                for number, entry in _numbered(part):
+                    at = instant_of(entry.at_unix_ns)
+                    value = decode(entry.content, entry.content_type, as_type)
+                    yield Chunk(f"{of}-{number}", of, number, at, missed, first, value)
+                    missed, first = 0, False
 
 
 def _request(
@@ -146,56 +149,58 @@ async def _parts(
     poller: Poller | None = None,
     *,
     follow: bool,
-) -> AsyncIterator[Part | CancelledRead]:
+) -> AsyncGenerator[Part | CancelledRead, None]:
     """Each part that has entries, and perhaps an empty one at the end."""
     end: tuple[int, int] | None = None
-    while True:
-        read = await or_cancelled((_wait_for_part if follow else _read_part)(caller, request))
-        if isinstance(read, CancelledRead):
-            yield read
-            continue
-        task_id = request.task.id = read.task_id
-        request.last = 0
-        for number in read.incomplete_attempts:
-            if only_attempt in (0, number):
-                what = "log" if request.feed == task_pb2.FEED_LOG else "live output"
-                warning = f"the end of attempt {number}'s {what} may be missing"
-                log.warning("task %d: %s", task_id, warning, extra={"warning": warning})
-        if not read.count:
-            if read.ended or not follow:
+    with closing(Requests()) as requests:
+        while True:
+            read = await requests.run(_wait_for_part if follow else _read_part, caller, request)
+            if isinstance(read, CancelledRead):
+                yield read
+                continue
+            task_id = request.task.id = read.task_id
+            request.last = 0
+            for number in read.incomplete_attempts:
+                if only_attempt in (0, number):
+                    what = "log" if request.feed == task_pb2.FEED_LOG else "live output"
+                    warning = f"the end of attempt {number}'s {what} may be missing"
+                    log.warning("task %d: %s", task_id, warning, extra={"warning": warning})
+            if not read.count:
+                if read.ended or not follow:
+                    return
+                continue
+            attempt = read.attempt
+            if 0 < only_attempt < attempt:
                 return
-            continue
-        attempt = read.attempt
-        if 0 < only_attempt < attempt:
-            return
-        if not (follow or end or read.ended):
-            while isinstance(
-                found := await or_cancelled(_find_end(caller, request, only_attempt)), CancelledRead
-            ):
-                yield found
-            end = found
-        if end and (request.attempt, request.after) >= end:
-            return
-        count = read.count
-        if end and attempt == end[0]:
-            count = min(count, max(end[1] - read.first + 1, 1))  # one entry reports a gap
-        restarts = not read.continues and (attempt != request.attempt or not request.after)
-        is_last = bool(read.ended)
-        part = Part(attempt, read.first, count, read.entries, is_last, read.missed, restarts)
-        yield part
-        while (
-            poller
-            and not part.is_last
-            and (polled := await or_cancelled(poller.next(task_id, part)))
-        ):
-            if isinstance(polled, CancelledRead):
-                yield polled
-                break  # The reader's timeout may be shorter than the polling interval.
-            part = polled
+            if not (follow or end or read.ended):
+                while isinstance(
+                    found := await requests.run(_find_end, caller, request, only_attempt),
+                    CancelledRead,
+                ):
+                    yield found
+                end = found
+            if end and (request.attempt, request.after) >= end:
+                return
+            count = read.count
+            if end and attempt == end[0]:
+                count = min(count, max(end[1] - read.first + 1, 1))  # one entry reports a gap
+            restarts = not read.continues and (attempt != request.attempt or not request.after)
+            is_last = bool(read.ended)
+            part = Part(attempt, read.first, count, read.entries, is_last, read.missed, restarts)
             yield part
-        if part.is_last:
-            return
-        request.attempt, request.after = attempt, part.first + part.count - 1
+            while (
+                poller
+                and not part.is_last
+                and (polled := await or_cancelled(poller.next(task_id, part)))
+            ):
+                if isinstance(polled, CancelledRead):
+                    yield polled
+                    break  # The reader's timeout may be shorter than the polling interval.
+                part = polled
+                yield part
+            if part.is_last:
+                return
+            request.attempt, request.after = attempt, part.first + part.count - 1
 
 
 async def _find_end(

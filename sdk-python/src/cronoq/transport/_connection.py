@@ -18,7 +18,7 @@ import contextlib
 import functools
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 from cronoq._cancelled_reads import CancelledRead
@@ -437,7 +437,7 @@ class ServerStream(Generic[Response]):
 
     async def messages(
         self, silence_timeout_s: float | None = None, *, is_resumable: bool = True
-    ) -> AsyncIterator[Response | CancelledRead]:
+    ) -> AsyncGenerator[Response | CancelledRead, None]:
         """Yields the messages; raises TimeoutError if the wait for one outlasts the timeout."""
         ends_at: float | None = None
         while True:
