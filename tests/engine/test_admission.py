@@ -513,6 +513,30 @@ def test_batch_stays_in_the_queue_of_a_stalled_pool() -> None:
     assert isinstance(world.submit(spec(pool="a")), effects.Admitted)
 
 
+@pytest.mark.parametrize("stalled", "bc")
+def test_reservation_does_not_pass_to_a_later_batch(stalled: str) -> None:
+    """EN-20: overlapping batches for stalled pools would keep a healthy one closed forever."""
+    world = World(*(PoolSettings(pool, max_pending=1) for pool in "abc"))
+    world.add(*(spec(pool=pool) for pool in "abc"))
+    world.submit(spec(pool="a"), spec(pool="b"), patience=SECOND)
+    world.join(pool="a")
+    world.submit(spec(pool="a"), spec(pool=stalled), patience=2 * SECOND)
+    world.advance(SECOND)
+    assert isinstance(world.submit(spec(pool="a")), effects.Admitted)
+
+
+def test_batch_joins_the_queue_that_has_waited_longest() -> None:
+    """EN-20: so it reserves nothing in a pool that is full only for a moment."""
+    world = World(*(PoolSettings(pool, max_pending=1) for pool in "ab"))
+    batch = spec(pool="a"), spec(pool="b")
+    world.add(*batch)
+    world.submit(spec(pool="b"), patience=SECOND)
+    world.submit(*batch, patience=2 * SECOND)
+    world.join(pool="a")
+    world.advance(SECOND)
+    assert isinstance(world.submit(spec(pool="a")), effects.Admitted)
+
+
 def test_parked_batch_does_not_overtake_in_its_other_pool() -> None:
     """EN-20: its turn in one pool gives it no room that an older call waits for in another."""
     world = World(PoolSettings("a", max_pending=1), PoolSettings("b", max_pending=2))

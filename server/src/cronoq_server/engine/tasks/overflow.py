@@ -7,6 +7,7 @@ shed, so a refused batch evicts nothing.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from math import inf
 
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Pool, Task
@@ -47,7 +48,7 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], call: int | None = None)
         call: The call, if it was parked already: it yields only to older ones.
 
     Returns:
-        The first pool that stays full. While calls wait for a pool it is full for new tasks.
+        A pool that stays full. While calls wait for a pool it is full for new tasks.
     """
     state = unit.state
     wanted: dict[str, list[int]] = {}
@@ -57,26 +58,40 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], call: int | None = None)
             wanted.setdefault(planned.spec.pool, []).append(planned.spec.priority)
     counts, over = _shed_counts(state, wanted)
     excess: list[tuple[Pool, int, int]] = []
+    full: list[Pool] = []
     pools = [state.capacity.pools[name] for name in wanted]
     if call is not None:
-        # Its own queue comes first, so that it stays there until that pool has room.
+        # Its own queue comes first, so that no other pool refuses it before its turn.
         pools.sort(key=lambda pool: not pool.parked or pool.parked[0] != call)
     for pool in pools:
         name = pool.settings.name
         priorities = wanted[name]
-        if has_parked(state, pool) and (call is None or pool.parked[0] < call):
-            return pool
+        is_behind = has_parked(state, pool) and (call is None or pool.parked[0] < call)
         growth = len(priorities) - counts[name]
-        if growth > room_for(state, pool, call) or (over > 0 and growth > 0):
-            return pool
-        if counts[name]:
+        if is_behind or growth > room_for(state, pool, call) or (over > 0 and growth > 0):
+            if pool.settings.overflow == Overflow.WAIT:
+                full.append(pool)
+            elif not full:
+                return pool
+        elif counts[name]:
             excess.append((pool, max(priorities), pool.pending - counts[name]))
+    if full:
+        return min(full, key=lambda pool: _queue_rank(state, pool, call))
     for pool, lowest, most in excess:
         # A victim's end may skip others, in any pool, which makes the same room.
         while pool.pending > most:
             victim = _victim(unit, pool, lowest)
             finish(unit, victim, Cause.SHED, "pushed out of a full queue")
     return None
+
+
+def _queue_rank(state: State, pool: Pool, call: int | None) -> tuple[bool, float]:
+    """Orders a batch's full pools so that it waits for the one most likely to be stalled.
+
+    Waiting behind a reservation would renew it, so such pools come last.
+    """
+    is_reserved = room_for(state, pool, call) < pool.settings.max_pending - pool.pending
+    return is_reserved, pool.parked[0] if pool.parked else inf
 
 
 def _shed_counts(state: State, wanted: dict[str, list[int]]) -> tuple[dict[str, int], int]:
