@@ -400,3 +400,50 @@ def test_a_log_handler_may_make_a_call_that_logs(
     assert has_finished.wait(PATIENCE_S)
     thread.close()
     assert (sent, refused) == (["disk full"], [("outage", False)])  # The exit waits for it.
+
+
+def test_a_stuck_log_handler_costs_one_thread_and_keeps_the_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Records beyond the limit are counted, and a handler's error loses no later record."""
+    logger, released = logging.getLogger("cronoq.client"), threading.Event()
+    seen: list[Any] = []
+
+    class Stuck(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            released.wait(PATIENCE_S)
+            seen.append(record.args or record.msg)
+            if record.msg == "a":
+                raise OSError
+
+    async def log() -> None:
+        for text in "abcde":
+            logger.warning(text)
+
+    monkeypatch.setattr(logger, "handlers", [Stuck()])
+    monkeypatch.setattr("cronoq.client._log_queue._MAX_RECORDS", 3)
+    for earlier in _log_threads():
+        earlier.join(PATIENCE_S)
+    with contextlib.closing(LoopThread()) as thread:
+        thread.run(log())
+    drains = _log_threads()
+    released.set()
+    assert len(drains) == 1
+    drains[0].join(PATIENCE_S)
+    assert seen == ["a", "b", "c", (2,)]
+
+
+def _log_threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if thread.name == "cronoq-log"]
+
+
+def test_iterators_pass_for_native_generators() -> None:
+    """Libraries such as Pydantic 1 test the type before they iterate."""
+    with blocking.Client() as client:
+        tasks, events = client.list(), client._client.watch()
+        assert inspect.isgenerator(tasks)
+        assert not inspect.isawaitable(tasks)
+        tasks.close()
+        assert inspect.getgeneratorstate(tasks) == inspect.GEN_CLOSED
+        assert inspect.isasyncgen(events)
+        assert not events.ag_running

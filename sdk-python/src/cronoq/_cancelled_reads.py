@@ -12,6 +12,7 @@ import sys
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass
+from types import AsyncGeneratorType
 from typing import Any, Self, TypeVar, cast
 
 from cronoq.errors import ClosedError
@@ -136,6 +137,15 @@ class GuardedGenerator(AsyncGenerator[T, None]):
         self._paused: _Paused | None = None
         self._owner: weakref.ref[asyncio.Task[Any]] | None = None
         aiter(self)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Passes `inspect.isasyncgen`, by which some frameworks decide to iterate."""
+        return AsyncGeneratorType
+
+    def __getattr__(self, name: str) -> Any:
+        """Has a native generator's attributes, such as `ag_running`."""
+        return getattr(object.__getattribute__(self, "_generator"), name)
 
     def __aiter__(self) -> Self:
         """Makes the current task the owner. A single read may run in a task of its own."""

@@ -549,7 +549,7 @@ class Client:
         starter: int | HasId = 0,
         payload_previews: bool = False,
     ) -> Iterator[TaskInfo]:
-        """Lists tasks in id order; iterate over it with `async for`.
+        """Lists tasks in id order, reading pages as you iterate.
 
         Args:
             wanted: Which tasks; all when None.

@@ -856,7 +856,7 @@ class Client(FigureCalls, KindCalls):
         starter: int | HasId = 0,
         payload_previews: bool = False,
     ) -> TaskPages:
-        """Lists tasks in id order; iterate over it with `async for`.
+        """Lists tasks in id order, reading pages as you iterate.
 
         Args:
             wanted: Which tasks; all when None.

@@ -16,17 +16,19 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
 from functools import partial
 from itertools import chain
+from types import GeneratorType
 from typing import Any, Generic, TypeVar
 
 from cronoq.errors import ClosedError
 from cronoq.transport._gevent import run_loop
 
+from ._log_queue import LogQueue
 from ._snapshots import NextChunk
 
 T = TypeVar("T")
 
 _THREAD_NAME = "cronoq-blocking"
-_LOG_WAIT_S = 0.2
+_LOG_QUEUE = LogQueue()
 # The loop's thread whose record is being handled. Calls to it could log again, without end.
 _LOGGING_FOR = contextvars.ContextVar[threading.Thread]("cronoq_logging_for")
 
@@ -37,20 +39,11 @@ def _log_off_loop(logger: logging.Logger, record: logging.LogRecord) -> bool:
     A log handler that makes a blocking call holds its lock until the loop has answered.
     """
     current = threading.current_thread()
-    if current.name != _THREAD_NAME:
+    if current.name != _THREAD_NAME or _LOGGING_FOR.get(None) is current:
         return True
     context = contextvars.copy_context()
     context.run(_LOGGING_FOR.set, current)
-    # The exit waits for earlier records, which it would cut off. Later ones might never end.
-    is_exiting = not threading.main_thread().is_alive()
-    thread = threading.Thread(
-        target=context.run, args=(logger.handle, record), name="cronoq-log", daemon=is_exiting
-    )
-    try:
-        thread.start()
-    except RuntimeError:  # At exit, or at the limit of threads.
-        return True
-    thread.join(_LOG_WAIT_S)
+    _LOG_QUEUE.put(logger, record, context)
     return False
 
 
@@ -228,6 +221,18 @@ class _Items(Generator[T, None, None]):
         self._thread: LoopThread | None = thread
         self._reader = _Reader(items)
         self._reading = threading.Lock()
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Passes `inspect.isgenerator`, by which libraries such as Pydantic 1 decide to iterate."""
+        return GeneratorType
+
+    def __getattr__(self, name: str) -> Any:
+        """Has a native generator's attributes: `inspect.isawaitable` reads them."""
+        native = (item for item in range(0))
+        if name.startswith("gi_") and self._thread is None:
+            native.close()
+        return getattr(native, name)
 
     def send(self, _value: None = None, /) -> T:
         """Returns the next item."""
