@@ -15,6 +15,7 @@ from cronoq_server._proto import tasks_pb2
 from cronoq_server.assembly import store_settings
 from cronoq_server.backup import back_up
 from cronoq_server.engine import SECOND, SnapshotQuery
+from cronoq_server.engine.placement import placement
 from cronoq_server.figures import recorder
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.stores.base import Fenced, Unavailable
@@ -257,6 +258,21 @@ async def test_a_backlog_is_judged_across_a_restart(file_store, capsys):
         assert backlog.drained_in_s == pytest.approx(630)
         assert backlog.submitted_per_s == pytest.approx(100 / 70)
         assert "draining  10 min" in await Terminal(now.edge, capsys).type("backlog")
+
+
+@pytest.mark.parametrize(("demands_max", "expected"), [(10, 15_930), (1, None)])
+async def test_a_backlog_drains_no_sooner_than_its_tokens_come(monkeypatch, demands_max, expected):
+    """A burst starts 20 tasks. The other 80 lack 160 tokens, less 70 seconds of refill."""
+    monkeypatch.setattr(placement, "REFILL_DEMANDS_MAX", demands_max)
+    quota = "[[resources]]\nname = 'quota'\nkind = 'token_bucket'\nrate = 0.01\nburst = 40\n"
+    clock = clock_at()
+    async with scene(PATIENT + quota, clock) as now:
+        await now.client.submit_many([TaskSpec(kind, resources={"quota": 2}) for kind in "ab" * 50])
+        await now.recorder.write()
+        await (await now.edge.worker(slots=30)).leases(20)
+        clock.stand_still(70 * SECOND)
+        (backlog,) = await now.client.backlogs()
+        assert (backlog.trend, backlog.drained_in_s) == ("draining", pytest.approx(expected))
 
 
 async def test_rates_leave_out_the_time_before_the_recording(file_store):

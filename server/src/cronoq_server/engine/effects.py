@@ -425,6 +425,8 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     """Those of them whose kind is paused."""
     is_down: bool = False
     """Whether only a webhook that is down could start its tasks."""
+    refilled_in: int | None = 0
+    """Nanoseconds until buckets have supplied its ready tasks; None if never, or unknown."""
 
 
 class TotalsView(msgspec.Struct, frozen=True, gc=False):

@@ -529,10 +529,11 @@ class Forget(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotQuery(msgspec.Struct, frozen=True, gc=False):
-    """Counts and figures of all pools."""
+    """Counts and figures of all pools; `with_refills` adds the costlier `PoolView.refilled_in`."""
 
     call: int
     scope: Scope = None
+    with_refills: bool = False
 
 
 class ListWorkers(msgspec.Struct, frozen=True, gc=False):

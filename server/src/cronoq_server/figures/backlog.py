@@ -65,8 +65,10 @@ def outlook(
         trend = Trend.GROWING
     elif not startable:
         return Outlook(Trend.STEADY)
+    elif pool.refilled_in is None:
+        trend = Trend.DRAINING
     else:
-        return Outlook(Trend.DRAINING, growth, startable / -growth)
+        return Outlook(Trend.DRAINING, growth, max(startable / -growth, pool.refilled_in / SECOND))
     return Outlook(trend, growth or 0.0)
 
 

@@ -173,7 +173,9 @@ class FigureCalls:
     async def list_backlogs(self, _request: task_pb2.Empty) -> figures_pb2.ListBacklogsResponse:
         """Whether the caller's pools keep up."""
         scope = caller().pools
-        view = await self._engine.ask(SnapshotView, lambda call: SnapshotQuery(call, scope))
+        view = await self._engine.ask(
+            SnapshotView, lambda call: SnapshotQuery(call, scope, with_refills=True)
+        )
         recorder = self._recording()
         wall = recorder.wall
         recorder.sample(view.pools, wall)

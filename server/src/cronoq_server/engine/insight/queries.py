@@ -193,7 +193,7 @@ def forget(unit: UnitOfWork, event: Forget) -> None:
 
 def take_snapshot(unit: UnitOfWork, event: SnapshotQuery) -> None:
     """Counts of all pools."""
-    unit.reply(event.call, snapshot(unit.state, event.scope, unit.now))
+    unit.reply(event.call, snapshot(unit.state, event.scope, unit.now, event.with_refills))
 
 
 def list_workers(unit: UnitOfWork, event: ListWorkers) -> None:

@@ -353,7 +353,7 @@ def _is_unresponsive(state: State, session: Session, lease_now: int) -> bool:
     return heard_at is not None and lease_now - heard_at > ttl // 3 + HEARTBEAT_GRACE
 
 
-def snapshot(state: State, scope: Scope, now: Now) -> SnapshotView:
+def snapshot(state: State, scope: Scope, now: Now, with_refills: bool = False) -> SnapshotView:
     """Counts of all pools that the caller may see."""
     pools = [pool for name, pool in state.capacity.pools.items() if scope is None or name in scope]
     names = {pool.settings.name: None for pool in pools}
@@ -362,6 +362,12 @@ def snapshot(state: State, scope: Scope, now: Now) -> SnapshotView:
         _pool_view(state, pool, [s for s in sessions if s.pool == pool.settings.name], now)
         for pool in pools
     )
+    if with_refills:
+        refilled_in = state.placement.refilled_in
+        views = tuple(
+            msgspec.structs.replace(one, refilled_in=refilled_in(one.name, now.mono))
+            for one in views
+        )
     running = sum(pool.counts[Status.RUNNING] - pool.ahead for pool in pools)
     pending = sum(pool.pending + pool.ahead for pool in pools)
     return SnapshotView(

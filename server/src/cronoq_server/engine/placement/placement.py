@@ -23,13 +23,14 @@ from cronoq_server.engine.placement.dispatcher import Dispatcher
 from cronoq_server.engine.placement.fifo_queue import queue_order
 from cronoq_server.engine.placement.gates import HOLDER, NOBODY, Demand
 from cronoq_server.engine.placement.pool_queues import PoolQueues, PoolRules, Queue, is_waiting
-from cronoq_server.engine.placement.resources import Resource, Resources
+from cronoq_server.engine.placement.resources import NANO, Resource, Resources
 from cronoq_server.engine.placement.urgency import deadline_window
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, WaitingTask
 from cronoq_server.engine.placement.window_timers import WindowTimers
 from cronoq_server.engine.placement.worker_index import HELD_BIT, SessionSlots
 
 SLOTS_HELD = "the free slots are held for fixed starts"
+REFILL_DEMANDS_MAX = 20_000
 
 
 class Placement:
@@ -460,6 +461,31 @@ class Placement:
         demands = gates.without_worker()
         paused = sum([each.waiting for each in demands if each.kind in gates.paused_kinds])
         return sum([each.waiting for each in demands]), paused
+
+    def refilled_in(self, pool_name: str, mono: int) -> int | None:
+        """Returns how long buckets need to supply the waiting tasks that a worker fits.
+
+        None if a bucket never will, or there are too many demands to add up in one step.
+        """
+        pool = self._by_name[pool_name]
+        if all(rules.permits is not None for rules in self.resources.all_rules()):
+            return 0
+        if pool.gates.demand_count > REFILL_DEMANDS_MAX:
+            return None
+        wanted: dict[Resource, int] = {}
+        for each in pool.gates:
+            if each.waiting and each.fits & pool.workers.connected:
+                for account, amount in each.needs:
+                    if account.is_bucket:
+                        wanted[account] = wanted.get(account, 0) + each.waiting * amount
+        longest = 0
+        for bucket, amount in wanted.items():
+            gained = max(0, mono - bucket.refilled_at) * bucket.rate // NANO
+            if (lacking := amount - min(bucket.capacity, bucket.available + gained)) > 0:
+                if not bucket.rate:
+                    return None
+                longest = max(longest, lacking * NANO // bucket.rate)
+        return longest
 
     def served(self, pool_name: str) -> tuple[int, WaitingTask | None]:
         """Returns how many waiting tasks are not `unserved`, and the one that waits longest."""
