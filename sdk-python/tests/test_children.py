@@ -571,6 +571,16 @@ def test_a_worker_takes_no_tasks_while_no_child_can_start(site):
     second.result(timeout=PATIENCE_S)
 
 
+def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
+    """Only a paused kind's task is left."""
+    task = site.submit("pid")
+    site.client.pause_kind("pid")
+    worker = site.worker("--slots 1 --until-empty")
+    until(lambda: f"task {task.id} is ready; kind pid is paused" in site.output)
+    site.client.resume_kind("pid")
+    assert worker.wait(PATIENCE_S) == 0
+
+
 def test_without_processes_handlers_and_hooks_run_in_the_worker_until_the_pool_is_empty(site):
     tasks = [site.submit("pid") for _ in range(5)]
     site.submit("pid", delay=3600)

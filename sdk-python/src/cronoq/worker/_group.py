@@ -9,6 +9,7 @@ import functools
 import inspect
 import logging
 import signal
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any, Protocol, Self, TypeVar
 
@@ -19,6 +20,7 @@ from cronoq.spec import TaskFilter, TaskStatus
 from cronoq.transport import _grpc
 from cronoq.transport._connection import post
 from cronoq.transport._gevent import patched_by, run_apart
+from cronoq.views import TaskInfo
 
 from ._budget import AttemptBudget
 from ._handlers import Handlers
@@ -36,6 +38,7 @@ logger = logging.getLogger("cronoq.worker")
 T = TypeVar("T")
 
 EMPTY_POLL_S = 0.25
+NOT_EMPTY_LOG_S = 30.0
 _UNFINISHED = (TaskStatus.READY, TaskStatus.RUNNING, TaskStatus.RETRYING)
 
 
@@ -123,6 +126,7 @@ class WorkerGroup:
             client_token: Lists tasks for `until_empty`, instead of the workers' token.
         """
         self._client_token = client_token
+        self._next_wait_log = 0.0
         self.workers = workers
         self._options = options or RunOptions()
         self._prepare = prepare
@@ -334,15 +338,21 @@ class WorkerGroup:
             if not worker.is_ready or not worker._is_idle:
                 return False
             try:
-                if await _has_tasks(client, worker):
+                if await _has_tasks(client, worker, self._log_wait):
                     return False
             except (UnavailableError, DeadlineError):
                 return False
         return True
 
+    def _log_wait(self, task: TaskInfo) -> None:
+        if task.waiting_for and (now := time.monotonic()) >= self._next_wait_log:
+            self._next_wait_log = now + NOT_EMPTY_LOG_S
+            state = "; ".join([task.status.name.lower(), *task.waiting_for])
+            logger.info("pool %s is not empty yet: task %s is %s", task.pool, task.id, state)
 
-async def _has_tasks(client: Client, worker: Member) -> bool:
-    """Whether the server has, or may have, an unfinished task for a worker."""
+
+async def _has_tasks(client: Client, worker: Member, report: Callable[[TaskInfo], None]) -> bool:
+    """Whether the server has, or may have, an unfinished task for a worker; reports the first."""
     if not (pool := worker.options.pool):
         pools = await client.pools()
         pool = pools[0].name if len(pools) == 1 else "default"
@@ -351,5 +361,6 @@ async def _has_tasks(client: Client, worker: Member) -> bool:
     pages = client.list(TaskFilter(pools=[pool], statuses=_UNFINISHED), page_size=100)
     async for task in pages._without_warnings():
         if (not kinds or task.kind in kinds) and task.kind not in worker._handlers.background_kinds:
+            report(task)
             return True
     return bool(pages.unavailable_shards)
