@@ -174,7 +174,9 @@ def put_schedule(
     ] = None,
     both_days: Annotated[bool, typer.Option(help="A day must match both day fields.")] = False,
     timeout: Annotated[float | None, duration_option("Longest time for one attempt.")] = None,
-    attempts: Annotated[int | None, typer.Option(help="Total attempts.")] = None,
+    attempts: Annotated[
+        int | None, typer.Option(help="Total attempts; 0 takes the kind's or pool's.")
+    ] = None,
     tenant: Annotated[str, typer.Option(help="Tenant that its tasks belong to.")] = "",
     priority: Annotated[
         str | None, typer.Option(help="critical, high, normal or low; by default the kind's.")

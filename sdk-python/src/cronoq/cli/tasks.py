@@ -103,7 +103,9 @@ def submit(
     timeout: Annotated[
         float | None, duration_option("Longest time for one attempt, such as 30s.")
     ] = None,
-    attempts: Annotated[int | None, typer.Option(help="Total attempts.")] = None,
+    attempts: Annotated[
+        int | None, typer.Option(help="Total attempts; 0 takes the kind's or pool's.")
+    ] = None,
     sequence: InSequence = "",
     supersede: Supersedes = None,
     max_delay: Annotated[
