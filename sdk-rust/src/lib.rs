@@ -59,6 +59,8 @@ mod payload;
 mod random;
 mod schedule;
 #[cfg(feature = "schemars")]
+mod schema_probe;
+#[cfg(feature = "schemars")]
 mod schemas;
 #[cfg(test)]
 mod scripted;
