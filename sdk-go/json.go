@@ -41,7 +41,8 @@ func (c JSONCodec) encode(value any) ([]byte, string, error) {
 	}
 	if err == nil && (held.needsAddress || bytes.Contains(payload, []byte("null")) || mayHaveOffsetSeconds(payload)) {
 		if filled, isChanged := corrected(reflect.ValueOf(value)); isChanged {
-			payload, err = marshalJSON(filled.Interface())
+			value = filled.Interface()
+			payload, err = marshalJSON(value)
 		}
 	}
 	if err == nil && bytes.Contains(payload, []byte(`\ufffd`)) {
@@ -58,22 +59,57 @@ func marshalJSON(value any) ([]byte, error) {
 	return bytes.TrimSuffix(buffer.Bytes(), []byte("\n")), err
 }
 
-// checkUTF8 fails for a string that is not UTF-8 in the encoded parts of a value.
+// checkUTF8 fails for text that is not UTF-8 in a value that encoding/json has accepted. It visits only
+// the encoded parts, since the others may have cycles.
 func checkUTF8(value reflect.Value) error {
-	if !value.IsValid() || implements[json.Marshaler](value.Type()) ||
-		implements[encoding.TextMarshaler](value.Type()) {
-		return nil
-	}
-	if value.Kind() == reflect.String && !utf8.ValidString(value.String()) {
-		return fmt.Errorf("the string %.32q is not valid UTF-8; use []byte", value.String())
-	}
-	if value.Kind() != reflect.Map {
+	switch kind := value.Kind(); {
+	case !value.IsValid(), isMarshalledBy[json.Marshaler](value):
+	case kind == reflect.Pointer, kind == reflect.Interface:
+		return checkUTF8(value.Elem())
+	case isMarshalledBy[encoding.TextMarshaler](value):
+		text, err := textOf(value)
+		return or(err, checkUTF8String(text))
+	case kind == reflect.String:
+		return checkUTF8String(value.String())
+	case kind == reflect.Map:
+		for key, item := range value.Seq2() {
+			if err := or(checkUTF8Key(key), checkUTF8(item)); err != nil {
+				return err
+			}
+		}
+	case kind == reflect.Struct:
+		for _, field := range infoOf(value.Type()).jsonFields {
+			if part, err := value.FieldByIndexErr(field.index); err == nil && !field.isOmitted(part) {
+				if err := checkUTF8(part); err != nil {
+					return err
+				}
+			}
+		}
+	default:
 		return eachPart(value, checkUTF8)
 	}
-	for key, item := range value.Seq2() {
-		if err := or(checkUTF8(key), checkUTF8(item)); err != nil {
-			return err
-		}
+	return nil
+}
+
+// isMarshalledBy reports whether encoding/json finds the method of I for a value.
+func isMarshalledBy[I any](value reflect.Value) bool {
+	return value.Type().Implements(reflect.TypeFor[I]()) || value.CanAddr() && implements[I](value.Type())
+}
+
+func checkUTF8Key(key reflect.Value) error {
+	switch {
+	case key.Kind() == reflect.String:
+		return checkUTF8String(key.String())
+	case isMarshalledBy[encoding.TextMarshaler](key):
+		text, err := textOfKey(key)
+		return or(err, checkUTF8String(text))
+	}
+	return nil
+}
+
+func checkUTF8String(text string) error {
+	if !utf8.ValidString(text) {
+		return fmt.Errorf("the string %.32q is not valid UTF-8; use []byte", text)
 	}
 	return nil
 }

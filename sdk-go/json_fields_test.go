@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"encoding/json"
+	"net/netip"
 	"reflect"
 	"testing"
 	"time"
@@ -74,5 +75,48 @@ func TestAFieldWithAnIgnoredNameIsNotLost(t *testing.T) {
 	}
 	if schema, _ := schemaText(reflect.TypeOf(got)); *schema != `{"type":"object"}` {
 		t.Errorf("declared %s", *schema)
+	}
+}
+
+type verbatimText string
+
+func (v verbatimText) MarshalText() ([]byte, error) { return []byte(v), nil }
+
+// encoding/json would replace the invalid bytes, which can merge two keys.
+func TestMarshalledTextMustBeUTF8(t *testing.T) {
+	text := verbatimText("caf\xe9")
+	for _, value := range []any{text, &text, map[verbatimText]int{text: 1}, map[*verbatimText]int{&text: 1}} {
+		if payload, _, err := (JSONCodec{}).Encode(value); err == nil {
+			t.Errorf("%T: wrote %s", value, payload)
+		}
+	}
+}
+
+// A hidden field is not sent, so it may hold invalid text or a cycle.
+func TestTheUTF8CheckSkipsHiddenFields(t *testing.T) {
+	type node struct {
+		Parent *node
+		Text   string
+	}
+	circular := &node{Text: "\xff"}
+	circular.Parent = circular
+	value := struct {
+		*node
+		Parent int
+		Text   string
+	}{circular, 1, `\ufffd`}
+	if _, _, err := (JSONCodec{}).Encode(value); err != nil {
+		t.Error(err)
+	}
+}
+
+// Calling its MarshalText would panic.
+func TestANilPointerKeyIsEmptyText(t *testing.T) {
+	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}} {
+		var got map[string]string
+		payload, contentType, err := codec.Encode(map[*netip.Addr]string{nil: `\ufffd`})
+		if err := or(err, codec.Decode(payload, contentType, &got)); err != nil || got[""] != `\ufffd` {
+			t.Errorf("%T: got %v, %v", codec, got, err)
+		}
 	}
 }

@@ -189,7 +189,7 @@ func (w *msgpackWriter) writeMap(pairs reflect.Value, depth int) error {
 			if moved, isMoved := correctedKey(key); isMoved {
 				key = moved
 			}
-			text, err := textOf(key)
+			text, err := textOfKey(key)
 			if err != nil {
 				return err
 			}
@@ -241,6 +241,14 @@ func (w *msgpackWriter) writeStruct(record reflect.Value, depth int) error {
 		}
 	}
 	return err
+}
+
+// textOfKey gives a nil pointer the empty text, as encoding/json does.
+func textOfKey(key reflect.Value) (string, error) {
+	if key.Kind() == reflect.Pointer && key.IsNil() {
+		return "", nil
+	}
+	return textOf(key)
 }
 
 func textOf(value reflect.Value) (string, error) {
