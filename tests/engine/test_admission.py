@@ -450,7 +450,7 @@ def test_batch_over_two_pools_waits_for_each() -> None:
     assert isinstance(world.replies[event.call], effects.Admitted)
 
 
-@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize("order", [("a", "b"), ("b", "a")])
 def test_batches_over_two_busy_pools_do_not_starve(order: str) -> None:
     """EN-20: later calls would take each place before the other pool has one."""
     world = World(PoolSettings("a", max_pending=1), PoolSettings("b", max_pending=1))
@@ -727,7 +727,7 @@ def test_newcomer_whose_parent_it_pushes_out_is_skipped() -> None:
     assert world.status(child) == Status.SKIPPED
 
 
-@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize("order", [("a", "b"), ("b", "a")])
 @pytest.mark.parametrize(
     ("overflow", "bound"), [(Overflow.SHED_LOWEST, 1), (Overflow.REJECT, 1), (Overflow.WAIT, 2)]
 )
