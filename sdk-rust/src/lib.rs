@@ -59,8 +59,6 @@ mod payload;
 mod random;
 mod schedule;
 #[cfg(feature = "schemars")]
-mod schema_probe;
-#[cfg(feature = "schemars")]
 mod schemas;
 #[cfg(test)]
 mod scripted;

@@ -2,11 +2,9 @@
 
 use std::any::TypeId;
 
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::kinds::Schemas;
-use crate::schema_probe::{Refusal, refusals};
 use crate::task::Task;
 
 impl Schemas {
@@ -42,14 +40,14 @@ impl Schemas {
             let mut read = reader().into_root_schema_for::<T>().to_value();
             let written = writer().into_root_schema_for::<T>();
             visit_pairs(&mut read, written.as_value(), &state_null_defaults);
-            state_enum_maps::<T>(&mut read, written.as_value());
+            state_enum_maps(&mut read, written.as_value());
             read
         });
         let mut output = without_changing_defaults(|| {
             let mut written = writer().into_root_schema_for::<T::Output>().to_value();
             let read = reader().into_root_schema_for::<T::Output>();
             visit_pairs(&mut written, read.as_value(), &state_optional_fields);
-            state_enum_maps::<T::Output>(&mut written, read.as_value());
+            state_enum_maps(&mut written, read.as_value());
             written
         });
         state_encoded_bytes::<T>(&mut payload);
@@ -208,33 +206,20 @@ fn state_optional_fields(written: &mut Value, read: &Value) {
 ///
 /// schemars lists its keys as optional properties. Generated callers would get a struct, which drops
 /// the keys of another version of the enum. Both forms accept the same values.
-/// An object with such a map flattened into it is declared open, which refuses nothing either.
-fn state_enum_maps<T: DeserializeOwned>(schema: &mut Value, other_root: &Value) {
-    const IS_MAP: &str = "x-is-map";
-
-    for (at, refusal) in refusals::<T>(schema) {
-        let Some(part) = schema.pointer_mut(&at).and_then(Value::as_object_mut) else { continue };
-        if refusal == Refusal::EnumMap {
-            part.entry("additionalProperties").or_insert(true.into());
-        }
-        if refusal != Refusal::Other {
-            part.insert(IS_MAP.into(), (refusal == Refusal::EnumMap).into());
-        }
-    }
+fn state_enum_maps(schema: &mut Value, other_root: &Value) {
     visit_pairs(schema, other_root, &|part, other| {
-        let is_map = part.as_object_mut().and_then(|keywords| keywords.remove(IS_MAP)?.as_bool());
         let Some(entries) = part["properties"].as_object() else { return };
         let Some(value) = entries.values().next().cloned() else { return };
         let has_map_form = part["additionalProperties"] == false
             && part.get("patternProperties").is_none()
             && part.get("required").or(other.get("required")).is_none()
             && entries.values().all(|one| *one == value);
-        // If the probe could not tell, guess: a closed struct has that form if it skips each `None`.
+        // A struct with `deny_unknown_fields` has that form too, if it skips each `None`.
         let mut definitions = other_root["$defs"].as_object().into_iter().flatten();
         let is_named = definitions.any(|(_, one)| std::ptr::eq(one, other))
             || part["title"].as_str().is_some_and(|title| !title.contains("Map_from_"));
         let is_option = lists(&value["type"], "null") || value["anyOf"][1]["type"] == "null";
-        if !has_map_form || !is_map.unwrap_or(!(is_named && is_option)) {
+        if !has_map_form || (is_named && is_option) {
             return;
         }
         let keys: Value = entries.keys().cloned().collect();
@@ -256,8 +241,6 @@ fn lists(names: &Value, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use schemars::JsonSchema;
     use serde::{Deserialize, Serialize};
     use serde_json::json;
@@ -339,6 +322,8 @@ mod tests {
     /// As a struct, a generated caller would drop the keys of another version of the enum.
     #[test]
     fn maps_with_enum_keys_are_maps() {
+        use std::collections::BTreeMap;
+
         #[derive(Deserialize, Serialize, JsonSchema, PartialEq, Eq, PartialOrd, Ord)]
         enum Tier {
             Circle,
@@ -374,91 +359,15 @@ mod tests {
         assert!(payload["$defs"]["Change"]["properties"]["name"].is_object());
     }
 
-    #[derive(Deserialize, Serialize, JsonSchema, PartialEq, Eq, PartialOrd, Ord)]
-    enum Size {
-        Small,
-        Large,
-    }
-
-    /// The schemas of a type as a payload and as an output.
-    macro_rules! declared {
-        ($name:ty) => {{
-            impl Task for $name {
-                const KIND: &str = "kind";
-                type Output = Self;
-            }
-            let schemas = Schemas::of::<$name>();
-            [schemas.payload, schemas.output]
-                .map(|text| serde_json::from_str::<Value>(&text.unwrap()).unwrap())
-        }};
-    }
-
-    /// Further properties may be of any type, since an enclosing enum's tag is one of them.
-    #[test]
-    fn a_flattened_enum_map_allows_further_properties() {
-        #[derive(Deserialize, Serialize, JsonSchema)]
-        struct Stock {
-            name: String,
-            usual: Size,
-            #[serde(flatten)]
-            counts: BTreeMap<Size, u8>,
-        }
-
-        #[derive(Deserialize, Serialize, JsonSchema)]
-        #[serde(tag = "type")]
-        enum Line {
-            Stock(Stock),
-        }
-
-        #[derive(Deserialize, Serialize, JsonSchema)]
-        struct Shop {
-            id: u64,
-            lines: Vec<Option<Line>>,
-            #[serde(default, skip_serializing_if = "Vec::is_empty")]
-            branches: Vec<Shop>,
-        }
-
-        for schema in declared!(Shop) {
-            assert_eq!(schema["$defs"]["Stock"]["additionalProperties"], true);
-            assert_eq!(schema.get("additionalProperties"), None);
-        }
-    }
-
-    /// schemars describes each of these structs exactly as it would a map.
-    #[test]
-    fn closed_structs_are_told_from_maps() {
-        #[derive(Deserialize, Serialize, JsonSchema)]
-        #[serde(deny_unknown_fields)]
-        struct Tags {
-            #[serde(default, skip_serializing_if = "Vec::is_empty")]
-            add: Vec<String>,
-        }
-
-        #[derive(Deserialize, Serialize, JsonSchema)]
-        struct Prices(BTreeMap<Size, Option<u8>>);
-
-        #[derive(Deserialize, Serialize, JsonSchema)]
-        #[serde(deny_unknown_fields)]
-        enum Edit {
-            Rename {
-                #[serde(skip_serializing_if = "Option::is_none")]
-                name: Option<String>,
-            },
-            Tag(BTreeMap<String, Tags>),
-            Price(Prices),
-        }
-
-        for schema in declared!(Edit) {
-            assert!(schema["$defs"]["Tags"]["properties"]["add"].is_object());
-            assert!(schema["oneOf"][0]["properties"]["Rename"]["properties"]["name"].is_object());
-            assert!(schema["$defs"]["Prices"]["propertyNames"].is_object());
-            assert!(!schema.to_string().contains("x-is-map"));
-        }
-    }
-
     /// A list of the enum's names would refuse the other keys.
     #[test]
     fn keys_that_match_a_pattern_stay_allowed() {
+        #[derive(Deserialize, Serialize, JsonSchema, PartialEq, Eq, PartialOrd, Ord)]
+        enum Size {
+            Small,
+            Large,
+        }
+
         #[derive(Deserialize, Serialize, JsonSchema, PartialEq, Eq, PartialOrd, Ord)]
         #[serde(untagged)]
         enum Key {
@@ -467,9 +376,16 @@ mod tests {
         }
 
         #[derive(Deserialize, Serialize, JsonSchema)]
-        struct Counts(BTreeMap<Key, u8>);
+        struct Counts(std::collections::BTreeMap<Key, u8>);
 
-        for schema in declared!(Counts) {
+        impl Task for Counts {
+            const KIND: &str = "counts";
+            type Output = Self;
+        }
+
+        let schemas = Schemas::of::<Counts>();
+        for text in [schemas.payload, schemas.output] {
+            let schema: Value = serde_json::from_str(&text.unwrap()).unwrap();
             assert!(schema["patternProperties"]["^x"].is_object());
             assert_eq!(schema.get("propertyNames"), None);
         }
