@@ -2,6 +2,7 @@
 
 import asyncio
 
+import grpc
 import pytest
 
 from cronoq import BulkAction, Client, TaskFilter, TaskStatus, TaskUnknownError, Worker, errors
@@ -204,8 +205,10 @@ async def test_a_wait_that_has_seen_its_row_does_not_lose_it_in_an_outage(shop):
     await shop.submit(pool="small", key="own")
     async with relaying(POOLS + shop.outbox()) as (edge, _), browsing(edge) as web:
         await shop.drained(left=1)
+        has_seen_row = asyncio.Event()
+        edge.server.api.outboxes.running["shop"].relay.wake = has_seen_row.set
         waiting = asyncio.create_task(web.get("/v1/task-by-key/wait", params={"key": "own"}))
-        await eventually(lambda: edge.server.api.engine.limiter.inside("waiters"))
+        await eventually(has_seen_row.is_set)
         await shop.admin.execute(DENY_READS)
         assert (await waiting).json()["error"]["reason"] == "store_unavailable"
 
@@ -248,3 +251,32 @@ async def test_a_wait_finds_a_task_that_got_its_key_before_the_outage(shop):
             await client.cancel(task := await client.submit("job", key=key))
             await shop.admin.execute(DENY_READS)
             assert (await waiting).id == task.id
+
+
+async def test_a_failed_lookup_makes_a_change_retryable(shop, monkeypatch, caplog):
+    """A caller would drop its signal. Reads, and changes in an outage, still find no task."""
+    await shop.submit(pool="small")
+    task = {"key": await shop.submit(pool="small", key="own")}
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        await shop.drained(left=1)
+        outbox = edge.server.api.outboxes.running["shop"]
+        with monkeypatch.context() as patch:
+            patch.setattr("cronoq_server.outbox.registry.LOOKUP_TIMEOUT_S", 0)
+            async with outbox.database._lock:
+                for call, request in (
+                    (edge.tasks.Signal, tasks_pb2.SignalRequest(task=task, name="paid")),
+                    (edge.tasks.Cancel, tasks_pb2.CancelRequest(task=task)),
+                    (edge.tasks.Reschedule, tasks_pb2.RescheduleRequest(task=task)),
+                ):
+                    with pytest.raises(grpc.aio.AioRpcError) as caught:
+                        await call(request)
+                    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+                with pytest.raises(TaskUnknownError):
+                    await client.get("other")
+        actions = [getattr(record, "action", "") for record in caplog.records]
+        assert actions.count("outbox_lookup_failed") == 1
+        assert await client.cancel("own")
+        await shop.admin.execute(DENY_READS)
+        await eventually(lambda: outbox.relay.error)
+        with pytest.raises(TaskUnknownError):
+            await client.signal("other", "paid")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -16,6 +17,8 @@ from cronoq_server.outbox.pins import Pin
 from cronoq_server.outbox.relay import Admission, Relay
 
 LOOKUP_TIMEOUT_S: Final = 2.0
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -35,11 +38,12 @@ class Outbox:
         self._wanted: set[str] = set()
         self._next_lookup: asyncio.Task[dict[str, list[Entry]] | None] | None = None
         self._lookup_lock = asyncio.Lock()
+        self._is_failure_logged = False
         self._next_times = _SharedQuery()
         self._times_lock = asyncio.Lock()
 
     async def find(self, keys: Collection[str]) -> list[Entry] | None:
-        """The rows with these keys; None = the outbox is down. Concurrent calls share a query."""
+        """The rows with these keys; None = it gave no answer. Concurrent calls share a query."""
         if self.relay.error:
             return None
         self._wanted.update(keys)
@@ -50,14 +54,28 @@ class Outbox:
             lookup.add_done_callback(self._tasks.discard)
         await asyncio.wait({lookup}, timeout=LOOKUP_TIMEOUT_S)
         found = lookup.result() if lookup.done() and not lookup.cancelled() else None
-        return None if found is None else [row for key in keys for row in found.get(key, ())]
+        if found is None:
+            self._note_failure(f"no answer within {LOOKUP_TIMEOUT_S:g} s")
+            return None
+        self._is_failure_logged = False
+        return [row for key in keys for row in found.get(key, ())]
+
+    def _note_failure(self, cause: object) -> None:
+        """Logs the first of consecutive failures, and has the relay check for an outage."""
+        self.relay.wake()
+        if not (self._is_failure_logged or self.relay.error):
+            self._is_failure_logged = True
+            name = self.config.name
+            extra = {"action": "outbox_lookup_failed", "outbox": name}
+            log.warning("outbox %s failed a lookup by key: %s", name, cause, extra=extra)
 
     async def _look_up(self) -> dict[str, list[Entry]] | None:
         async with self._lookup_lock:
             keys, self._wanted, self._next_lookup = self._wanted, set(), None
             try:
                 entries = await self.database.find(keys)
-            except OutboxError:
+            except OutboxError as error:
+                self._note_failure(error)
                 return None
         found: dict[str, list[Entry]] = {}
         for entry in entries:

@@ -53,10 +53,13 @@ class KeyLookup:
         self._engine = engine
         self._reader = reader
 
-    async def find(self, keys: Collection[str], seen: Found | None = None) -> Found:
+    async def find(
+        self, keys: Collection[str], seen: Found | None = None, *, is_change: bool = False
+    ) -> Found:
         """The rows that the caller may see; `seen` is this call's previous answer.
 
-        While an outbox is down, only the keys that `_may_have` selects are in doubt.
+        While an outbox is down, only the keys that `_may_have` selects are in doubt. If it is up
+        but the lookup fails, a call that changes tasks doubts all keys.
         """
         self._engine.leader()
         outboxes = list(self.outboxes.running.values())
@@ -65,6 +68,8 @@ class KeyLookup:
         for outbox, entries in zip(outboxes, answers, strict=True):
             name = outbox.config.name
             if entries is None:
+                if is_change and not outbox.relay.error and _may_see(outbox.config):
+                    found = dict.fromkeys(keys, _unanswered(name)) | found
                 for key in _may_have(outbox.config, keys, seen or {}):
                     found.setdefault(key, unreachable(name))
             for entry in entries or ():
@@ -90,12 +95,14 @@ class KeyLookup:
         is_own = who.tenant in (None, outbox.config.tenant or entry.tenant)
         return is_own and who.may_use(entry.pool or self._reader.default_pool)
 
-    async def settle(self, keys: Collection[str], timeout_s: float) -> Found:
+    async def settle(
+        self, keys: Collection[str], timeout_s: float, *, is_change: bool = False
+    ) -> Found:
         """Waits until none of these keys' rows waits; returns those that are still there."""
         loop, pause_s = asyncio.get_running_loop(), _POLL_MIN_S
         within_s = call_context().answer_within_s()
         until = loop.time() + (timeout_s if within_s is None else min(timeout_s, within_s))
-        found = await self.find(keys) if keys else {}
+        found = await self.find(keys, is_change=is_change) if keys else {}
         for row in found.values():
             if isinstance(row, Waiting):
                 row.outbox.relay.wake()
@@ -103,7 +110,7 @@ class KeyLookup:
             with self._engine.limiter.waiter():
                 await asyncio.sleep(min(pause_s, until - loop.time()))
             pause_s = min(2 * pause_s, _POLL_MAX_S)
-            found = await self.find(found, found)
+            found = await self.find(found, found, is_change=is_change)
         return found
 
     async def await_parents(self, specs: Specs) -> Specs:
@@ -128,15 +135,25 @@ class KeyLookup:
         return [str(key) for key, id_ in ids if isinstance(id_, Refusal)]
 
 
+def _may_see(config: OutboxConfig) -> bool:
+    """Whether the outbox can have rows that are visible to the caller."""
+    who = caller()
+    shares_tenant = config.tenant is None or who.tenant in (None, config.tenant)
+    return shares_tenant and (config.pools is None or any(map(who.may_use, config.pools)))
+
+
+def _unanswered(name: str) -> Refusal:
+    text = f"the key may wait in outbox {name!r}, which did not answer the lookup"
+    return Refusal(ErrorReason.STORE_UNAVAILABLE, text, (("outbox", name), ("executed", "false")))
+
+
 def _may_have(config: OutboxConfig, keys: Collection[str], seen: Found) -> Iterator[str]:
     """The keys that may wait in an outbox that is down: generated, seen there, or with its prefix.
 
     Any other key may too, but doubting all would fail the lookups of programs that use no outbox.
     """
-    who, down = caller(), unreachable(config.name)
-    shares_tenant = config.tenant is None or who.tenant in (None, config.tenant)
-    shares_pool = config.pools is None or any(map(who.may_use, config.pools))
-    prefix = config.key_prefix if shares_tenant and shares_pool else None
+    down = unreachable(config.name)
+    prefix = config.key_prefix if _may_see(config) else None
     for key in keys:
         row = seen.get(key)
         was_seen = (

@@ -37,6 +37,8 @@ from cronoq_server.runtime.refusals import Refused
 
 LOOKUPS_AT_ONCE: Final = 50
 
+_READS: Final = (calls.GET, calls.DESCRIBE, calls.WAIT, calls.READ_FEED)
+
 _WHILE_WAITING: Final[dict[Rpc, ErrorReason]] = {
     calls.WAIT: ErrorReason.WAIT_TIMEOUT,
     calls.RETRY: ErrorReason.NOT_TERMINAL,
@@ -90,7 +92,7 @@ class OutboxTaskCalls:
         if method is calls.WAIT:
             found = await self._settle_within(request, [key])
         else:
-            found = await self._settle([key], HOLD_S)
+            found = await self._settle([key], HOLD_S, is_change=method not in _READS)
         row = found.get(key)
         if isinstance(row, Refusal):
             raise Refused(row)
@@ -242,9 +244,11 @@ class OutboxTaskCalls:
             request.timeout_s = max(0.0, timeout_s - (time.monotonic() - began))
         return found
 
-    async def _settle(self, keys: Collection[str], timeout_s: float) -> Found:
+    async def _settle(
+        self, keys: Collection[str], timeout_s: float, *, is_change: bool = False
+    ) -> Found:
         """`KeyLookup.settle`, without refusals of keys that became tasks just before an outage."""
-        found = await self._lookup.settle(keys, timeout_s)
+        found = await self._lookup.settle(keys, timeout_s, is_change=is_change)
         refused = [key for key, row in found.items() if isinstance(row, Refusal)]
         unknown = await self._unknown(refused)
         return {k: row for k, row in found.items() if isinstance(row, Waiting) or k in unknown}
