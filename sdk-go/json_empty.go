@@ -110,8 +110,11 @@ func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) 
 			continue
 		}
 		held, err := record.FieldByIndexErr(field.index)
-		if err != nil || !held.CanInterface() || field.isOmitted(held) {
+		if err != nil || field.isOmitted(held) {
 			continue
+		}
+		if !held.CanInterface() { // An unexported embedded struct with a JSON name.
+			held = unrestricted(pointerToCopy(record).Elem().FieldByIndex(field.index))
 		}
 		item, isNew := corrected(held)
 		if !isNew {
@@ -131,14 +134,22 @@ func correctedStruct(record reflect.Value) (made reflect.Value, isChanged bool) 
 func fieldOfCopy(record reflect.Value, index []int) reflect.Value {
 	for _, position := range index {
 		if record.Kind() == reflect.Pointer {
-			pointer := reflect.NewAt(record.Type(), record.Addr().UnsafePointer()).Elem()
+			pointer := unrestricted(record)
 			record = reflect.New(pointer.Type().Elem()).Elem()
 			record.Set(pointer.Elem())
 			pointer.Set(record.Addr())
 		}
 		record = record.Field(position)
 	}
-	return record
+	return unrestricted(record)
+}
+
+// unrestricted makes an addressable field readable and settable even if it is unexported.
+func unrestricted(field reflect.Value) reflect.Value {
+	if field.CanSet() {
+		return field
+	}
+	return reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()
 }
 
 // ownField returns a field to set. Embedded pointers on the way are replaced by pointers to copies.

@@ -120,3 +120,27 @@ func TestANilPointerKeyIsEmptyText(t *testing.T) {
 		}
 	}
 }
+
+// Reflection makes such a struct read-only, but encoding/json writes it. The original must not change.
+func TestNilIsEmptyInANamedUnexportedEmbeddedStruct(t *testing.T) {
+	type inner struct{ List []int }
+	type middle struct {
+		*inner `json:"in"`
+	}
+	type outer struct {
+		middle `json:"mid"`
+	}
+	shared := &inner{}
+	value := outer{middle{shared}}
+	for _, form := range []any{value, &value, struct{ *outer }{&value}} {
+		if payload, _, err := (JSONCodec{}).Encode(form); string(payload) != `{"mid":{"in":{"List":[]}}}` {
+			t.Errorf("%T: wrote %s, %v", form, payload, err)
+		}
+	}
+	if value.inner != shared || shared.List != nil {
+		t.Error("the value has changed")
+	}
+	if payload, _, err := (JSONCodec{}).Encode(outer{}); string(payload) != `{"mid":{"in":null}}` {
+		t.Errorf("wrote %s, %v", payload, err)
+	}
+}
