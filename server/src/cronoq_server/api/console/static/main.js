@@ -4,7 +4,7 @@ import { render, useEffect, useLayoutEffect, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, session } from "./api.js";
 import { keepFocusIn } from "./focus.js";
-import { RETRY_MS } from "./hooks.js";
+import { RETRY_MS, usePoll } from "./hooks.js";
 import { Icon } from "./icons.js";
 import { Who } from "./roles.js";
 import { Allowed } from "./links.js";
@@ -155,6 +155,15 @@ function useKeys(pages) {
   }, [pages.length]);
 }
 
+const setupOf = (server) => JSON.stringify([server.who, server.version, server.shards, server.has_outboxes]);
+
+// A reload or restart can change the visitor's rights. As a component of its own, this redraws the page only after a change.
+function WatchSetup({ known, onChange }) {
+  const [latest] = usePoll("/console-data/server", 5000);
+  useEffect(() => { if (latest && setupOf(latest) !== setupOf(known)) onChange(latest); }, [latest]);
+  return null;
+}
+
 function App() {
   const [server, setServer] = useState(null);
   const [problem, setProblem] = useState(null);
@@ -175,7 +184,7 @@ function App() {
     window.addEventListener("cronoq-login", login);
     return () => window.removeEventListener("cronoq-login", login);
   }, []);
-  if (server) return html`<${Console} server=${server} onLeave=${() => session.end()}/>`;
+  if (server) return html`<${Console} server=${server} onLeave=${() => session.end()}/><${WatchSetup} known=${server} onChange=${setServer}/>`;
   if (asked) return html`<${Login} onDone=${(found) => { setServer(found); setAsked(false); }}/>`;
   if (problem) return html`<main class="login card"><h1>cronoq</h1><p class="note bad" role="alert">${problem.message}</p><button onClick=${look}>Try again</button></main>`;
   return html`<main class="login"><p class="dim">Loading…</p></main>`;
