@@ -64,6 +64,9 @@ func marshalJSON(value any) ([]byte, error) {
 func checkUTF8(value reflect.Value) error {
 	switch kind := value.Kind(); {
 	case !value.IsValid(), isMarshalledBy[json.Marshaler](value):
+	case kind == reflect.Interface && !value.IsNil() && isMarshalledBy[encoding.TextMarshaler](value):
+		text, err := textOfKey(value.Elem())
+		return or(err, checkUTF8String(text))
 	case kind == reflect.Pointer, kind == reflect.Interface:
 		return checkUTF8(value.Elem())
 	case isMarshalledBy[encoding.TextMarshaler](value):

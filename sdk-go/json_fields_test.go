@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"encoding"
 	"encoding/json"
 	"net/netip"
 	"reflect"
@@ -88,6 +89,20 @@ func TestMarshalledTextMustBeUTF8(t *testing.T) {
 	for _, value := range []any{text, &text, map[verbatimText]int{text: 1}, map[*verbatimText]int{&text: 1}} {
 		if payload, _, err := (JSONCodec{}).Encode(value); err == nil {
 			t.Errorf("%T: wrote %s", value, payload)
+		}
+	}
+}
+
+type textAndJSON struct{ verbatimText }
+
+func (textAndJSON) MarshalJSON() ([]byte, error) { return []byte("1"), nil }
+
+// encoding/json picks the method by the declared type, not by the value in it.
+func TestTextOfAnInterfaceMustBeUTF8(t *testing.T) {
+	for text, isValid := range map[verbatimText]bool{"\xff": false, `\ufffd`: true} {
+		value := []encoding.TextMarshaler{nil, textAndJSON{text}}
+		if _, _, err := (JSONCodec{}).Encode(value); (err == nil) != isValid {
+			t.Errorf("%q: %v", text, err)
 		}
 	}
 }
