@@ -30,7 +30,7 @@ from cronoq_server.engine.placement.window_timers import WindowTimers
 from cronoq_server.engine.placement.worker_index import HELD_BIT, SessionSlots
 
 SLOTS_HELD = "the free slots are held for fixed starts"
-REFILL_DEMANDS_MAX = 20_000
+REFILL_DEMANDS_MAX = 2_000
 
 
 class Placement:
