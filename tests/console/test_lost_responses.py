@@ -3,6 +3,7 @@
 import asyncio
 import re
 
+import pytest
 from playwright.async_api import Route, expect
 
 from cronoq import Attempt, Client, ScheduleSpec, TaskSpec, Worker
@@ -230,3 +231,23 @@ async def test_a_page_whose_read_is_refused_says_that_it_may_be_out_of_date(visi
     await tab.page.route("**/v1/kinds?*", lambda route: route.fulfill(status=503, json=refusal))
     note = await tab.page.get_by_role("alert").inner_text()
     assert note == "no leader. This page may be out of date."
+
+
+@pytest.mark.parametrize("suffix", ["", "/*"], ids=["read", "change"])
+async def test_an_outage_stops_a_redrive_of_selected_tasks(visit, suffix):
+    """Later tasks of a sequence would otherwise overtake those that the outage hit."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    async with Client(str(tab.edge.server.address)) as client:
+        ids = [await tab.edge.submit(sequence="s") for _ in range(3)]
+        for each in ids:
+            await client.cancel(each)
+        await tab.go("tasks", "Tasks")
+        await page.route(f"**/v1/tasks/{ids[1]}{suffix}", lambda route: route.abort())
+        await page.get_by_label("Select all").check()
+        await page.get_by_role("button", name="Redrive 3", exact=True).click()
+        await dialog.get_by_role("button", name="Redrive 3 tasks").click()
+        await expect(page.locator(".selection")).to_have_count(0)
+        statuses = [(await client.get(each)).status.name for each in ids]
+        assert statuses == ["READY", "CANCELLED", "CANCELLED"]
+        await expect(dialog.get_by_role("alert")).to_contain_text("keep their order")

@@ -32,7 +32,7 @@ async function changeOne([task], action) {
 
 const ACTIONS = [
   { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, batches: oldestFirst, effect: SKIPS_NOTHING },
-  { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, batches: oldestFirst,
+  { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, batches: oldestFirst, stopsAtOutage: true,
     effect: "They run again. A task with steps continues where it stopped." },
   { verb: "Cancel", past: "cancelled", kind: "danger", batches: byShard, change: cancelTogether, appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
     effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
@@ -42,12 +42,14 @@ const ACTIONS = [
 
 const CHANGED = "Its status has changed.";
 
+const isOutage = (error) => error.isTransient || error.status >= 500;
+
 export const outcomeKey = (task) => `${task.status} ${task.attempt}`;
 
 // Someone may have redriven an ended task since it was shown, and its new outcome must not be discarded unseen.
 export async function requireSameOutcome(task) {
   // A plain error, because a failed read leaves no doubt about the change.
-  const current = await call(`/v1/tasks/${task.id}`).catch((error) => { throw new Error(error.message); });
+  const current = await call(`/v1/tasks/${task.id}`).catch((error) => { throw new Error(error.message, { cause: error }); });
   if (outcomeKey(current) !== outcomeKey(task)) throw new Error(CHANGED);
 }
 
@@ -94,8 +96,11 @@ export function SelectionActions({ selection, done }) {
     const result = { changed: 0, problems: [], warnings: [], isBusy: true };
     const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
     const { batches = singly, change = changeOne } = action;
+    let hadOutage = false;
     for (const batch of batches(tasks)) {
       if (openTasks.current !== tasks) break;
+      result.isInterrupted = action.stopsAtOutage && hadOutage;
+      if (result.isInterrupted) break;
       show();
       try {
         const { changed, warnings = [] } = await change(batch, action);
@@ -105,6 +110,7 @@ export function SelectionActions({ selection, done }) {
       } catch (error) {
         for (const task of batch) result.problems.push([task, error.message]);
         result.isUnknown ||= error.isOutcomeUnknown;
+        hadOutage = isOutage(error.cause ?? error);
       }
     }
     result.isBusy = false;
@@ -129,6 +135,7 @@ export function SelectionActions({ selection, done }) {
       ${job.action.suffix === "/reschedule" && html`<${Outages} pools=${job.tasks.map((task) => task.pool)}/>`}
       <p role="status"><b>${hasBegun && outcome(job, job.tasks.length, job.action.past)}</b></p>
       ${job.problems?.map(note)}
+      ${job.isInterrupted && html`<p class="note bad" role="alert">The later tasks were not ${job.action.past}, so that sequences keep their order.</p>`}
       ${job.warnings?.length > 0 && job.changed > 1 && html`<p class="dim">
         The tasks were ${job.action.past} one by one, so a later one may have resolved a warning below.</p>`}
       ${job.warnings?.map(note)}
