@@ -1,6 +1,7 @@
 """The key that `submit` returned works at once."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -8,7 +9,9 @@ import pytest
 from cronoq import BulkAction, Client, TaskFilter, TaskStatus, TaskUnknownError, Worker, errors
 from cronoq.errors import NotTerminalError
 from cronoq_server._proto import tasks_pb2
+from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.outbox import bulk
+from cronoq_server.runtime.refusals import NOT_LEADER, Refused
 from tests.api.web import browsing
 from tests.cli.test_cli import Terminal
 from tests.outbox.rig import POOLS, eventually, relaying, task_keys
@@ -197,6 +200,33 @@ async def test_shards_take_their_own_pools_and_know_all_keys(shop, hold):
         assert (await client.bulk(BulkAction.CANCEL, TaskFilter(), dry_run=True)).warnings
         assert await client.cancel(waiting)
         assert (await shop.count(), await shop.count("refused")) == (0, 0)
+
+
+@pytest.mark.parametrize("lost", ["other shards", "leadership"])
+async def test_a_cancel_that_deleted_its_row_does_not_deny_it(shop, hold, monkeypatch, lost):
+    """After the deletion it needs no other shard, and no refusal says that nothing was executed."""
+    hold(0)
+    _, key = await shop.submit_many(2)
+    async with sharded("[limits]\nmax_pending_total = 1\n" + shop.outbox()) as shards:
+        await shop.drained(left=1)
+        database = shards.servers["cpu"].api.outboxes.running["shop"].database
+        withdraw = database.withdraw
+
+        async def withdraw_and_lose(*entries):
+            if lost == "leadership":
+                monkeypatch.setattr(EngineClient, "ask", AsyncMock(side_effect=Refused(NOT_LEADER)))
+            else:
+                await asyncio.gather(*map(shards.stop, set(shards.servers) - {"cpu"}))
+            return await withdraw(*entries)
+
+        monkeypatch.setattr(database, "withdraw", withdraw_and_lose)
+        cancel = shards.edges["cpu"].tasks.Cancel(tasks_pb2.CancelRequest(task={"key": key}))
+        if lost == "leadership":
+            with pytest.raises(grpc.aio.AioRpcError, match="row was deleted"):
+                await cancel
+        else:
+            assert (await cancel).cancelled
+        assert await shop.count() == 0
 
 
 async def test_a_wait_that_has_seen_its_row_does_not_lose_it_in_an_outage(shop):

@@ -164,10 +164,23 @@ class OutboxTaskCalls:
         async with outbox.relay.batch_lock:
             duplicates = filter(self._is_relayed_here, await self._lookup.duplicates(waiting))
             is_deleted = await _withdraw(request, waiting, list(duplicates))
-        # A row may have been admitted and not yet deleted.
-        if is_deleted and await self._is_unknown(entry.key):
-            return tasks_pb2.CancelResponse(cancelled=True)
-        return None
+        return await self._cancel_if_admitted(request) if is_deleted else None
+
+    async def _cancel_if_admitted(
+        self, request: tasks_pb2.CancelRequest
+    ) -> tasks_pb2.CancelResponse:
+        """A row may have become a task before its deletion, but only in this shard."""
+        try:
+            return await self._inner.tasks.cancel(request)
+        except Refused as refused:
+            reason = refused.refusal.reason
+            if reason is ErrorReason.TASK_UNKNOWN:
+                return tasks_pb2.CancelResponse(cancelled=True)
+            # These would tell the caller that nothing was executed.
+            if reason in (ErrorReason.NOT_LEADER, ErrorReason.STOPPING):
+                text = "the row was deleted, but may have become a task: repeat the cancel"
+                raise Refused(Refusal(ErrorReason.STORE_UNAVAILABLE, text)) from refused
+            raise
 
     def _is_relayed_here(self, entry: Entry) -> bool:
         shards, pool = self._shards, entry.pool or self._reader.default_pool
