@@ -6,7 +6,7 @@ import asyncio
 import json
 import ssl
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import httpx
 import pytest
@@ -234,3 +234,23 @@ async def test_a_token_is_trimmed_and_never_dropped_in_silence(
         request, _ = await receiver.asked.get()
     assert request.headers["authorization"] == sent
     assert ("token_env" in caplog.text) is bool(user)
+
+
+async def test_closing_ends_a_request_that_loses_its_cancellation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Older versions of AnyIO drop a cancellation that arrives just as a connection opens."""
+    monkeypatch.setattr("cronoq_server.runtime.scaler.CANCEL_AGAIN_S", 0)
+    connecting = asyncio.Event()
+
+    async def answer(_request: httpx.Request) -> httpx.Response:
+        connecting.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return httpx.Response(204)
+
+    notifier = Scalers(ManualClock(), httpx.MockTransport(answer))
+    notifier.add([HOOK])
+    notifier.want("gpu", 1)
+    await connecting.wait()
+    await asyncio.wait_for(notifier.aclose(), 10)

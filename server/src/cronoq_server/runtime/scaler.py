@@ -24,7 +24,7 @@ import msgspec
 from cronoq_server.config import client_context
 from cronoq_server.engine import SnapshotQuery, SnapshotView
 from cronoq_server.engine.model import SECOND, Duration
-from cronoq_server.runtime.clock import Clock, after, cancel_and_wait
+from cronoq_server.runtime.clock import Clock, after
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.refusals import Refused
 
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     import httpx
 
 REQUEST_TIMEOUT_S = 10.0
+CANCEL_AGAIN_S = 1.0
 PAUSE_MIN: Duration = SECOND
 PAUSE_MAX: Duration = 60 * SECOND
 
@@ -124,7 +125,11 @@ class Scalers:
 
     async def aclose(self) -> None:
         """Ends all requests."""
-        await cancel_and_wait(*self._tasks)
+        running = set(self._tasks)
+        while running:  # the HTTP library can lose a cancellation that coincides with its own
+            for task in running:
+                task.cancel()
+            _, running = await asyncio.wait(running, timeout=CANCEL_AGAIN_S)
         for client in self._clients.values():
             await client.aclose()
 
