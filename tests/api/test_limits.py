@@ -22,7 +22,9 @@ from cronoq_server._proto import (
     testing_pb2_grpc,
     workers_pb2,
 )
+from cronoq_server.api.services.operators import OperatorCalls
 from cronoq_server.engine import SECOND
+from cronoq_server.runtime.refusals import NOT_LEADER, Refused
 from cronoq_server.stores import StoreSettings, open_store
 from cronoq_server.testing import ManualClock
 from cronoq_server.testing.faults import FaultyStore
@@ -221,6 +223,26 @@ async def test_backfill_of_large_payloads_takes_several_commits() -> None:
         request.from_unix_ns = 300 * SECOND
         done = await edge.admin.BackfillRecurring(request)
         assert (done.created, done.HasField("next_unix_ns")) == (3, False)
+
+
+@pytest.mark.parametrize(("lost_at", "reason"), [(0, "NOT_LEADER"), (1, "STORE_UNAVAILABLE")])
+async def test_a_partial_backfill_is_not_denied(monkeypatch, lost_at: int, reason: str) -> None:
+    """After `not_leader` clients repeat the call, and would report only the rest as created."""
+    commit = OperatorCalls._backfill_part
+
+    async def commit_until_lost(calls, part):
+        if part.start >= lost_at:
+            raise Refused(NOT_LEADER)
+        return await commit(calls, part)
+
+    monkeypatch.setattr(OperatorCalls, "_backfill_part", commit_until_lost)
+    async with serving() as edge:
+        template = task_pb2.TaskSpec(payload=bytes(3 << 20))
+        await edge.admin.AddRecurring(
+            admin_pb2.RecurringRequest(name="s", cron="* * * * *", template=template)
+        )
+        request = admin_pb2.BackfillRecurringRequest(name="s", to_unix_ns=600 * SECOND)
+        assert await outcome(edge.admin.BackfillRecurring(request)) == reason
 
 
 async def test_requests_are_bounded() -> None:

@@ -314,7 +314,13 @@ class OperatorCalls:
         while left and next_at is not None:
             limit = left if request.dry_run else min(left, occurrences_per_step(stored.spec))
             part = BackfillSchedule(0, name, next_at, end - 1, request.dry_run, scope, limit=limit)
-            done = await self._backfill_part(part)
+            try:
+                done = await self._backfill_part(part)
+            except Refused as refused:
+                if request.dry_run or not created or not _denies_effects(refused.refusal):
+                    raise
+                text = f"the backfill was interrupted with {created} created: repeat it"
+                raise Refused(Refusal(ErrorReason.STORE_UNAVAILABLE, text)) from refused
             created, left, next_at = created + done.created, left - limit, done.next_at
             foreign_keys += done.foreign_keys
         return admin_pb2.BackfillRecurringResponse(
@@ -379,3 +385,9 @@ def _schedule(request: ScheduleRequest) -> tuple[str, Scope]:
         return name, who.pools
     require_pools(who, request.pool)
     return name, frozenset({request.pool})
+
+
+def _denies_effects(refusal: Refusal) -> bool:
+    """Whether it tells the caller that nothing was executed."""
+    is_turned_away = refusal.reason in (ErrorReason.NOT_LEADER, ErrorReason.STOPPING)
+    return is_turned_away or ("executed", "false") in refusal.details
