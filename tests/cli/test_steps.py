@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
+from cronoq import Client, errors
 from cronoq.cli import app as cli
 from tests.api.conftest import serving
 from tests.api.orders import shop_of
@@ -191,6 +192,20 @@ async def test_a_forced_cancel_says_that_it_ended_a_failing_task(me, shop):
     assert me.code == 0
     assert "could not be cancelled" in await me.type("cancel", failed, "--force")
     assert me.code == cli.FAILED
+
+
+async def test_a_forced_cancel_is_reported_even_if_the_next_read_fails(me, shop, monkeypatch):
+    """The read's error would say that nothing was executed."""
+    trip, get = str(await shop.stuck_trip()), Client.get
+
+    async def get_while_live(client, task):
+        if (found := await get(client, task)).status.is_terminal:
+            raise errors.error_for("UNAVAILABLE", "nothing was executed")
+        return found
+
+    monkeypatch.setattr(Client, "get", get_while_live)
+    assert "has ended, without" in await me.type("cancel", trip, "--force")
+    assert me.code == 0
 
 
 async def test_only_a_plain_retry_falls_back_for_an_older_server(capsys, monkeypatch):

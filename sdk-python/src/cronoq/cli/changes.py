@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Annotated, NoReturn, Protocol
@@ -105,7 +106,9 @@ def cancel(
     forced_end = None
     if was_compensating and not (done.cancelled or done.released):
         # A task that compensates for a failure ends with that failure.
-        forced_end = plain(here.run(lambda client: client.get(named)).status)
+        forced_end = "has ended"
+        with suppress(CronoqError):  # The cancel's outcome must still be shown.
+            forced_end += f" as {plain(here.run(lambda client: client.get(named)).status)}"
     is_changed = done.cancelled or forced_end is not None
     if here.output.as_json:
         pending = {"compensating": True} if done.compensating else {}
@@ -115,7 +118,7 @@ def cancel(
         end = "was live, and is now cancelled" if was_live and done.cancelled else "has ended"
         here.output.say(f"{task} {end}; nothing waits for its subtasks and handlers any more")
     elif forced_end:
-        here.output.say(f"{task} has ended as {forced_end}, without any remaining compensations")
+        here.output.say(f"{task} {forced_end}, without any remaining compensations")
     elif done.compensating:
         here.output.say(f"{task} ends after its compensations, which are pending")
     else:
