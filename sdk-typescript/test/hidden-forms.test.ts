@@ -239,3 +239,13 @@ it("keeps a null item that a union's member takes, and names one that is refused
   await arrives(z.union([seats, nullable]), { seats: [null], at: AT });
   await assert.rejects(arrives(z.array(z.string()), [null]), /received null/);
 });
+
+// A rounded default would be wrong, and one after a transform is no valid input.
+it("declares a bigint default only if it is an exact input", () => {
+  const shown = (cents: z.ZodType): string | undefined =>
+    /"default":([^,}]+)/.exec(jsonSchemaText(z.object({ cents })) ?? "")?.[1];
+  assert.equal(shown(z.bigint().default(5n)), "5");
+  assert.equal(shown(z.int64().prefault(0n).describe("Cents.")), "0");
+  assert.equal(shown(z.bigint().default(-(2n ** 60n))), undefined);
+  assert.equal(shown(z.string().transform(BigInt).default(5n)), undefined);
+});

@@ -24,6 +24,7 @@ const DEPTH_MAX = 8;
 interface ZodType {
   readonly def?: {
     readonly type: string;
+    readonly defaultValue?: unknown;
     readonly element?: ZodType;
     readonly in?: ZodType;
     readonly innerType?: ZodType;
@@ -208,9 +209,15 @@ function zodForm(
       return { ...INT64, format: def.format ?? INT64.format };
     case "catch":
     case "default":
-    case "prefault":
+    case "prefault": {
+      const isBigint = zodSchema.def?.innerType?.def?.type === "bigint";
+      const value = isBigint ? Number(zodSchema.def.defaultValue) : undefined;
+      if (Number.isSafeInteger(value)) {
+        return { default: value };
+      }
       // zod cannot write a bigint as a default, and would describe nothing at all.
       return typeof jsonSchema["default"] === "bigint" ? { default: undefined } : undefined;
+    }
     case "date":
       return TIME;
     case "set":
