@@ -307,7 +307,9 @@ impl Journal {
     pub(crate) fn note_dropped(&self, name: &str) {
         let message = format!(
             "step {name:?} was dropped before it ended, as by select! or a timeout around it; to \
-             limit its time, use the step timeout (Step::timeout)"
+             limit its time, use the step timeout (Step::timeout). try_join_all and buffered can \
+             also drop steps, after another branch has failed; use join_all or collect, and check \
+             the results afterwards"
         );
         let (mut state, ending) = (self.state(), HandlerError::retryable(message).0);
         // Tokio drops an aborted task later, so the handler may have ended the step before its wait.

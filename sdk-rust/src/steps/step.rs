@@ -26,7 +26,8 @@ impl Attempt {
     ///
     /// An error is returned only once no other step is running, so `try_join!` drops none. A step
     /// that is dropped otherwise, as by `select!` or `tokio::time::timeout`, fails the attempt; use
-    /// [`Step::timeout`].
+    /// [`Step::timeout`]. `try_join_all` and `buffered` can pass an error on late and so drop
+    /// steps; use `join_all` or `collect`, and check the results afterwards.
     pub async fn step<T, Fut>(
         &self,
         name: impl AsRef<str>,

@@ -10,6 +10,7 @@ use cronoq::testing::{
 };
 use cronoq::{Attempt, HandlerError, JournalError};
 use futures_util::FutureExt;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -274,4 +275,32 @@ async fn wrapped_errors_keep_their_meaning() {
     assert_eq!(run(6).await.retry_after, Some(SECOND));
     let lookalike = HandlerError::from(anyhow::anyhow!("permanent: no"));
     assert_eq!(lookalike.to_string(), "retryable: permanent: no");
+}
+
+/// The second branch fails before the others begin, and the first ends while their steps run.
+async fn staggered(attempt: &Attempt, index: u32) -> Result<(), JournalError> {
+    if index == 1 {
+        return declined(attempt).await;
+    }
+    sleep(SECOND * (index + 1)).await;
+    slow(attempt, &format!("step {index}")).await
+}
+
+/// Above 30 branches, `try_join_all` keeps an error until the branches before it have ended.
+#[tokio::test(start_paused = true)]
+async fn steps_dropped_for_a_late_error_name_a_remedy_that_works() {
+    let dropped = run(|attempt| async move {
+        assert!(try_join_all((0..31).map(|index| staggered(&attempt, index))).await.is_err());
+        Ok(slow(&attempt, "fallback").await?)
+    });
+    let failure = dropped.await.failure.unwrap();
+    assert!(failure.contains("try_join_all") && failure.contains("use join_all"), "{failure}");
+
+    let joined = run(|attempt| async move {
+        let results = join_all((0..31).map(|index| staggered(&attempt, index))).await;
+        assert!(results[1].is_err());
+        Ok(slow(&attempt, "fallback").await?)
+    })
+    .await;
+    assert_eq!((joined.steps.len(), joined.failure), (32, None));
 }
