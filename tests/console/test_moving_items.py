@@ -1,8 +1,12 @@
 """Parts of a page that move, appear or disappear while it is open."""
 
+import asyncio
+
+import pytest
 from playwright.async_api import expect
 
 from cronoq import Client, Permanent, TaskSpec, Worker
+from tests.sharding.conftest import sharded
 
 
 async def test_a_dialog_stays_modal_when_its_item_moves(visit):
@@ -63,3 +67,37 @@ async def test_cards_keep_their_order_as_others_come_and_go(visit):
         return wrong;
     }""")
     assert not wrong
+
+
+@pytest.mark.parametrize("is_row_gone_first", [False, True])
+async def test_a_failed_pause_is_shown_after_its_row_is_gone(shared_browser, is_row_gone_first):
+    """The rows of a lost shard disappear, before or after the change fails."""
+    async with sharded() as cluster, await shared_browser.new_page() as page:
+        await page.goto(f"http://{cluster.edges['web'].server.http_address}/#/")
+        pauses, polls = asyncio.Queue(), asyncio.Event()
+
+        async def hold_poll(route):
+            await polls.wait()
+            await route.continue_()
+
+        button = page.get_by_role("button", name="Pause pool default")
+        await button.click()
+        await page.route("**/pause", lambda route: pauses.put_nowait(route))
+        await page.route("**/v1/pools", hold_poll)
+        await page.get_by_role("dialog").get_by_role("button", name="Pause").click()
+        pause = await pauses.get()
+        await cluster.stop("cpu")
+        await cluster.agree("cpu")
+        if not is_row_gone_first:
+            await pause.continue_()
+            await page.get_by_role("alert").wait_for()
+        polls.set()
+        await expect(button).to_have_count(0)
+        if is_row_gone_first:
+            await pause.abort()
+
+        dialog = page.get_by_role("dialog", name="Pause pool default")
+        cause = "may have been made" if is_row_gone_first else "unavailable: cpu"
+        await expect(dialog.get_by_role("alert")).to_contain_text(cause)
+        await dialog.get_by_role("button", name="Close").click()
+        await expect(page.get_by_role("alert", include_hidden=True)).to_have_count(0)

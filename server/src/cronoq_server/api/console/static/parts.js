@@ -1,5 +1,5 @@
 // Small parts of pages: badges, times, notes, buttons and fields.
-import { useRef, useState } from "./lib/preact.js";
+import { render, useLayoutEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { ago, exact, instant, millis } from "./format.js";
@@ -49,12 +49,34 @@ export function openWhile(isBusy, closed) {
   };
 }
 
+function openFailure(title, error) {
+  const host = document.body.appendChild(document.createElement("div"));
+  render(html`<dialog aria-label=${title} onClose=${() => host.remove()}>
+    <h2>${title}</h2><${Trouble} error=${error}/>
+    <div class="row"><button autofocus onClick=${() => host.firstChild.close()}>Close</button></div>
+  </dialog>`, host);
+  host.firstChild.showModal();
+}
+
+// Returns a function that opens a failure in a dialog outside the page, and says whether it did.
+// It does if the component is gone, or may soon be: lists drop the rows of an unavailable shard.
+export function useFailureDialog() {
+  const isGone = useRef(false);
+  useLayoutEffect(() => () => { isGone.current = true; }, []);
+  return (title, error) => {
+    const isNeeded = isGone.current || error.reason === "shard_unavailable";
+    if (isNeeded) openFailure(title, error);
+    return isNeeded;
+  };
+}
+
 // A button that does something once, says what came of it, and asks first if that is wise.
 // `confirm` labels the dialog's button. If `mayProceed` resolves to false, nothing is sent.
 export function Act({ label, of, ask, confirm = label, kind = "", path, method = "POST", body, mayProceed, done, disabled }) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState(null);
   const box = useRef(null);
+  const showOutside = useFailureDialog();
   if (!mayChange(useWho())) return null;
   async function act() {
     box.current?.close();
@@ -63,7 +85,7 @@ export function Act({ label, of, ask, confirm = label, kind = "", path, method =
     try {
       if (!mayProceed || await mayProceed()) done?.(await call(path, { method, body }));
     } catch (problem) {
-      setError(problem);
+      if (!showOutside(of ? `${label} ${of}` : label, problem)) setError(problem);
     }
     setBusy(false);
   }

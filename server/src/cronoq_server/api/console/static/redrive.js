@@ -5,7 +5,7 @@ import { call } from "./api.js";
 import { count, entryName, entryState } from "./format.js";
 import { useLoad } from "./hooks.js";
 import { Named } from "./links.js";
-import { Act, Trouble, openWhile } from "./parts.js";
+import { Act, Trouble, openWhile, useFailureDialog } from "./parts.js";
 
 const LISTED = 20;
 const CHECKED = 100;
@@ -72,6 +72,7 @@ export function RedriveButton({ id, of, disabled, done }) {
 export function RedriveDialog({ id, from, done, closed }) {
   const box = useRef(null);
   const [state, setState] = useState({});
+  const showOutside = useFailureDialog();
   const post = (verb, body, signal) => call(`/v1/tasks/${id}/${verb}`, { method: "POST", body, signal });
   const [keeps, setKeeps] = useState(false);
   const order = keeps ? { ...from, keep_compensations: true } : from;
@@ -94,7 +95,7 @@ export function RedriveDialog({ id, from, done, closed }) {
       done?.();
       box.current.close();
     } catch (problem) {
-      setState({ problem });
+      setState(showOutside(`Redrive task ${id}`, problem) ? {} : { problem });
     }
   }
   const title = isPlain ? "Redrive" : `Redrive from ${from.from_entry ?? "the start"}`;
