@@ -69,7 +69,7 @@ class KeyLookup:
             name = outbox.config.name
             if entries is None:
                 if is_change and not outbox.relay.error and _may_see(outbox.config):
-                    found = dict.fromkeys(keys, _unanswered(name)) | found
+                    found = {**dict.fromkeys(keys, _unanswered(name)), **found}
                 for key in _may_have(outbox.config, keys, seen or {}):
                     found.setdefault(key, unreachable(name))
             for entry in entries or ():
