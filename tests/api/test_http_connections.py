@@ -768,10 +768,10 @@ async def test_buffered_answer_is_sent_before_closing(stage: Stage, cause: str) 
     assert (await answer).body == body
 
 
-async def test_tls_buffers_no_more_than_plain_connections(
-    stage: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A slow reader must drain the buffer within the stall timeout."""
+@pytest.fixture
+async def over_tls(stage: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """A client's end of a TLS connection, and the server's."""
+    monkeypatch.setattr("asyncio.constants.SSL_SHUTDOWN_TIMEOUT", 1e-9)
     for module in ("connection", "listener"):
         monkeypatch.setattr(f"cronoq_server.api.http.{module}.HEAD_TIMEOUT_S", 60)
     place = Place(tmp_path)
@@ -785,10 +785,25 @@ async def test_tls_buffers_no_more_than_plain_connections(
     line.send("GET", "/metrics")
     await line.answer()
     (served,) = listener._state.connections
-    _, high = served.transport.get_write_buffer_limits()
+    yield line, served
     line.close()
     await listener.close(0.1)
-    assert high == connection.WRITE_BYTES_MAX
+
+
+async def test_tls_buffers_no_more_than_plain_connections(over_tls) -> None:
+    """A slow reader must drain the buffer within the stall timeout."""
+    _, served = over_tls
+    assert served.transport.get_write_buffer_limits()[1] == connection.WRITE_BYTES_MAX
+
+
+async def test_tls_sends_a_buffered_answer_beyond_the_loops_shutdown_timeout(over_tls) -> None:
+    """Only a stall ends a closed connection early."""
+    line, served = over_tls
+    served.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2**16)
+    body = bytes(2_000_000)
+    served.transport.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+    served.step_down()
+    assert (await line.answer()).body == body
 
 
 @pytest.fixture

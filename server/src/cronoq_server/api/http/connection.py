@@ -33,7 +33,7 @@ HEAD_TIMEOUT_S: Final = 10.0
 STANDBY_AGE_S: Final = 1.0
 STALL_TIMEOUT_S: Final = 30.0
 CLOSE_TIMEOUT_S: Final = 30.0
-"""How long a closed connection may go without reading; TLS ends it after 30 s in any case."""
+"""How long a closed connection may go without reading the rest of its answer."""
 
 LINGER_S: Final = 10.0
 LINGER_IDLE_S: Final = 1.0

@@ -19,6 +19,8 @@ from cronoq_server.api.http.connection import HEAD_TIMEOUT_S, Connection, Connec
 from cronoq_server.config import Address, LimitsConfig
 
 BACKLOG: Final = 2048
+TLS_SHUTDOWN_TIMEOUT_S: Final = 3600.0
+"""The loop's default of 30 s would cut off a slow reader; `Connection` ends one that stalls."""
 
 
 class HttpListener:
@@ -87,6 +89,7 @@ class HttpListener:
                     ssl=self._tls,
                     backlog=BACKLOG,
                     ssl_handshake_timeout=HEAD_TIMEOUT_S if self._tls else None,
+                    ssl_shutdown_timeout=TLS_SHUTDOWN_TIMEOUT_S if self._tls else None,
                 )
                 self._servers.append(server)
         except OSError as error:
