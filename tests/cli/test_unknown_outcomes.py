@@ -53,6 +53,8 @@ async def test_an_unanswered_change_may_have_been_made(
     out, errors = capsys.readouterr()
     assert (ended, "may have been made" in errors) == (code, is_unknown)
     assert "1 refused" not in out
+    is_late = answers[-1] == LATE
+    assert ("before the call's deadline" in errors) == ("longer --deadline" in errors) == is_late
 
 
 async def test_a_change_that_no_shard_received_was_not_made(capsys):

@@ -161,4 +161,6 @@ def _told(error: Exception) -> int:
     print(escaped(f"cronoq: {error}{named}"), file=sys.stderr)
     if reason is not None and reason.value in HINTS:
         print(f"hint: {HINTS[reason.value]}", file=sys.stderr)
+    elif isinstance(error, DeadlineError):
+        print("hint: a busy server may need a longer --deadline", file=sys.stderr)
     return next(code for kind, code in CODES if isinstance(error, kind))

@@ -42,6 +42,8 @@ def call_error(call: Any) -> CronoqError:
         code = "UNAVAILABLE"  # No status arrived. gRPC sometimes reports a proxy's 502 like this.
     if not is_answer and message == "CANCELLED":
         message = "the call was cut off, as when a server stops; its outcome is unknown"
+    if not is_answer and code == "DEADLINE_EXCEEDED":
+        message = f"no answer before the call's deadline ({message})"
     # What has status details came from a server, whatever its text quotes.
     executed = False if not is_answer and _was_never_sent(code, message) else None
     return error_for(code, message, reason=reason, details=details, executed=executed)
