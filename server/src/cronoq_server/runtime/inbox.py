@@ -541,6 +541,7 @@ class Inbox:
         await self._room.wait()
         while self._reported_bytes > self._reported_bytes_max:  # an earlier waiter took the room
             await self._room.wait()
+        self._is_next_small = False  # the last small message may have been dropped
 
     def forget(self, number: int) -> None:
         """Drops a call whose caller is gone."""
