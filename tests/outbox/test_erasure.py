@@ -355,6 +355,43 @@ async def test_the_parents_of_other_customers_rows_are_kept_and_named(shop, caps
         assert (me.code, await task_keys(client)) == (0, ["filler", *list(rows)[2:]])
 
 
+@pytest.mark.parametrize(
+    ("obstacle", "erased_rows", "cause"),
+    [
+        (
+            "ALTER TABLE cronoq_outbox.tasks ENABLE ROW LEVEL SECURITY;"
+            "CREATE POLICY shown ON cronoq_outbox.tasks USING (pool <> 'hidden')",
+            1,
+            "row-level security",
+        ),
+        (
+            "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
+            "CREATE TRIGGER keep BEFORE DELETE ON cronoq_outbox.tasks "
+            "FOR EACH ROW EXECUTE FUNCTION keep()",
+            0,
+            "a trigger or rule",
+        ),
+    ],
+    ids=["policy", "trigger"],
+)
+async def test_an_outbox_that_is_not_erased_whole_keeps_its_parents(
+    shop, capsys, obstacle, erased_rows, cause
+):
+    """The erasure names it, and counts the rows that it could delete."""
+    await shop.admin.execute(obstacle)
+    async with relaying(POOLS + shop.outbox()) as (edge, client):
+        me = Terminal(edge, capsys)
+        await client.submit("job", key="filler", pool="small")
+        parent = await client.submit("job", key="parent", tenant="acme")
+        await shop.submit(tenant="other", pool="small", deps=[Dep("parent", EdgeCond.ON_COMPLETE)])
+        await shop.submit(tenant="acme", pool="small")
+        report = await me.ask("erase", "--tenant", "acme", "--yes")
+    left = dict(line.split(": ", 1) for line in report["left"])
+    assert (me.code, report["tasks"], report["outbox_rows"]) == (1, 0, erased_rows)
+    assert left.keys() == {"outbox shop", f"task {parent.id}"}
+    assert cause in left["outbox shop"]
+
+
 async def test_a_refused_row_keeps_its_parent_until_it_is_dropped(shop, capsys):
     """It holds the key too. Dependencies that cannot be read keep nothing."""
     insert = (

@@ -7,6 +7,7 @@ import asyncpg
 import pytest
 
 from cronoq.errors import InvalidFieldError
+from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.outbox.database import Database
 from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.schema import remove_sql
@@ -189,6 +190,14 @@ async def test_a_row_that_cannot_be_deleted_stops_the_relay(shop):
             await database.delete([gone])
         with pytest.raises(OutboxError, match="from deleting rows"):
             await database.delete([kept])
+        refusal = Refusal(ErrorReason.INVALID_FIELD, "wrong")
+        await database.refuse([(gone, refusal)])
+        with pytest.raises(OutboxError, match="from deleting rows"):
+            await database.refuse([(kept, refusal)])
+        [entry] = await database.find(["kept"])
+        assert not await database.withdraw(entry._replace(key="gone"))
+        with pytest.raises(OutboxError, match="from deleting rows"):
+            await database.withdraw(entry)
 
 
 async def test_an_erasure_reports_that_a_policy_may_hide_rows(shop):

@@ -341,6 +341,9 @@ class Erasure:
                 self._counts["outbox_rows"] += await self._drop_rows(outbox.name, dry_run=dry_run)
             except CronoqError as error:
                 self._left[f"outbox {outbox.name}"] = str(error)
+                if "changed" in error.details:  # it has answered, so its rows keep their parents
+                    self._counts["outbox_rows"] += int(error.details["changed"])
+                    self._outboxes.append(outbox.name)
 
     async def _drop_rows(self, name: str, *, dry_run: bool) -> int:
         client, (tenant, tags) = self._client, self._customer

@@ -29,6 +29,7 @@ from cronoq_server.outbox.connecting import (
 from cronoq_server.outbox.erasure import (
     BEGIN,
     LOCK,
+    MAY_KEEP_ROWS,
     Customer,
     Dependent,
     erase_rows,
@@ -146,6 +147,7 @@ WITH gone AS ({_DELETE} AND {_IS_INSTANCE} RETURNING 1)
 SELECT CASE WHEN {_IS_INSTANCE} THEN (SELECT count(*) FROM gone) END
 """
 _ARE_LEFT: Final = f"SELECT EXISTS ({_DELETE.replace('DELETE', 'SELECT')})"
+_UNDELETABLE: Final = "a policy or trigger keeps the relay from deleting rows"
 _REFUSE: Final = f"""
 WITH moved AS ({_DELETE} RETURNING *)
 INSERT INTO cronoq_outbox.refused
@@ -165,6 +167,7 @@ _WITHDRAW: Final = """
 DELETE FROM cronoq_outbox.tasks
 WHERE key = $1 AND (pool, tenant) IN (SELECT * FROM unnest($2::text[], $3::text[]))
 """
+_ARE_UNWITHDRAWN: Final = f"SELECT EXISTS ({_WITHDRAW.replace('DELETE', 'SELECT')})"
 _ANY_WAITING: Final = f"""
 SELECT 1 FROM cronoq_outbox.tasks WHERE {_IN_POOLS}
 AND ($2::text[] IS NULL OR tenant = ANY($2)) AND ($3::text[] IS NULL OR key = ANY($3)) LIMIT 1
@@ -395,7 +398,7 @@ class Database:
                     is_short = count < len(rows)
                     are_left = is_short and await connection.fetchval(_ARE_LEFT, *arguments[:2])
                 if are_left:  # they would run again whenever their keys expire
-                    raise OutboxError("a policy or trigger keeps the relay from deleting rows")
+                    raise OutboxError(_UNDELETABLE)
 
         await self._run(delete)
 
@@ -417,12 +420,15 @@ class Database:
 
     async def refuse(self, refusals: Sequence[tuple[Row, Refusal]]) -> None:
         """Moves rows to `refused`."""
-        await self._change(
+        identities = _identities([row for row, _ in refusals])
+        count = await self._change(
             _REFUSE,
-            *_identities([row for row, _ in refusals]),
+            *identities,
             [refusal.reason.name.lower() for _, refusal in refusals],
             [_escaped(why.message) for _, why in refusals],
         )
+        if count < len(refusals) and (await self._fetch(_ARE_LEFT, *identities))[0][0]:
+            raise OutboxError(_UNDELETABLE)
 
     async def find(self, keys: Collection[str]) -> list[Entry]:
         """The first waiting and the newest refused row of each key, tenant and pool, by id."""
@@ -461,12 +467,15 @@ class Database:
     async def withdraw(self, entry: Entry, *duplicates: Entry) -> bool:
         """Deletes the waiting rows with this key, and the pool and tenant of one of the entries."""
         rows = entry, *duplicates
-        pools, tenants = [row.pool for row in rows], [row.tenant for row in rows]
+        arguments = entry.key, [row.pool for row in rows], [row.tenant for row in rows]
         try:
-            return await self._change(_WITHDRAW, entry.key, pools, tenants) > 0
+            count = await self._change(_WITHDRAW, *arguments)
         except BaseException:
             self._unconfirmed.add(entry.key)
             raise
+        if not count and (await self._fetch(_ARE_UNWITHDRAWN, *arguments))[0][0]:
+            raise OutboxError(_UNDELETABLE)
+        return count > 0
 
     async def confirm_withdrawal(self, key: str) -> None:
         """Waits until whatever a failed `withdraw` of this key has done is replicated."""
@@ -592,6 +601,13 @@ class Database:
             return count
 
         return await self._run(erase)
+
+    async def keeps_erased_rows(
+        self, customer: Customer, kept: Collection[tuple[str, str]]
+    ) -> bool:
+        """Whether a trigger or rule has kept rows that `erase` should have deleted."""
+        [(may_keep,)] = await self._fetch(MAY_KEEP_ROWS)
+        return may_keep and await self.erase(*customer, dry_run=True, kept=kept) > 0
 
     async def _storable(self, keys: Collection[str]) -> list[str]:
         """The keys that the database's encoding can hold; any other would fail the whole query."""

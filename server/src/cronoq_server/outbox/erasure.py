@@ -30,6 +30,12 @@ any other query in a round trip of its own, after which PostgreSQL waits without
 """
 
 _TABLES: Final = ("cronoq_outbox.tasks", "cronoq_outbox.refused")
+# The bits 2 and 8 of `tgtype` mean BEFORE and DELETE.
+MAY_KEEP_ROWS: Final = f"""
+SELECT bool_or(
+  relhasrules OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 10 = 10)
+) FROM pg_class c WHERE oid IN ('{_TABLES[0]}'::regclass, '{_TABLES[1]}'::regclass)
+"""
 _ALL_ROWS: Final = " UNION ALL ".join(
     f"SELECT tx, id, pool, key, tenant, task FROM {t}" for t in _TABLES
 )

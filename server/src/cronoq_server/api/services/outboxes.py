@@ -138,16 +138,15 @@ class OutboxCalls:
                     with self._connect(outbox) as database:
                         may_hide_rows = await database.may_hide_rows()
                         count = await database.erase(*customer, dry_run=wanted.dry_run, kept=kept)
+                        is_whole = wanted.dry_run or not (
+                            may_hide_rows or await database.keeps_erased_rows(customer, kept)
+                        )
             except OutboxError as error:
                 raise _refused(name, error) from error
         if count:
             record(changed=count)
-        if may_hide_rows and not wanted.dry_run:
-            text = (
-                f"row-level security may hide further rows of outbox {name!r}: give the relay's "
-                "role only policies with `USING (true)`"
-            )
-            raise validators.invalid("name", text)
+        if not is_whole:
+            raise _incomplete(name, count, may_hide_rows=may_hide_rows)
         return admin_pb2.RefusedRowsResponse(
             changed=count,
             kept_rows={key: kept[pool, key] for pool, key in sorted(kept)[:KEPT_SHOWN]},
@@ -211,6 +210,18 @@ async def _wait_reason(outbox: Outbox, database: Database, pools: list[str] | No
     rows = await database.find(reasons) if reasons else []
     waiting = [row for row in rows if not row.reason and (pools is None or row.pool in pools)]
     return reasons.get(min(waiting, key=lambda row: row.id).key, "") if waiting else ""
+
+
+def _incomplete(name: str, changed: int, *, may_hide_rows: bool) -> Refused:
+    """The answer to an erasure that has deleted what it could."""
+    text = (
+        f"row-level security may hide further rows of outbox {name!r}: give the relay's role only "
+        "policies with `USING (true)`"
+        if may_hide_rows
+        else f"a trigger or rule keeps rows of outbox {name!r} from being deleted"
+    )
+    details = (("field", "name"), ("changed", str(changed)))
+    return Refused(Refusal(ErrorReason.INVALID_FIELD, f"name: {text}", details))
 
 
 def _refused(name: str, error: OutboxError) -> Refused:
