@@ -357,6 +357,28 @@ async def test_strict_tenant_keys_refuses_what_would_be_logged(tmp_path, is_stor
         assert isinstance(refused, errors.KeyInUseError)
 
 
+@pytest.mark.parametrize(
+    ("settings", "created", "warning"),
+    [
+        ({"every": 86_400}, 0, "before this interval was put"),
+        ({"every": 86_400, "start_at": datetime(2020, 1, 2, tzinfo=UTC)}, 2, "schedule's start"),
+        ({"every": 86_400, "start_at": datetime(2020, 1, 1, 9, tzinfo=UTC)}, 3, ""),
+        ({"cron": "@daily", "start_at": datetime(2020, 1, 3, tzinfo=UTC)}, 1, "schedule's start"),
+        ({"cron": "@daily", "end_at": datetime(2020, 1, 1, tzinfo=UTC)}, 1, "schedule's end"),
+        ({"cron": "@daily"}, 3, ""),
+    ],
+)
+async def test_a_backfill_warns_of_a_range_without_occurrences(
+    client, caplog, settings, created, warning
+):
+    """A low count would otherwise mean that little was missing."""
+    await client.put_schedule(ScheduleSpec(name="s", template=TaskSpec("report"), **settings))
+    start, end = (datetime(2020, 1, day, tzinfo=UTC) for day in (1, 4))
+    assert (await client.backfill_schedule("s", start, end)).created == created
+    assert warning in caplog.text
+    assert ("left out" in caplog.text) == bool(warning)
+
+
 async def test_a_backfill_warns_of_another_tenants_key(client, caplog):
     """Creating nothing would otherwise mean that every occurrence exists."""
     await client.submit("other", key="s@2020-06-01T00:00:00Z", tenant="b")

@@ -187,7 +187,11 @@ from cronoq_server.engine.schedules.timetable import (
     stored_timetable,
     timetable,
 )
-from cronoq_server.engine.schedules.warnings import backfill_warnings, schedule_warnings
+from cronoq_server.engine.schedules.warnings import (
+    backfill_warnings,
+    range_warnings,
+    schedule_warnings,
+)
 from cronoq_server.engine.sequences.options import (
     predecessor_refused,
     sequence_conflict,
@@ -374,6 +378,7 @@ __all__ = [
     "occurrences_per_step",
     "read_zone",
     "backfill_warnings",
+    "range_warnings",
     "schedule_warnings",
     "stored_timetable",
 ]

@@ -47,6 +47,7 @@ from cronoq_server.engine import (
     edited_timetable,
     new_schedule,
     occurrences_per_step,
+    range_warnings,
     schedule_warnings,
     stored_timetable,
 )
@@ -326,7 +327,10 @@ class OperatorCalls:
         return admin_pb2.BackfillRecurringResponse(
             created=created,
             next_unix_ns=next_at,
-            warnings=backfill_warnings(stored, created, foreign_keys),
+            warnings=[
+                *backfill_warnings(stored, created, foreign_keys),
+                *range_warnings(stored, start, end if next_at is None else next_at),
+            ],
         )
 
     async def _backfill_part(self, part: BackfillSchedule) -> Backfilled:

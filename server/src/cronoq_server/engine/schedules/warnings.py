@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cronoq_server.engine.model import SECOND, Overlap, Refusal
+from cronoq_server.engine.model import SECOND, Instant, Overlap, Refusal
 from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.schedules.cron import Fold, Gap
 from cronoq_server.engine.schedules.cron_pattern import pitfalls, read_pattern
@@ -46,6 +46,23 @@ def backfill_warnings(stored: StoredSchedule, created: int, foreign_keys: int) -
     found = _overlap_warnings(stored, created)
     if foreign_keys:
         found.append("occurrences were left out because tasks of another tenant have their keys")
+    return found
+
+
+def range_warnings(stored: StoredSchedule, start: Instant, end: Instant) -> list[str]:
+    """Returns notes on the parts of a backfill's range in which the schedule has no occurrences."""
+    spec, found = stored.spec, []
+    if spec.start_at is not None:
+        # An interval loses an occurrence only if a whole period lies before its first.
+        if start < spec.start_at and start <= spec.start_at - spec.every:
+            found.append("the range begins before the schedule's start, so that part was left out")
+    elif spec.every and start <= stored.anchor_at // SECOND * SECOND:
+        found.append(
+            "the range begins before this interval was put, so that part was left out; "
+            "to include it, give the schedule an earlier start"
+        )
+    if spec.end_at is not None and end - 1 > spec.end_at:
+        found.append("the range goes beyond the schedule's end, so that part was left out")
     return found
 
 
