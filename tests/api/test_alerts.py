@@ -143,6 +143,29 @@ async def test_a_pool_stays_behind_when_its_webhook_goes_down() -> None:
             assert await watch.states(0) == ["firing", "cleared"]
 
 
+@pytest.mark.parametrize("what", ["pools/default", "kinds/default/held"])
+async def test_a_pause_keeps_the_alert_of_a_webhook(what: str) -> None:
+    """The server forgets an outage that no request confirms, as a new leader does."""
+    with reserved_port() as port:
+        pool = servers.pool(f"http://127.0.0.1:{port.getsockname()[1]}/")
+        async with servers.served(f"{pool}\n[[pools]]\nname = 'alerts'\n{PATIENT}") as server:
+            edge, clock = server.edge, server.clock
+            ignore = "ignore = ['pool_paused', 'pool_behind', 'tasks_retrying']"
+            watch = Watch(edge, clock, f"after_s = 0\nclear_after_s = 0\n{ignore}")
+            task = await edge.submit(kind="held")
+            await server.reaches(task, "retrying", 1)
+            (fired,) = await watch.after(0)
+            assert fired["alert"]["condition"] == "webhook_down"
+            paused = await server.web.post(f"/v1/{what}/pause")
+            assert paused.is_success, paused.text
+            await clock.advance(seconds=600)
+            workers = await edge.admin.ListWorkers(admin_pb2.PageRequest())
+            assert [one.outage for one in workers.workers] == [""]
+            assert await watch.states(0) == ["firing"]
+            await cancel(edge, task)
+            assert await watch.states(0) == ["firing", "cleared"]
+
+
 async def test_a_restart_neither_repeats_an_alert_nor_loses_its_end() -> None:
     """Not even if the task that fired it was deleted."""
     clock, disk = ManualClock(), MemoryDisk()

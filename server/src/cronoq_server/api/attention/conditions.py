@@ -219,6 +219,8 @@ def outranked(
     pool: admin_pb2.PoolSnapshot, *, is_down: bool, has_unserved: bool
 ) -> Iterator[Condition]:
     """What still holds of a stopped pool's queue, though the list names only why it stopped."""
+    if pool.ready and (pool.paused or pool.of_paused_kinds >= pool.ready):
+        yield Condition.WEBHOOK_DOWN  # No request can show that the endpoint has recovered.
     if not pool.ready or not (pool.paused or is_down or not pool.capacity):
         return
     if not pool.capacity:
