@@ -77,7 +77,7 @@ function Resize({ of, done }) {
       <h2>${of.name}</h2>
       <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
         ${of.isSum && html`<label>Only for this value (optional)<input name="value"/></label>`}</div>
-      <p class="dim">Fields that you do not edit stay as they are. The new size survives restarts.</p>
+      <p class="dim">Fields that you do not edit stay as they are${of.isSum ? ", but a value that you name without an edit gets the size shown" : ""}. The new size survives restarts.</p>
       <${Trouble} error=${error}/>
       <div class="row"><button class="main" disabled=${busy}>Resize</button>${of.overridden && html`<button name="restore" formnovalidate disabled=${busy}>${of.per_value && !of.isSum ? "Use the resource's size" : "Restore the default"}</button>`}
         <button type="button" disabled=${busy} onClick=${() => box.current.close()}>Close</button></div>
