@@ -384,6 +384,25 @@ class TestResume:
             assert ids(await read(ends)) == [1]
             (await nothing(ends)).cancel()
 
+    async def test_the_store_does_not_overtake_the_ring(self) -> None:
+        """Tasks that change while the store is read are reported once, and in order."""
+        async with leader() as post:
+            cursor = post.watchers.present()
+            await post.commit(event(1))
+            await post.store.release_leadership(post.term)
+        async with leader(disk=post.disk) as post:
+            stream = await done(post.watchers.open(ALL, after_cursor=cursor))
+            later = [event(i, status) for status in (Status.READY, Status.RUNNING) for i in (2, 3)]
+            later.append(event(2))
+            for one in later:
+                await post.commit(one)
+            post.live = tuple(
+                TaskView(i, task(), Status.RUNNING, 1, 3, 5, 6, None, "", False) for i in (3, 7)
+            )
+            ends, live, rest = [await read(stream) for _ in range(3)]
+            assert (ids(ends), ids(live)) == ([1], [7])
+            assert [one for one, _ in rest.events] == later
+
     async def test_events_that_went_by_unpublished_are_no_hole(self) -> None:
         """With nobody watching for long the ring begins anew, and the store is asked."""
         async with leader() as post:
@@ -625,6 +644,7 @@ class TestResume:
             for at in range(1, 6):
                 removed = Tombstone(at, at, "default", Status.SUCCEEDED, 1, at)
                 await post.store.commit(post.term, batch(at, removed, TasksPruned(3, 10)))
+                post.watchers.advance(at)
             stream = await done(post.watchers.open(ENDS, after_cursor=cursors.encode_since(4)))
             assert ids(await read(stream)) == [4, 5]
             stream = await done(post.watchers.open(ENDS, after_cursor=cursors.encode_since(2)))

@@ -2,7 +2,8 @@
 
 A stream first reports tasks that have already ended. If its cursor is older than the ring, it reads
 terminal events from the store; then it catches up from the ring, and then goes live. Nothing is
-lost between stages, since the ring is complete from the start of the watch.
+lost between stages, since the ring is complete from the start of the watch. What happens after that
+start is left to the ring, or a task's end could overtake its earlier events.
 A watch that was retried before it had a cursor reads the ends since its first try from the store.
 
 Rules a change must keep:
@@ -116,7 +117,7 @@ class Watchers:
         self.clock = clock
         self._inbox = inbox
         self._loader = inbox.loader
-        self._starts: dict[int, int] = {}
+        self._starts: dict[int, tuple[int, int]] = {}  # by call: the ring's end and position
         self._streams: dict[WatchStream, None] = {}
         self._broad: dict[WatchStream, None] = {}
         self._by_name: dict[TaskRef, list[WatchStream]] = {}
@@ -175,7 +176,7 @@ class Watchers:
         except (asyncio.CancelledError, Refused):
             self._give_up(watching.call)
             raise
-        number = self._starts.pop(watching.call)
+        number, opened_position = self._starts.pop(watching.call)
         if self._closed is not None:  # while the store was asked: nobody would ever end this watch
             raise Refused(self._closed)
         if cursor is not None and cursor.epoch == self.epoch:
@@ -191,6 +192,7 @@ class Watchers:
             ended=ended,
             refusals=refusals,
             number=number,
+            opened_position=opened_position,
             cursor=cursor,
             given=given,
             since=since,
@@ -266,7 +268,7 @@ class Watchers:
         elif not self._publishing:
             self.ring.restart()
         self._publishing = True
-        self._starts[watching.call] = self.ring.end
+        self._starts[watching.call] = self.ring.end, self.ring.position
         if not self._inbox.resolve(watching.call, watching):
             del self._starts[watching.call]
             self._left()
@@ -481,6 +483,7 @@ class WatchStream:
         ended: list[StatusEvent],
         refusals: list[tuple[TaskRef, Refusal]],
         number: int,
+        opened_position: int,
         cursor: Cursor | None,
         given: bytes | None = None,
         since: Instant | None = None,
@@ -500,7 +503,7 @@ class WatchStream:
         self._given = given
         self._since = since
         self._first_try = first_try
-        self._opened_position = watchers.ring.position
+        self._opened_position = opened_position
         self._begun = False
         self._live = False
         self._over = False
@@ -640,7 +643,7 @@ class WatchStream:
         return cursors.encode(watchers.epoch, position, index - 1, fingerprint=watchers.fingerprint)
 
     async def _from_store(self, cursor: Cursor) -> AsyncIterator[list[tuple[StatusEvent, bytes]]]:
-        """Ends from the cursor's position on, then how live tasks stand."""
+        """Ends from the cursor's position to the watch's start, then how live tasks stand."""
         fingerprint = self._watchers.fingerprint
         # Where nothing is found this is no further than the cursor was: it names no position that
         # has not been yet.
@@ -650,23 +653,36 @@ class WatchStream:
         if self._since is not None:  # its position may be one that no watch resumes from
             here = cursors.encode_since(self._since)
         self._check()
-        position = cursor.position + cursor.whole
+        position, last = cursor.position + cursor.whole, self._opened_position
         seen = sort_key((cursor.position, cursor.last_id))
         async for ends in self._watchers.find_ends(position, self._pools, self._since):
             events = [
                 (event, _cursor_after(ends, index, fingerprint))
                 for index, (place, event) in enumerate(ends)
-                if sort_key(place) > seen and self.wants(event)
+                if sort_key(place) > seen and place[0] <= last and self.wants(event)
             ]
             if events:
                 yield events
                 here = events[-1][1]
             self._check()
+            if ends and ends[-1][0][0] > last:
+                break
         if self._all:
-            async for views in self._watchers.live_tasks(self._pools, self._scope):
-                present = [(e, here) for view in views if self.wants(e := _present(view))]
-                if present:
-                    yield present
+            async for present in self._unchanged_live_tasks():
+                yield [(event, here) for event in present]
+
+    async def _unchanged_live_tasks(self) -> AsyncIterator[list[StatusEvent]]:
+        """How the live tasks stand, except for those that the ring is going to report."""
+        number, changed = self._number, set[int]()
+        async for views in self._watchers.live_tasks(self._pools, self._scope):
+            entries = self._ring.read(number, self._ring.end - number)
+            if entries is None:
+                raise Refused(WATCH_TOO_SLOW)
+            number += len(entries)
+            changed.update(event.task_id for _, _, event in entries)
+            events = (_present(view) for view in views if view.task_id not in changed)
+            if present := [event for event in events if self.wants(event)]:
+                yield present
 
     def _from_ring(self) -> WatchBatch | None:
         self._check()
