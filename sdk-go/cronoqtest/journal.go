@@ -64,7 +64,7 @@ func (d *driver) record(record *pb.StepRecord) bool {
 	switch spec := record.Compensation; {
 	case spec != nil:
 		d.journal.reservedRows += compensationReservedRows
-		if !d.admitSubtask(record.Name, spec) || !d.grow(1, len(spec.Payload)) {
+		if !d.admitSubtask(record.Name, spec, record.KindDefaults) || !d.grow(1, len(spec.Payload)) {
 			return false
 		}
 		entry.Kind, entry.State = pb.EntryKind_ENTRY_KIND_COMPENSATION, pb.EntryState_ENTRY_STATE_OPEN
@@ -87,9 +87,9 @@ func (d *driver) record(record *pb.StepRecord) bool {
 }
 
 // admitSubtask fails the task for a spec that no subtask may have.
-func (d *driver) admitSubtask(name string, spec *pb.TaskSpec) bool {
-	if spec.GetKey() != "" || len(spec.GetDeps()) > 0 {
-		d.end(cronoq.Failed, fmt.Sprintf("subtask %q must have no key and no dependencies", name))
+func (d *driver) admitSubtask(name string, spec *pb.TaskSpec, kindDefaults bool) bool {
+	if problem := subtaskProblem(spec, kindDefaults); problem != "" {
+		d.end(cronoq.Failed, fmt.Sprintf("subtask %q: %s", name, problem))
 	}
 	return d.Status == 0
 }

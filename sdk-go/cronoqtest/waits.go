@@ -108,7 +108,9 @@ func (d *driver) admitWaits(waits []*pb.JournalWait) bool {
 		if limit := d.limitOf(each); limit != never && limit > maxLimit {
 			d.end(cronoq.Failed, fmt.Sprintf("wait %q is longer than a year", each.Name))
 		}
-		d.admitSubtask(each.Name, each.GetSubtask())
+		if spec := each.GetSubtask(); spec != nil {
+			d.admitSubtask(each.Name, spec, each.KindDefaults)
+		}
 	}
 	return d.Status == 0 && d.grow(rowsPerWait*len(waits), 0)
 }

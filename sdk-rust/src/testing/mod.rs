@@ -32,6 +32,7 @@ mod fake_host;
 mod fake_journal;
 mod handler_outcome;
 mod server;
+mod subtask_options;
 mod task_driver;
 mod task_script;
 

@@ -25,6 +25,7 @@ use crate::testing::fake_host::{
     Driven, JOURNAL_BYTES_MAX, JOURNAL_ROWS_MAX, play, report_bytes_max,
 };
 use crate::testing::fake_journal::entry_of;
+use crate::testing::subtask_options::check_subtask;
 use crate::testing::task_script::{TaskScript, seconds_left};
 use crate::transport::convert::{read_progress, read_sequence, read_spec};
 use crate::worker::handlers::{Handler, typed, typed_blocking};
@@ -272,6 +273,10 @@ fn refuse<T>(message: String) -> Result<T, End> {
     Err((TaskStatus::Failed, message))
 }
 
+fn admit(name: &str, spec: &proto::TaskSpec, kind_defaults: bool) -> Result<(), End> {
+    check_subtask(spec, kind_defaults).or_else(|why| refuse(format!("subtask {name:?}: {why}")))
+}
+
 struct Driver {
     script: TaskScript,
     journal: Journal,
@@ -420,23 +425,21 @@ impl Driver {
         u32::try_from(self.outcome.restarts.len()).unwrap_or(u32::MAX)
     }
 
-    fn submitted(&self, name: &str, spec: &proto::TaskSpec) -> Result<Submitted, End> {
-        if !spec.key.is_empty() || !spec.deps.is_empty() {
-            return refuse(format!("subtask {name:?} must have no key and no dependencies"));
-        }
+    fn submitted(&self, name: &str, spec: &proto::TaskSpec) -> Submitted {
         let codec = Arc::clone(&self.outcome.codec);
-        Ok(Submitted {
+        Submitted {
             name: name.to_owned(),
             spec: read_spec(spec.clone()),
             sequence: read_sequence(spec),
             codec,
-        })
+        }
     }
 
     fn record(&mut self, record: proto::StepRecord) -> Result<(), End> {
         self.budget.has_progress |= !record.will_retry;
         if let Some(spec) = &record.compensation {
-            let submitted = self.submitted(&record.name, spec)?;
+            admit(&record.name, spec, record.kind_defaults)?;
+            let submitted = self.submitted(&record.name, spec);
             self.journal.reserved_rows += 2;
             self.journal.grow(0, spec.payload.len())?;
             self.outcome.compensations.push(submitted);
@@ -467,6 +470,9 @@ impl Driver {
             if seconds_left(wait).is_some_and(|limit| limit > WAIT_SECONDS_MAX) {
                 return refuse(format!("wait {:?} is longer than a year", wait.name));
             }
+            if let Some(What::Subtask(spec)) = &wait.what {
+                admit(&wait.name, spec, wait.kind_defaults)?;
+            }
         }
         // If a wait of a `first` is over already, a server opens only that one.
         if let Some(winner) = self.script.winner_at_once(open) {
@@ -475,7 +481,7 @@ impl Driver {
         for wait in &open.waits {
             self.journal.grow(2, 0)?;
             if let Some(What::Subtask(spec)) = &wait.what {
-                let submitted = self.submitted(&wait.name, spec)?;
+                let submitted = self.submitted(&wait.name, spec);
                 self.outcome.subtasks.push(submitted);
             }
         }

@@ -1,5 +1,6 @@
 //! `run_task`, and through it the calls of workflows.
 
+mod subtask_options;
 mod vectors;
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -21,6 +21,7 @@ import { numberOf } from "../transport/convert.js";
 import { isError, textOf } from "../util/thrown.js";
 import { JOURNAL_DEFAULTS } from "../worker/host.js";
 import type { Restarted, Suspension } from "../worker/outcome.js";
+import { subtaskProblem } from "./subtask-options.js";
 
 const WAITS_MAX = 1000;
 const WAIT_MAX_MS = 366 * 86_400_000;
@@ -135,6 +136,7 @@ export class TestJournal {
   record(record: StepRecord): void {
     const { compensation, contentType, errorType, failure, name, output, tries } = record;
     if (compensation !== undefined) {
+      admit(name, compensation, record.kindDefaults);
       const task = this.#taskOf(name, compensation);
       this.#reservedRows += COMPENSATION_RESERVED_ROWS;
       this.#reserve(ROWS.compensation, compensation.payload.length);
@@ -173,6 +175,11 @@ export class TestJournal {
   async wait({ first, waits }: Suspension): Promise<string[]> {
     if (waits.length > WAITS_MAX) {
       throw new Refusal(`${waits.length} waits at once pass max_waits (${WAITS_MAX})`);
+    }
+    for (const { kindDefaults, name, what } of waits) {
+      if (what?.$case === "subtask") {
+        admit(name, what.value, kindDefaults);
+      }
     }
     const limits = waits.map((wait) => this.#limitOf(wait));
     this.#reserve(ROWS.wait * waits.length, 0);
@@ -281,10 +288,7 @@ export class TestJournal {
     );
   }
 
-  #taskOf(name: string, { contentType, deps, key, kind, payload }: TaskSpec): StartedTask {
-    if (key !== "" || deps.length > 0) {
-      throw new Refusal(`subtask '${name}': a subtask has no key and no dependencies`);
-    }
+  #taskOf(name: string, { contentType, kind, payload }: TaskSpec): StartedTask {
     return { name, kind, payload: decodeResult(this.#codec, payload, contentType, undefined) };
   }
 
@@ -310,6 +314,13 @@ export class TestJournal {
     if ((this.bytes += bytes) > maxJournalBytes) {
       throw new Refusal(`the journal would pass max_journal_bytes (${maxJournalBytes})`);
     }
+  }
+}
+
+function admit(name: string, spec: TaskSpec, kindDefaults: boolean): void {
+  const problem = subtaskProblem(spec, kindDefaults);
+  if (problem !== undefined) {
+    throw new Refusal(`subtask '${name}': ${problem}`);
   }
 }
 

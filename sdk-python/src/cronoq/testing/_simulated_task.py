@@ -14,6 +14,7 @@ from cronoq.transport._convert import fill_failure, read_spec
 from cronoq.transport._reported import Failed, StepRecord
 
 from ._local_host import LocalHost
+from ._subtask_options import subtask_problem
 
 SNOOZES_MAX = 1000
 REJECTIONS_MAX = 5
@@ -23,12 +24,6 @@ WAIT_S_MAX = 366 * 86400
 COMPENSATION_RESERVED_ROWS = 2
 # Beyond so many entries the handler is replayed less often, or a test would take quadratic time.
 ALWAYS_REPLAYED = 200
-
-
-def subtask_problem(name: str, spec: task_pb2.TaskSpec) -> str:
-    """Why a server would refuse a subtask or a compensation; empty if it would not."""
-    is_refused = spec.key or spec.deps
-    return f"subtask {name!r}: a subtask has no key and no dependencies" if is_refused else ""
 
 
 class SimulatedTask(LocalHost):
@@ -107,7 +102,8 @@ class SimulatedTask(LocalHost):
         else:
             entry.kind, entry.state = task_pb2.ENTRY_KIND_COMPENSATION, task_pb2.ENTRY_STATE_OPEN
             self.lease.journal_bytes += len(record.compensation.payload)
-            self.refusal = subtask_problem(record.name, record.compensation)
+            problem = subtask_problem(record.name, record.compensation, record.kind_defaults)
+            self.refusal = self.refusal or problem
             self._reserved_rows += COMPENSATION_RESERVED_ROWS
             self.add("step", entry, rows=1)
         if self.refusal:

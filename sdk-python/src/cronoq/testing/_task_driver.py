@@ -39,7 +39,8 @@ from cronoq.transport._reported import (
 from cronoq.worker._handlers import AnyHandler, Handler
 
 from ._local_host import default_codec, entry_of, prepare, with_kind_defaults
-from ._simulated_task import WAIT_S_MAX, WAITS_MAX, SimulatedTask, subtask_problem
+from ._simulated_task import WAIT_S_MAX, WAITS_MAX, SimulatedTask
+from ._subtask_options import subtask_problem
 
 DEFAULT_MAX_ATTEMPTS = 3
 # So many entries that a replay passes by mean that names differ from attempt to attempt.
@@ -240,7 +241,8 @@ class _Driver:
         for wait in waits:
             if wait.HasField("limit_unix_ns"):
                 self._first_seen_s.setdefault(wait.limit_unix_ns, self._skipped_s)
-            task.refusal = task.refusal or subtask_problem(wait.name, wait.subtask)
+            if wait.HasField("subtask") and not task.refusal:
+                task.refusal = subtask_problem(wait.name, wait.subtask, wait.kind_defaults)
         if task.refusal:
             return
         if first:
