@@ -174,6 +174,10 @@ impl Ending {
         matches!(self, Self::Suspended(_) | Self::Restarted(_))
     }
 
+    pub(crate) const fn uses_no_attempt(&self) -> bool {
+        matches!(self, Self::Snooze(..) | Self::Reject(_))
+    }
+
     fn with_message(mut self, text: String) -> Self {
         if let Self::Retryable { message, .. }
         | Self::Permanent(message, _)

@@ -143,6 +143,7 @@ impl State {
 
     fn admit(&mut self, attempt: &impl Owner, call: Call<'_>) -> Result<(), JournalError> {
         if let Some(dropped) = self.dropped.take() {
+            self.verdict.take_if(|verdict| verdict.uses_no_attempt());
             self.verdict.get_or_insert(dropped);
         }
         let problem = if self.is_parked {
@@ -303,10 +304,7 @@ impl Journal {
             state.verdict.take_if(|it| matches!(it, Ending::Reject(_)));
         } else if !matches!(ending, Ending::Reject(_)) {
             self.ledger().note_failed_step(name, retry);
-            state.verdict.take_if(|it| {
-                matches!(it, Ending::Snooze(..) | Ending::Reject(_))
-                    && !matches!(ending, Ending::Stopped)
-            });
+            state.verdict.take_if(|it| it.uses_no_attempt() && !matches!(ending, Ending::Stopped));
         }
         if matches!(ending, Ending::Cancel(_) | Ending::Permanent(..)) {
             state.verdict.take_if(|it| !matches!(it, Ending::Cancel(_) | Ending::Permanent(..)));
@@ -337,6 +335,9 @@ impl Journal {
     /// What replaces the handler's own result, if anything does.
     pub(crate) fn verdict(&self, has_succeeded: bool, has_snoozed: bool) -> Option<HandlerError> {
         let state = self.state();
+        if state.dropped.is_some() && state.verdict.as_ref().is_some_and(Ending::uses_no_attempt) {
+            return state.dropped.clone().map(HandlerError); // The step gets no free try.
+        }
         let is_only_step_error =
             state.step_errors == 1 && matches!(state.verdict, Some(Ending::Retryable { .. }));
         if has_snoozed && is_only_step_error {

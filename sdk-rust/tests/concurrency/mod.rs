@@ -133,6 +133,24 @@ async fn a_dropped_step_fails_the_attempt_even_if_that_is_caught() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_snooze_or_a_rejection_hides_no_dropped_step() {
+    let errors: [fn() -> HandlerError; 2] =
+        [|| HandlerError::snooze(SECOND, "busy"), || HandlerError::reject("not here")];
+    for error in errors {
+        for goes_on in [false, true] {
+            let handler = move |attempt: Attempt, (): ()| async move {
+                let dropped = timeout(SECOND, slow(&attempt, "slow"));
+                let (_, given_back) = tokio::join!(dropped, failing(&attempt, error()));
+                let ended = if goes_on { slow(&attempt, "next").await } else { given_back };
+                ended.map_err(HandlerError::from)
+            };
+            let outcome = run_handler(handler, FakeAttempt::default()).await.unwrap();
+            assert!(outcome.failure.is_some_and(|failure| failure.contains("was dropped")));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wait_beside_a_step_fails_after_the_step_is_recorded() {
     let outcome = run(|attempt| async move {
         tokio::try_join!(slow(&attempt, "slow"), attempt.sleep("nap", SECOND).into_future())?;
