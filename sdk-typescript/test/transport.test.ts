@@ -6,6 +6,7 @@ import {
   mkdtempSync,
   readFileSync,
   rmSync,
+  symlinkSync,
   utimesSync,
   writeFileSync,
 } from "node:fs";
@@ -232,6 +233,9 @@ describe("TLS", () => {
     await soon(client.get(1n));
     copyFileSync(`${CERTS}client.key`, key);
     writeFileSync(ca, "");
+    await soon(client.get(1n));
+    rmSync(ca);
+    symlinkSync(ca, ca); // A loop cannot be examined, not even by root.
     await soon(client.get(1n));
   });
 

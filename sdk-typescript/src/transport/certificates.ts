@@ -100,9 +100,11 @@ function keyTypesDiffer(key: Buffer, cert: Buffer): boolean {
 }
 
 function modifiedAt(path: string): string {
-  // Being replaced just now is no error: the next look sees the new file.
-  const found = statSync(path, { bigint: true, throwIfNoEntry: false });
-  return found === undefined ? "" : found.mtimeNs.toString();
+  try {
+    return statSync(path, { bigint: true }).mtimeNs.toString();
+  } catch {
+    return ""; // It is being replaced, or is out of reach; reading it reports which.
+  }
 }
 
 function contentsOf(path: string): Buffer | undefined {
