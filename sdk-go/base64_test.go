@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"encoding/json"
+	"fmt"
 	"reflect"
 	"testing"
 )
@@ -38,6 +39,22 @@ func TestBytesInDetailsAreDecoded(t *testing.T) {
 		if err := (FailureInfo{Details: []byte(form)}).Decode(&got); err != nil || string(got) != "\xfb\xff" {
 			t.Errorf("read %s as %q: %v", form, got, err)
 		}
+	}
+}
+
+func TestABufferIsRewrittenOnlyForBytes(t *testing.T) {
+	const buffer = `{"type":"Buffer","data":[1]}`
+	type page struct {
+		Scan  []byte
+		Extra any
+		Raw   json.RawMessage
+	}
+	payload := fmt.Appendf(nil, `{"a":[{"scan":%[1]s,"extra":%[1]s,"raw":%[1]s}]}`, buffer)
+	var got map[string][]*page
+	err := JSONCodec{}.Decode(payload, jsonType, &got)
+	extra := map[string]any{"type": "Buffer", "data": []any{1.0}}
+	if want := (&page{[]byte{1}, extra, []byte(buffer)}); err != nil || !reflect.DeepEqual(got["a"][0], want) {
+		t.Errorf("read %v: %v", got["a"][0], err)
 	}
 }
 

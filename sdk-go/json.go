@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
-	"regexp"
 	"strconv"
 	"strings"
 	"unicode/utf16"
@@ -117,13 +116,14 @@ func checkUTF8String(text string) error {
 	return nil
 }
 
-// nodeBuffer matches what JavaScript writes for a Buffer. Quotes inside a string are escaped, so it
-// cannot match there.
-var nodeBuffer = regexp.MustCompile(`\{"type":"Buffer","data":(\[[0-9,]*\])\}`)
-
 func decodeJSON(payload []byte, into any) error {
 	err := unmarshalJSON(payload, into)
-	if err != nil && nodeBuffer.Match(payload) && unmarshalJSON(nodeBuffer.ReplaceAll(payload, []byte("$1")), into) == nil {
+	if err == nil || into == nil || !nodeBuffer.Match(payload) {
+		return err
+	}
+	// An interface may hold a pointer to bytes, which its type does not show.
+	if unmarshalJSON(withBuffersAsLists(payload, reflect.TypeOf(into)), into) == nil ||
+		unmarshalJSON(nodeBuffer.ReplaceAll(payload, []byte("$1")), into) == nil {
 		return nil
 	}
 	return err
