@@ -5,7 +5,9 @@ import asyncio
 import grpc
 import pytest
 
+from cronoq import Client, TaskSpec
 from cronoq.cli import app as cli
+from tests.api.conftest import serving
 from tests.cli.test_cli import Terminal, stdin_of
 from tests.sharding.conftest import sharded
 
@@ -66,3 +68,17 @@ async def test_a_change_that_no_shard_received_was_not_made(capsys):
         await me.type("schedules", "trigger", "s", "--deadline=60")
         assert "nothing was executed" in me.errors
         assert "may have been made" not in me.errors
+
+
+async def test_a_refused_erasure_leaves_no_doubt(capsys):
+    """The first refusal does not cut off the calls beside it."""
+    tokens = "".join(
+        f"[[auth.tokens]]\nname = '{role}'\nrole = '{role}'\ntoken = '{role * 8}'\n"
+        for role in ("client", "viewer")
+    )
+    async with serving(tokens) as edge:
+        async with Client(str(edge.server.address), token="client" * 8) as client:
+            await client.submit_many([TaskSpec("job", tenant="acme")] * 100)
+        me = Terminal(edge, capsys)
+        await me.type("--token", "viewer" * 8, "erase", "--tenant", "acme", "--yes")
+    assert (me.code, "may have been made" in me.errors) == (4, False)

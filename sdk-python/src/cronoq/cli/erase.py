@@ -659,5 +659,9 @@ def _needed_by(key: str) -> str:
 
 
 async def _for_each(call: Callable[[int], Awaitable[None]], ids: Sequence[int]) -> None:
+    """Raises an error only once the calls beside it have ended, so that their outcome is known."""
     for start in range(0, len(ids), CALLS_AT_ONCE):
-        await asyncio.gather(*map(call, ids[start : start + CALLS_AT_ONCE]))
+        calls = map(call, ids[start : start + CALLS_AT_ONCE])
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            if error is not None:
+                raise error
