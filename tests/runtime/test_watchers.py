@@ -403,6 +403,24 @@ class TestResume:
             assert (ids(ends), ids(live)) == ([1], [7])
             assert [one for one, _ in rest.events] == later
 
+    async def test_an_end_is_left_to_the_ring_only_if_that_has_it(self) -> None:
+        """One is in the commit that begins the watch; an older one gets a later tombstone."""
+        async with leader() as post:
+            cursor = post.watchers.present()
+            await post.store.release_leadership(post.term)
+        async with leader(disk=post.disk) as post:
+            rows = inserted(1), changed(1, Status.SUCCEEDED, at=1)
+            await post.store.commit(post.term, batch(1, *rows))
+            post.watchers.advance(1)
+            stream = await done(post.watchers.open(ALL, after_cursor=cursor))
+            post.watchers.publish(Publish([event(1, Status.READY), event(1)]))
+            removed = Tombstone(2, 0, "default", Status.SUCCEEDED, 1, 2)
+            await post.store.commit(post.term, batch(2, removed))
+            stored, rest = await read(stream), await read(stream)
+            assert (ids(stored), ids(rest)) == ([2], [1, 1])
+            again = await done(post.watchers.open(ENDS, after_cursor=stored.cursor))
+            assert ids(await read(again))[0] == 1
+
     async def test_events_that_went_by_unpublished_are_no_hole(self) -> None:
         """With nobody watching for long the ring begins anew, and the store is asked."""
         async with leader() as post:

@@ -242,11 +242,14 @@ class Watchers:
         if cursor is not None:
             # Its successor may have sent events that a former leader does not know of: only
             # one that leads may say that nobody knows it, and what it is asked is answered then.
-            proof = await self._ask((), (), scope)
-            self._give_up(proof.call)
+            await self.await_published(scope)
             if self._is_known(cursor):
                 return cursor
         raise Refused(CURSOR_UNKNOWN)
+
+    async def await_published(self, scope: Scope) -> None:
+        """Returns once this leader has published all earlier commits, and has proven to lead."""
+        self._give_up((await self._ask((), (), scope)).call)
 
     def _is_known(self, cursor: Cursor) -> bool:
         ring = self.ring
@@ -643,7 +646,7 @@ class WatchStream:
         return cursors.encode(watchers.epoch, position, index - 1, fingerprint=watchers.fingerprint)
 
     async def _from_store(self, cursor: Cursor) -> AsyncIterator[list[tuple[StatusEvent, bytes]]]:
-        """Ends from the cursor's position to the watch's start, then how live tasks stand."""
+        """Ends from the cursor on, then how live tasks stand, except for what the ring has."""
         fingerprint = self._watchers.fingerprint
         # Where nothing is found this is no further than the cursor was: it names no position that
         # has not been yet.
@@ -653,36 +656,33 @@ class WatchStream:
         if self._since is not None:  # its position may be one that no watch resumes from
             here = cursors.encode_since(self._since)
         self._check()
-        position, last = cursor.position + cursor.whole, self._opened_position
+        position = cursor.position + cursor.whole
         seen = sort_key((cursor.position, cursor.last_id))
+        upcoming, has_skipped = _Upcoming(self._ring, self._number), False
         async for ends in self._watchers.find_ends(position, self._pools, self._since):
-            events = [
-                (event, _cursor_after(ends, index, fingerprint))
-                for index, (place, event) in enumerate(ends)
-                if sort_key(place) > seen and place[0] <= last and self.wants(event)
-            ]
+            if ends and (last := ends[-1][0][0]) >= self._opened_position:
+                # A position does not tell: a tombstone may have that of a later deletion.
+                if last > self._ring.position:
+                    await self._watchers.await_published(self._scope)
+                upcoming.read()
+            events = []
+            for index, (place, event) in enumerate(ends):
+                if sort_key(place) <= seen or not self.wants(event):
+                    continue
+                if upcoming.has_end(event):
+                    has_skipped = True  # later cursors would pass it (rule 3)
+                else:
+                    here = here if has_skipped else _cursor_after(ends, index, fingerprint)
+                    events.append((event, here))
             if events:
                 yield events
-                here = events[-1][1]
             self._check()
-            if ends and ends[-1][0][0] > last:
-                break
         if self._all:
-            async for present in self._unchanged_live_tasks():
-                yield [(event, here) for event in present]
-
-    async def _unchanged_live_tasks(self) -> AsyncIterator[list[StatusEvent]]:
-        """How the live tasks stand, except for those that the ring is going to report."""
-        number, changed = self._number, set[int]()
-        async for views in self._watchers.live_tasks(self._pools, self._scope):
-            entries = self._ring.read(number, self._ring.end - number)
-            if entries is None:
-                raise Refused(WATCH_TOO_SLOW)
-            number += len(entries)
-            changed.update(event.task_id for _, _, event in entries)
-            events = (_present(view) for view in views if view.task_id not in changed)
-            if present := [event for event in events if self.wants(event)]:
-                yield present
+            async for views in self._watchers.live_tasks(self._pools, self._scope):
+                upcoming.read()
+                unchanged = (view for view in views if view.task_id not in upcoming.tasks)
+                if present := [(e, here) for view in unchanged if self.wants(e := _present(view))]:
+                    yield present
 
     def _from_ring(self) -> WatchBatch | None:
         self._check()
@@ -731,6 +731,29 @@ class WatchStream:
     def _check(self) -> None:
         if self._refusal is not None:
             raise Refused(self._refusal)
+
+
+class _Upcoming:
+    """What a stream is going to get from the ring, as of the last `read`."""
+
+    def __init__(self, ring: Ring, number: int) -> None:
+        self.tasks: set[int] = set()
+        self._ends: set[tuple[int, Instant]] = set()
+        self._ring = ring
+        self._number = number
+
+    def read(self) -> None:
+        entries = self._ring.read(self._number, self._ring.end - self._number)
+        if entries is None:
+            raise Refused(WATCH_TOO_SLOW)
+        self._number += len(entries)
+        for _, _, event in entries:
+            self.tasks.add(event.task_id)
+            if event.status >= FIRST_TERMINAL:
+                self._ends.add((event.task_id, event.at))
+
+    def has_end(self, event: StatusEvent) -> bool:
+        return (event.task_id, event.at) in self._ends
 
 
 def _cursor_after(ends: list[End], index: int, fingerprint: bytes) -> bytes:
