@@ -36,7 +36,7 @@ from cronoq_server.outbox.erasure import (
     read_dependents,
     read_own_keys,
 )
-from cronoq_server.outbox.errors import OutboxError
+from cronoq_server.outbox.errors import OutboxError, Undeletable
 from cronoq_server.outbox.wal import Flusher
 from cronoq_server.stores.postgres.hosts import (
     Instance,
@@ -147,7 +147,6 @@ WITH gone AS ({_DELETE} AND {_IS_INSTANCE} RETURNING 1)
 SELECT CASE WHEN {_IS_INSTANCE} THEN (SELECT count(*) FROM gone) END
 """
 _ARE_LEFT: Final = f"SELECT EXISTS ({_DELETE.replace('DELETE', 'SELECT')})"
-_UNDELETABLE: Final = "a policy or trigger keeps the relay from deleting rows"
 _REFUSE: Final = f"""
 WITH moved AS ({_DELETE} RETURNING *)
 INSERT INTO cronoq_outbox.refused
@@ -398,7 +397,7 @@ class Database:
                     is_short = count < len(rows)
                     are_left = is_short and await connection.fetchval(_ARE_LEFT, *arguments[:2])
                 if are_left:  # they would run again whenever their keys expire
-                    raise OutboxError(_UNDELETABLE)
+                    raise Undeletable
 
         await self._run(delete)
 
@@ -428,7 +427,7 @@ class Database:
             [_escaped(why.message) for _, why in refusals],
         )
         if count < len(refusals) and (await self._fetch(_ARE_LEFT, *identities))[0][0]:
-            raise OutboxError(_UNDELETABLE)
+            raise Undeletable
 
     async def find(self, keys: Collection[str]) -> list[Entry]:
         """The first waiting and the newest refused row of each key, tenant and pool, by id."""
@@ -474,7 +473,7 @@ class Database:
             self._unconfirmed.add(entry.key)
             raise
         if not count and (await self._fetch(_ARE_UNWITHDRAWN, *arguments))[0][0]:
-            raise OutboxError(_UNDELETABLE)
+            raise Undeletable
         return count > 0
 
     async def confirm_withdrawal(self, key: str) -> None:

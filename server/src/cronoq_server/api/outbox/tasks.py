@@ -32,7 +32,7 @@ from cronoq_server.api.shards.merging import interleaved
 from cronoq_server.api.shards.remote import Method
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, Status, TaskView
 from cronoq_server.outbox.database import Entry
-from cronoq_server.outbox.errors import OutboxError
+from cronoq_server.outbox.errors import OutboxError, Undeletable
 from cronoq_server.runtime.refusals import Refused
 
 LOOKUPS_AT_ONCE: Final = 50
@@ -299,7 +299,8 @@ async def _withdraw(
         try:
             is_deleted = await outbox.database.withdraw(entry, *duplicates)
         except OutboxError as error:  # as a refusal, it is audited as unconfirmed
-            raise Refused(unreachable(name)) from error
+            cause = (error,) if isinstance(error, Undeletable) else ()
+            raise Refused(unreachable(name, *cause)) from error
     if is_deleted:
         record()
     return is_deleted
