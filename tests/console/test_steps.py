@@ -46,6 +46,7 @@ async def test_a_task_is_redriven_from_an_entry_after_a_preview(visit, axe, devi
         await page.get_by_role("button", name="Send signal approved").click()
         await expect(page.locator("h1 .badge")).to_have_text("succeeded")
         assert shop.ran == {"charge": 2, "invoice": 2, "ship": 2}
+        await expect(page.locator("dialog[aria-label=Delete]")).to_contain_text("Its subtasks")
 
         await page.get_by_role("link", name="All its subtasks").click()
         await expect(page.locator("td[data-label=Task] b")).to_have_text(["effect", "effect"])
