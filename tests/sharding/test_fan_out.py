@@ -124,6 +124,19 @@ async def test_one_watch_covers_all_shards_and_resumes(cluster: Cluster) -> None
     assert seen <= second | first
 
 
+async def test_a_watch_of_a_pool_may_name_tasks_of_other_shards(cluster: Cluster) -> None:
+    """Their events do not match, whichever server is asked."""
+    pools = "default", "llm"
+    ids = [await cluster.edges["cpu"].submit(pool=pool, key=pool) for pool in pools]
+    for pool in pools:
+        await finish_one(cluster, pool, b"")
+    for edge in cluster.edges.values():
+        for names in {"ids": ids}, {"keys": pools}:
+            watch = edge.tasks.WatchBatches(tasks_pb2.WatchRequest(pools=["default"], **names))
+            assert [event.id for event in (await watch.read()).events] == ids[:1]
+            watch.cancel()
+
+
 async def test_a_retried_watch_gets_the_ends_of_its_age(cluster: Cluster) -> None:
     """From all shards, from the server's own, and from another one."""
     edge = cluster.edges["cpu"]

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from copy import copy
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -168,10 +169,18 @@ async def watch_batches(
     route = shards.route(OnAll(wanted.pools))
     if not isinstance(route, FanOut):
         is_part = call_context().forwarded
-        local = method.local(request) if is_part else _own_watch(shards, method, request)
-        async with local as batches:
-            yield batches
-        return
+        local = method.local(request) if is_part else _own_watch(shards, method, copy(request))
+        async with AsyncExitStack() as stack:
+            try:
+                batches = await stack.enter_async_context(local)
+            except Refused as refused:
+                is_unknown = refused.refusal.reason is ErrorReason.TASK_UNKNOWN
+                if is_part or not (is_unknown and wanted.pools):
+                    raise
+            else:
+                yield batches
+                return
+        route = FanOut((shards.own,))  # the task may be in a shard that the pools rule out
     ids = await _watched_ids(shards, request, route)
     asked = [shard for shard in route.ask if not ids or shard in ids]
     silent = [shard for shard in route.silent if not ids or shard in ids]
