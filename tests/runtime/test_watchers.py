@@ -403,6 +403,36 @@ class TestResume:
             assert (ids(ends), ids(live)) == ([1], [7])
             assert [one for one, _ in rest.events] == later
 
+    @pytest.mark.parametrize("is_from_store", [False, True])
+    async def test_named_tasks_that_have_ended_follow_the_missed_events(
+        self, is_from_store
+    ) -> None:
+        """Otherwise an end would overtake them, and short connections would never advance."""
+        async with leader() as post:
+            await done(post.watchers.open(ENDS))
+            await post.commit(event(1))
+            cursor = post.watchers.present()
+            if is_from_store:
+                cursor = cursors.encode(0, 1, 0, whole=True)
+            await post.commit(event(2, Status.READY))
+            await post.commit(event(2))
+            post.ended = {1: event(1), 2: event(2)}
+            wanted = WatchFilter(ids=(1, 2), all_transitions=True)
+            stream = await done(post.watchers.open(wanted, after_cursor=cursor))
+            missed, ended = await read(stream), await read(stream)
+            assert (ids(missed), ids(ended)) == ([2] if is_from_store else [2, 2], [1])
+            assert ended.cursor == missed.cursor
+            (await nothing(stream)).cancel()
+
+    async def test_a_repeated_status_is_not_dated_before_an_earlier_end(self) -> None:
+        """A task that was redriven keeps its times of creation and of its last start."""
+        async with leader() as post:
+            post.live = (TaskView(7, task(), Status.READY, 1, 3, 5, 6, None, "", False),)
+            await post.clock.advance(SECOND)
+            stream = await done(post.watchers.open(ALL, after_cursor=cursors.encode(0, 0, 0)))
+            [(present, _)] = (await read(stream)).events
+            assert present.at == post.clock.now().wall
+
     async def test_an_end_is_left_to_the_ring_only_if_that_has_it(self) -> None:
         """One is in the commit that begins the watch; an older one gets a later tombstone."""
         async with leader() as post:
@@ -670,7 +700,7 @@ class TestResume:
 
     @pytest.mark.parametrize("position", [0, 2])
     async def test_a_resumed_watch_may_name_a_deleted_task(self, position: int) -> None:
-        """Its last end comes first, like that of any named task, wherever the cursor is."""
+        """Its last end is reported, like that of any named task, wherever the cursor is."""
         async with leader() as post:
             for at, status in (1, Status.FAILED), (2, Status.SUCCEEDED):
                 removed = Tombstone(7, at, "default", status, 1, at)
@@ -679,7 +709,8 @@ class TestResume:
             named, cursor = WatchFilter(ids=(7, 8)), cursors.encode(0, position, 0, whole=True)
             stream = await done(post.watchers.open(named, after_cursor=cursor))
             assert [name for name, _ in stream.refusals] == [8]
-            assert (await read(stream)).events == [(event(7, at=2), cursor)]
+            ends = [one for one, _ in (await read(stream)).events]
+            assert ends == [event(7, Status.FAILED, at=1)] * (position == 0) + [event(7, at=2)]
             for given, scope in (None, None), (cursor, frozenset({"other"})):
                 stream = await done(post.watchers.open(named, after_cursor=given, scope=scope))
                 assert [name for name, _ in stream.refusals] == [7, 8]

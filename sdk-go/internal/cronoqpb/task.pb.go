@@ -1645,7 +1645,8 @@ type StatusEvent struct {
 	Status TaskStatus `protobuf:"varint,4,opt,name=status,proto3,enum=cronoq.v1.TaskStatus" json:"status,omitempty"`
 	// Number of the last attempt that was started. 0: none yet.
 	Attempt uint32 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// When it changed, in Unix nanoseconds.
+	// When it changed, in Unix nanoseconds. If a resumed watch repeats the present status of a task
+	// that waits, when that watch was resumed.
 	AtUnixNs int64 `protobuf:"varint,6,opt,name=at_unix_ns,json=atUnixNs,proto3" json:"at_unix_ns,omitempty"`
 	// Human-readable failure or reason. Empty: none.
 	Message string `protobuf:"bytes,7,opt,name=message,proto3" json:"message,omitempty"`

@@ -695,7 +695,8 @@ pub struct StatusEvent {
     /// Number of the last attempt that was started. 0: none yet.
     #[prost(uint32, tag="5")]
     pub attempt: u32,
-    /// When it changed, in Unix nanoseconds.
+    /// When it changed, in Unix nanoseconds. If a resumed watch repeats the present status of a task
+    /// that waits, when that watch was resumed.
     #[prost(int64, tag="6")]
     pub at_unix_ns: i64,
     /// Human-readable failure or reason. Empty: none.

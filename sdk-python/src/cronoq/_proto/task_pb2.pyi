@@ -1075,7 +1075,9 @@ class StatusEvent(_message.Message):
     attempt: _builtins.int
     """Number of the last attempt that was started. 0: none yet."""
     at_unix_ns: _builtins.int
-    """When it changed, in Unix nanoseconds."""
+    """When it changed, in Unix nanoseconds. If a resumed watch repeats the present status of a task
+    that waits, when that watch was resumed.
+    """
     message: _builtins.str
     """Human-readable failure or reason. Empty: none."""
     cursor: _builtins.bytes

@@ -1,9 +1,9 @@
 """Publishes status events to watchers.
 
-A stream first reports tasks that have already ended. If its cursor is older than the ring, it reads
-terminal events from the store; then it catches up from the ring, and then goes live. Nothing is
-lost between stages, since the ring is complete from the start of the watch. What happens after that
-start is left to the ring, or a task's end could overtake its earlier events.
+If a stream's cursor is older than the ring, it reads terminal events from the store. It catches up
+from the ring to the start of the watch, reports the other named tasks that had ended by then, and
+goes live. Nothing is lost between stages, since the ring is complete from that start. What happens
+after it is left to the ring, or a task's end could overtake its earlier events.
 A watch that was retried before it had a cursor reads the ends since its first try from the store.
 
 Rules a change must keep:
@@ -176,7 +176,8 @@ class Watchers:
         except (asyncio.CancelledError, Refused):
             self._give_up(watching.call)
             raise
-        number, opened_position = self._starts.pop(watching.call)
+        number, position = self._starts.pop(watching.call)
+        opened = _Start(number, position, now)
         if self._closed is not None:  # while the store was asked: nobody would ever end this watch
             raise Refused(self._closed)
         if cursor is not None and cursor.epoch == self.epoch:
@@ -192,7 +193,7 @@ class Watchers:
             ended=ended,
             refusals=refusals,
             number=number,
-            opened_position=opened_position,
+            opened=opened,
             cursor=cursor,
             given=given,
             since=since,
@@ -470,6 +471,14 @@ class WatchBatch(msgspec.Struct, frozen=True):
     cursor: bytes
 
 
+class _Start(msgspec.Struct, frozen=True):
+    """The ring's end and position when a watch began, and an instant just before."""
+
+    number: int
+    position: int
+    at: Instant
+
+
 class WatchStream:
     """The events of one watcher; iterate it, then close it.
 
@@ -486,7 +495,7 @@ class WatchStream:
         ended: list[StatusEvent],
         refusals: list[tuple[TaskRef, Refusal]],
         number: int,
-        opened_position: int,
+        opened: _Start,
         cursor: Cursor | None,
         given: bytes | None = None,
         since: Instant | None = None,
@@ -506,7 +515,7 @@ class WatchStream:
         self._given = given
         self._since = since
         self._first_try = first_try
-        self._opened_position = opened_position
+        self._opened = opened
         self._begun = False
         self._live = False
         self._over = False
@@ -582,18 +591,10 @@ class WatchStream:
                 yield missed
         if self._bookmarks:
             yield WatchBatch([], start)
-        if self._ended:
-            ends = WatchBatch([(event, start) for event in self._ended], start)
-            async for part in self._watchers.completed(ends):
-                yield part
-            self._ended.clear()
-        if self._since is not None:
-            self._resume = await self._watchers.cursor_before(self._since)
-        if self._resume is not None:
-            async for events in self._from_store(self._resume):
-                yield WatchBatch(events, events[-1][1])
+        async for part in self._until_start(start):
+            yield part
         while True:
-            batch = self._from_ring() if not self._live else self._from_buffer()
+            batch = self._from_ring(CATCH_UP) if not self._live else self._from_buffer()
             if batch is not None:
                 async for part in self._watchers.completed(batch):
                     yield part
@@ -601,6 +602,40 @@ class WatchStream:
                 bookmark = await self._pause()
                 if bookmark is not None:
                     yield bookmark
+
+    async def _until_start(self, cursor: bytes) -> AsyncIterator[WatchBatch]:
+        """The events since the cursor, then the ends of named tasks that were not among them."""
+        unsent = {(event.task_id, event.at): event for event in self._ended}
+        self._ended.clear()
+        refusal = None
+        try:
+            async for batch in self._since_cursor():
+                cursor = batch.cursor
+                for event, _ in batch.events if unsent else ():
+                    if event.status >= FIRST_TERMINAL:
+                        unsent.pop((event.task_id, event.at), None)
+                yield batch
+        except Refused as refused:
+            if refused.refusal is not CURSOR_UNKNOWN:
+                raise
+            refusal = refused.refusal  # no later try would get further
+        if unsent:
+            ends = WatchBatch([(event, cursor) for event in unsent.values()], cursor)
+            async for part in self._watchers.completed(ends):
+                yield part
+        if refusal is not None:
+            raise Refused(refusal)
+
+    async def _since_cursor(self) -> AsyncIterator[WatchBatch]:
+        if self._since is not None:
+            self._resume = await self._watchers.cursor_before(self._since)
+        if self._resume is not None:
+            async for events in self._from_store(self._resume):
+                yield WatchBatch(events, events[-1][1])
+        while (behind := self._opened.number - self._number) > 0:
+            if batch := self._from_ring(min(behind, CATCH_UP)):
+                async for part in self._watchers.completed(batch):
+                    yield part
 
     async def _missed(self, since: Instant) -> AsyncIterator[WatchBatch]:
         """The ends between the first try and this one, if any, after a bookmark before them.
@@ -612,7 +647,7 @@ class WatchStream:
         instant = cursors.encode_since(max(0, since))
         needs_bookmark = self._bookmarks
         sent_later = {(event.task_id, event.at) for event in self._ended}
-        async for page in self._watchers.missed_ends(since, self._opened_position, self._pools):
+        async for page in self._watchers.missed_ends(since, self._opened.position, self._pools):
             self._check()
             ends = [
                 (place, event)
@@ -660,7 +695,7 @@ class WatchStream:
         seen = sort_key((cursor.position, cursor.last_id))
         upcoming, has_skipped = _Upcoming(self._ring, self._number), False
         async for ends in self._watchers.find_ends(position, self._pools, self._since):
-            if ends and (last := ends[-1][0][0]) >= self._opened_position:
+            if ends and (last := ends[-1][0][0]) >= self._opened.position:
                 # A position does not tell: a tombstone may have that of a later deletion.
                 if last > self._ring.position:
                     await self._watchers.await_published(self._scope)
@@ -680,13 +715,14 @@ class WatchStream:
         if self._all:
             async for views in self._watchers.live_tasks(self._pools, self._scope):
                 upcoming.read()
-                unchanged = (view for view in views if view.task_id not in upcoming.tasks)
-                if present := [(e, here) for view in unchanged if self.wants(e := _present(view))]:
+                statuses = (_present(view, self._opened.at) for view in views)
+                unchanged = (event for event in statuses if event.task_id not in upcoming.tasks)
+                if present := [(event, here) for event in unchanged if self.wants(event)]:
                     yield present
 
-    def _from_ring(self) -> WatchBatch | None:
+    def _from_ring(self, count: int) -> WatchBatch | None:
         self._check()
-        entries = self._ring.read(self._number, CATCH_UP)
+        entries = self._ring.read(self._number, count)
         if entries is None:
             raise Refused(WATCH_TOO_SLOW)
         self._number += len(entries)
@@ -770,14 +806,15 @@ def _allowed(pools: tuple[str, ...], scope: Scope) -> frozenset[str] | None:
     return scope.intersection(pools) if pools else scope
 
 
-def _present(view: TaskView) -> StatusEvent:
+def _present(view: TaskView, opened_at: Instant) -> StatusEvent:
+    """Only a running task's time of change is known; an earlier time might precede its last end."""
     return StatusEvent(
         task_id=view.task_id,
         pool=view.spec.pool,
         key=view.spec.key,
         status=view.status,
         attempt=view.attempt,
-        at=view.created_at if view.started_at is None else view.started_at,
+        at=(view.started_at or opened_at) if view.status == Status.RUNNING else opened_at,
         message=view.message,
         progress=view.progress,
     )

@@ -506,7 +506,10 @@ export interface StatusEvent {
   status: TaskStatus;
   /** Number of the last attempt that was started. 0: none yet. */
   attempt: number;
-  /** When it changed, in Unix nanoseconds. */
+  /**
+   * When it changed, in Unix nanoseconds. If a resumed watch repeats the present status of a task
+   * that waits, when that watch was resumed.
+   */
   atUnixNs: bigint;
   /** Human-readable failure or reason. Empty: none. */
   message: string;
