@@ -131,6 +131,9 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	register := proto.CloneOf(s.register)
+	if s.isDraining { // The server would fill the slots before a SetSlots could correct them.
+		register.Slots, register.MaxSlots = 0, register.Slots
+	}
 	if len(s.token) > 0 {
 		register.Resume = &pb.Resume{SessionToken: s.token}
 		for lease := range s.runs {

@@ -250,7 +250,7 @@
   rules: [RR-23, WP-40, WP-43]
   regressions: [R9]
   steps:
-    - worker: {drain_timeout: 15}
+    - worker: {slots: 2, drain_timeout: 15}
       handlers: {work: {act: block}}
     - stream: a
       accept: {}
@@ -264,7 +264,7 @@
     - end: s
       code: UNAVAILABLE
     - stream: a
-      register: {resume: {leases: [1]}}
+      register: {slots: 0, max_slots: 2, resume: {leases: [1]}}
       accept: {adopted: [1]}
     - read: s
       like: {set_slots: {slots: 0}}

@@ -152,7 +152,10 @@ export class Session {
     this.sawNotLeader = false;
     const leases = [...this.#attempts.keys(), ...this.#unconfirmedEnds().map(({ lease }) => lease)];
     const resume = this.#token.length > 0 ? { sessionToken: this.#token, leases } : undefined;
-    return { message: { $case: "register", value: { ...this.#register, ...declared, resume } } };
+    // The server would fill the slots before a SetSlots could correct them.
+    const slots = this.#isDraining ? 0 : this.#register.slots;
+    const value = { ...this.#register, ...declared, slots, resume };
+    return { message: { $case: "register", value } };
   }
 
   /** Takes the server's acceptance and returns the attempts that it did not adopt. */

@@ -168,7 +168,7 @@ class WorkerSession:
         with self._lock:
             message = workers_pb2.WorkerMessage(register=self._register)
             # The server fills these at once, before a SetSlots could correct them.
-            message.register.slots = self._opening_slots = self._slots
+            message.register.slots = self._opening_slots = 0 if self._is_draining else self._slots
             if self._token:
                 resume = message.register.resume
                 resume.session_token = self._token

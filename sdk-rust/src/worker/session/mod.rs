@@ -185,6 +185,10 @@ impl Session {
     /// The first message of a new stream (WP-01, WP-30).
     pub(crate) fn opening(&mut self, now: Moment) -> proto::WorkerMessage {
         let mut register = self.register.clone();
+        if self.is_draining {
+            // The server would fill the slots before a SetSlots could correct them.
+            register.max_slots = std::mem::take(&mut register.slots);
+        }
         if !self.token.is_empty() {
             let finished = self.unconfirmed_ends().map(|origin| origin.lease);
             register.resume = Some(proto::Resume {
