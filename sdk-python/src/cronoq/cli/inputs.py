@@ -35,6 +35,18 @@ Supersedes = Annotated[
 Holds = Annotated[bool, typer.Option(help="Stop its sequence if it fails.")]
 ENCODING_HINT = "name its encoding, such as --encoding windows-1252"
 
+_WITHOUT_SEPARATOR = re.compile(r"\A\d{8}(?=(\d{4}|\d{6})(?!\d))")
+_INSTANT = re.compile(
+    r"""
+    \d{4} (-\d\d-\d\d | \d{4} | -W\d\d(-\d)? | W\d{2,3})
+    (
+        \D \d\d (:?\d\d (:?\d\d ([.,:]\d*)?)?)?
+        (\s? (Z | [+-]\d\d (:?\d\d (:?\d\d ([.,]\d+)?)?)?))?
+    )?
+    """,
+    re.VERBOSE,
+)
+
 
 class _WaitingReader(io.RawIOBase):
     """Waits for data on a descriptor in non-blocking mode."""
@@ -173,18 +185,26 @@ def supersede_of(given: str | None) -> Supersede | None:
     return cast("Supersede | None", given)
 
 
+def _from_iso(text: str) -> datetime:
+    """Python alone takes a digit for the "T", skips one before an offset, and misreads 12.30."""
+    text = _WITHOUT_SEPARATOR.sub(r"\g<0>T", text)
+    if not _INSTANT.fullmatch(text):
+        raise ValueError(text)
+    return datetime.fromisoformat(text)
+
+
 def instant(
     text: str, option: str, tz: str = "UTC", warn: Callable[[str], None] | None = None
 ) -> datetime:
     """An instant in ISO 8601; without an offset it is local time in the IANA zone `tz`."""
     try:
-        found = datetime.fromisoformat(text)
+        found = _from_iso(text)
     except ValueError:
         raise typer.BadParameter(f"{option}: must be in ISO 8601, not {text!r}") from None
     if found.tzinfo is not None:
         return found
-    # Python takes any character for the "T". Scripts may rely on that, so this is not refused.
-    if ambiguous := re.fullmatch(r"(\d{4}-\d\d-\d\d)([+-]\d\d(?::?\d\d)?)", text):
+    # A sign may stand for the "T". Scripts may rely on that, so this is not refused.
+    if ambiguous := re.fullmatch(r"(\d{4}-?\d\d-?\d\d)([+-]\d\d(?::?\d\d)?)", text):
         print(
             f"cronoq: {option}: {text} is read as the time {found:%H:%M}; "
             f"for an offset, write {ambiguous[1]}T00:00{ambiguous[2]}",
@@ -223,7 +243,7 @@ def typed_instant(text: str, option: str) -> datetime:
         local = found.astimezone()
     except (ValueError, OverflowError, OSError):
         return found  # a date such as 0001-01-01 stands for no bound
-    if local.utcoffset() and datetime.fromisoformat(text).tzinfo is None:
+    if local.utcoffset() and _from_iso(text).tzinfo is None:
         print(
             f"cronoq: {option}: {text} is read as UTC, which is {local} here; "
             "end the time with your offset, or with Z for UTC",
