@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 import pytest
 import typer
 
+from cronoq.cli import filters
 from cronoq.cli.inputs import instant, typed_instant
 
 
@@ -57,3 +58,26 @@ def test_an_instant_that_python_misreads_is_refused(text):
     """The first is Unix time in milliseconds."""
     with pytest.raises(typer.BadParameter, match="ISO 8601"):
         instant(text, "--at")
+
+
+@pytest.mark.usefixtures("new_york")
+@pytest.mark.parametrize(
+    ("now", "text", "last"),
+    [
+        ("11-01T05:10", "1:30", "10-31T05:30"),
+        ("11-01T06:10", "1:30", "11-01T05:30"),
+        ("11-01T06:40", "1:30", "11-01T06:30"),
+        ("11-02T05:10", "1:30", "11-01T06:30"),
+        ("03-08T06:45", "2:30", "03-07T07:30"),
+    ],
+)
+def test_a_time_of_day_is_the_last_when_clocks_change(monkeypatch, now, text, last):
+    """The hour from 1:00 comes twice in November; that from 2:00 is skipped in March."""
+
+    class Stopped(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.fromisoformat(f"2026-{now}Z").astimezone(tz)
+
+    monkeypatch.setattr(filters, "datetime", Stopped)
+    assert filters.moment(text, "--since") == datetime.fromisoformat(f"2026-{last}Z")

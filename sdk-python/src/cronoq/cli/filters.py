@@ -33,11 +33,20 @@ def moment(text: str, option: str) -> datetime:
             return now - timedelta(seconds=age)
         if re.fullmatch(r"\d\d?(:\d\d){1,2}", text):
             hour, minute, second = [*map(int, text.split(":")), 0][:3]
-            local = datetime.combine(now.astimezone().date(), time(hour, minute, second))
-            return (local if local.astimezone() <= now else local - timedelta(days=1)).astimezone()
+            return _last_occurrence(time(hour, minute, second), now)
         return typed_instant(text, option)
     except (ValueError, OverflowError, typer.BadParameter):
         raise typer.BadParameter(f"{option}: must be {MOMENTS}, not {text!r}") from None
+
+
+def _last_occurrence(of: time, now: datetime) -> datetime:
+    today = datetime.combine(now.astimezone().date(), of)
+    found = []
+    for local in (today, today - timedelta(days=1), today - timedelta(days=2)):
+        first, second = local.astimezone(), local.replace(fold=1).astimezone()
+        # The second is later in a repeated hour. In a skipped one it is earlier, and means nothing.
+        found += [first, max(first, second)]
+    return max(one for one in found if one <= now)
 
 
 def window(since: str | None, before: str | None) -> tuple[datetime | None, datetime | None]:
