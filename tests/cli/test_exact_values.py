@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from datetime import UTC, datetime
 
@@ -10,6 +11,7 @@ import typer
 
 from cronoq.cli import filters
 from cronoq.cli.inputs import instant, typed_instant
+from tests.cli.test_cli import Terminal, stdin_of, terminal  # noqa: F401
 
 
 @pytest.fixture
@@ -81,3 +83,17 @@ def test_a_time_of_day_is_the_last_when_clocks_change(monkeypatch, now, text, la
 
     monkeypatch.setattr(filters, "datetime", Stopped)
     assert filters.moment(text, "--since") == datetime.fromisoformat(f"2026-{last}Z")
+
+
+async def test_a_batch_is_counted_although_the_reader_left(terminal: Terminal, monkeypatch):  # noqa: F811
+    """As in `cronoq --json submit - | head -1`."""
+    monkeypatch.setattr(sys, "stdin", stdin_of('{"kind": "a"}\n' * 3))
+
+    def write(text):
+        if text:
+            raise OSError("the reader has left")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys.stdout, "write", write)
+        await terminal.type("--json", "submit", "-")
+    assert "lines 1 to 3 were sent (3 submitted, 0 refused)" in terminal.errors

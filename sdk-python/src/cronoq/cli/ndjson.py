@@ -167,7 +167,7 @@ async def submit_lines(
                 sent = batch[-1][0]
                 outcomes = await client._submit_list((spec for _, spec in batch), sequences)
                 answered = sent
-                for (number, _), outcome in zip(batch, outcomes, strict=True):
+                for outcome in outcomes:  # Counted first, as printing may fail.
                     if isinstance(outcome, TaskHandle):
                         done += 1
                         ids += [outcome.id] if wait else []
@@ -175,6 +175,7 @@ async def submit_lines(
                         unknown += 1
                     else:
                         refused += 1
+                for (number, _), outcome in zip(batch, outcomes, strict=True):
                     _show(output, number, outcome)
                 bar.update(work, completed=done + refused + unknown)
                 await hints.check(spec for _, spec in batch)
