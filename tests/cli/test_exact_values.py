@@ -11,6 +11,7 @@ import typer
 
 from cronoq.cli import filters
 from cronoq.cli.inputs import instant, typed_instant
+from cronoq_server._proto import workers_pb2
 from tests.cli.test_cli import Terminal, stdin_of, terminal  # noqa: F401
 
 
@@ -97,3 +98,27 @@ async def test_a_batch_is_counted_although_the_reader_left(terminal: Terminal, m
         patch.setattr(sys.stdout, "write", write)
         await terminal.type("--json", "submit", "-")
     assert "lines 1 to 3 were sent (3 submitted, 0 refused)" in terminal.errors
+
+
+@pytest.mark.parametrize(
+    ("media", "output", "shown"),
+    [
+        ("application/octet-stream", b'{"a":1,"a":2}', '{"a":1,"a":2}'),
+        ("application/octet-stream", b"\xff", {"base64": "/w=="}),
+        ("text/plain; charset=utf-8", b" 12 \n", " 12 \n"),
+        ("application/json", b'{"a": {"id": 1}}', {"a": {"id": 1}}),
+        ("text/json", b"12", 12),
+        ("", b"12", 12),
+    ],
+)
+async def test_bytes_and_text_are_not_read_as_json(terminal: Terminal, media, output, shown):  # noqa: F811
+    """Parsing would drop quotes, spaces and repeated names."""
+    await terminal.type("submit", "a", "--key", "k")
+    worker = await terminal.edge.worker()
+    (lease,) = await worker.leases(1)
+    done = {"lease": lease.lease, "output": output, "content_type": media}
+    await worker.say(reports=workers_pb2.Reports(number=1, reports=[{"complete": done}]))
+    await worker.receipt(1)
+    await worker.close()
+    for line in ("output key:k", "submit a --key k --wait"):
+        assert (await terminal.ask(*line.split()))["output"] == shown

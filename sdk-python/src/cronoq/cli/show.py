@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from cronoq._codec.payload import MSGPACK_TYPE, JsonCodec, plain_type
+from cronoq._codec.payload import BYTES_TYPE, MSGPACK_TYPE, JsonCodec, plain_type
 from cronoq.errors import PayloadError
 from cronoq.failures import FailureInfo
 from cronoq.spec import TaskStatus
@@ -301,6 +301,13 @@ IDS = frozenset(
 )
 
 
+def is_verbatim(content_type: str) -> bool:
+    """Whether a type says that its content is bytes or text, however much it looks like JSON."""
+    media = plain_type(content_type)
+    is_text = media.startswith("text/") or media.endswith(("/xml", "+xml"))
+    return media == BYTES_TYPE or (is_text and not media.endswith("json"))
+
+
 def content(raw: bytes, content_type: str = "") -> Any:
     """Bytes for a JSON document: the JSON or MessagePack that they are, or a text, or base64."""
     if plain_type(content_type) == MSGPACK_TYPE:
@@ -318,6 +325,8 @@ def content(raw: bytes, content_type: str = "") -> Any:
         text = raw.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(raw).decode()}
+    if is_verbatim(content_type):
+        return text
     try:
         return _READER.decode(raw)
     except (msgspec.DecodeError, RecursionError):

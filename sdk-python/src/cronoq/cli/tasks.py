@@ -56,6 +56,7 @@ from .show import (
     escaped,
     failure_fields,
     failure_lines,
+    is_verbatim,
     journal_row,
     printable,
     status,
@@ -120,6 +121,9 @@ def submit(
     (UTC without an offset). Options are defaults for every line; tags, labels, resources and
     dependencies are merged. A file with a malformed line submits nothing. A pipe is sent 1000 tasks
     at a time, and a malformed line stops it with a report of what was sent.
+
+    A line's `payload` is stored as JSON, except that a string is stored as its text if
+    `content_type` is a text or XML type, or `application/octet-stream`.
     """
     here = session(context)
     is_many = kind == "-"
@@ -163,6 +167,8 @@ def _json_output(result: TaskResult) -> object:
     """Scripts get MessagePack as base64, also a small number, whose byte would pass for text."""
     if result.output and plain_type(result.content_type) == MSGPACK_TYPE:
         return {"base64": base64.b64encode(result.output).decode()}
+    if result.output and is_verbatim(result.content_type):
+        return content(result.output, result.content_type)
     return result.output
 
 
@@ -313,7 +319,12 @@ def wait(
 
 @app.command()
 def output(context: typer.Context, task: TaskName) -> None:
-    """Write the output of a task that has succeeded, byte for byte."""
+    """Write the output of a task that has succeeded.
+
+    JSON is reformatted as one line, and a JSON string is written as its text; a newline follows
+    both. Other content types go to a file or a pipe byte for byte. With `--json`, bytes and text
+    are a string, or an object with `base64` if they are not UTF-8.
+    """
     here, named = session(context), target(task)
 
     async def work(client: Client) -> TaskResult | None:
