@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from datetime import UTC, datetime
@@ -9,8 +10,10 @@ from datetime import UTC, datetime
 import pytest
 import typer
 
+from cronoq import TaskSpec
 from cronoq.cli import filters
 from cronoq.cli.inputs import instant, typed_instant
+from cronoq.cli.ndjson import read_lines
 from cronoq_server._proto import workers_pb2
 from tests.cli.test_cli import Terminal, stdin_of, terminal  # noqa: F401
 
@@ -122,3 +125,42 @@ async def test_bytes_and_text_are_not_read_as_json(terminal: Terminal, media, ou
     await worker.close()
     for line in ("output key:k", "submit a --key k --wait"):
         assert (await terminal.ask(*line.split()))["output"] == shown
+
+
+def _read(**fields) -> TaskSpec:
+    ((_, spec),) = read_lines([json.dumps(fields)], TaskSpec("a"))
+    return spec
+
+
+@pytest.mark.parametrize(
+    ("media", "payload", "stored"),
+    [
+        ("text/csv", "\xe9,b\n1,2", b"\xc3\xa9,b\n1,2"),
+        ("Text/CSV; charset=latin-1", "\xe9", b"\xe9"),
+        ("application/xml", "<a/>", b"<a/>"),
+        ("application/octet-stream", "a", b"a"),
+        ("text/plain", 12, b"12"),
+        ("application/ld+json", "a", b'"a"'),
+        (None, "a", b'"a"'),
+    ],
+)
+def test_a_string_in_a_line_is_stored_as_its_type_says(media, payload, stored):
+    """Only JSON has quotes."""
+    assert _read(payload=payload, content_type=media).payload == stored
+
+
+@pytest.mark.parametrize("charset", ["us-ascii", "unknown"])
+def test_a_text_that_its_charset_cannot_hold_is_refused(charset):
+    """The line itself is well encoded."""
+    with pytest.raises(typer.BadParameter, match="line 1: payload: "):
+        _read(payload="\xe9", content_type=f"text/plain; charset={charset}")
+
+
+@pytest.mark.parametrize(
+    "fields", [{"delay": True}, {"expires_in": False}, {"retry": {"max_backoff": True}}]
+)
+def test_a_boolean_is_no_duration(fields):
+    """Python would take it for 1 or 0."""
+    with pytest.raises(typer.BadParameter, match="not a boolean"):
+        _read(**fields)
+    assert _read(delay=False, hold_on_failure=True, sequence="s", retry={"jitter": True})

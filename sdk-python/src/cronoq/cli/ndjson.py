@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterable, Iterator
+from email.message import Message
 from itertools import islice
 from pathlib import Path
 from typing import Any, TextIO
@@ -33,10 +34,13 @@ from cronoq.transport._convert import fill_spec
 from .inputs import ENCODING_HINT, compact, encoding_of, instant, standard_input, target, words
 from .kind_hints import KindHints
 from .outcomes import is_outcome_unknown
-from .show import Output, failure_lines
+from .show import Output, failure_lines, is_verbatim
 
 BATCH_SIZE = 1000
 _CODEC = JsonCodec()
+_DURATIONS = frozenset(
+    {"deadline_in", "start_in", "tolerance", "duration_hint", "timeout", "expires_in", "max_delay"}
+)
 
 
 @contextlib.contextmanager
@@ -108,11 +112,27 @@ def _spec(line: bytes, defaults: TaskSpec) -> TaskSpec:
     if "payload" in fields and not fields.get("content_type"):
         fields["content_type"] = JSON_TYPE
     spec = msgspec.structs.replace(defaults, **fields)
+    is_string = fields.get("payload", b"").startswith(b'"')
+    if is_string and isinstance(spec.content_type, str) and is_verbatim(spec.content_type):
+        spec = msgspec.structs.replace(spec, payload=_text(spec.payload, spec.content_type))
     fill_spec(task_pb2.TaskSpec(), spec, _CODEC)
     return spec
 
 
+def _text(string: bytes, content_type: str) -> bytes:
+    """The text of a JSON string, in the charset that a content type names."""
+    header = Message()
+    header["content-type"] = content_type
+    try:
+        return msgspec.json.decode(string, type=str).encode(header.get_content_charset() or "utf-8")
+    except (LookupError, UnicodeError) as error:
+        raise ValueError(f"payload: {error}") from None
+
+
 def _field(name: str, value: Any, default: Any) -> Any:
+    # A delay of false is no delay, which is what it says.
+    if (name in _DURATIONS and isinstance(value, bool)) or (name == "delay" and value is True):
+        raise TypeError("must be a number of seconds, not a boolean")
     match name:
         case "priority":
             return words(Priority, str(value), name)
@@ -123,7 +143,11 @@ def _field(name: str, value: Any, default: Any) -> Any:
         case "key" | "tenant" | "pool" if type(value) in (int, float):  # 0 would count as not set.
             raise TypeError("must be a string, not a number")
         case "retry":
-            return msgspec.structs.replace(default or RetryPolicy(), **msgspec.convert(value, dict))
+            given = msgspec.convert(value, dict)
+            for part, one in given.items():
+                if one is True and part != "jitter":
+                    raise TypeError(f"{part} must be a number, not a boolean")
+            return msgspec.structs.replace(default or RetryPolicy(), **given)
         case "deps":
             return [*default, *map(_dependency, msgspec.convert(value, list))]
         case "tags" | "labels" | "resources":
