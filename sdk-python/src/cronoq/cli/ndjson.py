@@ -113,8 +113,8 @@ def _spec(line: bytes, defaults: TaskSpec) -> TaskSpec:
         fields["content_type"] = JSON_TYPE
     spec = msgspec.structs.replace(defaults, **fields)
     is_string = fields.get("payload", b"").startswith(b'"')
-    if is_string and isinstance(spec.content_type, str) and is_verbatim(spec.content_type):
-        spec = msgspec.structs.replace(spec, payload=_text(spec.payload, spec.content_type))
+    if is_string and isinstance(media := fields["content_type"], str) and is_verbatim(media):
+        spec = msgspec.structs.replace(spec, payload=_text(spec.payload, media))
     fill_spec(task_pb2.TaskSpec(), spec, _CODEC)
     return spec
 
