@@ -325,7 +325,8 @@ def content(raw: bytes, content_type: str = "") -> Any:
         text = raw.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(raw).decode()}
-    if is_verbatim(content_type):
+    # Handlers return encoded JSON as bytes, and scripts read its fields.
+    if is_verbatim(content_type) and not text.lstrip().startswith(("{", "[")):
         return text
     try:
         return _READER.decode(raw)

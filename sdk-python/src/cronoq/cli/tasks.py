@@ -168,7 +168,8 @@ def _json_output(result: TaskResult) -> object:
     if result.output and plain_type(result.content_type) == MSGPACK_TYPE:
         return {"base64": base64.b64encode(result.output).decode()}
     if result.output and is_verbatim(result.content_type):
-        return content(result.output, result.content_type)
+        shown = content(result.output, result.content_type)
+        return shown if isinstance(shown, str) else result.output
     return result.output
 
 
@@ -323,7 +324,8 @@ def output(context: typer.Context, task: TaskName) -> None:
 
     JSON is reformatted as one line, and a JSON string is written as its text; a newline follows
     both. Other content types go to a file or a pipe byte for byte. With `--json`, bytes and text
-    are a string, or an object with `base64` if they are not UTF-8.
+    are a string, unless they hold a JSON object or array; what is not UTF-8 is an object with
+    `base64`.
     """
     here, named = session(context), target(task)
 
