@@ -27,6 +27,7 @@ from cronoq_server._proto import admin_pb2, task_pb2, workers_pb2
 from cronoq_server.api.messages import worker_frames
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.engine import model
+from cronoq_server.store_commands import raise_epoch
 from tests.api.conftest import ANY_PORT, serving
 from tests.cli.test_cli import Terminal
 from tests.engine.journals import Journals
@@ -377,6 +378,20 @@ async def test_a_backfill_warns_of_a_range_without_occurrences(
     assert (await client.backfill_schedule("s", start, end)).created == created
     assert warning in caplog.text
     assert ("left out" in caplog.text) == bool(warning)
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_a_backfill_warns_after_a_loss(tmp_path, caplog, is_restored):
+    """An occurrence that ran in the lost commits has no key that would leave it out."""
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path / 'q.db'}'\n"
+    async with serving(store) as edge, Client(str(edge.server.address)) as client:
+        await client.put_schedule(ScheduleSpec(name="s", cron="@daily", template=TaskSpec("bill")))
+    if is_restored:
+        await asyncio.to_thread(raise_epoch, config.parse(store), 0)
+    start, end = (datetime(2020, 1, day, tzinfo=UTC) for day in (1, 2))
+    async with serving(store) as edge, Client(str(edge.server.address)) as client:
+        await client.backfill_schedule("s", start, end, dry_run=True)
+    assert ("new step keys" in caplog.text) == is_restored
 
 
 async def test_a_backfill_warns_of_another_tenants_key(client, caplog):

@@ -236,11 +236,13 @@ class Backfilled(msgspec.Struct, frozen=True, gc=False):
         created: How many occurrences were created (or would be, in a dry run).
         next_at: Where to go on, if the bound cut it; None = the range is done.
         foreign_keys: How many were left out because another tenant's task has their key.
+        may_repeat: Whether some may have run in commits that the store has lost within a day.
     """
 
     created: int
     next_at: Instant | None
     foreign_keys: int = 0
+    may_repeat: bool = False
 
 
 class ResourceView(msgspec.Struct, frozen=True, gc=False):

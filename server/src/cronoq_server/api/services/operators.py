@@ -312,6 +312,7 @@ class OperatorCalls:
         stored = await self._stored(request)
         created, foreign_keys, left = 0, 0, self._engine.limits.backfill_max
         next_at: int | None = start
+        may_repeat = False
         while left and next_at is not None:
             limit = left if request.dry_run else min(left, occurrences_per_step(stored.spec))
             part = BackfillSchedule(0, name, next_at, end - 1, request.dry_run, scope, limit=limit)
@@ -324,11 +325,12 @@ class OperatorCalls:
                 raise Refused(Refusal(ErrorReason.STORE_UNAVAILABLE, text)) from refused
             created, left, next_at = created + done.created, left - limit, done.next_at
             foreign_keys += done.foreign_keys
+            may_repeat |= done.may_repeat
         return admin_pb2.BackfillRecurringResponse(
             created=created,
             next_unix_ns=next_at,
             warnings=[
-                *backfill_warnings(stored, created, foreign_keys),
+                *backfill_warnings(stored, created, foreign_keys, may_repeat=may_repeat),
                 *range_warnings(stored, start, end if next_at is None else next_at),
             ],
         )

@@ -102,6 +102,7 @@ STEP_PAYLOAD_BYTES = 8 * 1024 * 1024
 CLOCK_SKEW_MAX = 5 * SECOND
 """A predecessor's clock that was ahead by no more than this is simply waited for."""
 
+_LOSS_NAMED = 86_400 * SECOND
 _SKIPPED_AS_MISSED = (
     "it was paused, memory was full or no server was leading, and catch_up left it out"
 )
@@ -358,7 +359,10 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
             stored = covered(stored, times, after + 1, before - 1)
         if created or stored is not schedule.stored:
             _save(unit, Schedule(stored, schedule.timetable))
-    unit.reply(event.call, Backfilled(len(created), following, len(foreign)))
+    lost_until = unit.state.settings.lost_until or 0
+    is_recent = unit.now.wall - lost_until < _LOSS_NAMED
+    may_repeat = is_recent and any(instant < lost_until for instant in created)
+    unit.reply(event.call, Backfilled(len(created), following, len(foreign), may_repeat))
 
 
 def _nominal(times: Timetable, event: BackfillSchedule, limit: int) -> list[Instant]:

@@ -41,11 +41,18 @@ def schedule_warnings(stored: StoredSchedule) -> list[str]:
     return found
 
 
-def backfill_warnings(stored: StoredSchedule, created: int, foreign_keys: int) -> list[str]:
+def backfill_warnings(
+    stored: StoredSchedule, created: int, foreign_keys: int, *, may_repeat: bool
+) -> list[str]:
     """Returns notes on the occurrences that do not run despite a backfill, or because of it."""
     found = _overlap_warnings(stored, created)
     if foreign_keys:
         found.append("occurrences were left out because tasks of another tenant have their keys")
+    if may_repeat:
+        found.append(
+            "the database may have lost commits, and occurrences that ran in them run again with "
+            "new step keys; check their effects"
+        )
     return found
 
 
