@@ -135,6 +135,13 @@ async def test_a_watch_of_a_pool_may_name_tasks_of_other_shards(cluster: Cluster
             watch = edge.tasks.WatchBatches(tasks_pb2.WatchRequest(pools=["default"], **names))
             assert [event.id for event in (await watch.read()).events] == ids[:1]
             watch.cancel()
+    await cluster.stop("gpu")
+    await cluster.agree("gpu")
+    for name in "cpu", "web":
+        request = tasks_pb2.WatchRequest(pools=["default"], ids=ids)
+        watch = cluster.edges[name].tasks.WatchBatches(request)
+        assert [event.id for event in (await watch.read()).events] == ids[:1]
+        watch.cancel()
 
 
 async def test_a_retried_watch_gets_the_ends_of_its_age(cluster: Cluster) -> None:

@@ -283,7 +283,7 @@ async def _watched_ids(
         owner = shards.topology.of_id(task_id)
         if owner is None or not owner.is_open_to(caller().pools):
             raise Refused(task_unknown(task_id))
-        if owner not in route.ask and owner not in route.silent:
+        if owner in route.barred:
             shards.route(OnTask(task_id))
         by_shard.setdefault(owner, []).append(task_id)
     return by_shard
