@@ -106,7 +106,8 @@ async def test_a_batch_is_counted_although_the_reader_left(terminal: Terminal, m
 @pytest.mark.parametrize(
     ("media", "output", "shown"),
     [
-        ("application/octet-stream", b'"x"', '"x"'),
+        ("text/plain", b'"x"', '"x"'),
+        ("application/octet-stream", b"42", 42),
         ("application/octet-stream", b'{"a": {"id": 1}}', {"a": {"id": 1}}),
         ("application/octet-stream", b"\xff", {"base64": "/w=="}),
         ("text/plain; charset=utf-8", b" 12 \n", " 12 \n"),
@@ -115,8 +116,8 @@ async def test_a_batch_is_counted_although_the_reader_left(terminal: Terminal, m
         ("", b"12", 12),
     ],
 )
-async def test_bytes_and_text_are_not_read_as_json(terminal: Terminal, media, output, shown):  # noqa: F811
-    """Parsing would drop quotes and spaces. Scripts rely on it for objects."""
+async def test_text_is_not_read_as_json(terminal: Terminal, media, output, shown):  # noqa: F811
+    """Parsing would drop quotes and spaces. Scripts rely on it for objects and bytes."""
     await terminal.type("submit", "a", "--key", "k")
     worker = await terminal.edge.worker()
     (lease,) = await worker.leases(1)

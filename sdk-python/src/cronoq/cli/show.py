@@ -325,8 +325,9 @@ def content(raw: bytes, content_type: str = "") -> Any:
         text = raw.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(raw).decode()}
-    # Handlers return encoded JSON as bytes, and scripts read its fields.
-    if is_verbatim(content_type) and not text.lstrip().startswith(("{", "[")):
+    # Handlers return encoded JSON as bytes, or label it as text, and scripts read its fields.
+    is_text = is_verbatim(content_type) and plain_type(content_type) != BYTES_TYPE
+    if is_text and not text.lstrip().startswith(("{", "[")):
         return text
     try:
         return _READER.decode(raw)

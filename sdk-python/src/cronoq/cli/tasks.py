@@ -13,7 +13,7 @@ import msgspec
 import typer
 
 from cronoq import TaskPages
-from cronoq._codec.payload import MSGPACK_TYPE, plain_type
+from cronoq._codec.payload import BYTES_TYPE, MSGPACK_TYPE, plain_type
 from cronoq.client import Client
 from cronoq.errors import WaitTimeoutError
 from cronoq.spec import (
@@ -167,7 +167,8 @@ def _json_output(result: TaskResult) -> object:
     """Scripts get MessagePack as base64, also a small number, whose byte would pass for text."""
     if result.output and plain_type(result.content_type) == MSGPACK_TYPE:
         return {"base64": base64.b64encode(result.output).decode()}
-    if result.output and is_verbatim(result.content_type):
+    media = plain_type(result.content_type)
+    if result.output and is_verbatim(media) and media != BYTES_TYPE:
         shown = content(result.output, result.content_type)
         return shown if isinstance(shown, str) else result.output
     return result.output
@@ -323,9 +324,9 @@ def output(context: typer.Context, task: TaskName) -> None:
     """Write the output of a task that has succeeded.
 
     JSON is reformatted as one line, and a JSON string is written as its text; a newline follows
-    both. Other content types go to a file or a pipe byte for byte. With `--json`, bytes and text
-    are a string, unless they hold a JSON object or array; what is not UTF-8 is an object with
-    `base64`.
+    both. Other content types go to a file or a pipe byte for byte. With `--json`, bytes that
+    hold JSON are parsed, and so is text that holds an object or array. Other content is a string,
+    or an object with `base64` if it is not UTF-8.
     """
     here, named = session(context), target(task)
 
