@@ -424,6 +424,14 @@ class TestResume:
             assert ended.cursor == missed.cursor
             (await nothing(stream)).cancel()
 
+    async def test_a_named_task_that_has_ended_again_is_left_to_the_ring(self) -> None:
+        """The store is asked for its end after the watch has begun."""
+        async with leader() as post:
+            post.ended = {1: event(1)}
+            stream = await done(post.watchers.open(WatchFilter(ids=(1,), all_transitions=True)))
+            await post.commit(event(1, Status.READY), event(1))
+            assert (await read(stream)).events[0][0] == event(1, Status.READY)
+
     async def test_a_repeated_status_is_not_dated_before_an_earlier_end(self) -> None:
         """A task that was redriven keeps its times of creation and of its last start."""
         async with leader() as post:

@@ -2092,9 +2092,10 @@ type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Any of these pools. Empty: all that the caller may use.
 	Pools []string `protobuf:"bytes,1,rep,name=pools,proto3" json:"pools,omitempty"`
-	// Any of these ids. A task that has ended already is reported at once. Empty: see `keys`.
+	// Any of these ids. A task that has ended already is reported at once, after the events since
+	// `after_cursor`. Empty: see `keys`.
 	Ids []uint64 `protobuf:"varint,2,rep,packed,name=ids,proto3" json:"ids,omitempty"`
-	// Any of these keys. A task that has ended already is reported at once. Empty, as `ids`: all
+	// Any of these keys. A task that has ended already is reported likewise. Empty, as `ids`: all
 	// tasks.
 	Keys []string `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Whether to report every change of status. False: only terminal ones.

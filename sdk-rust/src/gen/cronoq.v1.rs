@@ -3533,10 +3533,11 @@ pub struct WatchRequest {
     /// Any of these pools. Empty: all that the caller may use.
     #[prost(string, repeated, tag="1")]
     pub pools: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Any of these ids. A task that has ended already is reported at once. Empty: see `keys`.
+    /// Any of these ids. A task that has ended already is reported at once, after the events since
+    /// `after_cursor`. Empty: see `keys`.
     #[prost(uint64, repeated, tag="2")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
-    /// Any of these keys. A task that has ended already is reported at once. Empty, as `ids`: all
+    /// Any of these keys. A task that has ended already is reported likewise. Empty, as `ids`: all
     /// tasks.
     #[prost(string, repeated, tag="3")]
     pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,

@@ -1229,11 +1229,13 @@ class WatchRequest(_message.Message):
 
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Any of these ids. A task that has ended already is reported at once. Empty: see `keys`."""
+        """Any of these ids. A task that has ended already is reported at once, after the events since
+        `after_cursor`. Empty: see `keys`.
+        """
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Any of these keys. A task that has ended already is reported at once. Empty, as `ids`: all
+        """Any of these keys. A task that has ended already is reported likewise. Empty, as `ids`: all
         tasks.
         """
 

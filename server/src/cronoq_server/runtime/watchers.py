@@ -619,9 +619,11 @@ class WatchStream:
             if refused.refusal is not CURSOR_UNKNOWN:
                 raise
             refusal = refused.refusal  # no later try would get further
+        upcoming = _Upcoming(self._ring, self._opened.number)
         if unsent:
-            ends = WatchBatch([(event, cursor) for event in unsent.values()], cursor)
-            async for part in self._watchers.completed(ends):
+            upcoming.read()  # they were read after the start, so one may have ended again since
+        if ends := [(event, cursor) for event in unsent.values() if not upcoming.has_end(event)]:
+            async for part in self._watchers.completed(WatchBatch(ends, cursor)):
                 yield part
         if refusal is not None:
             raise Refused(refusal)

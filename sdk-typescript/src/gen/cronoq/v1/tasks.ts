@@ -505,10 +505,13 @@ export interface WaitError {
 export interface WatchRequest {
   /** Any of these pools. Empty: all that the caller may use. */
   pools: string[];
-  /** Any of these ids. A task that has ended already is reported at once. Empty: see `keys`. */
+  /**
+   * Any of these ids. A task that has ended already is reported at once, after the events since
+   * `after_cursor`. Empty: see `keys`.
+   */
   ids: bigint[];
   /**
-   * Any of these keys. A task that has ended already is reported at once. Empty, as `ids`: all
+   * Any of these keys. A task that has ended already is reported likewise. Empty, as `ids`: all
    * tasks.
    */
   keys: string[];
