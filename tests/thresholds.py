@@ -53,7 +53,8 @@ SIMULATED = PLACEMENT | {
     "runtime.recovering": ("ENDED_FIRST",),
     "runtime.redrive_pages": ("PAYLOADS_AT_ONCE", "GROWTH", "BYTES_AT_ONCE"),
     "runtime.stored_ends": ("TOMBSTONES_AT_ONCE",),
-    "runtime.watchers": ("CATCH_UP", "PAGE", "COMPLETED_AT_ONCE"),
+    "runtime.watch_reads": ("PAGE", "COMPLETED_AT_ONCE"),
+    "runtime.watch_stream": ("CATCH_UP",),
     "stores.memory_disk": ("CHUNK", "_TRIM_MIN"),
 }
 

@@ -24,7 +24,7 @@ from cronoq_server.engine import (
     TaskView,
 )
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchBatch
+from cronoq_server.runtime.watch_reads import WatchBatch
 
 READER = SpecReader(LimitsConfig(), ["default"])
 BUG = "\N{BUG}"

@@ -11,7 +11,7 @@ import pytest
 
 from cronoq_server.api.http import streams
 from cronoq_server.config import parse
-from cronoq_server.runtime import watchers
+from cronoq_server.runtime import watch_stream
 from tests.api.conftest import ANY_PORT, Edge
 from tests.api.web import Line, browsing, refused, until, watching
 
@@ -88,7 +88,7 @@ async def test_watch_without_events_has_bookmarks(
     web: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Silence is told from a dead connection by bookmarks."""
-    monkeypatch.setattr(watchers, "BOOKMARK_EVERY", 10**7)
+    monkeypatch.setattr(watch_stream, "BOOKMARK_EVERY", 10**7)
     async with watching(web) as watch:
         assert [(await watch.next()).kind for _ in range(3)] == ["bookmark"] * 3
 

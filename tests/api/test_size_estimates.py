@@ -16,7 +16,7 @@ from cronoq.transport._reported import Outcome, StepRecord
 from cronoq.worker import _reports
 from cronoq_server.api.messages import validators, worker_frames, write
 from cronoq_server.engine import Lease, Result, StatusEvent
-from cronoq_server.runtime.watchers import WatchBatch
+from cronoq_server.runtime.watch_reads import WatchBatch
 
 LIMIT = 100_000
 COPIES = 30

@@ -33,7 +33,7 @@ from cronoq_server.engine.schedules.cron import Calendar, Fold, Gap
 from cronoq_server.engine.schedules.cron import parse as parse_cron
 from cronoq_server.runtime import cursors
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchBatch
+from cronoq_server.runtime.watch_reads import WatchBatch
 from tests.campaigns._stored_rows import rows
 
 Target = Callable[[bytes], None]

@@ -12,7 +12,7 @@ from cronoq_server.engine.events import Bulk, Cancel, Failed, Get, ListTasks
 from cronoq_server.engine.model import BulkAction, Status, TaskFilter
 from cronoq_server.engine.mutations import ABRIDGED
 from cronoq_server.runtime.evicted_histories import complete_detail, complete_matches, complete_view
-from cronoq_server.runtime.watchers import WatchFilter
+from cronoq_server.runtime.watch_stream import WatchFilter
 from cronoq_server.stores.base import Store
 from cronoq_server.testing.builders import inserted
 from cronoq_server.testing.store_suite import written

@@ -27,7 +27,8 @@ from cronoq_server.runtime import ring as ring_module
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.loading import Loader
 from cronoq_server.runtime.ring import TEXT_BYTES_MAX, Ring
-from cronoq_server.runtime.watchers import BOOKMARK_EVERY, LINGER
+from cronoq_server.runtime.watch_stream import BOOKMARK_EVERY
+from cronoq_server.runtime.watchers import LINGER
 from cronoq_server.stores.base import (
     HISTORY_BITS,
     Capabilities,
@@ -553,7 +554,7 @@ class TestResume:
     @pytest.mark.parametrize("since", range(1, 8))
     async def test_from_an_instant(self, since: int, monkeypatch: pytest.MonkeyPatch) -> None:
         """Every end from then on; a batch that spans the instant comes whole."""
-        monkeypatch.setattr("cronoq_server.runtime.watchers.PAGE", 2)
+        monkeypatch.setattr("cronoq_server.runtime.watch_reads.PAGE", 2)
         async with leader() as post:
             for ends in ([1], [2], [3, 4], [5], [6]):
                 await post.commit(*map(event, ends))
@@ -571,7 +572,7 @@ class TestResume:
         self, page: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Short connections get through a large commit; two ends of one task repeat together."""
-        monkeypatch.setattr("cronoq_server.runtime.watchers.PAGE", page)
+        monkeypatch.setattr("cronoq_server.runtime.watch_reads.PAGE", page)
 
         async def replay(cursor: bytes) -> list[tuple[int, bytes]]:
             stream = await done(post.watchers.open(ENDS, after_cursor=cursor))
@@ -753,7 +754,7 @@ class TestResume:
 
 async def test_bookmarks_go_on_while_the_clock_is_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client would otherwise reopen the watch, and get the ends of named tasks again."""
-    monkeypatch.setattr("cronoq_server.runtime.watchers.BOOKMARK_EVERY", MILLISECOND)
+    monkeypatch.setattr("cronoq_server.runtime.watch_stream.BOOKMARK_EVERY", MILLISECOND)
     async with leader() as post:
         stream = await done(post.watchers.open(ENDS, bookmarks=True))
         first = await read(stream)

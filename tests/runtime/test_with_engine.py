@@ -55,7 +55,7 @@ from cronoq_server.engine.model import (
     TaskSpec,
 )
 from cronoq_server.runtime import Ending, Outbound, Refused, ShutdownNotice, StreamSession
-from cronoq_server.runtime.watchers import WatchFilter
+from cronoq_server.runtime.watch_stream import WatchFilter
 from cronoq_server.stores.base import FinishedPage, FinishedQuery
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import submit

@@ -20,7 +20,7 @@ from cronoq_server.api.shards import wait_route
 from cronoq_server.api.shards.merging import MergedWatch
 from cronoq_server.config import LimitsConfig
 from cronoq_server.engine.ids import shard_of
-from cronoq_server.runtime import watchers
+from cronoq_server.runtime import watch_stream, watchers
 from cronoq_server.runtime.cursors import decode_since
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
@@ -219,7 +219,7 @@ async def test_a_silent_shard_is_watched_again(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without periodic bookmarks, only a new stream brings another."""
-    monkeypatch.setattr(watchers, "BOOKMARK_EVERY", 10**13)
+    monkeypatch.setattr(watch_stream, "BOOKMARK_EVERY", 10**13)
     monkeypatch.setattr("cronoq_server.api.shards.streams.SILENCE_TIMEOUT_S", 0.01)
     edge = cluster.edges["cpu"]
     watch = edge.tasks.WatchBatches(tasks_pb2.WatchRequest(bookmarks=True), timeout=10)

@@ -20,7 +20,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchFilter, WatchStream
+from cronoq_server.runtime.watch_stream import WatchFilter, WatchStream
 from cronoq_server.stores.base import FinishedQuery, Unavailable
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import pytest
 
 from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter
 from cronoq_server._proto import tasks_pb2
-from cronoq_server.runtime import stored_ends, watchers
+from cronoq_server.runtime import stored_ends, watch_reads
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing import ManualClock
 from tests.api.conftest import serving
@@ -40,7 +40,7 @@ async def test_a_resumed_watch_gets_redriven_and_deleted_ends(server, monkeypatc
 
     A retry without a cursor gets them by its age.
     """
-    monkeypatch.setattr(watchers, "PAGE", 2)
+    monkeypatch.setattr(watch_reads, "PAGE", 2)
     monkeypatch.setattr(stored_ends, "TOMBSTONES_AT_ONCE", 2)
     async with server() as (edge, client):
         early = await client.submit("redriven")

@@ -11,7 +11,7 @@ from cronoq_server.api.call_context import CallContext
 from cronoq_server.api.shards import routing
 from cronoq_server.api.shards.merging import ANY_OTHER, MergedWatch
 from cronoq_server.api.shards.remote import RemoteShard
-from cronoq_server.runtime.watchers import WatchStream
+from cronoq_server.runtime.watch_stream import WatchStream
 from cronoq_server.sharding.answers import reason_of
 from cronoq_server.sharding.peers import Peer
 from cronoq_server.sharding.router import LOCAL, OnName, OnWork, Router

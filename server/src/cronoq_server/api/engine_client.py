@@ -49,7 +49,7 @@ from cronoq_server.engine import (
 )
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchFilter, WatchStream
+from cronoq_server.runtime.watch_stream import WatchFilter, WatchStream
 
 if TYPE_CHECKING:
     from cronoq_server.api.tracing import Tracing

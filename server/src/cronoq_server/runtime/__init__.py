@@ -12,7 +12,9 @@ from cronoq_server.runtime.randomness import SystemRandom
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
 from cronoq_server.runtime.scaler import Scalers, Webhook
 from cronoq_server.runtime.sessions import Outbound, Sessions, ShutdownNotice, StreamSession
-from cronoq_server.runtime.watchers import WatchBatch, Watchers, WatchFilter, WatchStream
+from cronoq_server.runtime.watch_reads import WatchBatch
+from cronoq_server.runtime.watch_stream import WatchFilter, WatchStream
+from cronoq_server.runtime.watchers import Watchers
 
 Session = StreamSession
 """Its former name."""

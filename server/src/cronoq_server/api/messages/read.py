@@ -25,7 +25,7 @@ from cronoq_server.engine import (
     TaskSpec,
 )
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchFilter
+from cronoq_server.runtime.watch_stream import WatchFilter
 
 RECEIVE_MARGIN = 2 * MIB
 """What is accepted above `max_message_bytes`: a message a little too large gets a precise error."""

@@ -33,7 +33,7 @@ from cronoq_server.engine import (
     TaskView,
     signature,
 )
-from cronoq_server.runtime.watchers import WatchBatch
+from cronoq_server.runtime.watch_reads import WatchBatch
 
 _RESULT_BYTES = 64
 _ERRORS_BYTES = 16 * 1024

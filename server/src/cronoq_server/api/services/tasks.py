@@ -61,7 +61,7 @@ from cronoq_server.outbox.registry import Outboxes
 from cronoq_server.runtime import answer_room
 from cronoq_server.runtime.forgotten import forgotten_among
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.runtime.watchers import WatchStream
+from cronoq_server.runtime.watch_stream import WatchStream
 from cronoq_server.stores.base import StoreError
 
 BulkPage: TypeAlias = (

@@ -25,7 +25,7 @@ from cronoq_server.engine import (
     sequence_of,
 )
 from cronoq_server.runtime.refusals import Refused, task_unknown
-from cronoq_server.runtime.watchers import WatchFilter
+from cronoq_server.runtime.watch_stream import WatchFilter
 
 LOOKUPS_AT_ONCE: Final = 1000
 
