@@ -433,6 +433,27 @@ class TestResume:
             await post.commit(event(1, Status.READY), event(1))
             assert (await read(stream)).events[0][0] == event(1, Status.READY)
 
+    async def test_a_named_end_that_is_not_published_yet_is_left_to_the_ring(self) -> None:
+        """The store has a commit before the leader hears that it is durable."""
+        async with leader() as post:
+            post.ended = {1: event(1)}
+            stream = await done(post.watchers.open(WatchFilter(ids=(1,), all_transitions=True)))
+            post.answering.cancel()
+            reading = await nothing(stream)
+            await post.commit(event(1, Status.READY), event(1))
+            post.answering = asyncio.create_task(post._answer())
+            post.inbox.wakeup.set()
+            assert (await done(reading)).events[0][0] == event(1, Status.READY)
+
+    async def test_a_named_end_is_not_left_to_an_erased_entry_of_the_ring(self) -> None:
+        """That entry has no key any more, so a watch by key would pass it over."""
+        async with leader() as post:
+            await post.commit(event(1, key="k"))
+            stream = await done(post.watchers.open(WatchFilter(keys=("k",))))
+            await post.commit(event(1, key="k"), stored=False)
+            post.watchers.redact({1})
+            assert ids(await read(stream)) == [1]
+
     async def test_a_repeated_status_is_not_dated_before_an_earlier_end(self) -> None:
         """A task that was redriven keeps its times of creation and of its last start."""
         async with leader() as post:

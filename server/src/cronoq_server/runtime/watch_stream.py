@@ -10,7 +10,7 @@ A watch that was retried before it had a cursor reads the ends since its first t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Container
+from collections.abc import AsyncIterator, Callable, Container
 from typing import Protocol
 
 import msgspec
@@ -233,9 +233,11 @@ class WatchStream:
             if refused.refusal is not CURSOR_UNKNOWN:
                 raise
             refusal = refused.refusal  # no later try would get further
-        upcoming = _Upcoming(self._ring, self._opened.number)
-        if unsent:
-            upcoming.read()  # they were read after the start, so one may have ended again since
+        upcoming = _Upcoming(self._ring, self._opened.number, self.wants)
+        if unsent:  # they were read after the start, so one may have ended again since
+            if self._all:  # the store may be ahead of the ring
+                await self._watchers.await_published(self._scope)
+            upcoming.read()
         if ends := [(event, cursor) for event in unsent.values() if not upcoming.has_end(event)]:
             async for part in self._reads.completed(WatchBatch(ends, cursor)):
                 yield part
@@ -309,7 +311,7 @@ class WatchStream:
         self._check()
         position = cursor.position + cursor.whole
         seen = sort_key((cursor.position, cursor.last_id))
-        upcoming, has_skipped = _Upcoming(self._ring, self._number), False
+        upcoming, has_skipped = _Upcoming(self._ring, self._number, self.wants), False
         async for ends in self._reads.find_ends(position, self._pools, self._since):
             if ends and (last := ends[-1][0][0]) >= self._opened.position:
                 # A position does not tell: a tombstone may have that of a later deletion.
@@ -388,7 +390,8 @@ class WatchStream:
 class _Upcoming:
     """What a stream is going to get from the ring, as of the last `read`."""
 
-    def __init__(self, ring: Ring, number: int) -> None:
+    def __init__(self, ring: Ring, number: int, wants: Callable[[StatusEvent], bool]) -> None:
+        self._wants = wants
         self.tasks: set[int] = set()
         self._ends: set[tuple[int, Instant]] = set()
         self._ring = ring
@@ -401,7 +404,7 @@ class _Upcoming:
         self._number += len(entries)
         for _, _, event in entries:
             self.tasks.add(event.task_id)
-            if event.status >= FIRST_TERMINAL:
+            if event.status >= FIRST_TERMINAL and self._wants(event):  # erasure removes its key
                 self._ends.add((event.task_id, event.at))
 
     def has_end(self, event: StatusEvent) -> bool:
