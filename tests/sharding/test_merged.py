@@ -61,6 +61,14 @@ async def test_a_watch_of_shards_that_can_not_be_asked_begins_all_the_same() -> 
     ).cursor == begun.cursor
 
 
+async def test_a_watch_without_shards_keeps_sending_bookmarks(monkeypatch) -> None:
+    """A client would take silence for a dead connection."""
+    monkeypatch.setattr("cronoq_server.runtime.watch_stream.BOOKMARK_EVERY", 0)
+    batches = MergedWatch(b"", 4096, bookmarks=True).batches()
+    assert len({(await anext(batches)).cursor for _ in range(3)}) == 1
+    await batches.aclose()
+
+
 async def test_a_shard_without_a_cursor_replays_from_the_start_of_the_watch() -> None:
     """However often the watch was resumed without it."""
     merged = MergedWatch(b"", 4096, bookmarks=True, now=CLOCK_MARGIN + 5)

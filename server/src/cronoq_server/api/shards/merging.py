@@ -18,7 +18,7 @@ import msgspec
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.engine import SECOND, Instant, Refusal
-from cronoq_server.runtime import cursors
+from cronoq_server.runtime import cursors, watch_stream
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import CURSOR_UNKNOWN, Refused
 
@@ -100,6 +100,7 @@ class MergedWatch:
         """
         if self._bookmarks and not self._numbers:
             yield tasks_pb2.StatusEvents(cursor=_write(self._cursors))
+            self._parts.append(self._own_bookmarks())
         if not self._parts:
             await asyncio.Event().wait()  # an end would only make the client reconnect
         awaited = set(self._numbers) if self._bookmarks else set()
@@ -116,6 +117,12 @@ class MergedWatch:
                 while held and not awaited:
                     for message in self._with_cursors(*held.popleft()):
                         yield message
+
+    async def _own_bookmarks(self) -> _Part:
+        """Stands in for the shards' bookmarks; a client takes silence for a dead connection."""
+        while True:
+            await asyncio.sleep(watch_stream.BOOKMARK_EVERY / SECOND)
+            yield ANY_OTHER, tasks_pb2.StatusEvents(cursor=self._cursors.get(ANY_OTHER, b""))
 
     def _with_cursors(
         self, number: int, batch: tasks_pb2.StatusEvents
