@@ -108,7 +108,7 @@ PARTS = (
         counts_tests=True,
         after=TYPESCRIPT,
     ),
-    check("install", "just", "install-check"),
+    check("install", "just", "install-check", "python"),  # release-check has the other packages
     # These tests cut connections at any point. Under load a socket has outlived its event loop,
     # which is a warning here and an error in all other parts.
     suite(

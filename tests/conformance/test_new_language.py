@@ -3,6 +3,8 @@
 import os
 import subprocess
 
+import pytest
+
 from tests.processes import running_server
 from tools.check_text import ROOT
 from tools.doc_blocks import blocks_of, commands_of, shows
@@ -11,13 +13,14 @@ CONFIG = '[server]\ngrpc_addr = "127.0.0.1:0"\n'
 SEPARATOR = "--- end of command ---"
 # Short runs do not repay the optimizing compiler. The JVM's warnings would go among the facts.
 JVM_OPTIONS = "-Xlog:disable -XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
-# Each scenario starts a JVM, so only one group runs here, and `./justw campaign long` runs all.
+# Each scenario starts a JVM, so only one group runs here.
 DRAIN_SCENARIOS = f"""
 ./justw conformance --run "java {JVM_OPTIONS} -cp '$SHOP/target/*' example.Participant" \\
     --quiet --jobs 2 --level core --match 'drain/*'
 """
 
 
+@pytest.mark.long
 def test_the_guide_leads_from_stubs_to_a_conforming_worker(tmp_path):
     """Each command prints what the page shows, and the worker that they build drains correctly."""
     blocks = [b for b in blocks_of(ROOT / "docs/new-language.md") if b.fate == "tested"]

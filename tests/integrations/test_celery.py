@@ -145,6 +145,7 @@ def test_a_revocation_reaches_a_shard_that_only_a_call_site_names(tmp_path):
     assert ends == ["CANCELLED", "SUCCEEDED", "SUCCEEDED"]
 
 
+@pytest.mark.long
 def test_django_with_sentry_and_tokens(tmp_path):
     """Each final failure is one event, and the worker names what it ignores and lacks."""
     python = python_with("newest")

@@ -50,6 +50,7 @@ def test_monitoring_and_test_workers(project, tmp_path):
     assert code == 0, output
 
 
+@pytest.mark.long
 def test_a_project_that_patches_with_gevent_runs_in_greenlets(project):
     """Child processes are refused, with the reason."""
     project["env"]["BROKER"] = project["env"]["BROKER"].replace("web-apps", "operators")

@@ -27,8 +27,11 @@ PROCESS_CASES = ("Deployments", "Processes")
     ("version", "cases"),
     [
         *(("newest", cases) for cases in API_CASES + PROCESS_CASES),
-        *(("oldest", cases) for cases in API_CASES),
-        *(pytest.param("oldest", cases, marks=pytest.mark.long) for cases in PROCESS_CASES),
+        ("oldest", API_CASES[0]),
+        *(
+            pytest.param("oldest", cases, marks=pytest.mark.long)
+            for cases in API_CASES[1:] + PROCESS_CASES
+        ),
     ],
 )
 def test_backend(version, cases, env, tmp_path):
@@ -57,6 +60,7 @@ def test_the_migration_has_the_servers_sql(name):
     assert copy.read_bytes() == (ROOT / "server/src/cronoq_server/outbox" / name).read_bytes()
 
 
+@pytest.mark.long
 async def test_example(env, tmp_path):
     """A text is posted, its result appears, and the admin links to the task."""
     data = shutil.ignore_patterns("*.sqlite3*")

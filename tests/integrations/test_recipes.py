@@ -137,6 +137,7 @@ async def test_flask(env):
     await counts_words(flask, (python, "tasks.py"), cwd=EXAMPLES / "python", env=env)
 
 
+@pytest.mark.long
 async def test_express(env, node):
     """The worker runs in the web process."""
     await counts_words(("node", "web-express.mjs"), cwd=node, env=env)
