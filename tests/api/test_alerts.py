@@ -166,6 +166,26 @@ async def test_a_pause_keeps_the_alert_of_a_webhook(what: str) -> None:
             assert await watch.states(0) == ["firing", "cleared"]
 
 
+async def test_a_success_clears_the_alert_of_a_webhook_beside_a_paused_kind() -> None:
+    """Between two requests, all ready tasks are paused."""
+    with reserved_port() as port:
+        pool = servers.pool(f"http://127.0.0.1:{port.getsockname()[1]}/")
+        async with servers.served(f"{pool}\n[[pools]]\nname = 'alerts'\n{PATIENT}") as server:
+            edge, clock = server.edge, server.clock
+            ignore = "ignore = ['pool_behind', 'tasks_retrying']"
+            watch = Watch(edge, clock, f"after_s = 0\nclear_after_s = 0\n{ignore}")
+            (await server.web.post("/v1/kinds/default/held/pause")).raise_for_status()
+            await edge.submit(kind="held")
+            task = await server.submit()
+            await server.reaches(task, "retrying", 1)
+            assert await watch.states(0) == ["firing"]
+            async with receiving(bound=port) as receiver:
+                await clock.advance(seconds=2)
+                (await receiver.next()).answer()
+                await server.reaches(task, "succeeded")
+            assert await watch.states(0) == ["firing", "cleared"]
+
+
 async def test_a_restart_neither_repeats_an_alert_nor_loses_its_end() -> None:
     """Not even if the task that fired it was deleted."""
     clock, disk = ManualClock(), MemoryDisk()

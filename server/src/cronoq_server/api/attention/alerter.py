@@ -72,6 +72,7 @@ class Alerter:
         self._shards_answering = shards_answering
         self._tracker = Tracker(began, lost_until)
         self._checking = asyncio.Lock()
+        self._succeeded_when_down: dict[str, int] = {}
 
     async def run(self) -> NoReturn:
         """Checks until it is cancelled, and logs the first of several failures in a row."""
@@ -153,6 +154,7 @@ class Alerter:
 
     async def _check(self, config: Config, pool: str) -> None:
         found = await self._findings(config, pool)
+        found.outranked -= self._recovered_webhooks(found)
         opened = await self._engine.ask(tuple, ListAlerts)
         if any(alert.condition == Condition.HANDLERS_HUNG for alert in opened):
             found.outranked.update(
@@ -171,6 +173,17 @@ class Alerter:
             resources=found.resources,
         ):
             await self._apply(change, config, pool)
+
+    def _recovered_webhooks(self, found: Findings) -> set[tuple[str, str]]:
+        """A success since the outage, or under a new leader, shows a recovery despite pauses."""
+        for item in found.items:
+            if item.condition == Condition.WEBHOOK_DOWN:
+                self._succeeded_when_down[item.pool] = found.succeeded[item.pool]
+        return {
+            (Condition.WEBHOOK_DOWN, pool)
+            for pool, count in found.succeeded.items()
+            if count > self._succeeded_when_down.get(pool, 0)
+        }
 
     async def _findings(self, config: Config, excluded: str) -> Findings:
         """Surveys the alert pool apart from the others, so that alerts cause no alerts."""

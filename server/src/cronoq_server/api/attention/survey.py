@@ -56,6 +56,7 @@ class Findings:
         more_failures: Whether the count of failures stopped at its bound.
         outranked: Conditions, each with its pool, that hold even if no item names them.
         resources: For each listed value of a resource, that resource.
+        succeeded: For each pool, its successes under this leader.
     """
 
     items: list[Item] = field(default_factory=list)
@@ -63,6 +64,7 @@ class Findings:
     more_failures: bool = False
     outranked: set[tuple[str, str]] = field(default_factory=set)
     resources: dict[str, str] = field(default_factory=dict)
+    succeeded: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -157,6 +159,7 @@ class Survey:
         for one in pools:
             unserved = [group for group in load.unserved if group.pool == one.name]
             is_down = one.name in outages
+            found.succeeded[one.name] = one.succeeded
             lasting = conditions.outranked(one, is_down=is_down, has_unserved=bool(unserved))
             found.outranked.update((condition, one.name) for condition in lasting)
             if is_down:
