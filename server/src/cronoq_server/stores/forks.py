@@ -129,10 +129,10 @@ class Fork(msgspec.Struct, frozen=True):
             )
             return doubt if self.is_doubtful else ""
         text = f"{self.cause}, and lacks at least {self.lost_commits} acknowledged commits"
-        if self.lost_tasks:
+        if self.lost_tasks:  # only the former leader saw the last id, and it may be gone
             text += (
-                f": about {self.lost_tasks} tasks are lost, those after id {self.kept_id} up to "
-                f"{self.lost_id}"
+                f": about {self.lost_tasks} tasks are lost, all with an id above {self.kept_id} "
+                f"and below {self.first_id} (the highest that a server saw is {self.lost_id})"
             )
         return f"{text}; tasks that ran or ended in those commits may run again"
 
