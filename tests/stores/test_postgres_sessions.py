@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import signal
 import socket
+import subprocess
+import sys
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
@@ -385,3 +387,29 @@ async def test_a_cancelled_read_stops_waiting_for_a_lock(place: PostgresPlace) -
     finally:
         await locker.close()
     assert ids(await store.load_tasks([1])) == [1]
+
+
+FORKING_LEADER = """
+import asyncio, os, signal, sys
+from cronoq_server import Pool, PostgresStore, Scheduler
+
+async def main():
+    store = PostgresStore(sys.argv[1], {"schema": "forking"})
+    async with Scheduler(pools=[Pool("default", lambda value: value)], store=store) as scheduler:
+        if sys.argv[2:]:
+            if os.fork() == 0:
+                os.read(0, 1)
+                os._exit(0)
+            os.kill(os.getpid(), signal.SIGKILL)
+        assert scheduler.is_leading
+
+asyncio.run(main())
+"""
+
+
+def test_the_forked_child_of_a_killed_leader_does_not_hold_its_lock(cluster) -> None:
+    """A member of a process pool outlives its parent."""
+    command = [sys.executable, "-c", FORKING_LEADER, cluster.tcp_url]
+    with subprocess.Popen([*command, "fork"], stdin=subprocess.PIPE) as leader:
+        assert leader.wait() == -signal.SIGKILL
+        subprocess.run(command, check=True, timeout=60)

@@ -31,6 +31,7 @@ from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unavailable, Unusable
 from cronoq_server.stores.postgres import policies, proxies
 from cronoq_server.stores.postgres.hosts import Instance, Reached, Route, route_to
+from cronoq_server.stores.postgres.inheritance import keep_from_children
 from cronoq_server.stores.postgres.login import log_in
 from cronoq_server.stores.postgres.streaming import StreamingConnection
 from cronoq_server.stores.postgres.url import Target, parse_url
@@ -285,6 +286,8 @@ async def _attempt(settings: PostgresSettings, target: Target, name: str, dsn: s
     )
     async with prepared(connection):
         _set_keepalives(connection, silent, target)
+        if (wire := connection._transport.get_extra_info("socket")) is not None:
+            keep_from_children(wire.fileno())
         _check_server(connection)
         try:
             async with asyncio.timeout(silent):
