@@ -241,6 +241,26 @@ async def test_a_scrub_deletes_expired_tasks_within_their_grace(postgres):
         assert marked(await dump(postgres)) == {0, 1}
 
 
+async def test_a_scrub_replaces_the_values_that_the_planner_has_sampled(postgres):
+    """Those of a partition, and those of its parent."""
+
+    async def sampled():
+        values = "concat(most_common_vals, histogram_bounds)"
+        query = f"SELECT {values} FROM pg_stats WHERE schemaname = current_schema()"
+        return marked(repr(await postgres.select(query)).encode())
+
+    tasks = [{"key": marker("key", n), "delay_s": 86_400} for n in range(8)]
+    async with serving("", await postgres.open()) as edge, browsing(edge) as web:
+        made = (await web.post("/v1/batches", json={"tasks": tasks})).json()["tasks"]
+        await postgres.select("ANALYZE cronoq_tasks, cronoq_keys")
+        for task in made[2:]:
+            (await web.post(f"/v1/tasks/{task['id']}/cancel")).raise_for_status()
+            (await web.delete(f"/v1/tasks/{task['id']}")).raise_for_status()
+        assert await sampled() == set(range(8))
+        assert not (await web.post("/v1/scrub", json={})).raise_for_status().json().get("left")
+        assert await sampled() == {0, 1}
+
+
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_a_resize_that_has_ended_leaves_no_row(kind, sqlite, postgres):
     """The name of a value may be a customer's."""

@@ -533,6 +533,14 @@ class ReplicatedStore(Protocol):
 
 
 @runtime_checkable
+class SampledStore(Protocol):
+    """A store whose database keeps values of sampled rows for its planner."""
+
+    async def resample(self) -> None:
+        """Replaces them by those of rows that still exist. Raises `StoreError`."""
+
+
+@runtime_checkable
 class FileStore(Protocol):
     """A store whose file can keep bytes of deleted rows until it is rewritten."""
 

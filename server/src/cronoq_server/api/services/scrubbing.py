@@ -48,6 +48,7 @@ from cronoq_server.stores.base import (
     FinishedQuery,
     PruneProgress,
     ReplicatedStore,
+    SampledStore,
     Store,
     StoreError,
 )
@@ -159,6 +160,8 @@ class ScrubCalls:
             parts["stale bytes in the figures"] = scrubbed.figures.archive.scrub
         if rewrite and scrubbed.rewrite is not None:
             parts["stale bytes in the store"] = scrubbed.rewrite
+        if rewrite and isinstance(scrubbed.store, SampledStore):
+            parts["values in the planner's statistics"] = scrubbed.store.resample
         if isinstance(scrubbed.store, ReplicatedStore):
             # An interrupted removal is visible on the primary, and leaves this scrub nothing to do.
             parts["copies on the database's standby"] = scrubbed.store.await_standby

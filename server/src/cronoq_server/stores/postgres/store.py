@@ -61,7 +61,14 @@ from cronoq_server.stores.forks import Fork, Lineage
 from cronoq_server.stores.migrations import MIGRATING
 from cronoq_server.stores.output_cache import CACHE_BYTES, OutputCache
 from cronoq_server.stores.pages import fill
-from cronoq_server.stores.postgres import children, reads, single_statement, sizes, tombstones
+from cronoq_server.stores.postgres import (
+    children,
+    reads,
+    samples,
+    single_statement,
+    sizes,
+    tombstones,
+)
 from cronoq_server.stores.postgres.forks import (
     SeenTerm,
     Witness,
@@ -842,6 +849,11 @@ class PostgresStore:
     async def await_standby(self) -> None:
         """See `ReplicatedStore.await_standby`. This lock is a write, but delays no commit."""
         await self.run_aside(lambda db: commit(db, "SELECT FROM cronoq_leader FOR KEY SHARE"))
+
+    async def resample(self) -> None:
+        """See `SampledStore.resample`."""
+        for table, columns in (await self.run_aside(samples.sampled_columns)).items():
+            await self.run_aside(partial(samples.resample, table=table, columns=columns))
 
     async def run_aside(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Runs work outside the commits, on a connection for reads. Raises `StoreError`."""
