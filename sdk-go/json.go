@@ -38,7 +38,8 @@ func (c JSONCodec) encode(value any) ([]byte, string, error) {
 	if err == nil {
 		err = refuseOrWarn(or(skipped.problem, held.problem), of, c.Strict)
 	}
-	if err == nil && (held.needsAddress || bytes.Contains(payload, []byte("null")) || mayHaveOffsetSeconds(payload)) {
+	if err == nil && (held.needsAddress || bytes.Contains(payload, []byte("null")) ||
+		mayHaveOffsetSeconds(payload) || hasLongInteger(payload)) {
 		if filled, isChanged := corrected(reflect.ValueOf(value)); isChanged {
 			value = filled.Interface()
 			payload, err = marshalJSON(value)

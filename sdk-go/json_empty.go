@@ -1,6 +1,11 @@
 package cronoq
 
-import "reflect"
+import (
+	"encoding/json"
+	"math"
+	"reflect"
+	"strconv"
+)
 
 // corrected returns a copy of a value in which nil slices and maps are empty ones and UTC offsets are
 // whole minutes, and false if nothing changes. encoding/json writes nil as null, which other languages
@@ -23,6 +28,9 @@ func corrected(value reflect.Value) (reflect.Value, bool) {
 	}
 	switch of.Kind() {
 	case reflect.Interface:
+		if held := value.Elem(); held.IsValid() && held.Type() == reflect.TypeFor[float64]() {
+			return exactDigits(held)
+		}
 		held, isChanged := corrected(value.Elem())
 		if value.IsNil() || !skippedMethodsOf(value.Elem().Type()).needsAddress {
 			return held, isChanged
@@ -48,6 +56,16 @@ func corrected(value reflect.Value) (reflect.Value, bool) {
 		return correctedStruct(value)
 	}
 	return value, false
+}
+
+// exactDigits spells out an untyped float that readers take for a 64-bit integer. encoding/json pads
+// its shortest digits with zeros, which is another integer.
+func exactDigits(held reflect.Value) (reflect.Value, bool) {
+	float := held.Float()
+	if math.Abs(float) > exactIntegerMax && float >= math.MinInt64 && float < math.MaxUint64 {
+		return reflect.ValueOf(json.Number(strconv.FormatFloat(float, 'f', 0, 64))), true
+	}
+	return held, false
 }
 
 func correctedList(list reflect.Value) (made reflect.Value, isChanged bool) {

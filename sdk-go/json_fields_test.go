@@ -159,3 +159,11 @@ func TestNilIsEmptyInANamedUnexportedEmbeddedStruct(t *testing.T) {
 		t.Errorf("wrote %s, %v", payload, err)
 	}
 }
+
+func TestALargeUntypedFloatKeepsItsValue(t *testing.T) {
+	payload, _, err := encodeJSON(map[string]any{"n": []any{1.2345678901234568e18, -0x1p63, 0x1p64, 1.5}})
+	want := `{"n":[1234567890123456768,-9223372036854775808,18446744073709552000,1.5]}`
+	if err != nil || string(payload) != want {
+		t.Fatalf("got %s, %v; want %s", payload, err, want)
+	}
+}
