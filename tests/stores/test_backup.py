@@ -4,6 +4,8 @@ import errno
 import os
 import signal
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
@@ -122,3 +124,15 @@ def test_the_target_may_be_in_the_parent_of_a_link(folder):
     (folder.parent / "current").symlink_to(folder / "release")
     assert back_up(folder.parent / "current", "../copy.db") == 0
     assert sorted(os.listdir(folder)) == ["copy.db", "copy.db-figures", "release"]
+
+
+def test_a_backup_succeeds_although_nobody_reads_its_output(folder):
+    """As under `| head`."""
+    command = [sys.executable, "-m", "cronoq_server", "backup", str(folder / "copy.db")]
+    command += ["--store", f"sqlite:{folder.parent}/queue.db"]
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as output:
+        done = subprocess.run(command, stdout=output, stderr=subprocess.PIPE, check=False)
+    assert done.returncode == 0, done.stderr
+    assert (folder / "copy.db").exists()

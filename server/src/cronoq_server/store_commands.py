@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import signal
 import sys
 import time
@@ -43,9 +44,9 @@ def raise_epoch(config: Config, above: int) -> bool:
         before, after = asyncio.run(raise_store(settings, above))
     except StoreError as error:
         return _failed(f"nothing was changed: {error}")
-    print(f"epoch {before.epoch} -> {after.epoch}")
-    print(f"position {before.position} -> {after.position}")
-    print(f"highest id {before.high_water} -> {after.high_water}")
+    _say(f"epoch {before.epoch} -> {after.epoch}")
+    _say(f"position {before.position} -> {after.position}")
+    _say(f"highest id {before.high_water} -> {after.high_water}")
     if version and (steps := migrations.pending(config.store.kind, version)):
         print(
             f"cronoq-server: upgraded the store from format {version} to {steps[-1].version}. To "
@@ -64,7 +65,7 @@ def backup(config: Config, target: Path) -> bool:
         return _failed(f"no backup was made: {error}")
     except KeyboardInterrupt:
         return _failed("no backup was made: interrupted")
-    print("\n".join(map(str, written)))
+    _say("\n".join(map(str, written)))
     return True
 
 
@@ -94,7 +95,7 @@ def copy(source: Config, target: Config) -> bool:
     except KeyboardInterrupt:
         return _failed("interrupted: run the same command again to move the store")
     progress.show()
-    print(f"moved {file.path} to schema {database.schema}; the file can no longer be served")
+    _say(f"moved {file.path} to schema {database.schema}; the file can no longer be served")
     return True
 
 
@@ -117,10 +118,10 @@ def rescue(config: Config, given: argparse.Namespace) -> bool:
     except (StoreError, KeyboardInterrupt) as error:
         return _failed(f"{command} did not finish, run it again: {str(error) or 'interrupted'}")
     for (pool, kind), count in backlog.done.most_common(GROUPS_SHOWN):
-        print(f"{count:>10}  pool {pool}, kind {kind}")
-    print(f"{verb}: {backlog.done.total()}")
+        _say(f"{count:>10}  pool {pool}, kind {kind}")
+    _say(f"{verb}: {backlog.done.total()}")
     for reason, count in backlog.left.items():
-        print(f"left: {count}, since {reason}")
+        _say(f"left: {count}, since {reason}")
     for warning in sorted(backlog.warnings):
         print(f"cronoq-server: {warning}", file=sys.stderr)
     # No refusal: a pool that has moved may have left tasks in this store.
@@ -206,8 +207,20 @@ class _Progress:
 
     def show(self) -> None:
         if self._line:
-            print(self._line, flush=True)
+            _say(self._line)
         self._line, self._shown_at = "", time.monotonic()
+
+
+def _say(line: str) -> None:
+    """Prints a line. Output that cannot be written must not stop a change, or deny that it ran."""
+    try:
+        print(line, flush=True)
+    except OSError as error:
+        with open(os.devnull, "wb") as null:  # or the flush at exit would fail again
+            os.dup2(null.fileno(), sys.stdout.fileno())
+        if not isinstance(error, BrokenPipeError):  # a reader such as `head` has enough
+            with suppress(OSError):
+                print(f"cronoq-server: cannot write the output: {error}", file=sys.stderr)
 
 
 def _failed(message: str) -> bool:
