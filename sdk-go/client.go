@@ -15,9 +15,10 @@ import (
 // Every call ends at its context's deadline or, if that has none, after ClientOptions.Deadline, all
 // retries included. Wait and Result have no deadline but their context's.
 type Client struct {
-	caller  *caller
-	submits *coalescer
-	waits   *sharedWaits
+	caller   *caller
+	submits  *coalescer
+	waits    *sharedWaits
+	borrowed borrowedWaits
 }
 
 // NewClient makes a client; nothing is sent before its first call. It fails when an option is out
@@ -31,7 +32,7 @@ func NewClient(options ClientOptions) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Client{caller: made, submits: &coalescer{caller: made}, waits: newSharedWaits(made)}, nil
+	return &Client{caller: made, submits: &coalescer{caller: made}, waits: newSharedWaits(made.life, made)}, nil
 }
 
 // String names the endpoint; a token is never shown.
@@ -294,9 +295,11 @@ func (c *Client) Wait(ctx context.Context, target TaskRef) (TaskResult, error) {
 	if err := validateID("id", id); err != nil {
 		return TaskResult{}, err
 	}
-	waiting := c.waits.begin(id)
-	defer c.waits.forget(id, waiting)
-	return c.waits.result(ctx, id, waiting)
+	waits, release := c.waitsOf(ctx)
+	defer release()
+	waiting := waits.begin(id)
+	defer waits.forget(id, waiting)
+	return waits.result(ctx, id, waiting)
 }
 
 // outboxPoll is the pause between look-ups of a key whose row still waits in an outbox.
@@ -330,18 +333,20 @@ func (c *Client) WaitMany(ctx context.Context, ids ...uint64) ([]TaskResult, err
 			return nil, err
 		}
 	}
+	waits, release := c.waitsOf(ctx)
+	defer release()
 	waiting := make([]*waiter, len(ids))
 	for index, id := range ids {
-		waiting[index] = c.waits.begin(id)
+		waiting[index] = waits.begin(id)
 	}
 	defer func() {
 		for index, id := range ids {
-			c.waits.forget(id, waiting[index])
+			waits.forget(id, waiting[index])
 		}
 	}()
 	results := make([]TaskResult, len(ids))
 	for index, id := range ids {
-		result, err := c.waits.result(ctx, id, waiting[index])
+		result, err := waits.result(ctx, id, waiting[index])
 		if err != nil {
 			return nil, err
 		}

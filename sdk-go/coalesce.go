@@ -97,17 +97,19 @@ type coalescer struct {
 
 // lane names a queue of requests.
 type lane struct {
-	pool      string
-	isOrdered bool // Its requests have sequenced tasks, and are sent one at a time.
+	pool       string
+	credential string // See credentialOf.
+	isOrdered  bool   // Its requests have sequenced tasks, and are sent one at a time.
 }
 
-// enqueue puts tasks of one pool into one request.
+// enqueue puts tasks of one pool and one call into one request.
 func (c *coalescer) enqueue(pool string, tasks ...encodedTask) {
 	isOrdered := slices.ContainsFunc(tasks, func(each encodedTask) bool { return each.member.isOrdered })
+	credential := c.caller.credentialOf(tasks[0].member.ctx)
 	// The lock keeps the batcher from being forgotten meanwhile; a second one would break the order.
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.of(lane{pool, isOrdered}).enqueue(tasks...)
+	c.of(lane{pool, credential, isOrdered}).enqueue(tasks...)
 }
 
 // of returns where the submits of a lane are joined; the lock is held.
@@ -117,7 +119,7 @@ func (c *coalescer) of(name lane) *poolBatcher {
 		if len(c.byLane) >= batchersKept {
 			maps.DeleteFunc(c.byLane, func(_ lane, batcher *poolBatcher) bool { return batcher.isIdle() })
 		}
-		found = &poolBatcher{caller: c.caller, isOrdered: name.isOrdered}
+		found = &poolBatcher{caller: c.caller, credential: name.credential, isOrdered: name.isOrdered}
 		if c.byLane == nil {
 			c.byLane = map[lane]*poolBatcher{}
 		}
@@ -199,8 +201,9 @@ func (c *coalescer) hasBacklog() bool {
 
 // poolBatcher joins the submits of one client to one pool into requests.
 type poolBatcher struct {
-	caller    *caller
-	isOrdered bool
+	caller     *caller
+	credential string
+	isOrdered  bool
 
 	mu          sync.Mutex
 	queue       []*batch
@@ -418,7 +421,7 @@ func (c *poolBatcher) try(sending *batch) error {
 	if len(sending.members) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithDeadline(c.caller.life, lastDeadline(sending.members))
+	ctx, cancel := context.WithDeadline(c.caller.lifeAs(c.credential), lastDeadline(sending.members))
 	defer cancel()
 	request := &pb.SubmitManyRequest{Tasks: sending.tasks}
 	request.KindDefaults = flagColumn(sending.members, func(each *member) bool { return each.kindDefaults })

@@ -38,7 +38,7 @@ type polledPosition struct {
 // next returns the part that directly follows last; nil means to use ReadFeed.
 func (p *feedPoller) next(ctx context.Context, c *caller, last *pb.FeedPart) *pb.FeedPart {
 	size := len(last.GetEntries())
-	if p.followers.Load() < pollFollowersMin || size == 0 || size > pollPartBytesMax {
+	if p.followers.Load() < pollFollowersMin || size == 0 || size > pollPartBytesMax || c.credentialOf(ctx) != "" {
 		return nil
 	}
 	position := &polledPosition{

@@ -83,6 +83,7 @@ type handover struct {
 // sharedWaits joins the waits of one client into streams.
 type sharedWaits struct {
 	caller  *caller
+	life    context.Context // Ends the streams, and has their credential.
 	singles chan struct{}
 
 	mu            sync.Mutex
@@ -98,9 +99,9 @@ type sharedWaits struct {
 	handovers     int // How many are in progress.
 }
 
-func newSharedWaits(c *caller) *sharedWaits {
+func newSharedWaits(life context.Context, c *caller) *sharedWaits {
 	return &sharedWaits{
-		caller: c, singles: make(chan struct{}, singleWaitsMax),
+		caller: c, life: life, singles: make(chan struct{}, singleWaitsMax),
 		waiting: map[uint64][]*waiter{}, fresh: map[uint64]struct{}{},
 		streams: map[*waitStream]struct{}{},
 	}
@@ -143,7 +144,7 @@ func (w *sharedWaits) result(ctx context.Context, target uint64, waiting *waiter
 	select {
 	case <-waiting.done:
 		return waiting.result, waiting.err
-	case <-w.caller.life.Done():
+	case <-w.life.Done():
 		return TaskResult{}, failure(ErrClosed, "the client is closed")
 	case <-ctx.Done():
 		if errors.Is(ctx.Err(), context.Canceled) {
@@ -244,7 +245,7 @@ func (w *sharedWaits) joinSmallest() {
 
 // drain lets replaced streams be read to their end; the lock is held.
 func (w *sharedWaits) drain(replaced []*waitStream) *handover {
-	ctx, abort := context.WithTimeout(w.caller.life, handoverTime)
+	ctx, abort := context.WithTimeout(w.life, handoverTime)
 	made := &handover{done: ctx.Done(), abort: abort}
 	for _, stream := range replaced {
 		made.replaces = append(made.replaces, stream.id)
@@ -346,7 +347,7 @@ func (w *sharedWaits) follow(stream *waitStream) {
 			return
 		}
 		if needsPause && w.stillOwed(stream) &&
-			!w.caller.pause(context.Background(), series.next(err)) {
+			!w.caller.pause(w.life, series.next(err)) {
 			return
 		}
 	}
@@ -382,7 +383,7 @@ func (w *sharedWaits) stillOwed(stream *waitStream) bool {
 // read reads one stream to its end; true if the next should back off.
 func (w *sharedWaits) read(stream *waitStream, series *delays) (bool, error) {
 	slice := w.caller.options.MaxWait
-	ctx, cancel := context.WithTimeout(w.caller.life, slice+sliceRoom)
+	ctx, cancel := context.WithTimeout(w.life, slice+sliceRoom)
 	defer cancel()
 	w.mu.Lock()
 	if stream.isReplaced {
@@ -530,7 +531,7 @@ func (w *sharedWaits) isWaiting(target uint64) bool {
 func (w *sharedWaits) waitSingle(target uint64) {
 	select {
 	case w.singles <- struct{}{}:
-	case <-w.caller.life.Done():
+	case <-w.life.Done():
 		return
 	}
 	defer func() { <-w.singles }()
@@ -540,7 +541,7 @@ func (w *sharedWaits) waitSingle(target uint64) {
 		w.mu.Lock()
 		begun := w.begun
 		w.mu.Unlock()
-		ctx, cancel := context.WithTimeout(w.caller.life, slice+sliceRoom)
+		ctx, cancel := context.WithTimeout(w.life, slice+sliceRoom)
 		request := &pb.WaitRequest{Task: writeRef(ByID(target)), TimeoutS: new(slice.Seconds())}
 		answer, err := call(ctx, w.caller, "wait", w.caller.tasks.Wait, request, true)
 		cancel()
@@ -550,7 +551,7 @@ func (w *sharedWaits) waitSingle(target uint64) {
 			w.answer(target, readResult(answer), begun)
 			w.mu.Unlock()
 		case errors.Is(err, ErrDeadline) || errors.Is(err, ErrUnavailable):
-			w.caller.pause(context.Background(), series.next(err))
+			w.caller.pause(w.life, series.next(err))
 		default:
 			w.fail([]uint64{target}, err)
 		}
