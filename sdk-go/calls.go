@@ -194,7 +194,12 @@ func call[Request, Response any](
 // outOfTime says that the caller gave up or the deadline passed, and what stood in the way.
 func outOfTime(ctx context.Context, name string, lastError *Error) *Error {
 	if errors.Is(ctx.Err(), context.Canceled) {
-		return &Error{Message: name + ": the caller gave up", kind: context.Canceled, cause: context.Cause(ctx)}
+		gaveUp := &Error{Message: name + ": the caller gave up", kind: context.Canceled, cause: context.Cause(ctx)}
+		// An errgroup's cause may be the error of another call, which must not pass for this one's.
+		if _, isOfCall := errors.AsType[*Error](gaveUp.cause); isOfCall || errors.Is(gaveUp.cause, ErrTaskFailed) {
+			gaveUp.cause = nil
+		}
+		return gaveUp
 	}
 	if lastError == nil {
 		return failure(ErrDeadline, "%s: the deadline passed", name)
