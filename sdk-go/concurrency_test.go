@@ -291,3 +291,17 @@ func TestWorker_LogsOnlyAFinalFailureAsAnError(t *testing.T) {
 		}
 	}
 }
+
+// A handler that returns the same error is interrupted, and runs again.
+func TestStep_RecordsNoPermanentThatWrapsTheWorkersStop(t *testing.T) {
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		return stepError(ctx, "query", func(inner context.Context) (int, error) {
+			AttemptFrom(ctx).run.requestStop(stopStopped, "")
+			<-inner.Done()
+			return 0, Permanent("query: %w", inner.Err())
+		})
+	})
+	if result.IsPermanent || result.Steps != nil {
+		t.Errorf("got %+v", result)
+	}
+}

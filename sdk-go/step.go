@@ -230,6 +230,9 @@ func (s *openStep) run(ctx context.Context, call stepCall) (err error) {
 
 // isOutcome reports whether a function's error is to be recorded, as a failure or as a failed try.
 func (s *openStep) isOutcome(err error, try *stepTry, contexts stepContext) bool {
+	if s.attempt.IsCancelled() && errors.Is(err, context.Canceled) {
+		return false // As in a handler, even if it is wrapped in a Permanent; see afterStop.
+	}
 	ended := contexts.cancellation()
 	if permanent, isPermanent := errors.AsType[*PermanentError](err); isPermanent {
 		// The function may have returned its context's cause, which is another goroutine's error.
