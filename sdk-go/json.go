@@ -40,7 +40,7 @@ func (c JSONCodec) encode(value any) ([]byte, string, error) {
 	}
 	if err == nil && (held.needsAddress || bytes.Contains(payload, []byte("null")) ||
 		mayHaveOffsetSeconds(payload) || hasLongInteger(payload)) {
-		if filled, isChanged := corrected(reflect.ValueOf(value)); isChanged {
+		if filled, isChanged := corrected(reflect.ValueOf(&value).Elem()); isChanged {
 			value = filled.Interface()
 			payload, err = marshalJSON(value)
 		}

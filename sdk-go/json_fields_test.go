@@ -166,4 +166,7 @@ func TestALargeUntypedFloatKeepsItsValue(t *testing.T) {
 	if err != nil || string(payload) != want {
 		t.Fatalf("got %s, %v; want %s", payload, err, want)
 	}
+	if payload, _, _ := encodeJSON(1.2345678901234568e18); string(payload) != "1234567890123456768" {
+		t.Fatalf("got %s for a whole payload", payload)
+	}
 }
