@@ -103,6 +103,9 @@ class StepExecution:
                         await self._execute()
                 finally:
                     self._journal.running.end(self._running)
+            elif (turn := self._journal.order.hold(self._name)) is not None:
+                await turn
+                self._journal.order.note_received()
             return self._result()
         except asyncio.CancelledError:
             self._journal.deliver([self._key])

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -40,6 +41,7 @@ from ._meaning import (
     meaning_of,
     reason_of,
 )
+from ._replay_order import ReplayOrder
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
 
@@ -151,6 +153,8 @@ class Journal:
         self._step_retry: workers_pb2.StepRetry | None = None
         for entry in entries:
             self._load(entry)
+        self._held_failures = 0
+        self._order: ReplayOrder | None = None
 
     def _load(self, entry: Entry) -> None:
         kind, name = entry.kind, entry.name
@@ -193,6 +197,15 @@ class Journal:
         """A call was answered by its entry."""
         if key == self._newest:
             self._newest = None
+
+    @property
+    def order(self) -> ReplayOrder:
+        """That of the steps' results. A failure suspends it, or it could cancel a held result."""
+        if self._order is None:
+            journal = weakref.ref(self)  # A cycle would keep the entries until a collection.
+            results = [entry for entry in self.steps.values() if _is_result(entry)]
+            self._order = ReplayOrder(results, lambda: _is_failing(journal()))
+        return self._order
 
     def end_replay(self) -> None:
         """A call has no entry."""
@@ -423,9 +436,11 @@ class Journal:
         if self.running.current is not None:
             return
         watch = CancelWatch(self.running)
+        self._held_failures += 1
         try:
             if self.verdict is None:
-                for _ in range(BEGINNING_TURNS):
+                is_releasing = self._order is not None and self._order.is_holding
+                for _ in range(BEGINNING_TURNS + 2 * is_releasing):
                     await asyncio.sleep(0)
             await self.running.idle(watch)
             if self.verdict is None:
@@ -435,6 +450,7 @@ class Journal:
                 self.note_cancelled(keys[0][1])
             raise
         finally:
+            self._held_failures -= 1
             self.deliver(keys)
 
     def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:
@@ -543,6 +559,17 @@ def _means(error: BaseException | None, *kinds: type[Exception]) -> bool:
 
 def _ends_task(error: BaseException | None) -> bool:
     return _means(error, Permanent, Cancel)
+
+
+def _is_result(entry: Entry) -> bool:
+    is_step = entry.kind == task_pb2.ENTRY_KIND_STEP and not entry.before
+    return is_step and entry.state == task_pb2.ENTRY_STATE_DONE
+
+
+def _is_failing(journal: Journal | None) -> bool:
+    if journal is None or journal.verdict is not None:
+        return True
+    return journal._held_failures > 0 or journal.running.is_failure_propagating
 
 
 def _label(what: str, name: str | None) -> str:

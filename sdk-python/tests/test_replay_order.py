@@ -1,0 +1,104 @@
+"""A replay gives the results of concurrent steps to the handler in their recorded order."""
+
+import asyncio
+import itertools
+import random
+
+import pytest
+
+from cronoq import Attempt, StepFailedError
+from cronoq._proto.task_pb2 import JournalEntry
+from cronoq.steps._replay_order import SPACED_MAX, TURNS, ReplayOrder
+from cronoq.testing import run_handler
+
+
+async def replayed(handler, names, **more):
+    """The handler's result with a journal of these steps, each of which returned its name."""
+    outcome = await run_handler(handler, journal={name: name for name in names} | more)
+    return outcome.value()
+
+
+@pytest.mark.parametrize("names", list(itertools.permutations("abc")))
+async def test_a_race_keeps_its_winner(names):
+    """Also through a nested task."""
+
+    async def handler(attempt: Attempt):
+        async def branch(name):
+            return await asyncio.create_task(attempt.step(name, str))
+
+        racers = [asyncio.create_task(branch(name)) for name in "abc"]
+        done, _ = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.gather(*racers)
+        return [task.result() for task in done]
+
+    assert await replayed(handler, names) == [names[0]]
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_branches_interleave_as_they_did(seed):
+    """There are more results than get turns of their own."""
+    branches = [*range(SPACED_MAX)] * 3
+    random.Random(seed).shuffle(branches)
+    names = [f"{branch}.{branches[:at].count(branch)}" for at, branch in enumerate(branches)]
+
+    async def handler(attempt: Attempt):
+        seen = []
+
+        async def branch(number):
+            for step in range(3):
+                seen.append(await attempt.step(f"{number}.{step}", str))
+
+        await asyncio.gather(*map(branch, range(SPACED_MAX)))
+        return seen
+
+    assert await replayed(handler, names) == names
+
+
+async def test_a_step_that_is_no_longer_called_holds_up_no_other():
+    """And steps in their recorded order take no turn of the loop."""
+
+    async def handler(attempt: Attempt):
+        await attempt.step("b", str)
+        turned = []
+        asyncio.get_running_loop().call_soon(turned.append, True)
+        return [await attempt.step("c", str), await attempt.step("d", str), *turned]
+
+    assert await replayed(handler, "abcd") == ["c", "d"]
+
+
+@pytest.mark.parametrize("failing", range(4))
+async def test_a_failure_cancels_no_branch_whose_result_is_held(failing):
+    """The fallback must know all that was booked."""
+
+    async def handler(attempt: Attempt):
+        booked, names = [], [*"abc"]
+        names.insert(failing, "bad")
+
+        async def book(name):
+            booked.append(await attempt.step(name, str))
+            booked.append(await attempt.step(name * 2, str))
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for name in names:
+                    group.create_task(book(name))
+        except* StepFailedError:
+            pass
+        return sorted(booked)
+
+    names = ["c", "b", "cc", "a", "aa", "bb"]
+    assert await replayed(handler, names, bad=StepFailedError("declined")) == sorted(names)
+
+
+@pytest.mark.parametrize("calls", list(itertools.permutations("abcd")))
+async def test_results_of_one_instant_arrive_in_one_turn(calls):
+    """If the first branch raises, the others have gone on before anything cancels them."""
+    instants = {"a": 1, "b": 1, "c": 1, "d": 2}
+    entries = [JournalEntry(name=name, at_unix_ns=at) for name, at in instants.items()]
+    order = ReplayOrder(entries, lambda: False)
+    turns = {name: order.hold(name) for name in calls}
+    seen = []
+    for _ in range(3 * TURNS):
+        seen.append("".join(name for name in instants if turns[name].done()))
+        await asyncio.sleep(0)
+    assert list(dict.fromkeys(seen)) == ["", "abc", "abcd"]
