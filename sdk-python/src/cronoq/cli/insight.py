@@ -122,11 +122,9 @@ def servers(
     is_stalled = check and not _stores_answer(here)
     if refused := [one.name for one in found if one.reload_failed]:
         here.output.warn(f"the last reload failed on {', '.join(refused)}: see reload_refused logs")
-        if check:
-            raise typer.Exit(FAILED)
     covered = {one.shard for one in found if not (one.leader or one.blocker or one.differing)}
     uncovered = sorted({one.shard for one in found} - covered)
-    if check and (is_stalled or uncovered or losses or found.unavailable_shards):
+    if check and (is_stalled or refused or uncovered or losses or found.unavailable_shards):
         text = "a leader has no ready standby with the same settings"
         for shard in uncovered:
             here.output.warn(f"shard {shard}: {text}" if shard else text)
