@@ -116,6 +116,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await page.get_by_role("button", name="Redrive now").click()
         await expect(alarm).to_contain_text("succeeded")
         await expect(alarm).to_contain_text("1 compensation repaired")
+        await expect(page.locator(".journal")).to_contain_text("refund repaired")
         await expect(deletion).not_to_contain_text("not been undone")
         await expect(alarm).not_to_contain_text("may not have been undone")
         await rewind.click()

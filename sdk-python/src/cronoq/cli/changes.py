@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -22,7 +22,15 @@ from cronoq.errors import (
     UnsupportedError,
 )
 from cronoq.spec import BulkAction, TaskFilter, TaskStatus
-from cronoq.views import BulkOutcome, CancelOutcome, EntryKind, EntryState, RedriveOutcome, TaskInfo
+from cronoq.views import (
+    BulkOutcome,
+    CancelOutcome,
+    EntryKind,
+    EntryState,
+    JournalEntry,
+    RedriveOutcome,
+    TaskInfo,
+)
 
 from .filters import task_filter, with_filter
 from .inputs import target
@@ -235,17 +243,17 @@ def redrive(
             if dry_run or not is_plain:
                 raise
             return await client.retry(named), set()  # an older server
-        return done, set() if here.output.as_json else await _repaired(client, done)
+        return done, set() if here.output.as_json else await repairs(client, done.forgotten)
 
     is_done = _show_redrive(here.output, task, *here.run(work), dry_run=dry_run)
     raise typer.Exit(0 if is_done else FAILED)
 
 
-async def _repaired(client: Client, done: RedriveOutcome) -> set[int]:
+async def repairs(client: Client, entries: Iterable[JournalEntry]) -> set[int]:
     """The failed compensations that have succeeded since; entries keep their first outcome."""
     failed = [
         e.task_id
-        for e in done.forgotten
+        for e in entries
         if e.task_id and e.kind == EntryKind.COMPENSATION and e.state == EntryState.FAILED
     ]
     repaired = set()
@@ -256,7 +264,7 @@ async def _repaired(client: Client, done: RedriveOutcome) -> set[int]:
         except (NotFoundError, PermissionDeniedError):
             continue
         except CronoqError:
-            break  # The redrive's outcome must still be shown.
+            break  # The entries must still be shown.
     return repaired
 
 

@@ -10,7 +10,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -390,7 +390,7 @@ def _entry_state(entry: JournalEntry) -> str | EntryState:
     return entry_outcome(entry)
 
 
-def journal_row(entry: JournalEntry) -> Sequence[Any]:
+def journal_row(entry: JournalEntry, repaired: Container[int] = ()) -> Sequence[Any]:
     """A journal entry as a row of a table."""
     is_open = entry.state is EntryState.OPEN
     value = dumped(entry.content, entry.content_type) if entry.content else ""
@@ -407,7 +407,8 @@ def journal_row(entry: JournalEntry) -> Sequence[Any]:
         value if len(value) <= CONTENT_MAX else f"{value[:CONTENT_MAX]}...",
     )
     shown = [one for one in details if one]
-    return entry.kind, entry_name(entry), _entry_state(entry), entry.at, entry.attempt, shown
+    state = "repaired" if entry.task_id in repaired else _entry_state(entry)
+    return entry.kind, entry_name(entry), state, entry.at, entry.attempt, shown
 
 
 def counted(count: int, noun: str) -> str:

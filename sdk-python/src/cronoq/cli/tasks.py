@@ -27,6 +27,7 @@ from cronoq.spec import (
 )
 from cronoq.views import Progress, TaskDetail, TaskInfo, TaskResult
 
+from .changes import repairs
 from .durations import duration_option
 from .filters import Pool, with_filter
 from .inputs import (
@@ -210,8 +211,13 @@ def get(
     """Show a task."""
     here, named = session(context), target(task)
     if detail:
-        known = here.run(lambda client: client.detail(named))
-        here.output.value(known) if here.output.as_json else _detail(here.output, known)
+
+        async def read(client: Client) -> tuple[TaskDetail, set[int]]:
+            known = await client.detail(named)
+            return known, await repairs(client, () if here.output.as_json else known.entries)
+
+        known, repaired = here.run(read)
+        here.output.value(known) if here.output.as_json else _detail(here.output, known, repaired)
         return
     found = here.run(lambda client: client.get(named))
     if here.output.as_json:
@@ -249,7 +255,7 @@ def _options(spec: TaskSpec) -> dict[str, object]:
     }
 
 
-def _detail(output: Output, known: TaskDetail) -> None:
+def _detail(output: Output, known: TaskDetail, repaired: set[int]) -> None:
     _about(output, known.task, _outlook(known))
     output.say(f"payload  {dumped(known.spec.payload, known.spec.content_type)}")
     if options := _options(known.spec):
@@ -263,7 +269,7 @@ def _detail(output: Output, known: TaskDetail) -> None:
     if known.entries_omitted:
         output.say(f"{known.entries_omitted} earlier journal entries are left out")
     if known.entries:
-        output.table(JOURNAL_HEAD, map(journal_row, known.entries))
+        output.table(JOURNAL_HEAD, (journal_row(one, repaired) for one in known.entries))
 
 
 def _progress(progress: Progress) -> str:

@@ -11,24 +11,27 @@ import { RedriveButton } from "./redrive.js";
 
 const SHOWN = 5;
 
-// Whether the tasks of all these compensations have succeeded since.
+// The tasks of these compensations that have succeeded since.
 function useRepaired(failed) {
-  const ids = failed.map((entry) => entry.task_id);
+  const ids = failed.map((entry) => entry.task_id).filter(Boolean);
   const known = useRef(new Set()).current;
-  return useLoad(ids.every(Boolean) && ids.join(), async (signal) => {
+  useLoad(ids.join(), async (signal) => {
+    let misses = 0;
     for (const id of ids.filter((one) => !known.has(one))) {
-      if ((await call(`/v1/tasks/${id}`, { signal })).status !== "succeeded") return false;
-      known.add(id);
+      if ((await call(`/v1/tasks/${id}`, { signal })).status === "succeeded") known.add(id);
+      else if (++misses >= SHOWN) break;
     }
-    return true;
-  }, 3000)[0];
+    return known.size;
+  }, 3000);
+  return known;
 }
 
 export function useCompensations(task, entries) {
   const failed = entries.filter((one) => one.kind === "compensation" && one.state === "failed");
-  const isRepaired = useRepaired(failed);
+  const repaired = useRepaired(failed);
+  const isRepaired = failed.every((entry) => repaired.has(entry.task_id));
   const skipped = task && isRedrivable(task) ? entries.filter((one) => one.kind === "compensation" && one.state === "open" && !one.task_id) : [];
-  return { failed, isRepaired, skipped, isOwed: skipped.length > 0 || (failed.length > 0 && !isRepaired) };
+  return { failed, repaired, isRepaired, skipped, isOwed: skipped.length > 0 || (failed.length > 0 && !isRepaired) };
 }
 
 export function Compensations({ task, compensations: { failed, isRepaired, skipped }, changed }) {

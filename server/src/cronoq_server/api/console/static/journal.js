@@ -35,7 +35,7 @@ function stateOf(entry, task) {
 }
 
 // `redrive(from)` opens the preview of a redrive.
-export function Journal({ task, entries, omitted = 0, changed, redrive }) {
+export function Journal({ task, entries, omitted = 0, repaired, changed, redrive }) {
   const [most, setMost] = useState(PAGE);
   // By signal name. Kept here, since a form is gone once its wait has ended.
   const [signalErrors, setSignalErrors] = useState(new Map());
@@ -59,7 +59,7 @@ export function Journal({ task, entries, omitted = 0, changed, redrive }) {
     <div class="axis" aria-hidden="true"><${Time} ns=${String(BigInt(start) * 1_000_000n)}/>${mark(0.5)}${mark(1)}</div>
     <ol class="journal">${rows.map(({ entry, number, ...span }) => html`
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} index=${omitted + number} span=${span} axis=${axis}
-        receiver=${receivers.get(entry.signal)}
+        receiver=${receivers.get(entry.signal)} isRepaired=${repaired.has(entry.task_id)}
         redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
     ${[...signalErrors].map(([name, error]) => error && html`<${SignalError} key=${name} error=${error}/>`)}
   </section>`;
@@ -80,10 +80,10 @@ function Bar({ span, axis }) {
     <line class="span" x1=${place(span.from)} x2=${place(span.to)} y1="50%" y2="50%"/></svg>`;
 }
 
-function Entry({ task, entry, index, span, axis, receiver, redrive, sent }) {
+function Entry({ task, entry, index, span, axis, receiver, isRepaired, redrive, sent }) {
   const who = useWho();
-  const state = stateOf(entry, task);
-  const level = ["registered", "not needed", "skipped", "abandoned", "cancelled"].includes(state) ? "quiet" : LEVELS[entry.state];
+  const state = isRepaired ? "repaired" : stateOf(entry, task);
+  const level = ["registered", "not needed", "skipped", "abandoned", "cancelled", "repaired"].includes(state) ? "quiet" : LEVELS[entry.state];
   const facts = [
     entry.attempt > 0 && `attempt ${entry.attempt}`,
     entry.tries > 0 && `${entry.tries} ${entry.tries === 1 ? "try" : "tries"}`,
@@ -100,7 +100,7 @@ function Entry({ task, entry, index, span, axis, receiver, redrive, sent }) {
     <div class="more">
       <span class="dim"><${Time} ns=${entry.began_unix_ns ?? entry.at_unix_ns}/>${facts.map((fact) => `, ${fact}`)}
         ${state === "waiting" && entry.limit_unix_ns && html`, ${entry.kind === "sleep" ? "wakes" : "times out"} <${Time} ns=${entry.limit_unix_ns} relative/>`}</span>
-      ${entry.task_id && html`<span>task <${Named} of="task" name=${entry.task_id}/> ${entry.status && html`<${Status} of=${entry.status} isSuperseded=${entry.superseded_by}/>`}
+      ${entry.task_id && html`<span>task <${Named} of="task" name=${entry.task_id}/> ${entry.status && html`<${Status} of=${isRepaired ? "succeeded" : entry.status} isSuperseded=${entry.superseded_by}/>`}
         ${entry.superseded_by && html` by <${Named} of="task" name=${entry.superseded_by}/>`}</span>`}
       ${redrive && html`<button aria-label=${`Redrive from here: ${entry.kind} ${entryName(entry)}`} onClick=${redrive}>Redrive from here</button>`}
       ${entry.content_omitted && !who.hide_contents && html`<${OmittedContent} id=${task.id} entry=${entry} index=${index}/>`}

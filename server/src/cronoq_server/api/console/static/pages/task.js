@@ -54,7 +54,7 @@ export function Task({ parts, who }) {
         ${who.hide_contents ? html`<p class="dim">Your credential hides payloads, outputs and logs.</p>` : html`<${Content} of=${spec} field="payload"/>`}
         ${task.output_available && html`<${Output} id=${task.id} key=${task.finished_unix_ns}/>`}</section>
     </div>
-    ${entries.length > 0 && html`<${Journal} task=${task} entries=${entries} omitted=${detail.entries_omitted} changed=${again} redrive=${setFrom}/>`}
+    ${entries.length > 0 && html`<${Journal} task=${task} entries=${entries} omitted=${detail.entries_omitted} repaired=${compensations.repaired} changed=${again} redrive=${setFrom}/>`}
     <${Attempts} task=${task} attempts=${detail.attempts} showLog=${showLog}/>
     ${task.attempt > 0 && !who.hide_contents && html`<${LiveOutput} task=${task}/>${showLog && html`<${Log} task=${task} attempt=${attempt} setAttempt=${setAttempt}/>`}`}
     ${parents.length + children.length > 0 && html`<section class="card graph"><h2>Dependencies</h2><${Graph} task=${task} parents=${parents} children=${children}/></section>`}`;
