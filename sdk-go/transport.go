@@ -34,6 +34,8 @@ func dial(options connectOptions, to endpoint, more ...grpc.DialOption) (*grpc.C
 		grpc.WithTransportCredentials(transport),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
+		grpc.WithUnaryInterceptor(invokeRouted),
+		grpc.WithStreamInterceptor(openRouted),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			// gRPC's jitter goes both ways, here by a half, and must not pass the bound.
 			Backoff: backoff.Config{

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from copy import deepcopy
 from typing import Any
 
@@ -12,7 +12,7 @@ import grpc
 import pytest
 from scripted_server import make_status
 
-from cronoq import Client, ErrorReason, Snooze, TaskStatus, errors
+from cronoq import Client, ErrorReason, Snooze, TaskStatus, Worker, errors
 from cronoq._proto import errors_pb2
 from cronoq._tracebacks import error_message
 from cronoq.errors import CronoqError, UnavailableError, error_for
@@ -112,9 +112,12 @@ def _frame(kind: int, flags: int = 0, content: bytes = b"", stream: int = 1) -> 
 
 
 def _head(status: bytes, flags: int = 0) -> bytes:
-    fields = [(b":status", status), (b"content-type", b"application/grpc")]
+    return _headers([(b":status", status), (b"content-type", b"application/grpc")], flags)
+
+
+def _headers(fields: list[tuple[bytes, bytes]], flags: int = 0, stream: int = 1) -> bytes:
     literals = (b"\0%c%b%c%b" % (len(name), name, len(value), value) for name, value in fields)
-    return _frame(_HEADERS, _END_HEADERS | flags, b"".join(literals))
+    return _frame(_HEADERS, _END_HEADERS | flags, b"".join(literals), stream)
 
 
 _PROXY_ANSWERS = {
@@ -144,6 +147,36 @@ async def test_only_a_cut_answer_is_unavailable(name: str) -> None:
                 writer.write(answer)
                 error = call_error(await asyncio.to_thread(call.exception))
     assert (type(error), error.executed) == (expected, None), error
+
+
+@pytest.mark.parametrize("who", ["client", "worker"])
+async def test_a_proxy_s_404_is_tried_again_but_unimplemented_is_not(who: str) -> None:
+    """Pins gRPC's text. A retry is repeated only if nothing was executed."""
+    answers = [
+        [(b":status", b"404"), (b"content-type", b"text/plain")],
+        [(b":status", b"404")],
+        [(b":status", b"200"), (b"content-type", b"application/grpc"), (b"grpc-status", b"12")],
+    ]
+    writers = ExitStack()  # An error that is kept holds its connection open.
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.enter_context(closing(writer))
+        with suppress(asyncio.IncompleteReadError, ConnectionError):
+            await reader.readexactly(24)  # The preface.
+            writer.write(_frame(_SETTINGS, stream=0))
+            while head := await reader.readexactly(9):
+                content = await reader.readexactly(int.from_bytes(head[:3], "big"))
+                if head[3] == _DATA and len(content) > 5:  # Health checks are empty.
+                    writer.write(_headers(answers.pop(0), _END_STREAM, stream=head[8]))
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as proxy:
+        endpoint = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        worker = Worker(endpoint=endpoint)
+        worker.handler("job")(lambda _attempt: None)
+        async with Client(endpoint) as client:
+            with writers, pytest.raises(CronoqError, match="too old"):
+                await (client.retry(1) if who == "client" else worker.run())
+    assert not answers
 
 
 async def test_an_ok_without_a_message_is_a_cut_answer() -> None:

@@ -430,6 +430,34 @@ describe("statuses", () => {
     });
   }
 
+  /** Pins grpc-js's text. */
+  for (const who of ["client", "worker"]) {
+    it(`of a proxy's 404 make a ${who} try again, but UNIMPLEMENTED does not`, async (test) => {
+      let count = 0;
+      const proxy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {
+        stream.on("error", () => undefined).resume();
+        if (++count === 1) {
+          stream.respond({ ":status": 404, "content-type": "text/plain" });
+          stream.end("404 page not found\n");
+        } else {
+          const headers = count === 2 ? { ":status": 404 } : { "grpc-status": Code.UNIMPLEMENTED };
+          stream.respond(headers, { endStream: true });
+        }
+      });
+      await new Promise<void>((resolve) => proxy.listen(0, "127.0.0.1", resolve));
+      const endpoint = `127.0.0.1:${(proxy.address() as AddressInfo).port}`;
+      const client = new Client({ endpoint, backoff: QUICK });
+      const worker = new Worker({ endpoint, backoff: QUICK }).handler("job", () => undefined);
+      test.after(() => {
+        client.close();
+        proxy.close();
+      });
+      // A retry is repeated only if nothing was executed.
+      await soon(assert.rejects(who === "client" ? client.retry(1n) : worker.run(), /too old/));
+      assert.equal(count, 3);
+    });
+  }
+
   it("of a reset do not end a watch that was accepted, but a refusal does", async (test) => {
     let count = 0;
     const proxy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {

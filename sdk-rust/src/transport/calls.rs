@@ -24,6 +24,7 @@ use crate::transport::connection::{
     Connection, Live, call_error, is_broken_connection, request_of,
 };
 use crate::transport::options::ConnectOptions;
+use crate::transport::proxy::is_unrouted;
 use crate::transport::versions::refused_version;
 
 /// A call with less time left than this is not made again.
@@ -263,7 +264,7 @@ impl Caller {
         if error.reason().is_some_and(ErrorReason::means_not_executed) {
             self.connection.leave(live);
             self.connection.log_failure(error.message());
-        } else if is_broken_connection(status) && live.is_new() {
+        } else if is_unrouted(status) || (is_broken_connection(status) && live.is_new()) {
             self.connection.log_failure(error.message());
         } else if !error.is_unavailable() {
             self.connection.log_connected();

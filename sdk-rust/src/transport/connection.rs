@@ -35,6 +35,7 @@ use crate::transport::causes::{BoxError, root_text};
 use crate::transport::certificates::{CertificateCheck, modified_times, tls_config};
 use crate::transport::endpoint::Endpoint;
 use crate::transport::options::ConnectOptions;
+use crate::transport::proxy::is_unrouted;
 
 pub(crate) const SHARD_ENDPOINT_KEY: &str = "cronoq-shard-endpoint";
 const METADATA_PREFIX: &str = "cronoq-";
@@ -277,9 +278,9 @@ pub(crate) fn call_error(status: &Status, initial: Option<&MetadataMap>) -> Erro
     let is_too_large =
         status.code() == Code::ResourceExhausted && status.message().contains("larger than max");
     let reason = reason.or(is_too_large.then_some(ErrorReason::TooLarge));
-    Error::from_code(status.code(), reason, status.message())
-        .with_details(details)
-        .caused_by(status.clone())
+    let error = Error::from_code(status.code(), reason, status.message()).with_details(details);
+    let error = if is_unrouted(status) { error.never_executed() } else { error };
+    error.caused_by(status.clone())
 }
 
 fn cronoq_metadata(metadata: &MetadataMap) -> impl Iterator<Item = (String, String)> + '_ {

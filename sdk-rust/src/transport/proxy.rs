@@ -10,12 +10,14 @@ use futures_util::TryFutureExt;
 use futures_util::future::MapOk;
 use hyper::body::Frame;
 use prost::bytes::Bytes;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
+use tonic::{Code, Status};
 use tower::Service;
 
 const STATUS_KEY: &str = "grpc-status";
+const NO_ROUTE: &str =
+    "a proxy or web server answered HTTP 404: it has no route to a cronoq server at this endpoint";
 
 /// A channel whose answers may come from a proxy.
 pub(crate) struct Proxied<S>(pub(crate) S);
@@ -40,11 +42,18 @@ fn checked(response: Response<Body>) -> Response<Body> {
     }
     match response.status().as_u16() {
         200 => response.map(|body| Body::new(EndsWithStatus { body, has_status: false })),
+        // As while a server restarts. tonic would call it UNIMPLEMENTED, the sign of an old server.
+        404 => Status::unavailable(NO_ROUTE).into_http(),
         429 | 502..=504 => {
             Status::unavailable(format!("a proxy answered {}", response.status())).into_http()
         }
         _ => response,
     }
+}
+
+/// True for the status that stands for a plain HTTP 404: no server saw the call.
+pub(super) fn is_unrouted(status: &Status) -> bool {
+    status.code() == Code::Unavailable && status.message() == NO_ROUTE
 }
 
 /// A body that fails if it ends without a gRPC status.

@@ -1,4 +1,4 @@
-//! Clients against a bare HTTP/2 peer.
+//! Clients and workers against a bare HTTP/2 peer.
 
 use std::future::poll_fn;
 
@@ -10,21 +10,37 @@ use tokio::sync::mpsc;
 use tonic::codegen::http::{HeaderMap, Response};
 
 use crate::scripted::soon;
-use crate::{Client, ClientOptions, ErrorKind, ListOptions, TaskSearch, WatchOptions};
+use crate::{
+    Attempt, Client, ClientOptions, ErrorKind, HandlerError, ListOptions, TaskSearch, WatchOptions,
+    Worker, WorkerOptions,
+};
 
-/// A client, and its calls for the test to answer.
-async fn connected() -> (Client, mpsc::UnboundedReceiver<SendResponse<Bytes>>) {
+type Calls = mpsc::UnboundedReceiver<SendResponse<Bytes>>;
+
+/// An endpoint, and its calls for the test to answer.
+async fn listening() -> (String, Calls) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     let (sender, calls) = mpsc::unbounded_channel();
     tokio::spawn(async move {
-        let socket = listener.accept().await.unwrap().0;
-        let mut builder = h2::server::Builder::new();
-        let mut peer = builder.max_send_buffer_size(1 << 30).handshake(socket).await.unwrap();
-        while let Some(Ok((_, call))) = peer.accept().await {
-            let _ = sender.send(call);
+        while let Ok((socket, _)) = listener.accept().await {
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                let mut builder = h2::server::Builder::new();
+                builder.max_send_buffer_size(1 << 30);
+                let mut peer = builder.handshake(socket).await.unwrap();
+                while let Some(Ok((_, call))) = peer.accept().await {
+                    let _ = sender.send(call);
+                }
+            });
         }
     });
+    (endpoint, calls)
+}
+
+/// A client, and its calls for the test to answer.
+async fn connected() -> (Client, Calls) {
+    let (endpoint, calls) = listening().await;
     (Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap(), calls)
 }
 
@@ -54,6 +70,33 @@ async fn a_proxy_without_its_server_is_unavailable() {
         let error = answer.unwrap_err();
         assert_eq!((error.kind(), error.executed()), (kind, None), "{http} {body:?}");
     }
+}
+
+/// A retry is repeated only if nothing was executed.
+#[tokio::test]
+async fn a_call_is_repeated_after_a_proxys_404_but_not_after_unimplemented() {
+    let (client, mut calls) = connected().await;
+    let (answer, ()) = tokio::join!(soon(client.retry(1)), unrouted_then_unimplemented(&mut calls));
+    assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unsupported);
+}
+
+#[tokio::test]
+async fn a_worker_outlasts_a_proxys_404_but_not_unimplemented() {
+    let (endpoint, mut calls) = listening().await;
+    let mut worker = Worker::new(WorkerOptions { endpoint, ..Default::default() }).unwrap();
+    worker.handler("job", |_: Attempt, (): ()| async { Ok::<_, HandlerError>(()) }).unwrap();
+    let (end, ()) = tokio::join!(soon(worker.run()), unrouted_then_unimplemented(&mut calls));
+    assert!(end.unwrap_err().to_string().contains("too old"));
+}
+
+async fn unrouted_then_unimplemented(calls: &mut Calls) {
+    for page in ["404 page not found\n", ""] {
+        let head = Response::builder().status(404).body(()).unwrap();
+        let mut stream = soon(calls.recv()).await.unwrap().send_response(head, false).unwrap();
+        stream.send_data(page.into(), true).unwrap();
+    }
+    let head = Response::builder().header("grpc-status", 12).body(()).unwrap();
+    soon(calls.recv()).await.unwrap().send_response(head, true).unwrap();
 }
 
 /// Each stream gets its whole window, although the others never give theirs back.

@@ -26,6 +26,9 @@ const NEVER_SENT = [
 const CONNECTION_ENDED =
   /^(Received RST_STREAM|Bandwidth exhausted|Write error|Failed to start HTTP\/2 stream)/;
 
+const NO_ROUTE =
+  "a proxy or web server answered HTTP 404: it has no route to a cronoq server at this endpoint";
+
 /** The fields of a status, from any source. */
 export interface StatusLike {
   readonly code: number;
@@ -38,8 +41,21 @@ export function codeName(code: number): string {
   return (Code as Record<number, string | undefined>)[code] ?? "UNKNOWN";
 }
 
-/** Returns the name of a call's status code; UNAVAILABLE if its connection ended. */
+/**
+ * True for a plain HTTP 404, which a proxy may answer while its server restarts. grpc-js calls it
+ * UNIMPLEMENTED and hides the HTTP status, so a test pins its text.
+ */
+function isUnrouted(status: StatusLike): boolean {
+  return (
+    codeName(status.code) === "UNIMPLEMENTED" && status.details === "Received HTTP status code 404"
+  );
+}
+
+/** Returns the name of a call's status code; UNAVAILABLE if it had no route or its connection ended. */
 export function codeOf(status: StatusLike): string {
+  if (isUnrouted(status)) {
+    return "UNAVAILABLE";
+  }
   const code = codeName(status.code);
   const isAmbiguous = code === "INTERNAL" || code === "RESOURCE_EXHAUSTED";
   return isAmbiguous && CONNECTION_ENDED.test(status.details) ? "UNAVAILABLE" : code;
@@ -81,6 +97,9 @@ export function isConnectFailure(status: StatusLike): boolean {
 /** Returns the error for a call that failed. */
 export function callError(status: StatusLike, initial: Metadata | undefined): CronoqError {
   const code = codeOf(status);
+  if (isUnrouted(status)) {
+    return errorFor(code, NO_ROUTE, { executed: false });
+  }
   let reason: ErrorReason | undefined;
   const details: Record<string, string> = {};
   for (const metadata of [initial, status.metadata]) {

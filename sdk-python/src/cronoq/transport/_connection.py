@@ -31,7 +31,7 @@ from ._certificates import CertificateFiles
 from ._endpoint import Endpoint
 from ._gevent import prepare_grpc
 from ._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
-from ._status import call_error
+from ._status import call_error, is_unrouted
 from ._versions import lacks_call, too_old
 
 if TYPE_CHECKING:
@@ -354,7 +354,9 @@ class Channel:
             self.on_unreachable(self)
         if error.reason is not None and not is_standby:
             self._reached()
-        elif self.reachability and call.code() is grpc.StatusCode.UNAVAILABLE:
+        elif self.reachability and (
+            call.code() is grpc.StatusCode.UNAVAILABLE or is_unrouted(call)
+        ):
             may_be_brief = is_standby or error.executed is None
             self.reachability.failed(self._endpoint, error.message, may_be_brief=may_be_brief)
         return error

@@ -17,10 +17,24 @@ _ERROR_DOMAIN = "cronoq"
 # gRPC derives these from the HTTP/2 error code of a stream reset. It hides whether headers or
 # trailers arrived, so a reset differs from a proxy's refusal only in its text.
 _RESET_CODES = ("INTERNAL", "RESOURCE_EXHAUSTED", "PERMISSION_DENIED")
+_NO_ROUTE = (
+    "a proxy or web server answered HTTP 404: it has no route to a cronoq server at this endpoint"
+)
+
+
+def is_unrouted(call: Any) -> bool:
+    """True for a plain HTTP 404, which a proxy may answer while its server restarts.
+
+    gRPC calls it UNIMPLEMENTED and hides the response's headers, so a test pins its text.
+    """
+    is_unimplemented: bool = call.code().name == "UNIMPLEMENTED"
+    return is_unimplemented and call.details() == "Received http2 header with status: 404"
 
 
 def call_error(call: Any) -> CronoqError:
     """Returns the exception for a call that failed."""
+    if is_unrouted(call):
+        return error_for("UNAVAILABLE", _NO_ROUTE, executed=False)
     code: str = call.code().name
     message = call.details() or code.lower()
     reason: ErrorReason | None = None

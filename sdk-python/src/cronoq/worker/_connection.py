@@ -29,7 +29,7 @@ from cronoq.transport._connection import SHARD_ENDPOINT_KEY, Channel, Dialer, Me
 from cronoq.transport._endpoint import Endpoint
 from cronoq.transport._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
 from cronoq.transport._reported import StepRecord
-from cronoq.transport._status import call_error
+from cronoq.transport._status import call_error, is_unrouted
 
 from ._cuts import CutWarning
 from ._declarations import Declarations
@@ -93,6 +93,8 @@ def _status_of(call: Any, message: str) -> tuple[grpc.StatusCode, str]:
     HAProxy cancels a stream that the server has ended while the worker's side is open. gRPC then
     reports that reset, and the server's status survives only in the details.
     """
+    if is_unrouted(call):
+        return grpc.StatusCode.UNAVAILABLE, message
     if call.code() is grpc.StatusCode.CANCELLED:
         details = dict(call.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
         with suppress(DecodeError):
