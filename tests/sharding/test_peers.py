@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,9 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from cronoq_server._proto import task_pb2
 from cronoq_server.api.grpc.listener import StandbyHandler
+from cronoq_server.engine.model import ErrorReason
 from cronoq_server.sharding import Shard
+from cronoq_server.sharding.answers import refusal_of
 from cronoq_server.sharding.peers import Peer, Peers, PeerSettings, open_channel
 from tests.api.certificates import Place
 from tests.ports import free_ports
@@ -51,6 +53,52 @@ async def peer_at(address: str, timeout_s: float = 30.0) -> AsyncIterator[Peer]:
         yield peer
     finally:
         await peer.close()
+
+
+NO_ROUTE = {b":status": b"404"}
+NO_CALL = {b":status": b"200", b"content-type": b"application/grpc", b"grpc-status": b"12"}
+
+
+@asynccontextmanager
+async def peer_behind_proxy(*answers: dict[bytes, bytes]) -> AsyncIterator[Peer]:
+    """A peer whose calls get these HTTP/2 headers in turn, and nothing else."""
+    left, writers = list(answers), ExitStack()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.enter_context(closing(writer))
+        with suppress(asyncio.IncompleteReadError, ConnectionError):
+            await reader.readexactly(24)  # the preface
+            writer.write(b"\0\0\0\4\0\0\0\0\0")  # SETTINGS
+            while head := await reader.readexactly(9):
+                await reader.readexactly(int.from_bytes(head[:3]))
+                if head[3] == 1:  # HEADERS, which are answered with the stream's last frame
+                    fields = left.pop(0).items()
+                    block = b"".join(b"\0%c%b%c%b" % (len(k), k, len(v), v) for k, v in fields)
+                    writer.write(len(block).to_bytes(3) + b"\1\5" + head[5:] + block)
+
+    async with (
+        await asyncio.start_server(serve, "127.0.0.1", 0) as proxy,
+        peer_at(f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}") as peer,
+    ):
+        with writers:  # an error that is kept holds its connection open
+            yield peer
+
+
+async def test_a_proxy_s_404_is_an_outage_and_not_an_old_server() -> None:
+    """Pins gRPC's text, since both have the code UNIMPLEMENTED."""
+    async with peer_behind_proxy(NO_ROUTE, NO_CALL) as peer:
+        for reason in (ErrorReason.SHARD_UNAVAILABLE, ErrorReason.UNSUPPORTED):
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await peer.call("/any/Call", task_pb2.TaskSpec(), task_pb2.TaskSpec, (), 30)
+            assert refusal_of(caught.value, peer.shard).reason is reason
+
+
+@pytest.mark.parametrize("second", [NO_ROUTE, NO_CALL])
+async def test_a_probe_without_a_route_asks_for_a_service(second: dict[bytes, bytes]) -> None:
+    """A proxy may route cronoq's services, but not health checks."""
+    async with peer_behind_proxy(NO_ROUTE, second) as peer:
+        await peer.probe()
+        assert peer.answers is (second is NO_CALL)
 
 
 async def test_a_leader_is_found_behind_a_balancer_that_knows_no_roles() -> None:

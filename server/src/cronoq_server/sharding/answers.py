@@ -17,6 +17,20 @@ def reason_of(error: grpc.aio.AioRpcError) -> ErrorReason | None:
     return None if found is None else found.reason
 
 
+def is_unrouted(error: grpc.aio.AioRpcError) -> bool:
+    """Whether it is a plain HTTP 404, which a proxy may answer while its server restarts.
+
+    gRPC calls it UNIMPLEMENTED and hides the response's headers, so a test pins its text.
+    """
+    has_code = error.code() is grpc.StatusCode.UNIMPLEMENTED
+    return has_code and error.details() == "Received http2 header with status: 404"
+
+
+def is_unimplemented(error: grpc.aio.AioRpcError) -> bool:
+    """Whether a server answered UNIMPLEMENTED."""
+    return error.code() is grpc.StatusCode.UNIMPLEMENTED and not is_unrouted(error)
+
+
 def read_status(status: status_pb2.Status) -> Refusal | None:
     """The refusal that a status holds; None if it holds none that is known here."""
     for detail in status.details:
@@ -43,7 +57,12 @@ def refusal_of(error: grpc.aio.AioRpcError, shard: Shard) -> Refusal:
         return found
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         message = f"shard {shard.name!r} did not answer in time; the outcome is unknown"
-    elif error.code() is grpc.StatusCode.UNIMPLEMENTED:
+    elif is_unrouted(error):
+        message = (
+            "a proxy or web server answered HTTP 404: it has no route to a cronoq server"
+            f" at the endpoint of shard {shard.name!r}"
+        )
+    elif is_unimplemented(error):
         message = f"the servers of shard {shard.name!r} do not offer this call"
         return Refusal(ErrorReason.UNSUPPORTED, message)
     elif error.code() is grpc.StatusCode.UNAUTHENTICATED:

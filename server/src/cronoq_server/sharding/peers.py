@@ -28,7 +28,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from cronoq_server.config import read_pem
 from cronoq_server.engine.model import ErrorReason
-from cronoq_server.sharding.answers import reason_of
+from cronoq_server.sharding.answers import is_unimplemented, is_unrouted, reason_of
 from cronoq_server.sharding.topology import Shard
 
 PROBE_EVERY_S: Final = 1.0
@@ -261,7 +261,8 @@ class Peer:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 self._cancel_calls()
             # A server without that service answers, and that is enough.
-            return Leader() if error.code() is grpc.StatusCode.UNIMPLEMENTED else None
+            answers = await self._has_route() if is_unrouted(error) else is_unimplemented(error)
+            return Leader() if answers else None
         if answer.status != health_pb2.HealthCheckResponse.SERVING:
             self.stands_by = True
             return None
@@ -278,6 +279,15 @@ class Peer:
                 )
             return None
         return Leader(metadata.get(EPOCH_KEY, ""), metadata.get(REPLICA_KEY, ""))
+
+    async def _has_route(self) -> bool:
+        """Whether a server refuses an unknown call; a proxy may route only cronoq's services."""
+        ask: Any = self._channel.unary_unary("/cronoq.v1.Tasks/NoSuchCall")
+        try:
+            await ask(b"", timeout=self._settings.timeout_s)
+        except grpc.aio.AioRpcError as error:
+            return is_unimplemented(error) or reason_of(error) is not None
+        return False
 
     def _usable_channel(self) -> grpc.aio.Channel:
         if self._is_closed:  # gRPC's own error would reach the client as an internal one

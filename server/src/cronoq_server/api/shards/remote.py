@@ -32,7 +32,7 @@ from cronoq_server.api.call_context import (
 from cronoq_server.api.engine_client import WAIT_TIMEOUT
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
-from cronoq_server.sharding.answers import reason_of, refusal_of
+from cronoq_server.sharding.answers import is_unimplemented, reason_of, refusal_of
 from cronoq_server.sharding.peers import Metadata, Peer
 
 WAY_BACK_S: Final = 0.05
@@ -150,7 +150,7 @@ class RemoteShard:
         return tuple(metadata)
 
     def _refused(self, method: str, need: needs.Need, error: grpc.aio.AioRpcError) -> Refused:
-        if need.suffix and error.code() is grpc.StatusCode.UNIMPLEMENTED and not reason_of(error):
+        if need.suffix and is_unimplemented(error) and not reason_of(error):
             return Refused(too_old(self._peer.shard.name, need))
         refusal = refusal_of(error, self._peer.shard)
         if method in WAITS and refusal.reason is ErrorReason.SHARD_UNAVAILABLE:
