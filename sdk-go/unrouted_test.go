@@ -44,7 +44,7 @@ func unroutedProxy(t *testing.T, code string) (string, func() []string) {
 }
 
 // Pins the text in explainUnrouted to what gRPC says.
-func TestClient_RepeatsACallAfterAProxys404(t *testing.T) {
+func TestClient_RepeatsACallAfterA404OfAProxy(t *testing.T) {
 	endpoint, calls := unroutedProxy(t, "7")
 	client, err := NewClient(ClientOptions{Endpoint: endpoint, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
@@ -59,7 +59,7 @@ func TestClient_RepeatsACallAfterAProxys404(t *testing.T) {
 	}
 }
 
-func TestWorker_OutlastsAProxys404ButNotUnimplemented(t *testing.T) {
+func TestWorker_OutlastsA404OfAProxyButNotUnimplemented(t *testing.T) {
 	endpoint, calls := unroutedProxy(t, "12")
 	worker, err := NewWorker(WorkerOptions{Endpoint: endpoint, Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {

@@ -74,14 +74,14 @@ async fn a_proxy_without_its_server_is_unavailable() {
 
 /// A retry is repeated only if nothing was executed.
 #[tokio::test]
-async fn a_call_is_repeated_after_a_proxys_404_but_not_after_unimplemented() {
+async fn a_call_is_repeated_after_a_404_of_a_proxy_but_not_after_unimplemented() {
     let (client, mut calls) = connected().await;
     let (answer, ()) = tokio::join!(soon(client.retry(1)), unrouted_then_unimplemented(&mut calls));
     assert_eq!(answer.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
 #[tokio::test]
-async fn a_worker_outlasts_a_proxys_404_but_not_unimplemented() {
+async fn a_worker_outlasts_a_404_of_a_proxy_but_not_unimplemented() {
     let (endpoint, mut calls) = listening().await;
     let mut worker = Worker::new(WorkerOptions { endpoint, ..Default::default() }).unwrap();
     worker.handler("job", |_: Attempt, (): ()| async { Ok::<_, HandlerError>(()) }).unwrap();
