@@ -39,6 +39,28 @@ it("a reader warns of the lost end of its attempt", async () => {
   );
 });
 
+it("a handler that obeys its signal leaves no error in the log", async () => {
+  await using server = await soon(startTestServer());
+  await using client = new Client({ endpoint: server.endpoint, logger });
+  await using worker = new Worker({ endpoint: server.endpoint, logger });
+  const handler = new EventEmitter();
+  worker.handler("stall", async (_payload, attempt) => {
+    attempt.log("began");
+    handler.emit("began");
+    await once(handler, "never", { signal: attempt.signal });
+  });
+  const { id } = await client.submit("stall", null);
+  worker.start();
+  await soon(once(handler, "began"));
+  await soon(worker.stop({ drainTimeoutMs: 0 }));
+
+  const lines = [];
+  for await (const line of client.logs(id)) {
+    lines.push(line.text);
+  }
+  assert.deepEqual(lines, ["began"]);
+});
+
 it("a read without follow leaves out later lines", async () => {
   await using server = await soon(startTestServer());
   await using client = new Client({ endpoint: server.endpoint, logger });

@@ -444,7 +444,7 @@ function detailsOf({ permanent }: Failed, run: RunningAttempt): FailureDetails |
 }
 
 /** What functions throw that listen to a signal. */
-function isAbort(thrown: unknown): boolean {
+export function isAbort(thrown: unknown): boolean {
   return thrown instanceof StopError || (thrown instanceof Error && thrown.name === "AbortError");
 }
 
