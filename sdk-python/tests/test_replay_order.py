@@ -102,3 +102,72 @@ async def test_results_of_one_instant_arrive_in_one_turn(calls):
         seen.append("".join(name for name in instants if turns[name].done()))
         await asyncio.sleep(0)
     assert list(dict.fromkeys(seen)) == ["", "abc", "abcd"]
+
+
+@pytest.mark.parametrize("first", ["a", "b"])
+async def test_a_cancelled_branch_still_gets_its_results(first):
+    """Its steps had ended before the sibling raised."""
+
+    async def handler(attempt: Attempt):
+        booked = []
+
+        async def book(name):
+            booked.append(await attempt.step(name, str))
+            booked.append(await attempt.step(name * 2, str))
+            await asyncio.Event().wait()
+
+        async def give_up():
+            raise LookupError
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for branch in (book("a"), book("b"), give_up()):
+                    group.create_task(branch)
+        except* LookupError:
+            pass
+        return sorted(booked)
+
+    names = sorted(["a", "aa", "b", "bb"], key=lambda name: name[0] != first)
+    assert await replayed(handler, names) == sorted(names)
+
+
+async def test_a_timeout_does_not_reach_a_held_result_or_the_code_after_it():
+    """A replay takes no time."""
+
+    async def handler(attempt: Attempt):
+        async with asyncio.timeout(0):
+            value = await attempt.step("b", str)
+        await asyncio.sleep(0)
+        return value
+
+    assert await replayed(handler, "ab") == "b"
+
+
+async def test_workers_that_share_a_list_take_the_same_items():
+    """The first must not run through its results before the second has begun."""
+
+    async def handler(attempt: Attempt):
+        left = [*"dcba"]
+
+        async def work():
+            taken = ""
+            while left:
+                taken += await attempt.step(left.pop(), str)
+            return taken
+
+        return await asyncio.gather(work(), work())
+
+    assert await replayed(handler, "abcd") == ["ac", "bd"]
+
+
+async def test_a_new_step_ends_the_replay_only_after_the_held_results():
+    """Otherwise their branches would log again."""
+
+    async def handler(attempt: Attempt):
+        async def branch(name):
+            await attempt.step(name, str)
+            return attempt.is_replaying
+
+        return await asyncio.gather(*map(branch, ["new", "c", "b", "a"]))
+
+    assert await replayed(handler, "abc") == [False, False, True, True]

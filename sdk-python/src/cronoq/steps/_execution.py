@@ -93,6 +93,10 @@ class StepExecution:
     async def run(self) -> Any:
         """Returns the step's result."""
         try:
+            if order := self._journal.order:
+                self._journal.running.note_failure_handled()
+                if (turn := order.hold(self._name)) is not None:
+                    await order.await_turn(turn)
             if self._journal.running.is_replay_due and self._may_suspend():
                 await self._await_replay()
             if self._begin():
@@ -103,9 +107,6 @@ class StepExecution:
                         await self._execute()
                 finally:
                     self._journal.running.end(self._running)
-            elif (turn := self._journal.order.hold(self._name)) is not None:
-                await turn
-                self._journal.order.note_received()
             return self._result()
         except asyncio.CancelledError:
             self._journal.deliver([self._key])
@@ -123,6 +124,8 @@ class StepExecution:
                 "(under a manual clock, sync handlers also run in the event loop)"
             )
             raise self._journal.fail(f"step {self._name!r}: {text}")
+        if order := self._journal.order:
+            order.abandon()  # A thread cannot wait for its turn, and would overtake.
         try:
             if self._journal.running.is_replay_due and self._may_suspend():
                 self._journal.running.await_replay_blocking()

@@ -113,6 +113,7 @@ class Journal:
         waits: Its waits likewise, except for the parts of a `first`.
         winners: The winning wait of each `first` that is over, by the name of the `first`.
         called: The steps and waits that the handler has called in this attempt.
+        order: That of the recorded results, if there are several. A failure suspends it.
         ending: What a `Suspended` verdict reports.
         confirmed: Records of this attempt whose receipt has come.
         guard: Lets an integration reject what a step has done, given its name and error, or what
@@ -154,7 +155,10 @@ class Journal:
         for entry in entries:
             self._load(entry)
         self._held_failures = 0
-        self._order: ReplayOrder | None = None
+        self.order: ReplayOrder | None = None
+        if len(results := [entry for entry in self.steps.values() if _is_result(entry)]) > 1:
+            journal = weakref.ref(self)  # A cycle would keep the entries until a collection.
+            self.order = ReplayOrder(results, lambda: _is_failing(journal()))
 
     def _load(self, entry: Entry) -> None:
         kind, name = entry.kind, entry.name
@@ -197,15 +201,6 @@ class Journal:
         """A call was answered by its entry."""
         if key == self._newest:
             self._newest = None
-
-    @property
-    def order(self) -> ReplayOrder:
-        """That of the steps' results. A failure suspends it, or it could cancel a held result."""
-        if self._order is None:
-            journal = weakref.ref(self)  # A cycle would keep the entries until a collection.
-            results = [entry for entry in self.steps.values() if _is_result(entry)]
-            self._order = ReplayOrder(results, lambda: _is_failing(journal()))
-        return self._order
 
     def end_replay(self) -> None:
         """A call has no entry."""
@@ -439,7 +434,7 @@ class Journal:
         self._held_failures += 1
         try:
             if self.verdict is None:
-                is_releasing = self._order is not None and self._order.is_holding
+                is_releasing = self.order is not None and self.order.is_holding
                 for _ in range(BEGINNING_TURNS + 2 * is_releasing):
                     await asyncio.sleep(0)
             await self.running.idle(watch)
@@ -562,8 +557,7 @@ def _ends_task(error: BaseException | None) -> bool:
 
 
 def _is_result(entry: Entry) -> bool:
-    is_step = entry.kind == task_pb2.ENTRY_KIND_STEP and not entry.before
-    return is_step and entry.state == task_pb2.ENTRY_STATE_DONE
+    return entry.kind != task_pb2.ENTRY_KIND_STEP or entry.state == task_pb2.ENTRY_STATE_DONE
 
 
 def _is_failing(journal: Journal | None) -> bool:

@@ -1,19 +1,21 @@
 """Gives the recorded results of concurrent steps to the handler in the order of the journal.
 
-Say `slow` and `fast` race in two asyncio tasks, and the journal is `fast, slow`. A replay asks for
-`slow` first, and would let it win. So that result is held until `fast` has been asked for, and a
+Say `slow` and `fast` race in two asyncio tasks, and the journal is `fast, slow`. A replay calls
+`slow` first, and would let it win. So that call is held until `fast` has been called, and for a
 few more turns of the loop, in which `asyncio.wait` reports `fast` alone. Results that the server
 recorded at one instant had their receipts together, so they are delivered in one turn again.
+Calls without a result come after all that are held.
 
-Nothing tells whether a step will be asked for: the code may have changed, or its branch may be
-awaiting something else. So the wait for it lasts only a few turns too. Steps that one task calls
-in their recorded order are never held.
+Nothing tells whether a step will be called: the code may have changed, or its branch may be
+awaiting something else. So the wait for it lasts only a few turns too. A task that has had a
+result and calls the next one is not held.
 """
 
 from __future__ import annotations
 
 import asyncio
 import heapq
+import itertools
 import weakref
 from collections.abc import Callable, Sequence
 
@@ -27,53 +29,85 @@ SPACED_MAX = 32
 
 
 class ReplayOrder:
-    """The order of one attempt. It applies on the first event loop that replays a step."""
+    """The order of one attempt. It applies on the first event loop that calls a step."""
 
     def __init__(self, results: Sequence[JournalEntry], is_suspended: Callable[[], bool]) -> None:
         """`results` are in recorded order. While `is_suspended` is true, nothing is held."""
         self._places = {entry.name: place for place, entry in enumerate(results)}
         self._instants = [entry.at_unix_ns for entry in results]  # 0 = unknown.
+        self._places_after = itertools.count(len(results))
         self._is_suspended = is_suspended
+        self._is_abandoned = self._is_releasing_rest = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._receiver: weakref.ref[asyncio.Task[object]] | None = None  # Of the latest result.
         self._next = 0
         self._held: list[tuple[int, asyncio.Future[None]]] = []
+        self._waiting = 0  # Held, or released and yet to resume.
         self._turns = self._in_a_row = 0
 
     @property
     def is_holding(self) -> bool:
-        """Whether a result waits for its turn."""
+        """Whether a call waits for its turn."""
         return bool(self._held)
 
+    def abandon(self) -> None:
+        """Holds nothing from now on; callable from any thread."""
+        self._is_abandoned = True
+
     def hold(self, name: str) -> asyncio.Future[None] | None:
-        """Returns what to await before a step's result is delivered; None if it is due."""
+        """Returns what a call has to pass to `await_turn` first; None if it is due."""
         place, loop = self._places.get(name), asyncio.get_running_loop()
         self._loop = self._loop or loop
-        if place is None or place < self._next or loop is not self._loop:
+        is_over = self._next >= len(self._instants) and not self._waiting
+        if is_over or loop is not self._loop or self._is_off():
             return None
-        follows_itself = self._receiver is None or self._receiver() is asyncio.current_task()
-        is_alone = follows_itself and not self._held and not self._are_together(place, place + 1)
-        if self._is_suspended() or (place == self._next and is_alone):
-            self._next = place + 1
-            self.note_received()
+        if place is None:
+            place = next(self._places_after)
+        elif place < self._next:
+            return None
+        elif place == self._next and not self._waiting and self._is_receiver():
+            self._next += 1
             return None
         if not self._held:
-            self._turns = self._in_a_row = 0
+            self._turns = 0
             loop.call_soon(self._turn, loop)
+        if not self._waiting:
+            self._in_a_row = 0
         turn: asyncio.Future[None] = loop.create_future()
         heapq.heappush(self._held, (place, turn))
+        self._waiting += 1
         return turn
 
-    def note_received(self) -> None:
-        """The current asyncio task gets a result."""
+    async def await_turn(self, turn: asyncio.Future[None]) -> None:
+        """Waits for a call's turn.
+
+        A cancellation ends the order and is put off to the task's next wait: the step had
+        ended before it in the first run, so the handler must get its result.
+        """
         task = asyncio.current_task()
-        self._receiver = None if task is None else weakref.ref(task)
+        assert task is not None
+        try:
+            await turn
+        except asyncio.CancelledError:
+            self.abandon()
+            task.get_loop().call_soon(_cancel_again, task)
+        finally:
+            self._waiting -= 1
+        self._receiver = weakref.ref(task)
+
+    def _is_off(self) -> bool:
+        return self._is_abandoned or self._is_suspended()
+
+    def _is_receiver(self) -> bool:
+        return self._receiver is not None and self._receiver() is asyncio.current_task()
 
     def _turn(self, loop: asyncio.AbstractEventLoop) -> None:
         self._turns += 1
         while self._held and self._is_due(self._held[0][0]):
             place, turn = heapq.heappop(self._held)
-            self._next = max(self._next, place + 1)
+            self._is_releasing_rest = place >= len(self._instants)
+            if not self._is_releasing_rest:
+                self._next = max(self._next, place + 1)
             self._turns, self._in_a_row = 0, self._in_a_row + 1
             if not turn.done():
                 turn.set_result(None)
@@ -81,10 +115,17 @@ class ReplayOrder:
             loop.call_soon(self._turn, loop)
 
     def _is_due(self, place: int) -> bool:
-        is_unspaced = self._in_a_row >= SPACED_MAX and place <= self._next
-        is_along = self._turns == 0 and self._are_together(self._next - 1, place)
-        return self._turns >= TURNS or is_unspaced or is_along or self._is_suspended()
+        if self._turns >= TURNS or self._is_off():
+            return True
+        if place >= len(self._instants):  # All together, once the last result has arrived.
+            return self._turns > 0 or self._is_releasing_rest
+        if self._turns == 0 and self._instants[self._next - 1] == self._instants[place] != 0:
+            return True
+        return place <= self._next and (place == 0 or self._in_a_row >= SPACED_MAX)
 
-    def _are_together(self, first: int, second: int) -> bool:
-        instants = self._instants
-        return second < len(instants) and instants[first] == instants[second] != 0
+
+def _cancel_again(task: asyncio.Task[object]) -> None:
+    """Unless it has been withdrawn, as by a timeout whose block has ended."""
+    if not task.done() and task.cancelling():
+        task.uncancel()
+        task.cancel()
