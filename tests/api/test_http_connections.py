@@ -272,6 +272,16 @@ async def test_caller_who_leaves_ends_its_request(stage: Stage) -> None:
     await until(lambda: stage.listener.connections == 0)
 
 
+async def test_caller_who_leaves_after_a_large_body_ends_its_request(stage: Stage) -> None:
+    """The base class stops reading at 64 KiB."""
+    stage.lead()
+    line = await stage.line()
+    line.send("POST", "/slow", b"x" * 100_000)
+    await until(lambda: stage.asked == 1)
+    line.close()
+    await stage.cancelled.wait()
+
+
 async def test_old_protocol_closes_after_its_answer(stage: Stage) -> None:
     """HTTP/1.0 without keep-alive gets one answer."""
     stage.lead()

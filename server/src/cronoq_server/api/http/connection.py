@@ -270,6 +270,9 @@ class Connection(HttpToolsProtocol):
         """Ends the body, unless the parser has skipped it."""
         if not self._plain_head:
             super().on_message_complete()
+            if not self.pipeline:
+                # A large body has paused reading, which would hide that the caller leaves.
+                self.flow.resume_reading()
 
     def _refuse(self, status: int, reason: str, message: str) -> None:
         if self._unanswered and not self._gives_up_body():
