@@ -385,6 +385,18 @@ async def test_task_without_output_has_no_content(web: httpx.AsyncClient) -> Non
     assert answer.headers["cronoq-status"] == "cancelled"
 
 
+async def test_a_route_without_a_body_ignores_none_in_silence(web: httpx.AsyncClient) -> None:
+    """An option in the wrong place must not be dropped; programs may send other fields."""
+    task = f"/v1/tasks/{(await web.post('/v1/tasks', json={})).json()['id']}"
+    for action, body in ("cancel", {"if_ended": True}), ("retry", {"dry_run": True}):
+        refused = await web.post(f"{task}/{action}", json=body)
+        assert (refused.status_code, next(iter(body)) in refused.text) == (400, True)
+    assert (await web.get(task)).json()["status"] == "ready"
+    done = await web.post(f"{task}/cancel", json={"force": False, "reason": "mine"})
+    assert done.is_success
+    assert "ignores the body" in done.headers["cronoq-warning"]
+
+
 async def test_task_is_cancelled_redriven_and_deleted(web: httpx.AsyncClient) -> None:
     """The changes of one task, by id and by key, and what they are refused for."""
     task_id = await submit(web, key="k")

@@ -38,6 +38,7 @@ from cronoq_server.runtime.refusals import Refused
 T = TypeVar("T")
 
 QUERY_FIELDS_MAX: Final = 10_000
+_UNSET: Final = (b"null", b"false", b"0", b'""')
 _NOT_UTF8: Final = "must be percent-encoded UTF-8"
 
 ID: Final = "72057594037927937"
@@ -225,8 +226,11 @@ class Route:
             require(scope[WHO], self.mirrors[0].operation)
             if self.takes_slashes:  # other routes take only ids and ASCII names
                 self._check_path(scope["raw_path"])
+            ignores_body = self.body is None and self._check_stray_body(scope[BODY])
             response = await self.serve(HttpCall(scope, backend, self.query))
             if isinstance(response, answers.Reply):
+                if ignores_body:
+                    response.add(b"cronoq-warning", b"this route ignores the body")
                 # A change has been made by now, so its caller must learn the outcome.
                 scope[RESPONSE_ROOM].resize(len(response.body), may_refuse=self.method == "GET")
         except Refused as refused:
@@ -240,6 +244,21 @@ class Route:
             accepts = answers.allows_gzip(scope[HEADERS])
             return await answers.finish(response, accepts)
         return response
+
+    def _check_stray_body(self, body: bytes) -> bool:
+        """Whether a body has fields. They are refused only if they would have changed the call."""
+        if not body:
+            return False
+        try:
+            fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
+        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+            return False
+        options = {one.encode_name for one in msgspec.structs.fields(self.query)}
+        for name in options | {"dry_run"}:
+            if name in fields and self.method != "GET" and bytes(fields[name]) not in _UNSET:
+                hint = "give it in the query" if name in options else "it has no dry run"
+                raise validators.invalid(name, f"this route takes no body; {hint}")
+        return bool(fields)
 
     def _check_path(self, raw: bytes) -> None:
         """Refuses a path whose variables the router, which sees it decoded, has misread."""
