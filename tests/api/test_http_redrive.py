@@ -82,6 +82,7 @@ async def test_a_bulk_redrive_counts_what_it_leaves(web, shop):
     metrics = (await web.get("/metrics")).text
     for outcome, count in (("failed", 1), ("succeeded", 1), ("skipped", 0)):
         assert f'cronoq_compensations_total{{outcome="{outcome}"}} {count}' in metrics
+    assert 'cronoq_signals_total{outcome="accepted"} 0' in metrics
     body = {"filter": {"statuses": ["failed"]}}
     done = (await web.post("/v1/redrives", json=body)).json()
     assert (done["changed"], done["refused"], done["skipped_subtasks"]) == (0, 1, 1)

@@ -76,6 +76,10 @@ class Family(msgspec.Struct, frozen=True):
     labels: tuple[str, ...] = ()
 
 
+_ENTRY_KINDS: Final = ("step", "sleep", "receive", "subtask", "signal", "restart")
+_SIGNAL_OUTCOMES: Final = ("accepted", "duplicate", "mailbox_full", "no_live_task")
+
+
 def _gauge(name: str, meaning: str, *labels: str) -> Family:
     return Family(name, "gauge", meaning, labels)
 
@@ -393,13 +397,14 @@ def _of_tasks(view: SnapshotView) -> Iterator[Metric]:
     ends = ("succeeded", "failed", "dead_lettered", "cancelled", "skipped", "missed", "shed")
     yield _many("tasks_finished", [((end,), getattr(totals, end)) for end in ends])
     yield _single("tasks_superseded", totals.superseded)
-    yield _many("journal_entries", [((kind,), count) for kind, count in totals.entries])
-    yield _many("signals", [((outcome,), count) for outcome, count in totals.signals])
     # Zeros too: Prometheus sees no increase in a series that begins at 1.
-    compensations = dict.fromkeys(("succeeded", "failed", "skipped"), 0) | dict(
-        totals.compensations
-    )
-    yield _many("compensations", [((outcome,), n) for outcome, n in compensations.items()])
+    for name, labels, counts in (
+        ("journal_entries", _ENTRY_KINDS, totals.entries),
+        ("signals", _SIGNAL_OUTCOMES, totals.signals),
+        ("compensations", ("succeeded", "failed", "skipped"), totals.compensations),
+    ):
+        filled = dict.fromkeys(labels, 0) | dict(counts)
+        yield _many(name, [((label,), count) for label, count in filled.items()])
     yield _single("retries", totals.retries)
     yield _single("snoozes", totals.snoozes)
     yield _single("timeouts", totals.timeouts)
