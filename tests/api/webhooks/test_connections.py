@@ -567,3 +567,24 @@ async def test_a_large_request_is_not_encrypted_all_at_once(tmp_path: Path) -> N
             tracemalloc.stop()
     assert response.status == 204
     assert peak < len(body)
+
+
+async def test_a_request_that_cannot_be_repeated_gets_a_new_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The endpoint closes each connection under its second request."""
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint.KEEPALIVE_S", 600)
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"{}")
+        writer.write(OK)
+        await reader.read(1)
+        writer.close()
+
+    async with (
+        listening(handle) as url,
+        aclosing(Connections(Endpoint.of(WebhookConfig(url=url)))) as connections,
+    ):
+        for _ in range(2):
+            last = Transmission(may_repeat=False)
+            assert (await connections.post({}, b"{}", 1000, last)).status == 200

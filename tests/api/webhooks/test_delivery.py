@@ -278,6 +278,23 @@ async def test_a_response_that_stalls_times_out_and_holds_its_sequence(receiver:
         assert (await receiver.next()).task["id"] == second
 
 
+async def test_an_error_counts_although_its_body_stalls(receiver: Receiver, monkeypatch) -> None:
+    """A 400 is not retried as a timeout would be."""
+    has_head = asyncio.Event()
+
+    async def read(*_):
+        has_head.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint._read", read)
+    async with served(pool(receiver.url, "timeout_s = 45")) as server:
+        task_id = await server.submit()
+        (await receiver.next()).answer(400)
+        await has_head.wait()
+        await server.clock.advance(seconds=45)
+        assert "HTTP 400" in (await server.reaches(task_id, "failed"))["message"]
+
+
 async def test_a_gateway_timeout_holds_the_permits(receiver: Receiver) -> None:
     """The handler behind the gateway may still run."""
     async with served(pool(receiver.url) + "[[resources]]\nname = 'db'\npermits = 1") as server:

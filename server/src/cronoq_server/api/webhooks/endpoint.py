@@ -106,6 +106,7 @@ class Transmission:
         has_connected: Whether it has opened a connection, rather than reused one.
         may_repeat: Whether it may be sent again although its handler may have run.
         reserve: Awaited with the most that a large response may take, before that is read.
+        error_head: A response that is no success, without its body, which may never end.
     """
 
     awaits_tunnel: bool = False
@@ -116,6 +117,7 @@ class Transmission:
     has_connected: bool = False
     may_repeat: bool = True
     reserve: Callable[[int], Awaitable[None]] | None = None
+    error_head: Response | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -245,8 +247,8 @@ class Connections:
         """Sends one request; the caller bounds its time by cancelling it.
 
         If it crosses the 408 that closes an idle connection, it is repeated once on a new one
-        (RFC 9110, 15.5.9), if `transmission` allows that. An `Upload` can't be repeated, so it
-        always gets a new connection.
+        (RFC 9110, 15.5.9). An endpoint may also close without a word, so a request that can't be
+        repeated gets a new connection: an `Upload`, or one whose `transmission` forbids it.
 
         Args:
             headers: Headers beyond those of every request.
@@ -257,14 +259,13 @@ class Connections:
         Raises:
             NoResponse: The connection could not be made, or broke.
         """
-        if self._idle and isinstance(body, Upload):
+        if self._idle and (isinstance(body, Upload) or not transmission.may_repeat):
             await self._idle.pop(0).transport.aclose()  # the new one takes its place
         elif self._idle:
             response = await self._send(self._idle.pop(), headers, body, bytes_max, transmission)
-            has_crossed = not transmission.has_connected and _is_idle_timeout(response)
-            if not (has_crossed and transmission.may_repeat):
+            if transmission.has_connected or not _is_idle_timeout(response):
                 return response
-            transmission.has_begun = False
+            transmission.has_begun, transmission.error_head = False, None
         connection = _Connection(self._new_transport(), EarlyReads())
         return await self._send(connection, headers, body, bytes_max, transmission)
 
@@ -292,6 +293,10 @@ class Connections:
         try:
             async with aclosing(await transport.handle_async_request(request)) as response:
                 has_head = True
+                if response.status_code >= 300 and response.status_code != 407:
+                    transmission.error_head = Response(
+                        response.status_code, dict(response.headers), b""
+                    )
                 content = await _read(response, bytes_max, transmission)
             is_reusable = not self._is_closed and early.is_clean and not _has_surplus(response)
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError) as error:

@@ -550,6 +550,9 @@ class WebhookWorker:
             if isinstance(body, Upload):
                 body.close()
         if posting.cancelled():
+            if (head := transmission.error_head) is not None:
+                wall = self._clock.now().wall
+                return classify(lease.lease, head, bytes_max, wall, endpoint.redact)
             if transmission.awaits_tunnel:
                 return Outcome(Result.UNREACHABLE, Failed(lease.lease, f"{NO_TUNNEL}: timed out"))
             if not transmission.has_begun:
