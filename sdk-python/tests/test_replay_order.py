@@ -171,3 +171,14 @@ async def test_a_new_step_ends_the_replay_only_after_the_held_results():
         return await asyncio.gather(*map(branch, ["new", "c", "b", "a"]))
 
     assert await replayed(handler, "abc") == [False, False, True, True]
+
+
+async def test_a_failure_that_a_branch_has_caught_leaves_later_races_in_order():
+    """A replay reaches the race at once."""
+
+    async def handler(attempt: Attempt):
+        await asyncio.gather(attempt.step("bad", str), return_exceptions=True)
+        racers = [asyncio.create_task(attempt.step(name, str)) for name in "ba"]
+        return [await racer for racer in asyncio.as_completed(racers)]
+
+    assert await replayed(handler, "ab", bad=StepFailedError("declined")) == ["a", "b"]

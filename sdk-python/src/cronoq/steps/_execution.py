@@ -93,10 +93,8 @@ class StepExecution:
     async def run(self) -> Any:
         """Returns the step's result."""
         try:
-            if order := self._journal.order:
-                self._journal.running.note_failure_handled()
-                if (turn := order.hold(self._name)) is not None:
-                    await order.await_turn(turn)
+            if (order := self._journal.order) and (turn := order.hold(self._name)) is not None:
+                await order.await_turn(turn)
             if self._journal.running.is_replay_due and self._may_suspend():
                 await self._await_replay()
             if self._begin():

@@ -561,9 +561,7 @@ def _is_result(entry: Entry) -> bool:
 
 
 def _is_failing(journal: Journal | None) -> bool:
-    if journal is None or journal.verdict is not None:
-        return True
-    return journal._held_failures > 0 or journal.running.is_failure_propagating
+    return journal is None or journal.verdict is not None or journal._held_failures > 0
 
 
 def _label(what: str, name: str | None) -> str:

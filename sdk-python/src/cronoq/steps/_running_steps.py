@@ -226,10 +226,6 @@ class RunningSteps:
         """A journal call began; if its caller had got a failure, it has handled that."""
         for calls in _WATCHERS.get():
             calls.append(None)
-        self.note_failure_handled()
-
-    def note_failure_handled(self) -> None:
-        """The caller goes on, so no cancellation follows from a failure that it has got."""
         if self._propagating:
             self._propagating.pop(_RECEIVED.get(), None)
 
