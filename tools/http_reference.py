@@ -45,9 +45,9 @@ form that the content type calls for, and base64 if the bytes are not what it sa
 
 **Bodies** are JSON with `Content-Type: application/json`, at most `limits.max_http_body_bytes`, and
 may be compressed (`Content-Encoding: gzip`; the limit holds for what comes out, too). A field or a
-part of a query that is not known is refused. A route without a body refuses one that sets `dry_run` or
-an option of its query, and ignores other fields with a `cronoq-warning` header. Answers are compressed
-for whoever accepts gzip.
+part of a query that is not known is refused. A route without a body refuses one that sets `dry_run`
+or an option of its query, and ignores other fields with a `cronoq-warning` header. Answers are
+compressed for whoever accepts gzip.
 While [memory is short](../memory.md#large-messages), a body above 64 KiB or a `GET` with such an
 answer is refused with 429 and can be repeated.
 
