@@ -512,7 +512,7 @@ func (c *poolBatcher) take(sending *batch, answer *pb.SubmitManyResponse) (again
 			again = c.holdBack(waiting, err, again)
 			return true
 		}
-		if errors.Is(err, ErrQueueFull) {
+		if errors.Is(err, ErrQueueFull) && err.Details["no_wait"] == "" {
 			c.park(waiting, sending.tasks[index], err)
 			return false
 		}

@@ -114,8 +114,8 @@ var (
 	// ErrExhausted: A limit is reached; the same call may pass later.
 	ErrExhausted = top("a limit is reached; the same call may pass later")
 	// ErrQueueFull: The queue is full and has not drained before the call's deadline. Metadata
-	// `has_children` is `true` if later tasks of the request must be resent after this parent. It wraps
-	// ErrExhausted.
+	// `has_children` is `true` if later tasks of the request must be resent after this parent. Metadata
+	// `no_wait` is `true` if a call that may wait would be refused at once too. It wraps ErrExhausted.
 	ErrQueueFull = under(ErrExhausted, ReasonQueueFull)
 	// ErrShedNone: The queue is full and holds no task that may be shed. It wraps ErrExhausted.
 	ErrShedNone = under(ErrExhausted, ReasonShedNone)

@@ -188,6 +188,19 @@
     - await: submitted
       expect: {outcomes: [{task_id: "1"}, {task_id: "2"}]}
 
+- name: full-without-wait
+  title: A task is not sent again if the server says that no call would wait for room
+  levels: [client]
+  steps:
+    - client: {}
+    - send: submit
+      with: {task: {kind: work}}
+      as: submitted
+    - submit_many_outcomes: a
+      outcomes: [{reason: queue_full, code: RESOURCE_EXHAUSTED, details: {no_wait: "true"}}]
+    - await: submitted
+      fails: {type: queue_full}
+
 - name: full-then-unanswered
   title: A task that was sent again after a full queue may exist, so its deadline is no queue_full
   levels: [client]

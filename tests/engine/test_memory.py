@@ -139,6 +139,7 @@ def test_beyond_the_limit_submits_are_refused_at_once(overflow: Overflow) -> Non
     first = world.add(spec(key="first", priority=4, payload=LARGE))
     refusal = fill(world, spec(payload=LARGE, priority=1))
     assert refusal.reason == ErrorReason.QUEUE_FULL
+    assert dict(refusal.details)["no_wait"] == "true"
     assert "limits.max_memory_bytes" in refusal.message
     assert 100_000 <= memory(world).used < 115_000
     many = world.submit(spec(), spec(key="first"), mode=events.SubmitMode.MANY)

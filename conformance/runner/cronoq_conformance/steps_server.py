@@ -324,7 +324,8 @@ async def submit_many_outcomes(runner: Runner, peer: Any, fields: Fields) -> Non
         if "id" in given:
             outcome.response.id = given["id"]
         else:
-            outcome.error.CopyFrom(make_status(given["code"], "refused", given["reason"], {}))
+            details = given.get("details", {})
+            outcome.error.CopyFrom(make_status(given["code"], "refused", given["reason"], details))
     await exchange.write_message(outcomes)
     exchange.end({})
 

@@ -120,6 +120,7 @@ const (
 	ErrorReason_ERROR_REASON_NOT_TERMINAL ErrorReason = 30
 	// RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
 	// Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+	// Metadata `no_wait` is `true` if a call that may wait would be refused at once too.
 	ErrorReason_ERROR_REASON_QUEUE_FULL ErrorReason = 31
 	// RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed.
 	ErrorReason_ERROR_REASON_SHED_NONE ErrorReason = 32

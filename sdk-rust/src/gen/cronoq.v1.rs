@@ -2902,6 +2902,7 @@ pub enum ErrorReason {
     NotTerminal = 30,
     /// RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
     /// Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+    /// Metadata `no_wait` is `true` if a call that may wait would be refused at once too.
     QueueFull = 31,
     /// RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed.
     ShedNone = 32,

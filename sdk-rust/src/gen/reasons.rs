@@ -31,7 +31,7 @@ reasons! {
     KeyAmbiguous, "key_ambiguous", Conflict, "A key or a schedule name exists in more than one shard.", "A key or a schedule name exists in more than one shard.";
     DependencyImpossible, "dependency_impossible", Conflict, "A redriven task has a dependency that can no longer be met.", "A redriven task has a dependency that can no longer be met.";
     NotTerminal, "not_terminal", Conflict, "The call is for finished tasks and this one is not.", "The call is for finished tasks and this one is not.";
-    QueueFull, "queue_full", Exhausted, "The queue is full and has not drained before the call's deadline.", "The queue is full and has not drained before the call's deadline. Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.";
+    QueueFull, "queue_full", Exhausted, "The queue is full and has not drained before the call's deadline.", "The queue is full and has not drained before the call's deadline. Metadata `has_children` is `true` if later tasks of the request must be resent after this parent. Metadata `no_wait` is `true` if a call that may wait would be refused at once too.";
     ShedNone, "shed_none", Exhausted, "The queue is full and holds no task that may be shed.", "The queue is full and holds no task that may be shed.";
     TooManyRequests, "too_many_requests", Exhausted, "Too many calls are being served at this moment.", "Too many calls are being served at this moment.";
     TooManyStreams, "too_many_streams", Exhausted, "Too many streams are open at this moment.", "Too many streams are open at this moment.";

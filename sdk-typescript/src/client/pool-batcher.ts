@@ -486,7 +486,7 @@ export class PoolBatcher {
         member.mayExist = member.isKeyed;
         again.push(member);
         needs.add(inOrder);
-      } else if (isFull) {
+      } else if (isFull && !("no_wait" in error.details)) {
         this.#park(member);
       } else if (this.#keeps(member, error)) {
         again.push(member);

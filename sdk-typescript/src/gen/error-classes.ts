@@ -278,7 +278,7 @@ export class ExhaustedError extends CronoqError {
   static override readonly defaultMessage: string = "A limit is reached; the same call may pass later.";
 }
 
-/** The queue is full and has not drained before the call's deadline. Metadata `has_children` is `true` if later tasks of the request must be resent after this parent. */
+/** The queue is full and has not drained before the call's deadline. Metadata `has_children` is `true` if later tasks of the request must be resent after this parent. Metadata `no_wait` is `true` if a call that may wait would be refused at once too. */
 export class QueueFullError extends ExhaustedError {
   static override readonly errorName: string = "QueueFullError";
   static override readonly defaultReason: ErrorReason = "queue_full";

@@ -259,7 +259,7 @@ class QueueFullError(ExhaustedError):
     """The queue is full and has not drained before the call's deadline.
 
     Metadata `has_children` is `true` if later tasks of the request must be resent after this
-    parent.
+    parent. Metadata `no_wait` is `true` if a call that may wait would be refused at once too.
     """
 
     default_reason = ErrorReason.QUEUE_FULL

@@ -439,6 +439,8 @@ class PoolBatcher:
                     member.is_ordered = batch.is_sequenced = True
                 if member.is_sequenced or member.is_ordered:
                     again.append(member)
+                elif "no_wait" in error.details:
+                    member.settle(error)
                 else:
                     self._park(member)
             elif isinstance(error, PredecessorRefusedError):

@@ -148,6 +148,10 @@ impl PoolBatcher {
                     let error = status_error(&status, &format!("tasks[{index}]."));
                     if error.reason() == Some(ErrorReason::QueueFull) {
                         member.is_ordered |= error.details().contains_key("has_children");
+                        if !member.is_ordered && error.details().contains_key("no_wait") {
+                            member.settle(Err(error));
+                            continue;
+                        }
                         member.reached(Stage::Refused(member.explain(error)));
                         if member.is_ordered {
                             // The first waits for room, and then the others try again together.

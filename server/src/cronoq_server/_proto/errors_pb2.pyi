@@ -117,6 +117,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_QUEUE_FULL: _ErrorReason.ValueType  # 31
     """RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
     Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+    Metadata `no_wait` is `true` if a call that may wait would be refused at once too.
     """
     ERROR_REASON_SHED_NONE: _ErrorReason.ValueType  # 32
     """RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed."""
@@ -249,6 +250,7 @@ ERROR_REASON_NOT_TERMINAL: ErrorReason.ValueType  # 30
 ERROR_REASON_QUEUE_FULL: ErrorReason.ValueType  # 31
 """RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
 Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+Metadata `no_wait` is `true` if a call that may wait would be refused at once too.
 """
 ERROR_REASON_SHED_NONE: ErrorReason.ValueType  # 32
 """RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed."""

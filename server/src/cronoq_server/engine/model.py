@@ -563,6 +563,9 @@ class AutoscaleSettings(msgspec.Struct, frozen=True):
     max_step_down: int = 1
 
 
+NO_WAIT_DETAIL = ("no_wait", "true")
+"""Marks a `queue_full` that comes even if the call may wait; a client need not try that."""
+
 FAR_FUTURE_DETAIL = ("limit", "far_future")
 """Marks a `queue_full` that only far-future tasks get."""
 

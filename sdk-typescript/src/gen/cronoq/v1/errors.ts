@@ -114,6 +114,7 @@ export enum ErrorReason {
   /**
    * QUEUE_FULL - RESOURCE_EXHAUSTED, 429: the queue is full and has not drained before the call's deadline.
    * Metadata `has_children` is `true` if later tasks of the request must be resent after this parent.
+   * Metadata `no_wait` is `true` if a call that may wait would be refused at once too.
    */
   QUEUE_FULL = 31,
   /** SHED_NONE - RESOURCE_EXHAUSTED, 429: the queue is full and holds no task that may be shed. */

@@ -17,6 +17,7 @@ from cronoq_server.engine.memory.table import FAR_FUTURE
 from cronoq_server.engine.model import (
     FAR_FUTURE_DETAIL,
     FAR_FUTURE_PERCENT,
+    NO_WAIT_DETAIL,
     ErrorReason,
     Instant,
     Refusal,
@@ -82,9 +83,8 @@ def cache_budget(state: State) -> int:
 
 def full_refusal(state: State) -> Refusal:
     """The answer to a call for which there is no memory."""
-    return Refusal(
-        ErrorReason.QUEUE_FULL, f"the server's memory for tasks is full ({_named(state)})"
-    )
+    message = f"the server's memory for tasks is full ({_named(state)})"
+    return Refusal(ErrorReason.QUEUE_FULL, message, (NO_WAIT_DETAIL,))
 
 
 def shortage(state: State) -> str:

@@ -15,6 +15,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.planning import PlannedTask
 from cronoq_server.engine.model import (
+    NO_WAIT_DETAIL,
     PENDING,
     ErrorReason,
     Overflow,
@@ -36,6 +37,7 @@ def queue_full(pool: Pool) -> Refusal:
         reason,
         f"pool {settings.name!r} has no room for more pending tasks (max_pending "
         f"{settings.max_pending}, or max_pending_total)",
+        (NO_WAIT_DETAIL,) if settings.overflow == Overflow.REJECT else (),
     )
 
 
