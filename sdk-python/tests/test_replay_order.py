@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import random
+from unittest.mock import Mock
 
 import pytest
 
@@ -182,3 +183,42 @@ async def test_a_failure_that_a_branch_has_caught_leaves_later_races_in_order():
         return [await racer for racer in asyncio.as_completed(racers)]
 
     assert await replayed(handler, "ab", bad=StepFailedError("declined")) == ["a", "b"]
+
+
+async def test_an_anyio_scope_keeps_its_shields_and_catches_its_own_cancellation():
+    """It is cancelled while the call is held."""
+    anyio = pytest.importorskip("anyio")
+
+    async def handler(attempt: Attempt):
+        seen = []
+        with anyio.move_on_after(0):
+            seen.append(await attempt.step("b", str))
+            with anyio.CancelScope(shield=True):
+                await asyncio.sleep(0)
+                await asyncio.sleep(0)
+                seen.append("shielded")
+            await asyncio.Event().wait()
+        return seen
+
+    assert await replayed(handler, "ab") == ["b", "shielded"]
+
+
+async def test_a_stop_cancels_a_held_call_only_once():
+    """A second cancellation would cut off its branch's cleanup."""
+    order = ReplayOrder([JournalEntry(name=name) for name in "ab"], lambda: False)
+    held = asyncio.create_task(order.await_turn(order.hold("b"), Mock(stop="aborted")))
+    await asyncio.sleep(0)
+    held.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await held
+
+
+async def test_a_step_in_a_thread_leaves_later_races_in_order():
+    """Nothing was held when it was called."""
+
+    async def handler(attempt: Attempt):
+        await asyncio.to_thread(attempt.step_blocking, "t", str)
+        racers = [asyncio.create_task(attempt.step(name, str)) for name in "ba"]
+        return [await racer for racer in asyncio.as_completed(racers)]
+
+    assert await replayed(handler, "tab") == ["a", "b"]

@@ -94,7 +94,7 @@ class StepExecution:
         """Returns the step's result."""
         try:
             if (order := self._journal.order) and (turn := order.hold(self._name)) is not None:
-                await order.await_turn(turn)
+                await order.await_turn(turn, self._journal.run)
             if self._journal.running.is_replay_due and self._may_suspend():
                 await self._await_replay()
             if self._begin():
@@ -123,7 +123,7 @@ class StepExecution:
             )
             raise self._journal.fail(f"step {self._name!r}: {text}")
         if order := self._journal.order:
-            order.abandon()  # A thread cannot wait for its turn, and would overtake.
+            order.release()  # A thread cannot wait for its turn, and would overtake.
         try:
             if self._journal.running.is_replay_due and self._may_suspend():
                 self._journal.running.await_replay_blocking()

@@ -21,6 +21,9 @@ from collections.abc import Callable, Sequence
 
 from cronoq._proto.task_pb2 import JournalEntry
 
+from ._lease import LeaseState
+from ._running_steps import is_in_cancelled_scope
+
 TURNS = 8
 """Turns of the loop in which a result passes through nested tasks, or a branch begins."""
 
@@ -37,22 +40,23 @@ class ReplayOrder:
         self._instants = [entry.at_unix_ns for entry in results]  # 0 = unknown.
         self._places_after = itertools.count(len(results))
         self._is_suspended = is_suspended
-        self._is_abandoned = self._is_releasing_rest = False
+        self._is_turning = self._is_releasing_rest = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._receiver: weakref.ref[asyncio.Task[object]] | None = None  # Of the latest result.
         self._next = 0
         self._held: list[tuple[int, asyncio.Future[None]]] = []
         self._waiting = 0  # Held, or released and yet to resume.
-        self._turns = self._in_a_row = 0
+        self._turns = self._in_a_row = self._free_turns = 0
 
     @property
     def is_holding(self) -> bool:
         """Whether a call waits for its turn."""
         return bool(self._held)
 
-    def abandon(self) -> None:
-        """Holds nothing from now on; callable from any thread."""
-        self._is_abandoned = True
+    def release(self) -> None:
+        """Lets all held branches run through their results; callable from any thread."""
+        if self._held:
+            self._free_turns = TURNS
 
     def hold(self, name: str) -> asyncio.Future[None] | None:
         """Returns what a call has to pass to `await_turn` first; None if it is due."""
@@ -70,7 +74,7 @@ class ReplayOrder:
             return None
         if not self._held:
             self._turns = 0
-            loop.call_soon(self._turn, loop)
+            self._keep_turning(loop)
         if not self._waiting:
             self._in_a_row = 0
         turn: asyncio.Future[None] = loop.create_future()
@@ -78,30 +82,40 @@ class ReplayOrder:
         self._waiting += 1
         return turn
 
-    async def await_turn(self, turn: asyncio.Future[None]) -> None:
+    async def await_turn(self, turn: asyncio.Future[None], run: LeaseState) -> None:
         """Waits for a call's turn.
 
-        A cancellation ends the order and is put off to the task's next wait: the step had
-        ended before it in the first run, so the handler must get its result.
+        The handler's own cancellation releases all calls, and is put off to the task's next wait:
+        the step had ended before it in the first run, so the handler must get its result.
         """
         task = asyncio.current_task()
         assert task is not None
         try:
             await turn
-        except asyncio.CancelledError:
-            self.abandon()
-            task.get_loop().call_soon(_cancel_again, task)
+        except asyncio.CancelledError as error:
+            if run.stop is not None:
+                raise
+            self._free_turns = TURNS
+            self._keep_turning(task.get_loop())
+            if not is_in_cancelled_scope():  # AnyIO repeats its own, and respects its shields.
+                task.get_loop().call_soon(_cancel_again, task, *error.args[:1])
         finally:
             self._waiting -= 1
         self._receiver = weakref.ref(task)
 
     def _is_off(self) -> bool:
-        return self._is_abandoned or self._is_suspended()
+        return self._free_turns > 0 or self._is_suspended()
 
     def _is_receiver(self) -> bool:
         return self._receiver is not None and self._receiver() is asyncio.current_task()
 
+    def _keep_turning(self, loop: asyncio.AbstractEventLoop) -> None:
+        if not self._is_turning:
+            self._is_turning = True
+            loop.call_soon(self._turn, loop)
+
     def _turn(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._is_turning = False
         self._turns += 1
         while self._held and self._is_due(self._held[0][0]):
             place, turn = heapq.heappop(self._held)
@@ -111,8 +125,10 @@ class ReplayOrder:
             self._turns, self._in_a_row = 0, self._in_a_row + 1
             if not turn.done():
                 turn.set_result(None)
-        if self._held:
-            loop.call_soon(self._turn, loop)
+        if self._free_turns:
+            self._free_turns -= 1
+        if self._held or self._free_turns:
+            self._keep_turning(loop)
 
     def _is_due(self, place: int) -> bool:
         if self._turns >= TURNS or self._is_off():
@@ -124,8 +140,8 @@ class ReplayOrder:
         return place <= self._next and (place == 0 or self._in_a_row >= SPACED_MAX)
 
 
-def _cancel_again(task: asyncio.Task[object]) -> None:
+def _cancel_again(task: asyncio.Task[object], message: object = None) -> None:
     """Unless it has been withdrawn, as by a timeout whose block has ended."""
     if not task.done() and task.cancelling():
         task.uncancel()
-        task.cancel()
+        task.cancel(message)

@@ -296,10 +296,15 @@ class _WatchedFuture(asyncio.Future[None]):
 def ignoring_repeated_cancellation() -> contextlib.AbstractContextManager[object]:
     """Shields a block from an AnyIO scope that is cancelled already, and so cancels every await."""
     shield: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
-    anyio = sys.modules.get("anyio")
-    if anyio is not None and anyio.current_effective_deadline() == -math.inf:
-        shield = anyio.CancelScope(shield=True)
+    if is_in_cancelled_scope():
+        shield = sys.modules["anyio"].CancelScope(shield=True)
     return shield
+
+
+def is_in_cancelled_scope() -> bool:
+    """Whether AnyIO is cancelling the current task."""
+    anyio = sys.modules.get("anyio")
+    return anyio is not None and anyio.current_effective_deadline() == -math.inf
 
 
 def waker() -> tuple[asyncio.Future[None], Wake]:
