@@ -395,6 +395,7 @@ async def test_a_route_without_a_body_ignores_none_in_silence(web: httpx.AsyncCl
     done = await web.post(f"{task}/cancel", json={"force": False, "reason": "mine"})
     assert done.is_success
     assert "ignores the body" in done.headers["cronoq-warning"]
+    assert (await web.post(f"{task}/cancel?force=true", json={"force": True})).status_code != 400
 
 
 async def test_task_is_cancelled_redriven_and_deleted(web: httpx.AsyncClient) -> None:

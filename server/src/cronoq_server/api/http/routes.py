@@ -226,7 +226,7 @@ class Route:
             require(scope[WHO], self.mirrors[0].operation)
             if self.takes_slashes:  # other routes take only ids and ASCII names
                 self._check_path(scope["raw_path"])
-            ignores_body = self.body is None and self._check_stray_body(scope[BODY])
+            ignores_body = self.body is None and self._check_stray_body(scope)
             response = await self.serve(HttpCall(scope, backend, self.query))
             if isinstance(response, answers.Reply):
                 if ignores_body:
@@ -245,16 +245,17 @@ class Route:
             return await answers.finish(response, accepts)
         return response
 
-    def _check_stray_body(self, body: bytes) -> bool:
-        """Whether a body has fields. They are refused only if they would have changed the call."""
-        if not body:
+    def _check_stray_body(self, scope: Mapping[str, Any]) -> bool:
+        """Whether the body has fields. It is refused if it sets an option that the query lacks."""
+        if not (body := scope[BODY]):
             return False
         try:
             fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
             return False
         options = {one.encode_name for one in msgspec.structs.fields(self.query)}
-        for name in options | {"dry_run"}:
+        given = dict(parse_qsl(scope["query_string"].decode("latin-1")))
+        for name in (options | {"dry_run"}) - given.keys():
             if name in fields and self.method != "GET" and bytes(fields[name]) not in _UNSET:
                 hint = "give it in the query" if name in options else "it has no dry run"
                 raise validators.invalid(name, f"this route takes no body; {hint}")
