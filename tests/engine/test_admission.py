@@ -733,6 +733,16 @@ def test_shed_parent_skips_its_children_and_makes_more_room() -> None:
     assert world.status(on_complete) == Status.READY
 
 
+@pytest.mark.parametrize("overflow", [Overflow.SHED_LOWEST, Overflow.SHED_OLDEST])
+def test_newcomer_spares_its_ancestors(overflow: Overflow) -> None:
+    """EN-22: one is the oldest, and the other the newest."""
+    world = _shedding(overflow, 3)
+    grandparent, other = world.add(spec(priority=4), spec(priority=4))
+    parent = world.add(spec(priority=4, dependencies=after(grandparent)))
+    child = world.add(spec(priority=1, dependencies=after(parent)))
+    assert (world.status(other), world.status(child)) == (Status.SHED, Status.BLOCKED)
+
+
 def test_newcomer_whose_parent_it_pushes_out_is_skipped() -> None:
     """EN-22: nobody waits for a parent that ended before they were created."""
     world = _shedding(Overflow.SHED_LOWEST, 1)

@@ -6,6 +6,7 @@ shed, so a refused batch evicts nothing.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Mapping
 from math import inf
 
@@ -26,6 +27,9 @@ from cronoq_server.engine.model import (
 from cronoq_server.engine.sequences.superseding import replacing
 from cronoq_server.engine.tasks.ending import finish
 from cronoq_server.engine.tasks.readiness import enqueue_ready
+
+ANCESTORS_MAX = 256
+"""Bounds the work of a submit at the end of a long chain."""
 
 
 def queue_full(pool: Pool) -> Refusal:
@@ -79,12 +83,28 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], call: int | None = None)
             excess.append((pool, max(priorities), pool.pending - counts[name]))
     if full:
         return min(full, key=lambda pool: _queue_rank(state, pool, call))
+    needed = _ancestors(state, plan) if excess else set()
     for pool, lowest, most in excess:
         # A victim's end may skip others, in any pool, which makes the same room.
         while pool.pending > most:
             victim = _victim(unit, pool, lowest)
+            if victim.id in needed:  # its end would skip the task that it makes room for
+                is_lowest = pool.settings.overflow == Overflow.SHED_LOWEST
+                others = _pending(state, pool, victim.spec.priority, newest_first=is_lowest)
+                victim = next((task for task in others if task.id not in needed), victim)
             finish(unit, victim, Cause.SHED, "pushed out of a full queue")
     return None
+
+
+def _ancestors(state: State, plan: list[PlannedTask]) -> set[int]:
+    """The live tasks that new ones wait for, the nearest `ANCESTORS_MAX` of them."""
+    found: set[int] = set()
+    queue = deque(edge.parent for planned in plan for edge in planned.edges)
+    while queue and len(found) < ANCESTORS_MAX:
+        if (parent := queue.popleft()) not in found and parent in state.tasks.live:
+            found.add(parent)
+            queue.extend(state.graph.parents.get(parent, ()))
+    return found
 
 
 def _queue_rank(state: State, pool: Pool, call: int | None) -> tuple[bool, float]:
