@@ -98,6 +98,8 @@ class WorkerRun:
     ) -> None:
         self._options = options
         self._budget = budget
+        if budget is not None:
+            budget.on_last_start.append(lambda: self.session.drain())
         self._handlers = handlers
         self._hooks = hooks
         self._hook_tasks = HookTasks(logger)
@@ -346,7 +348,7 @@ class WorkerRun:
         if handler is None:
             self.report(run, self._unknown_kind(run))
             return
-        if self._budget is not None and not self._budget.take():
+        if self._budget is not None and not self._budget.take(run):
             self.session.drain()  # First, or the server counts the nack as a rejection.
             self.report(run, self.session.unstarted(STOPPING))
             return
@@ -459,6 +461,9 @@ class WorkerRun:
             self._start_waiting()  # First, so that the child works while the report is written.
         if self._budget is not None:
             self._offer_slots()  # Before the report frees a slot.
+            for run, outcome in ended:
+                if type(outcome) is not StepRecord:
+                    self._budget.note_end(run)
         if self.session.report(ended, time.monotonic()):
             self._time_held_reports()
         self._start_waiting()
