@@ -263,7 +263,7 @@ class SharedWaits:
         return stream
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work)
+        task = asyncio.Task(work, loop=self._loop)  # An eager task would run before it is set up.
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return task
