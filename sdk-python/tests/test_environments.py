@@ -13,13 +13,14 @@ import sys
 import pytest
 from scripted_server import PATIENCE_S, make_lease
 
-from cronoq import Backoff, Client, ClientOptions, GaveUpError, WaitTimeoutError, Worker
+from cronoq import Attempt, Backoff, Client, ClientOptions, GaveUpError, WaitTimeoutError, Worker
 from cronoq._proto import tasks_pb2
 from cronoq.client import _frozen_clock
 from cronoq.transport import _connection as _transport
 from cronoq.transport._calls import BackoffSeries
 from cronoq.worker import _connection as _worker_connection
 from cronoq.worker import _run as _worker_run
+from cronoq.worker._group import RunOptions, WorkerGroup
 from cronoq.worker._session import WorkerSession
 from cronoq.worker._shutdown import run_loop, run_with_signals
 from cronoq.worker._slow_start import exiting_if_signalled
@@ -279,6 +280,52 @@ def test_a_fork_waits_for_a_thread_that_imports_grpc():
     """The child's first client would wait for that import for ever."""
     command = [sys.executable, "-Wignore", "-c", FORK_DURING_IMPORT]
     assert subprocess.check_output(command, text=True, timeout=3 * PATIENCE_S) == "True\n"
+
+
+def test_a_subprocess_that_runs_the_fork_handlers_gets_one_warning():
+    """An ordinary one gets none."""
+    script = """if True:
+        import cronoq.transport._grpc, subprocess, sys
+        cronoq.transport._grpc.load()
+        for function in (None, int, int):
+            subprocess.run(["true"], preexec_fn=function)
+            print("ran", file=sys.stderr)
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
+    assert [line[:3] for line in done.stderr.splitlines()] == ["ran", "a s", "ran", "ran"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+async def test_waits_are_handed_over_under_an_eager_task_factory(cronoq_server, monkeypatch):
+    """A stream that opened before it knew what it replaces would wait out the handover."""
+    monkeypatch.setattr("cronoq.client._waits.HANDOVER_S", 600)
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    async with Client(cronoq_server.endpoint) as client:
+        waits = []
+        for _ in range(6):
+            task = await client.submit("k")
+            waits.append(asyncio.create_task(task.wait()))
+            await client.get(task.id)
+        await task.cancel()
+        await asyncio.wait_for(waits.pop(), PATIENCE_S)
+        for wait in waits:
+            wait.cancel()
+
+
+async def test_the_last_attempt_of_max_tasks_runs_its_steps(cronoq_server):
+    """A stopping worker would begin none."""
+    worker = Worker(endpoint=cronoq_server.endpoint)
+
+    @worker.handler("k")
+    async def handler(attempt: Attempt) -> int:
+        return await attempt.step("a", int, "1") + await attempt.step("b", int, "2")
+
+    async with Client(cronoq_server.endpoint) as client:
+        task = await client.submit("k")
+        await asyncio.wait_for(WorkerGroup([worker], RunOptions(max_tasks=1)).run(), PATIENCE_S)
+        assert await task.result(timeout=0) == 3
 
 
 async def test_a_handlers_bug_fails_a_test_on_a_manual_clock(cronoq_server, monkeypatch):

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import functools
 import importlib
+import logging
 import os
+import sys
 import threading
 from types import ModuleType
 from typing import Any
@@ -51,9 +53,28 @@ def _allow_imports() -> None:
     _importing.release()
 
 
+def _after_fork_in_parent() -> None:
+    _allow_imports()
+    # Only `preexec_fn` and uvloop run these hooks for a subprocess.
+    caller = sys._getframe().f_back
+    if caller and caller.f_globals.get("__name__") in ("subprocess", "asyncio.subprocess"):
+        is_enabled = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "true", "yes")
+        if is_enabled and "grpc" in sys.modules:
+            _warn_of_subprocesses()
+
+
+@functools.cache
+def _warn_of_subprocesses() -> None:
+    logging.getLogger("cronoq").warning(
+        "a subprocess was started with preexec_fn or under uvloop, where gRPC's fork handlers "
+        "delay it by a second, or hang it; set %s=0 unless forked children use cronoq",
+        _FORK_SUPPORT,
+    )
+
+
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_hold_imports, after_in_parent=_allow_imports, after_in_child=_allow_imports
+        before=_hold_imports, after_in_parent=_after_fork_in_parent, after_in_child=_allow_imports
     )
 
 # A program that has imported gRPC before decides for itself.
