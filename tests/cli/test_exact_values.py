@@ -12,7 +12,7 @@ import typer
 
 from cronoq import TaskSpec
 from cronoq.cli import filters
-from cronoq.cli.inputs import instant, typed_instant
+from cronoq.cli.inputs import bound, instant, typed_instant
 from cronoq.cli.ndjson import read_lines
 from cronoq_server._proto import workers_pb2
 from tests.cli.test_cli import Terminal, stdin_of, terminal  # noqa: F401
@@ -167,3 +167,18 @@ def test_a_boolean_is_no_duration(fields):
     with pytest.raises(typer.BadParameter, match="not a boolean"):
         _read(**fields)
     assert _read(delay=False, hold_on_failure=True, sequence="s", retry={"jitter": True})
+
+
+@pytest.mark.parametrize(
+    ("text", "zone", "utc"),
+    [
+        ("2026-03-29T02:00", "Europe/Berlin", "2026-03-29T01:00Z"),
+        ("2026-03-29T02:59:59.5", "Europe/Berlin", "2026-03-29T01:00Z"),
+        ("2026-03-29T03:01", "Europe/Berlin", "2026-03-29T01:01Z"),
+        ("2026-10-25T02:30", "Europe/Berlin", "2026-10-25T00:30Z"),
+        ("2026-10-04T02:15", "Australia/Lord_Howe", "2026-10-03T15:30Z"),
+    ],
+)
+def test_a_skipped_bound_is_the_end_of_its_gap(text, zone, utc):
+    """Later times never become earlier instants."""
+    assert bound(instant(text, "start", zone)).astimezone(UTC) == datetime.fromisoformat(utc)

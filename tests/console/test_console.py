@@ -152,6 +152,20 @@ async def test_a_backfill_reads_dates_in_the_zone_of_its_schedule(
     assert not tab.complaints
 
 
+async def test_a_backfill_from_a_skipped_time_has_its_occurrence(visit: Callable[..., Any]) -> None:
+    """It is due at 03:00."""
+    tab: Visit = await visit()
+    request = admin_pb2.RecurringRequest(
+        name="sync", cron="30 2 * * *", tz="Europe/Berlin", template={"kind": "sync"}
+    )
+    await tab.edge.admin.PutRecurring(request)
+    await tab.go("schedules?open=sync", "Schedule sync")
+    await tab.page.get_by_label("Backfill from").fill("2023-03-26T02:30")
+    await tab.page.get_by_label("to (in Europe/Berlin)").fill("2023-03-27T02:30")
+    await tab.page.get_by_role("button", name="Count…").click()
+    await expect(tab.page.get_by_text("1 would be created")).to_be_visible()
+
+
 async def test_schedules_are_paged_and_searched(visit: Callable[..., Any]) -> None:
     """The page holds no more than the server lists at once."""
     tab: Visit = await visit("[limits]\nmax_list = 2\n")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import io
 import json
@@ -231,6 +232,22 @@ def instant(
             f"about {text} in {tz}, so {packaged:%z} is used; update the older one"
         )
     return packaged
+
+
+def bound(at: datetime) -> datetime:
+    """A time that the clocks skip becomes the end of that gap, where its occurrence is due.
+
+    `datetime` adds the gap's length instead, which would put 02:30 after 03:00.
+    """
+    if at.utcoffset() == (offset := at.replace(fold=1).utcoffset()):
+        return at
+    seconds = range(int(at.replace(fold=1).timestamp()), int(at.timestamp()) + 1)
+    if not seconds:  # a time that comes twice
+        return at
+    first = bisect.bisect_left(
+        seconds, True, key=lambda one: datetime.fromtimestamp(one, at.tzinfo).utcoffset() == offset
+    )
+    return datetime.fromtimestamp(seconds[first], at.tzinfo)
 
 
 def typed_instant(text: str, option: str) -> datetime:

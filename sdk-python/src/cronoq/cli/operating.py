@@ -25,6 +25,7 @@ from .inputs import (
     InSequence,
     Supersedes,
     amounts,
+    bound,
     instant,
     pairs,
     payload_of,
@@ -209,10 +210,13 @@ def put_schedule(
             f"--start: the clocks of {tz} skip {start}, so every occurrence is due at "
             f"{shifted:%H:%M}; start on another day to avoid that"
         )
+    if start_at and every is None:
+        start_at = bound(start_at)
+    end_at = bound(instant(end, "--end", tz, here.output.warn)) if end else None
     spec = ScheduleSpec(
         name=name, cron=cron if every is None else "", template=template, tz=tz, paused=paused,
         every=every, jitter=_seconds(jitter, "--jitter") if jitter else None, both_days=both_days,
-        start_at=start_at, end_at=instant(end, "--end", tz, here.output.warn) if end else None,
+        start_at=start_at, end_at=end_at,
         overlap=words(Overlap, overlap, "--overlap"), gap=words(Gap, gap, "--gap"),
         fold=words(Fold, fold, "--fold"), catch_up=words(CatchUp, catch_up, "--catch-up"),
     )  # fmt: skip
@@ -319,8 +323,8 @@ def backfill(
 
     async def work(client: Client) -> int:
         zone = (await client.schedule(name, pool=pool)).schedule.tz
-        at = instant(start, "start", zone, here.output.warn)
-        last = instant(end, "end", zone, here.output.warn)
+        at = bound(instant(start, "start", zone, here.output.warn))
+        last = bound(instant(end, "end", zone, here.output.warn))
         created = 0
         while True:
             try:

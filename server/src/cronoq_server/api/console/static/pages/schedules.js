@@ -127,11 +127,20 @@ function local(ms, offset) {
 }
 
 // The instant at which a zone's clocks show a form's date and time; the first, if they show it twice.
+// If they skip it, the end of that gap, where its occurrence is due.
 async function instantIn(text, zone) {
   const reading = Date.parse(`${text}Z`);
   const [before, after] = (await offsetsAt([reading - DAY_MS, reading + DAY_MS], zone)).map((offset) => reading - offset);
   const [atBefore, atAfter] = await offsetsAt([before, after], zone);
-  return nanos(before + atBefore === reading || after + atAfter !== reading ? before : after);
+  if (before + atBefore === reading) return nanos(before);
+  if (after + atAfter === reading) return nanos(after);
+  let [low, high] = [after, before];
+  while (high - low > 1000) {
+    const middle = low + 1000 * Math.floor((high - low) / 2000);
+    if ((await offsetsAt([middle], zone))[0] === atBefore) high = middle;
+    else low = middle;
+  }
+  return nanos(high);
 }
 
 // What a clock change does to a schedule: `gap` and `fold` do not apply to all (SC-21, SC-65).
