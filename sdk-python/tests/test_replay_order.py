@@ -222,3 +222,14 @@ async def test_a_step_in_a_thread_leaves_later_races_in_order():
         return [await racer for racer in asyncio.as_completed(racers)]
 
     assert await replayed(handler, "tab") == ["a", "b"]
+
+
+async def test_a_step_that_was_recorded_late_leaves_later_races_in_order():
+    """A deploy has added it above the race."""
+
+    async def handler(attempt: Attempt):
+        await attempt.step("n", str)
+        racers = [asyncio.create_task(attempt.step(name, str)) for name in "ba"]
+        return [await racer for racer in asyncio.as_completed(racers)]
+
+    assert await replayed(handler, "abn") == ["a", "b"]

@@ -43,7 +43,7 @@ class ReplayOrder:
         self._is_turning = self._is_releasing_rest = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._receiver: weakref.ref[asyncio.Task[object]] | None = None  # Of the latest result.
-        self._next = 0
+        self._next = 0  # It can go back: a step that new code adds is recorded late.
         self._held: list[tuple[int, asyncio.Future[None]]] = []
         self._waiting = 0  # Held, or released and yet to resume.
         self._turns = self._in_a_row = self._free_turns = 0
@@ -60,15 +60,13 @@ class ReplayOrder:
 
     def hold(self, name: str) -> asyncio.Future[None] | None:
         """Returns what a call has to pass to `await_turn` first; None if it is due."""
-        place, loop = self._places.get(name), asyncio.get_running_loop()
+        place, loop = self._places.pop(name, None), asyncio.get_running_loop()
         self._loop = self._loop or loop
-        is_over = self._next >= len(self._instants) and not self._waiting
+        is_over = place is None and not self._places and not self._waiting
         if is_over or loop is not self._loop or self._is_off():
             return None
         if place is None:
             place = next(self._places_after)
-        elif place < self._next:
-            return None
         elif place == self._next and not self._waiting and self._is_receiver():
             self._next += 1
             return None
@@ -121,7 +119,7 @@ class ReplayOrder:
             place, turn = heapq.heappop(self._held)
             self._is_releasing_rest = place >= len(self._instants)
             if not self._is_releasing_rest:
-                self._next = max(self._next, place + 1)
+                self._next = place + 1
             self._turns, self._in_a_row = 0, self._in_a_row + 1
             if not turn.done():
                 turn.set_result(None)
@@ -137,7 +135,7 @@ class ReplayOrder:
             return self._turns > 0 or self._is_releasing_rest
         if self._turns == 0 and self._instants[self._next - 1] == self._instants[place] != 0:
             return True
-        return place <= self._next and (place == 0 or self._in_a_row >= SPACED_MAX)
+        return place == self._next and (place == 0 or self._in_a_row >= SPACED_MAX)
 
 
 def _cancel_again(task: asyncio.Task[object], message: object = None) -> None:
