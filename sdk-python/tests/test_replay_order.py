@@ -10,7 +10,7 @@ import pytest
 from cronoq import Attempt, StepFailedError
 from cronoq._proto.task_pb2 import JournalEntry
 from cronoq.steps._replay_order import SPACED_MAX, TURNS, ReplayOrder
-from cronoq.testing import run_handler
+from cronoq.testing import run_handler, run_task
 
 
 async def replayed(handler, names, **more):
@@ -233,3 +233,17 @@ async def test_a_step_that_was_recorded_late_leaves_later_races_in_order():
         return [await racer for racer in asyncio.as_completed(racers)]
 
     assert await replayed(handler, "abn") == ["a", "b"]
+
+
+async def test_the_test_driver_keeps_each_line_of_each_branch_once():
+    """Its steps take no turn of the loop, so a later branch begins after the replay."""
+
+    async def handler(attempt: Attempt):
+        async def branch(name):
+            attempt.log(name)
+            await attempt.step(name, str)
+            await attempt.step(name * 2, str)
+
+        await asyncio.gather(*map(branch, "abc"))
+
+    assert (await run_task(handler)).log == ["a", "b", "c"]

@@ -32,13 +32,18 @@ SPACED_MAX = 32
 
 
 class ReplayOrder:
-    """The order of one attempt. It applies on the first event loop that calls a step."""
+    """The order of one attempt. It applies on the first event loop that calls a step.
+
+    Attributes:
+        awaited_receipts: Whether each step let other tasks run, as it does on a server.
+    """
 
     def __init__(self, results: Sequence[JournalEntry], is_suspended: Callable[[], bool]) -> None:
         """`results` are in recorded order. While `is_suspended` is true, nothing is held."""
         self._places = {entry.name: place for place, entry in enumerate(results)}
         self._instants = [entry.at_unix_ns for entry in results]  # 0 = unknown.
         self._places_after = itertools.count(len(results))
+        self.awaited_receipts = True
         self._is_suspended = is_suspended
         self._is_turning = self._is_releasing_rest = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -67,7 +72,7 @@ class ReplayOrder:
             return None
         if place is None:
             place = next(self._places_after)
-        elif place == self._next and not self._waiting and self._is_receiver():
+        elif place == self._next and not self._waiting and self._follows_at_once():
             self._next += 1
             return None
         if not self._held:
@@ -104,7 +109,9 @@ class ReplayOrder:
     def _is_off(self) -> bool:
         return self._free_turns > 0 or self._is_suspended()
 
-    def _is_receiver(self) -> bool:
+    def _follows_at_once(self) -> bool:
+        if not self.awaited_receipts:
+            return True
         return self._receiver is not None and self._receiver() is asyncio.current_task()
 
     def _keep_turning(self, loop: asyncio.AbstractEventLoop) -> None:

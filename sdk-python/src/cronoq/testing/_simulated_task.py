@@ -84,7 +84,10 @@ class SimulatedTask(LocalHost):
             del self.lines[self._written[0] :], self.chunks[self._written[1] :]
 
     def _open_journal(self, run: RunningAttempt) -> Journal:
-        return Journal(run, self, self.entries.values())
+        journal = Journal(run, self, self.entries.values())
+        if journal.order is not None:
+            journal.order.awaited_receipts = False
+        return journal
 
     def record(self, run: RunningAttempt, record: StepRecord) -> None:
         """Takes a record; the handler is then stopped before its next step, to be replayed."""
