@@ -179,7 +179,7 @@ async def test_a_failure_that_a_branch_has_caught_leaves_later_races_in_order():
 
     async def handler(attempt: Attempt):
         await asyncio.gather(attempt.step("bad", str), return_exceptions=True)
-        racers = [asyncio.create_task(attempt.step(name, str)) for name in "ba"]
+        racers = [asyncio.create_task(attempt.step(name, str)) for name in ("b", "a")]
         return [await racer for racer in asyncio.as_completed(racers)]
 
     assert await replayed(handler, "ab", bad=StepFailedError("declined")) == ["a", "b"]
@@ -218,7 +218,7 @@ async def test_a_step_in_a_thread_leaves_later_races_in_order():
 
     async def handler(attempt: Attempt):
         await asyncio.to_thread(attempt.step_blocking, "t", str)
-        racers = [asyncio.create_task(attempt.step(name, str)) for name in "ba"]
+        racers = [asyncio.create_task(attempt.step(name, str)) for name in ("b", "a")]
         return [await racer for racer in asyncio.as_completed(racers)]
 
     assert await replayed(handler, "tab") == ["a", "b"]
@@ -229,7 +229,7 @@ async def test_a_step_that_was_recorded_late_leaves_later_races_in_order():
 
     async def handler(attempt: Attempt):
         await attempt.step("n", str)
-        racers = [asyncio.create_task(attempt.step(name, str)) for name in "ba"]
+        racers = [asyncio.create_task(attempt.step(name, str)) for name in ("b", "a")]
         return [await racer for racer in asyncio.as_completed(racers)]
 
     assert await replayed(handler, "abn") == ["a", "b"]
