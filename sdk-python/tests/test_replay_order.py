@@ -247,3 +247,21 @@ async def test_the_test_driver_keeps_each_line_of_each_branch_once():
         await asyncio.gather(*map(branch, "abc"))
 
     assert (await run_task(handler)).log == ["a", "b", "c"]
+
+
+async def test_the_test_driver_keeps_the_winner_of_steps_that_await():
+    """The loser ends only after the race is decided."""
+
+    async def handler(attempt: Attempt):
+        decided = asyncio.Event()
+        racers = [
+            asyncio.create_task(attempt.step("a", asyncio.sleep, 0, "a")),
+            asyncio.create_task(attempt.step("b", decided.wait)),
+        ]
+        done, _ = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+        decided.set()
+        await asyncio.gather(*racers)
+        await attempt.step("c", str)
+        return [racer.result() for racer in done]
+
+    assert (await run_task(handler)).value() == ["a"]

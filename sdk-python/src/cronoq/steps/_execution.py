@@ -219,6 +219,9 @@ class StepExecution:
     async def _execute(self) -> None:
         running = self._running
         running.task = asyncio.current_task()
+        if (begun := running.steps.begun_this_turn) is not None:
+            begun.add(self._name)
+            asyncio.get_running_loop().call_soon(begun.discard, self._name)
         try:
             token = INSIDE.set(running)
             try:

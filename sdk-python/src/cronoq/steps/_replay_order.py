@@ -17,7 +17,7 @@ import asyncio
 import heapq
 import itertools
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from cronoq._proto.task_pb2 import JournalEntry
 
@@ -35,7 +35,7 @@ class ReplayOrder:
     """The order of one attempt. It applies on the first event loop that calls a step.
 
     Attributes:
-        awaited_receipts: Whether each step let other tasks run, as it does on a server.
+        unyielding_steps: Those that let no other task run, which only a test driver has.
     """
 
     def __init__(self, results: Sequence[JournalEntry], is_suspended: Callable[[], bool]) -> None:
@@ -43,7 +43,7 @@ class ReplayOrder:
         self._places = {entry.name: place for place, entry in enumerate(results)}
         self._instants = [entry.at_unix_ns for entry in results]  # 0 = unknown.
         self._places_after = itertools.count(len(results))
-        self.awaited_receipts = True
+        self.unyielding_steps: Container[str] = ()
         self._is_suspended = is_suspended
         self._is_turning = self._is_releasing_rest = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -72,7 +72,7 @@ class ReplayOrder:
             return None
         if place is None:
             place = next(self._places_after)
-        elif place == self._next and not self._waiting and self._follows_at_once():
+        elif place == self._next and not self._waiting and self._follows_at_once(name):
             self._next += 1
             return None
         if not self._held:
@@ -109,8 +109,8 @@ class ReplayOrder:
     def _is_off(self) -> bool:
         return self._free_turns > 0 or self._is_suspended()
 
-    def _follows_at_once(self) -> bool:
-        if not self.awaited_receipts:
+    def _follows_at_once(self, name: str) -> bool:
+        if name in self.unyielding_steps:
             return True
         return self._receiver is not None and self._receiver() is asyncio.current_task()
 

@@ -109,6 +109,7 @@ class RunningSteps:
         self.lock = threading.RLock()
         self.by_name: dict[str, RunningStep] = {}
         self.is_replay_due = False  # Set by a test driver.
+        self.begun_this_turn: set[str] | None = None  # Kept only for a test driver.
         self._is_replay_overdue = False
         self._on_idle: set[Wake] = set()
         # With its receiver, whose exception would keep the handler's variables alive.

@@ -43,6 +43,7 @@ class SimulatedTask(LocalHost):
         self.refusal = ""
         self.recorded = 0
         self._written = 0, 0  # Lines and chunks at the last record.
+        self._unyielding_steps: set[str] = set()
         self.lease = lease
         self._max_attempts = max_attempts
         self._reserved_rows = 0
@@ -85,8 +86,9 @@ class SimulatedTask(LocalHost):
 
     def _open_journal(self, run: RunningAttempt) -> Journal:
         journal = Journal(run, self, self.entries.values())
+        journal.running.begun_this_turn = set()
         if journal.order is not None:
-            journal.order.awaited_receipts = False
+            journal.order.unyielding_steps = self._unyielding_steps
         return journal
 
     def record(self, run: RunningAttempt, record: StepRecord) -> None:
@@ -117,6 +119,9 @@ class SimulatedTask(LocalHost):
         self.recorded += 1
         self._written = len(self.lines), len(self.chunks)
         self._has_new_outcome |= not record.will_retry
+        self._unyielding_steps.discard(record.name)
+        if run.journal and record.name in (run.journal.running.begun_this_turn or ()):
+            self._unyielding_steps.add(record.name)
         count = len(self.entries)
         if run.journal and (count <= ALWAYS_REPLAYED or self.recorded > count // 2):
             run.journal.running.is_replay_due = True
