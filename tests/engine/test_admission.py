@@ -743,6 +743,16 @@ def test_newcomer_spares_its_ancestors(overflow: Overflow) -> None:
     assert (world.status(other), world.status(child)) == (Status.SHED, Status.BLOCKED)
 
 
+def test_a_spared_ancestor_leaves_ready_tasks_first() -> None:
+    """EN-21: although a blocked one is older."""
+    world = _shedding(Overflow.SHED_OLDEST, 3)
+    parent = world.add(spec(priority=4))
+    blocked = world.add(spec(priority=4, dependencies=after(parent)))
+    ready = world.add(spec(priority=4))
+    world.add(spec(priority=1, dependencies=after(parent)))
+    assert (world.status(blocked), world.status(ready)) == (Status.BLOCKED, Status.SHED)
+
+
 def test_newcomer_whose_parent_it_pushes_out_is_skipped() -> None:
     """EN-22: nobody waits for a parent that ended before they were created."""
     world = _shedding(Overflow.SHED_LOWEST, 1)

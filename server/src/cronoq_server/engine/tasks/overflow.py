@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from math import inf
 
 from cronoq_server.engine.core.lifecycle import Cause
@@ -89,9 +90,7 @@ def shed_for(unit: UnitOfWork, plan: list[PlannedTask], call: int | None = None)
         while pool.pending > most:
             victim = _victim(unit, pool, lowest)
             if victim.id in needed:  # its end would skip the task that it makes room for
-                is_lowest = pool.settings.overflow == Overflow.SHED_LOWEST
-                others = _pending(state, pool, victim.spec.priority, newest_first=is_lowest)
-                victim = next((task for task in others if task.id not in needed), victim)
+                victim = _substitute(state, pool, victim, needed)
             finish(unit, victim, Cause.SHED, "pushed out of a full queue")
     return None
 
@@ -208,6 +207,15 @@ def _victim(unit: UnitOfWork, pool: Pool, lowest: int) -> Task:
         assert isinstance(longest, Task)
         return longest
     return next(_pending(state, pool, Priority.LOW, newest_first=False))
+
+
+def _substitute(state: State, pool: Pool, victim: Task, needed: set[int]) -> Task:
+    """Another task of the victim's class, if there is one; the search for a ready one is short."""
+    is_lowest = pool.settings.overflow == Overflow.SHED_LOWEST
+    pending = _pending(state, pool, victim.spec.priority, newest_first=is_lowest)
+    others = (task for task in pending if task.id not in needed)
+    first = islice(others, 1 if is_lowest else ANCESTORS_MAX)
+    return min(first, key=lambda task: task.status != Status.READY, default=victim)
 
 
 def _pending(state: State, pool: Pool, priority: int, newest_first: bool) -> Iterator[Task]:
