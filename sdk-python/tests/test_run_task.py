@@ -485,7 +485,7 @@ async def test_a_timeout_around_a_step_that_is_held_for_a_replay_does_not_fail_t
         await asyncio.sleep(0)
         await task.step("a", asyncio.sleep, 0)
         try:
-            async with asyncio.timeout(None if slow.done() else 0):
+            async with asyncio.timeout(0 if task.number == 1 else None):
                 await task.step("b", asyncio.sleep, 0)
         finally:
             gate.set()
