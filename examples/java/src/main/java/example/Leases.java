@@ -47,7 +47,9 @@ final class Leases {
   /** Returns the first message of a stream (WP-01, WP-30). */
   Register register() {
     var register = Register.newBuilder().setProtocolVersion(4).setSdk("java/" + Worker.VERSION);
-    register.setPool(options.pool).setSlots(options.slots).setWorkerName(options.name);
+    register.setPool(options.pool).setWorkerName(options.name);
+    if (draining) register.setMaxSlots(options.slots); // WP-40: no slot is offered.
+    else register.setSlots(options.slots);
     register.putAllLabels(options.labels);
     if (!handlers.containsKey(Worker.ANY_KIND)) register.addAllKinds(handlers.keySet());
     if (!session.getSessionToken().isEmpty()) {
