@@ -16,7 +16,7 @@ STATISTICS_TARGET: Final = 10
 """Reads 3000 rows of a table, a tenth of the default. The store's own plans need no statistics."""
 
 LOCK_WAIT_MS: Final = 2000
-"""Longer than autovacuum takes to yield. A commit that begins a segment waits this long at most."""
+"""Longer than autovacuum takes to yield. A commit that begins a segment may wait behind it."""
 
 # A reader's own settings would have the view evaluated once for each table.
 _FREE_PLANNING: Final = "; ".join(
