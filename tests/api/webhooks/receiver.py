@@ -34,6 +34,7 @@ class Delivery:
     def __init__(self, request: Request, body: bytes) -> None:
         self.target = request.scope["raw_path"].decode()
         self.headers = dict(request.headers)
+        self.peer = request.client
         self.body = body
         self.response: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
 

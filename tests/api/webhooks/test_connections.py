@@ -586,5 +586,5 @@ async def test_a_request_that_cannot_be_repeated_gets_a_new_connection(
         aclosing(Connections(Endpoint.of(WebhookConfig(url=url)))) as connections,
     ):
         for _ in range(2):
-            last = Transmission(may_repeat=False)
+            last = Transmission(is_last=True)
             assert (await connections.post({}, b"{}", 1000, last)).status == 200

@@ -390,3 +390,18 @@ async def test_requests_go_through_the_proxy(receiver: Receiver) -> None:
     ):
         await server.submit()
         assert receiver.origin.endswith((await proxy.next()).headers["host"])
+
+
+async def test_only_the_last_attempt_gets_a_new_connection(receiver: Receiver, monkeypatch) -> None:
+    """An endpoint that closes an idle connection must not dead-letter a task."""
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint.KEEPALIVE_S", 600)
+    async with served(pool(receiver.url)) as server:
+        task_id = await server.submit()
+        for attempt in 1, 2:
+            (await receiver.next()).answer(500)
+            await server.reaches(task_id, "retrying", attempt)
+            await server.clock.advance(seconds=1)
+        (await receiver.next()).answer()
+        await server.reaches(task_id, "succeeded")
+    first, second, last = (one.peer for one in receiver.deliveries)
+    assert first == second != last

@@ -104,7 +104,7 @@ class Transmission:
         is_late: Asked once it has a connection; if true, it is abandoned.
         on_begin: Called when it begins to be sent.
         has_connected: Whether it has opened a connection, rather than reused one.
-        may_repeat: Whether it may be sent again although its handler may have run.
+        is_last: Whether its task has no attempt after it.
         reserve: Awaited with the most that a large response may take, before that is read.
         error_head: A response that is no success, without its body, which may never end.
     """
@@ -115,7 +115,7 @@ class Transmission:
     is_late: Callable[[], bool] = lambda: False
     on_begin: Callable[[], None] = lambda: None
     has_connected: bool = False
-    may_repeat: bool = True
+    is_last: bool = False
     reserve: Callable[[int], Awaitable[None]] | None = None
     error_head: Response | None = None
 
@@ -248,7 +248,7 @@ class Connections:
 
         If it crosses the 408 that closes an idle connection, it is repeated once on a new one
         (RFC 9110, 15.5.9). An endpoint may also close without a word, so a request that can't be
-        repeated gets a new connection: an `Upload`, or one whose `transmission` forbids it.
+        repeated gets a new connection: an `Upload`, or a task's last attempt.
 
         Args:
             headers: Headers beyond those of every request.
@@ -259,7 +259,7 @@ class Connections:
         Raises:
             NoResponse: The connection could not be made, or broke.
         """
-        if self._idle and (isinstance(body, Upload) or not transmission.may_repeat):
+        if self._idle and (isinstance(body, Upload) or transmission.is_last):
             await self._idle.pop(0).transport.aclose()  # the new one takes its place
         elif self._idle:
             response = await self._send(self._idle.pop(), headers, body, bytes_max, transmission)

@@ -392,7 +392,7 @@ class WebhookWorker:
         lease = delivery.lease = replace(lease, spec=replace(lease.spec, payload=b""))
         transmission = delivery.transmission
         transmission.is_late = lambda: delivery.is_aborted or self._is_late(lease)
-        transmission.may_repeat = lease.last_attempt is None or lease.last_attempt.renewable
+        transmission.is_last = lease.last_attempt is not None
         if lease.spec.timeout is not None:
             transmission.on_begin = lambda: self._session.began_request(lease.lease)
         if not transmission.is_late():
@@ -416,7 +416,7 @@ class WebhookWorker:
         """Reports a request's result, after the circuit has taken note of it."""
         lease, (result, report) = delivery.lease, outcome
         self._results[result] += 1
-        may_run_twice = delivery.transmission.may_repeat
+        may_run_twice = lease.last_attempt is None or lease.last_attempt.renewable
         # An endpoint may close a connection whose response the server leaves unread.
         was_held_up = result is Result.DISCONNECTED and delivery.response_room.was_short
         is_excused = not was_held_up and self._circuit.record(
