@@ -34,6 +34,8 @@ async def test_a_batch_does_not_read_the_backlog(shop, has_index_of_ids):
 async def test_a_lookup_does_not_read_the_duplicates_of_another_key(shop):
     """The planner then expects every key to match the whole table, and would scan it for each."""
     await shop.submit_many(BACKLOG, key="same")
+    # As in an outbox that 0.5 has installed.
+    await shop.admin.execute("ALTER TABLE cronoq_outbox.tasks ALTER key SET STATISTICS -1")
     await shop.admin.execute("ANALYZE cronoq_outbox.tasks")
     # The view fails a query that reads a row, as its cheaper condition is checked first.
     await shop.admin.execute("""
@@ -45,3 +47,15 @@ async def test_a_lookup_does_not_read_the_duplicates_of_another_key(shop):
     """)
     with closing(database.Database(shop.url("cronoq"), 60)) as outbox:
         assert await outbox.find(["other"]) == []
+
+
+async def test_a_key_is_found_by_its_index_although_keys_are_not_sampled(shop):
+    """A cancel and the application's `find` run with the planner's default settings."""
+    await shop.submit_many(BACKLOG, kind="job")
+    await shop.admin.execute("ANALYZE cronoq_outbox.tasks")
+    find = await shop.admin.fetchval(
+        "SELECT prosrc FROM pg_proc WHERE oid = 'cronoq_outbox.find'::regproc"
+    )
+    for query, arguments in (find, ()), (database._WITHDRAW, ([""], [""])):
+        explained = await shop.admin.fetchval(f"EXPLAIN (FORMAT JSON) {query}", "k", *arguments)
+        assert "tasks_key" in indexes(json.loads(explained)[0]["Plan"])

@@ -1,5 +1,7 @@
 """What the installed SQL does without a server."""
 
+from pathlib import Path
+
 import asyncpg
 import pytest
 
@@ -58,3 +60,34 @@ async def test_the_command_removes_and_installs(shop, capsys):
     assert cli.main(["outbox-sql", "--app", 'A "b']) == 0
     await shop.admin.execute(capsys.readouterr().out + 'SET ROLE "A ""b"')
     assert await shop.submit(on=shop.admin, key="own") == "own"
+
+
+async def sampled_secrets(shop):
+    """Fills and analyzes both tables; returns how many columns then quote the customer."""
+    await shop.submit_many(3, key="secret", tenant="secret")
+    await shop.admin.execute("""
+        INSERT INTO cronoq_outbox.refused
+        SELECT *, 'invalid_field', 'secret' FROM cronoq_outbox.tasks ON CONFLICT DO NOTHING;
+        ANALYZE cronoq_outbox.tasks, cronoq_outbox.refused
+    """)
+    return await shop.admin.fetchval("""
+        SELECT count(*) FROM pg_stats WHERE schemaname = 'cronoq_outbox'
+        AND concat(most_common_vals, histogram_bounds) LIKE '%secret%'
+    """)
+
+
+async def test_the_planner_samples_no_data_of_a_customer(shop):
+    """No erasure could remove it, since the relay's role does not own the tables."""
+    assert await sampled_secrets(shop) == 0
+
+
+async def test_the_manual_removes_the_samples_of_an_older_outbox(shop):
+    """Without rewriting a table or an index."""
+    sql = (Path(__file__).parents[2] / "examples/outbox-samples.sql").read_text()
+    await shop.admin.execute(sql.replace("STATISTICS 0", "STATISTICS -1"))
+    assert await sampled_secrets(shop) == 7
+    files = "SELECT relfilenode FROM pg_class WHERE relnamespace = 'cronoq_outbox'::regnamespace"
+    before = sorted(await shop.admin.fetch(files))
+    await shop.admin.execute(sql)
+    assert await sampled_secrets(shop) == 0
+    assert sorted(await shop.admin.fetch(files)) == before

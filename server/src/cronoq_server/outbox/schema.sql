@@ -24,6 +24,13 @@ CREATE TABLE cronoq_outbox.refused (
 );
 CREATE INDEX refused_key ON cronoq_outbox.refused (key, id);
 
+-- The planner's samples would outlast the rows and an erasure: ANALYZE keeps those of an empty table.
+ALTER TABLE cronoq_outbox.tasks
+  ALTER key SET STATISTICS 0, ALTER tenant SET STATISTICS 0, ALTER task SET STATISTICS 0;
+ALTER TABLE cronoq_outbox.refused
+  ALTER key SET STATISTICS 0, ALTER tenant SET STATISTICS 0, ALTER task SET STATISTICS 0,
+  ALTER message SET STATISTICS 0;
+
 CREATE FUNCTION cronoq_outbox.submit(task text) RETURNS text
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
