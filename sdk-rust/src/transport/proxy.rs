@@ -16,6 +16,8 @@ use tonic::{Code, Status};
 use tower::Service;
 
 const STATUS_KEY: &str = "grpc-status";
+/// Marks the status that stands for a 404. tonic rebuilds a status from headers, so it is one.
+const UNROUTED_KEY: &str = "cronoq-unrouted";
 const NO_ROUTE: &str =
     "a proxy or web server answered HTTP 404: it has no route to a cronoq server at this endpoint";
 
@@ -43,7 +45,11 @@ fn checked(response: Response<Body>) -> Response<Body> {
     match response.status().as_u16() {
         200 => response.map(|body| Body::new(EndsWithStatus { body, has_status: false })),
         // As while a server restarts. tonic would call it UNIMPLEMENTED, the sign of an old server.
-        404 => Status::unavailable(NO_ROUTE).into_http(),
+        404 => {
+            let mut status = Status::unavailable(NO_ROUTE);
+            status.metadata_mut().insert(UNROUTED_KEY, 1.into());
+            status.into_http()
+        }
         429 | 502..=504 => {
             Status::unavailable(format!("a proxy answered {}", response.status())).into_http()
         }
@@ -53,7 +59,7 @@ fn checked(response: Response<Body>) -> Response<Body> {
 
 /// True for the status that stands for a plain HTTP 404: no server saw the call.
 pub(super) fn is_unrouted(status: &Status) -> bool {
-    status.code() == Code::Unavailable && status.message() == NO_ROUTE
+    status.code() == Code::Unavailable && status.metadata().contains_key(UNROUTED_KEY)
 }
 
 /// A body that fails if it ends without a gRPC status.
