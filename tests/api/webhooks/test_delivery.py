@@ -295,11 +295,14 @@ async def test_an_error_counts_although_its_body_stalls(receiver: Receiver, monk
         assert "HTTP 400" in (await server.reaches(task_id, "failed"))["message"]
 
 
-async def test_a_gateway_timeout_holds_the_permits(receiver: Receiver) -> None:
+@pytest.mark.parametrize(("status", "took_s"), [(504, 0), (524, 0), (502, 1), (503, 1)])
+async def test_a_gateway_timeout_holds_the_permits(receiver: Receiver, status, took_s) -> None:
     """The handler behind the gateway may still run."""
     async with served(pool(receiver.url) + "[[resources]]\nname = 'db'\npermits = 1") as server:
         task_id = await server.submit(resources={"db": 1})
-        (await receiver.next()).answer(504)
+        delivery = await receiver.next()
+        await server.clock.advance(seconds=took_s)
+        delivery.answer(status)
         await server.reaches(task_id, "retrying")
         await server.clock.advance(seconds=29)
         assert (await server.get(f"tasks/{task_id}"))["waiting_for"] == ["resource db"]
@@ -405,3 +408,27 @@ async def test_only_the_last_attempt_gets_a_new_connection(receiver: Receiver, m
         await server.reaches(task_id, "succeeded")
     first, second, last = (one.peer for one in receiver.deliveries)
     assert first == second != last
+
+
+async def test_a_slow_503_repeats_no_task_that_allows_one_attempt(receiver: Receiver) -> None:
+    """From the fifth on they count as an outage, but each handler may have run."""
+    async with served(pool(receiver.url)) as server:
+        ids = [await server.submit(retry={"max_attempts": 1}) for _ in range(6)]
+        deliveries = await receiver.take(6)
+        await server.clock.advance(seconds=1)
+        for delivery in deliveries:
+            delivery.answer(503)
+        for task_id in ids:
+            await server.reaches(task_id, "dead_lettered")
+
+
+@pytest.mark.parametrize(("took_s", "headers"), [(0, {}), (5, {"retry_after": "1"})])
+async def test_a_refusal_holds_no_sequence(receiver: Receiver, took_s, headers) -> None:
+    """It is quick, or says when to try again."""
+    async with served(pool(receiver.url)) as server:
+        await server.submit(sequence="s", retry={"max_attempts": 1})
+        second = await server.submit(sequence="s")
+        delivery = await receiver.next()
+        await server.clock.advance(seconds=took_s)
+        delivery.answer(503, **headers)
+        assert (await receiver.next()).task["id"] == second

@@ -26,6 +26,9 @@ RETRY_AFTER_MIN_S: Final = 1.0
 UNIX_TIME_MIN: Final = 10**9
 """A `Retry-After` of over 31 years is a Unix time, which some rate limiters send."""
 
+GATEWAY_TIMEOUT_MIN: Final = SECOND
+"""A 502 or 503 that took this long may be a gateway's timeout, and not a refusal."""
+
 _CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
 _NUMBER: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
 
@@ -39,11 +42,11 @@ class Result(StrEnum):
     FAILED = "failed"
     """425, or a 5xx that is not listed below: the application ran, and failed."""
     TIMED_OUT = "timed_out"
-    """408, 504, or no complete response in time: the application may still be at work."""
+    """408, 504, 524, or no complete response in time: the application may still be at work."""
     UNAVAILABLE = "unavailable"
     """429 or 503: the endpoint declined the request."""
     DISCONNECTED = "disconnected"
-    """502 or a broken connection: the application is not there, or it has crashed."""
+    """502, a slow 503 or a broken connection: the application is away, or its response is lost."""
     UNREACHABLE = "unreachable"
     """There was no connection, so nothing was sent."""
 
@@ -55,6 +58,7 @@ _RETRIED: Final = {
     502: Result.DISCONNECTED,
     503: Result.UNAVAILABLE,
     504: Result.TIMED_OUT,
+    524: Result.TIMED_OUT,  # Cloudflare's
 }
 
 
@@ -66,7 +70,12 @@ class Outcome(NamedTuple):
 
 
 def classify(
-    lease: int, response: Response, bytes_max: int, now: Instant, redact: Callable[[str], str]
+    lease: int,
+    response: Response,
+    bytes_max: int,
+    now: Instant,
+    redact: Callable[[str], str],
+    took: Duration = 0,
 ) -> Outcome:
     """The outcome of a request that got a response.
 
@@ -76,6 +85,7 @@ def classify(
         bytes_max: The size of the largest output.
         now: The wall instant, for a date in `Retry-After` if the response has no `Date`.
         redact: Removes secrets from a text.
+        took: The time since the request began to be sent.
     """
     status = response.status
     if 200 <= status < 300:
@@ -92,7 +102,9 @@ def classify(
     if result is Result.REJECTED:
         return Outcome(result, Failed(lease, message, permanent=True, failure=failure))
     wait = retry_after(response.headers, now)
-    runs_on = status == 504  # a gateway has given up, but the handler behind it has not
+    runs_on = status in (504, 524)  # a gateway has given up, but the handler behind it has not
+    if status in (502, 503) and took >= GATEWAY_TIMEOUT_MIN and wait is None:
+        result, runs_on = Result.DISCONNECTED, True
     report = Failed(
         lease, message, retry_after=wait, keeps_backoff=True, still_running=runs_on, failure=failure
     )

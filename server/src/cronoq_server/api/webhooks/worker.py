@@ -22,6 +22,7 @@ from cronoq_server.api.webhooks.endpoint import (
     Endpoint,
     NoResponse,
     Response,
+    Response,
     Transmission,
     Upload,
 )
@@ -113,6 +114,7 @@ class _Delivery:
     task: asyncio.Task[None] | None = None
     transmission: Transmission = field(default_factory=Transmission)
     is_aborted: bool = False
+    sent_at: Instant = 0
 
     def abort(self) -> None:
         self.is_aborted = True
@@ -393,8 +395,7 @@ class WebhookWorker:
         transmission = delivery.transmission
         transmission.is_late = lambda: delivery.is_aborted or self._is_late(lease)
         transmission.is_last = lease.last_attempt is not None
-        if lease.spec.timeout is not None:
-            transmission.on_begin = lambda: self._session.began_request(lease.lease)
+        transmission.on_begin = lambda: self._note_sent(delivery)
         if not transmission.is_late():
             began = self._clock.now().mono
             outcome = await self._post(delivery, content_type, body)
@@ -402,6 +403,11 @@ class WebhookWorker:
                 await self._settle(delivery, outcome, began)
                 return
         self._end_without_result(delivery)
+
+    def _note_sent(self, delivery: _Delivery) -> None:
+        delivery.sent_at = self._clock.now().mono
+        if delivery.lease.spec.timeout is not None:
+            self._session.began_request(delivery.lease.lease)
 
     def _end_without_result(self, delivery: _Delivery) -> None:
         if delivery.is_aborted:
@@ -551,8 +557,7 @@ class WebhookWorker:
                 body.close()
         if posting.cancelled():
             if (head := transmission.error_head) is not None:
-                wall = self._clock.now().wall
-                return classify(lease.lease, head, bytes_max, wall, endpoint.redact)
+                return self._classify(delivery, head, endpoint)
             if transmission.awaits_tunnel:
                 return Outcome(Result.UNREACHABLE, Failed(lease.lease, f"{NO_TUNNEL}: timed out"))
             if not transmission.has_begun:
@@ -574,7 +579,12 @@ class WebhookWorker:
             log.warning(text, self._pool, extra={"action": "webhook_no_length", "pool": self._pool})
         if inflates_beyond(response, SMALL_BYTES):
             await delivery.response_room.acquire(bytes_max)  # only an abort withdraws it
-        return classify(lease.lease, response, bytes_max, self._clock.now().wall, endpoint.redact)
+        return self._classify(delivery, response, endpoint)
+
+    def _classify(self, delivery: _Delivery, response: Response, endpoint: Endpoint) -> Outcome:
+        now, bytes_max = self._clock.now(), self._term.output_bytes_max
+        took = now.mono - delivery.sent_at
+        return classify(delivery.lease.lease, response, bytes_max, now.wall, endpoint.redact, took)
 
     async def _give_back_later(self, delivery: _Delivery) -> None:
         await self._clock.sleep_until(after(self._clock.now(), REREAD_PAUSE))
