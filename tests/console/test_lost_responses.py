@@ -79,6 +79,8 @@ async def test_a_stopped_action_stays_stopped_when_another_dialog_opens(visit):
     await opener.click()
     await dialog.get_by_role("button", name="Run 2 tasks now").click()
     first = await held.get()
+    await page.keyboard.press("Escape")  # Only stops, so that the outcome can be seen.
+    await expect(dialog).to_be_visible()
     await page.keyboard.press("Escape")
     await expect(page.locator("#selection-title")).to_have_count(0)
     await opener.click()

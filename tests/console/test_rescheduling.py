@@ -123,3 +123,15 @@ async def test_a_dropped_expiry_is_not_shown_as_the_current_one(visit):
         await expect(tab.page.locator("dt:text-is('Must start by') + dd")).to_contain_text(
             "originally"
         )
+
+
+async def test_the_pending_tab_runs_later_tasks_only_on_request(visit):
+    """It is where one looks for retries, and it also lists next week's reminders."""
+    tab = await visit()
+    page, dialog = tab.page, tab.page.get_by_role("dialog")
+    await tab.edge.submit(delay_s=3600)
+    await tab.go("tasks?status=blocked&status=scheduled&status=ready&status=retrying", "Tasks")
+    await page.get_by_role("button", name="Run all now").click()
+    await expect(dialog).to_contain_text("0 tasks found")
+    await dialog.get_by_label("Include scheduled and blocked tasks").check()
+    await expect(dialog).to_contain_text("1 task found")

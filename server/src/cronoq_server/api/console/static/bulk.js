@@ -19,9 +19,12 @@ const WAITING = ["blocked", "scheduled", ...DUE];
 const LIVE = [...WAITING, "running"];
 const UNBOUNDED = "a shard is too old to spare tasks that are submitted or end after the count";
 
+// Neither the tab All nor the tab Pending chooses among the waiting tasks.
+const takesAllWaiting = (statuses) => !statuses?.length || WAITING.every((status) => statuses.includes(status));
+
 // The server refuses other statuses. If there are only those, let it say so: an empty list would select every status.
 function reschedulable(statuses, withLater) {
-  if (!statuses?.length) return withLater ? WAITING : DUE;
+  if (takesAllWaiting(statuses)) return withLater ? WAITING : DUE;
   const waiting = statuses.filter((status) => WAITING.includes(status));
   return waiting.length ? waiting : statuses;
 }
@@ -59,9 +62,8 @@ export function Bulk({ filter, listing, description, disabled, done }) {
   const [job, setJob] = useState(null);
   const current = useRef({});
   const box = useRef(null);
-  // Without a status in the filter, a reschedule takes tasks that were submitted for later only on request.
+  // Unless the filter chooses them, a reschedule takes tasks that were submitted for later only on request.
   const withLater = useRef(false);
-  const hasStatus = filter.statuses?.length > 0;
   const stop = () => { current.current.stopped = true; };
   useEffect(() => stop, []);
 
@@ -127,19 +129,24 @@ export function Bulk({ filter, listing, description, disabled, done }) {
   }
   const { verb, past, effect, left } = ACTIONS[job?.action ?? "retry"];
   const changing = job?.busy && !job.counting;
+  // Escape acts like Stop, so that a partial change shows its outcome.
+  function stopFirst(event) {
+    if (changing && !current.current.stopped) event.preventDefault();
+    stop();
+  }
   const isReschedule = job?.action === "reschedule";
   // Shards that accept the bounds also warn of each cause of a refused redrive.
   const hasCauses = job?.action === "retry" && job.bounds?.last_ids && job.warnings.size > 0;
   const affected = job && (!isReschedule || isChange(job.how)) && job.matched - job.refused - job.unchanged;
   return html`<div class="row" role="group" aria-label="All matching tasks">
     ${Object.entries(ACTIONS).map(([action, one]) => html`<button class="quiet" disabled=${disabled} onClick=${() => { withLater.current = false; run(action, one.how); box.current.showModal(); }}>${one.label ?? `${one.verb} all…`}</button>`)}
-    <dialog ref=${box} aria-labelledby="bulk-title" onClose=${stop}>
+    <dialog ref=${box} aria-labelledby="bulk-title" onCancel=${stopFirst} onClose=${stop}>
       <h2 id="bulk-title">${verb} all matching tasks</h2>
       ${job && (description ? html`<p class="note">${description}</p>` : html`<p class="note warn">No filter is set: this covers every task.</p>`)}
       ${job && filter.sequence && !filter.tenants?.length && !filter.without_tenant && html`<p class="note warn">This covers every tenant's sequence of this name.</p>`}
       <p>${effect}</p>
       ${job?.counting && html`<${Options} action=${job.action} how=${job.how} changed=${(how) => run(job.action, how)}/>`}
-      ${job?.counting && isReschedule && !hasStatus && html`<fieldset><label><input type="checkbox" checked=${withLater.current}
+      ${job?.counting && isReschedule && takesAllWaiting(filter.statuses) && html`<fieldset><label><input type="checkbox" checked=${withLater.current}
         onChange=${({ target }) => { withLater.current = target.checked; run(job.action, job.how); }}/> Include scheduled and blocked tasks</label></fieldset>`}
       <p role="status"><b>${job && (job.counting
         ? `${counted(job.matched, "task")} ${job.busy || job.error ? "counted so far" : "found"}.`

@@ -128,6 +128,12 @@ export function SelectionActions({ selection, done }) {
     done();
   }
 
+  // Escape acts like Stop, so that a partial change shows its outcome.
+  function stopFirst(event) {
+    if (job.isBusy && openTasks.current) event.preventDefault();
+    stop();
+  }
+
   const hasBegun = Boolean(job?.problems);
   return html`
     ${selection.tasks.length > 0 && html`<div class="row selection" role="group" aria-label="Selected tasks">
@@ -138,7 +144,7 @@ export function SelectionActions({ selection, done }) {
       })}
       <button class="quiet" onClick=${selection.clear}>Clear</button>
     </div>`}
-    ${job && html`<dialog ref=${box} aria-labelledby="selection-title" onClose=${() => setJob(null)}>
+    ${job && html`<dialog ref=${box} aria-labelledby="selection-title" onCancel=${stopFirst} onClose=${() => setJob(null)}>
       <h2 id="selection-title">${job.action.verb} selected tasks${job.action.when}</h2>
       <p>${job.action.effect}</p>
       ${job.action.suffix === "/reschedule" && html`<${Outages} pools=${job.tasks.map((task) => task.pool)}/>`}
