@@ -221,3 +221,16 @@ async def test_an_application_that_shares_the_pool_keeps_its_session(shop, clust
             with closing(Database(url, 60)) as database:
                 await database.waiting()
         assert await application.execute("COMMIT") == "COMMIT"
+
+
+async def test_a_row_is_deleted_although_its_table_was_rewritten(shop):
+    """After a long migration its key may have expired, so it would run again."""
+    for key in "abc":
+        await shop.submit(key=key)
+    with closing(Database(shop.url("cronoq"), 60)) as outbox:
+        first, second, _ = await outbox.rows([""], (0, 0), 10)
+        await outbox.delete([first])
+        await shop.admin.execute("VACUUM FULL cronoq_outbox.tasks")
+        await outbox.delete([second])
+        [left] = await outbox.rows([""], (0, 0), 10)
+    assert (left.key, left.address) == ("c", second.address)

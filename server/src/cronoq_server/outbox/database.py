@@ -146,6 +146,11 @@ _DELETE_ON_INSTANCE: Final = f"""
 WITH gone AS ({_DELETE} AND {_IS_INSTANCE} RETURNING 1)
 SELECT CASE WHEN {_IS_INSTANCE} THEN (SELECT count(*) FROM gone) END
 """
+# `VACUUM FULL`, `CLUSTER` and an update give a row another address.
+_ADDRESSES: Final = """
+SELECT tasks.ctid::text FROM unnest($1::text[], $2::text[]::bigint[]) wanted (key, id)
+JOIN cronoq_outbox.tasks USING (key, id)
+"""
 _ARE_LEFT: Final = f"SELECT EXISTS ({_DELETE.replace('DELETE', 'SELECT')})"
 _REFUSE: Final = f"""
 WITH moved AS ({_DELETE} RETURNING *)
@@ -389,17 +394,28 @@ class Database:
             self.is_store_behind = any(map(self._awaits, chain(*store_locations.values())))
             is_same_history = read_from is None or self._instance.shares_history(read_from)
             if is_same_history and not self.is_store_behind:
-                arguments = *_identities(rows), self._instance.started
                 async with self._read_committed(connection):
-                    count = await connection.fetchval(_DELETE_ON_INSTANCE, *arguments)
-                    if count is None:
-                        raise NotPrimary("a pooler has moved the connection to another database")
-                    is_short = count < len(rows)
-                    are_left = is_short and await connection.fetchval(_ARE_LEFT, *arguments[:2])
-                if are_left:  # they would run again whenever their keys expire
+                    is_done = await self._delete_rows(connection, rows)
+                if not is_done:  # they would run again whenever their keys expire
                     raise Undeletable
 
         await self._run(delete)
+
+    async def _delete_rows(self, connection: Connection, rows: Sequence[Row]) -> bool:
+        """Returns whether all are gone; those that have moved get a second try."""
+        addresses, names = _identities(rows)
+        for _ in range(2):
+            started = self._instance.started
+            count = await connection.fetchval(_DELETE_ON_INSTANCE, addresses, names, started)
+            if count is None:
+                raise NotPrimary("a pooler has moved the connection to another database")
+            if count >= len(addresses):
+                return True
+            keys, ids = [row.key for row in rows], [str(row.id) for row in rows]
+            addresses = [found for (found,) in await connection.fetch(_ADDRESSES, keys, ids)]
+            if not addresses:
+                return True
+        return False
 
     def _awaits(self, store: Location) -> bool:
         """Whether a store is on a former primary of this database.
