@@ -144,6 +144,7 @@ class Reference:
         self.passed_over: dict[tuple[str, int], RefTask] = {}  # by pool and class
         self.patience: dict[int, tuple[int, int]] = {}  # by task: until when, and how long
         self.first_chance: dict[int, int] = {}  # by starved task: when it first could have started
+        self.collects_permits: set[int] = set()  # starved tasks that once lacked nothing else
         self.holds: list[tuple[RefTask, int | None]] = []  # in the order they were asked for
 
     # Events
@@ -165,6 +166,7 @@ class Reference:
         self.passed_over = {k: each for k, each in self.passed_over.items() if each is not task}
         self.patience.pop(task.id, None)
         self.first_chance.pop(task.id, None)
+        self.collects_permits.discard(task.id)
         self.holds = [hold for hold in self.holds if hold[0] is not task]
 
     def keep(self, session_of: dict[int, int | None]) -> None:
@@ -219,7 +221,12 @@ class Reference:
                 else:
                     self._start(starved, started)
                 continue
-            for name in sorted(starved.needs, key=partial(self._collection_order, starved)):
+            order = partial(self._collection_order, starved)
+            if all(order(name)[0] == 3 for name in short):
+                self.collects_permits.add(starved.id)
+            for name in sorted(starved.needs, key=order):
+                if order(name)[0] == 3 and starved.id not in self.collects_permits:
+                    continue
                 reserved.append((starved, name))
                 if name in short:
                     break

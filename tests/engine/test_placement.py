@@ -768,6 +768,35 @@ class TestStarvationGuard:
 
         assert desk.run() == [(other, 1)]
 
+    def test_backlog_behind_a_rate_limit_reserves_a_permit_only_once_it_has_a_token(self) -> None:
+        """Nor does it keep that token from others while it waits for the permit."""
+        desk = Desk(resources=[ResourceRules("db", 1), ResourceRules("api", None, NANO, 1)])
+        desk.worker(1, 9)
+        first, second = (desk.push(needs={"db": 1, "api": 1}) for _ in range(2))
+        assert desk.run(120) == [(first, 1)]
+        desk.finish(first)
+
+        query = desk.push(needs={"db": 1})
+        assert desk.run() == [(query, 1)]
+        call = desk.push(needs={"api": 1})
+        assert desk.run(1) == [(call, 1)]
+
+        desk.finish(query)
+        desk.push(needs={"db": 1})
+        assert desk.run() == []
+        assert desk.run(1) == [(second, 1)]
+
+    def test_task_behind_reserved_tokens_is_woken_when_they_are_complete(self) -> None:
+        """The bucket can never hold both amounts, and nothing else happens meanwhile."""
+        desk = Desk(resources=[ResourceRules("db", 1), ResourceRules("api", None, NANO, 3)])
+        desk.worker(1, 9)
+        first, _ = (desk.push(needs={"db": 1, "api": 3}) for _ in range(2))
+        assert desk.run(120) == [(first, 1)]
+        call = desk.push(needs={"api": 1})
+        assert desk.run(1) == []
+        assert desk.placement.next_change() == desk.now + 2 * SECOND
+        assert desk.run(2) == [(call, 1)]
+
     def test_task_at_its_own_limit_claims_no_shared_permit(self) -> None:
         """It has one of the two permits that it needs of each, so neither account is closed."""
         desk = Desk(resources=[ResourceRules("db", 2), ResourceRules("t", 2, per_value=True)])

@@ -282,7 +282,8 @@ class Dispatcher:
         private = [shortage for shortage in shortages if shortage[0].is_private]
         for account, amount in private or shortages:
             if account.is_bucket:
-                self._awaited[account] = min(amount, self._awaited.get(account, amount))
+                level = reservations.next_level(account, amount)
+                self._awaited[account] = min(level, self._awaited.get(account, level))
             if not account.claimed:
                 account.claimed = True
                 self._claimed.append(account)
@@ -307,7 +308,7 @@ class Dispatcher:
             demand = task.private_demand or task.queued_as or task.demand
             has_slot = demand.gate.bit & pool.gates.open_bits
             if not (has_slot and reservations.leave_enough(demand.needs, now)):
-                reservations.add(demand.needs, rank, now)
+                reservations.add(reservations.to_collect(task, pool, demand.needs, now), rank, now)
                 continue
             wants: list[PoolQueues | Resource] = [pool, *(account for account, _ in demand.needs)]
             until = pool.yields_until.setdefault(task.id, now + STARVATION_AGE)

@@ -57,6 +57,7 @@ class PoolQueues:
     __slots__ = (
         "_shed_order",
         "classes",
+        "collects_permits",
         "fair_queues",
         "gates",
         "has_waiters",
@@ -102,6 +103,8 @@ class PoolQueues:
         self.patience: dict[int, tuple[int, int]] = {}
         # By id of a starved task that could have started: until when it waits for its turn.
         self.yields_until: dict[int, int] = {}
+        # The ids of starved tasks that have had all their amounts other than shared permits.
+        self.collects_permits: set[int] = set()
         # A heap of the low tasks' `queue_order`, with stale entries; see `oldest_sheddable`.
         self._shed_order: list[tuple[int, int]] | None = None
 
@@ -194,6 +197,7 @@ class PoolQueues:
                 self.passed_over[task.priority] = None
             if self.patience:
                 self.patience.pop(task.id, None)
+            self.collects_permits.discard(task.id)
             if self.yields_until:
                 self.yields_until.pop(task.id, None)
             for account, _ in demand.needs:

@@ -26,11 +26,15 @@ it does get all of them. The order puts the likely long waits first:
 2. shared buckets that take more than a minute to gain the amount;
 3. shared semaphores;
 4. the other shared buckets.
+
+It leaves out the shared semaphores until it has had all its other amounts once. Otherwise a backlog
+behind a rate limit would idle a permit during each task's wait for a token, which is all the time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import accumulate
 from typing import TypeAlias
 
 from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues, is_waiting
@@ -39,6 +43,7 @@ from cronoq_server.engine.placement.urgency import FOREVER, SECOND, Rank, rank_o
 from cronoq_server.engine.placement.waiting import WaitingTask
 
 STARVATION_AGE = 60 * SECOND
+_SHARED_SEMAPHORE = 3
 
 Starved: TypeAlias = list[tuple[Rank, WaitingTask, PoolQueues]]
 
@@ -112,6 +117,20 @@ class Reservations:
         """Returns whether all these amounts are available beside the reserved ones."""
         return all(self._unreserved(account, now) >= amount for account, amount in needs)
 
+    def to_collect(self, task: WaitingTask, pool: PoolQueues, needs: Needs, now: int) -> Needs:
+        """Returns the needs for which a starved task may reserve by now."""
+        if task.id not in pool.collects_permits:
+            others = tuple(need for need in needs if _stage(need) != _SHARED_SEMAPHORE)
+            if not self.leave_enough(others, now):
+                return others
+            pool.collects_permits.add(task.id)
+        return needs
+
+    def next_level(self, bucket: Resource, wanted: int) -> int:
+        """Returns `wanted`, or a lower level at which a starved task has the tokens it reserved."""
+        levels = accumulate(amount for _, amount in self.by_account.get(bucket, ()))
+        return min(wanted, next((level for level in levels if level > bucket.available), wanted))
+
     def add(self, needs: Needs, rank: Rank, now: int) -> None:
         """Reserves a task's amounts, up to and including the first one that it lacks."""
         for account, amount in sorted(needs, key=_stage):
@@ -132,5 +151,5 @@ def _stage(need: tuple[Resource, int]) -> int:
     if account.is_private:
         return 1
     if not account.is_bucket:
-        return 3
+        return _SHARED_SEMAPHORE
     return 2 if amount * SECOND > account.rate * STARVATION_AGE else 4
