@@ -7,10 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from cronoq import Attempt, StepFailedError
+from cronoq import App, Attempt, Permanent, StepFailedError
 from cronoq._proto.task_pb2 import JournalEntry
-from cronoq.steps._replay_order import SPACED_MAX, TURNS, ReplayOrder
+from cronoq.steps._receipt_order import ReceiptOrder
+from cronoq.steps._replay_order import ReplayOrder
+from cronoq.steps._spacing import TURNS
 from cronoq.testing import run_handler, run_task
+
+pytest_plugins = ["pytest_cronoq"]
 
 
 async def replayed(handler, names, **more):
@@ -37,8 +41,8 @@ async def test_a_race_keeps_its_winner(names):
 
 @pytest.mark.parametrize("seed", range(5))
 async def test_branches_interleave_as_they_did(seed):
-    """There are more results than get turns of their own."""
-    branches = [*range(SPACED_MAX)] * 3
+    """Each of them has three steps."""
+    branches = [*range(32)] * 3
     random.Random(seed).shuffle(branches)
     names = [f"{branch}.{branches[:at].count(branch)}" for at, branch in enumerate(branches)]
 
@@ -49,7 +53,7 @@ async def test_branches_interleave_as_they_did(seed):
             for step in range(3):
                 seen.append(await attempt.step(f"{number}.{step}", str))
 
-        await asyncio.gather(*map(branch, range(SPACED_MAX)))
+        await asyncio.gather(*map(branch, range(32)))
         return seen
 
     assert await replayed(handler, names) == names
@@ -91,18 +95,108 @@ async def test_a_failure_cancels_no_branch_whose_result_is_held(failing):
     assert await replayed(handler, names, bad=StepFailedError("declined")) == sorted(names)
 
 
-@pytest.mark.parametrize("calls", list(itertools.permutations("abcd")))
-async def test_results_of_one_instant_arrive_in_one_turn(calls):
-    """If the first branch raises, the others have gone on before anything cancels them."""
-    instants = {"a": 1, "b": 1, "c": 1, "d": 2}
+async def releases(turns):
+    """The names of the futures that are done, after each turn of the loop that adds some."""
+    seen = []
+    for _ in range(5 * TURNS):
+        seen.append("".join(name for name in sorted(turns) if turns[name].done()))
+        await asyncio.sleep(0)
+    return list(dict.fromkeys(seen))
+
+
+@pytest.mark.parametrize(
+    ("budget_s", "expected"), [(600, ["", "a", "ab", "abc", "abcd"]), (0, ["", "abc", "abcd"])]
+)
+async def test_a_replay_without_budget_takes_no_longer_than_the_first_run(
+    monkeypatch, budget_s, expected
+):
+    """Results that were far apart stay apart."""
+    monkeypatch.setattr("cronoq.steps._spacing.BUDGET_S", budget_s)
+    instants = {"a": 1, "b": 1, "c": 1, "d": 600 * 10**9}
     entries = [JournalEntry(name=name, at_unix_ns=at) for name, at in instants.items()]
     order = ReplayOrder(entries, lambda: False)
-    turns = {name: order.hold(name) for name in calls}
-    seen = []
-    for _ in range(3 * TURNS):
-        seen.append("".join(name for name in instants if turns[name].done()))
+    assert await releases({name: order.hold(name) for name in "dcba"}) == expected
+
+
+@pytest.mark.parametrize(("budget_s", "expected"), [(600, ["", "b", "bc"]), (0, ["", "bc"])])
+async def test_new_results_are_separated_while_there_is_budget(monkeypatch, budget_s, expected):
+    """The first is never held."""
+    monkeypatch.setattr("cronoq.steps._spacing.BUDGET_S", budget_s)
+    order = ReceiptOrder(lambda: False)
+    assert order.hold(has_siblings=True) is None
+    assert await releases({name: order.hold(has_siblings=True) for name in "bc"}) == expected
+
+
+async def take_turns(count: int) -> None:
+    """A step whose receipt may or may not come together with others."""
+    for _ in range(count):
         await asyncio.sleep(0)
-    assert list(dict.fromkeys(seen)) == ["", "abc", "abcd"]
+
+
+def decline() -> None:
+    """A step that fails for good."""
+    raise Permanent("declined")
+
+
+async def random_branch(attempt, name, depth, seen):
+    """Runs nested races, groups and chains that follow from `name`, and notes what they show."""
+    draw = random.Random(name)
+    shape = draw.choice(["step", "chain", "gather", "race", "race"]) if depth else "step"
+    names = [f"{name}.{index}" for index in range(draw.randint(2, 4))]
+    parts = (random_branch(attempt, one, depth - 1, seen) for one in names)
+    if shape == "step":
+        await attempt.step(name, take_turns, draw.choice([0, 0, 1, 5, 50]))
+    elif shape == "chain":
+        for part in parts:
+            await part
+    elif shape == "gather":
+        await asyncio.gather(*parts)
+    else:
+        racers = [asyncio.create_task(part) for part in parts]
+        done, _ = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+        seen.append([name, *(racer in done for racer in racers)])
+        await asyncio.wait(racers)
+    seen.append(name)
+
+
+@pytest.mark.usefixtures("cronoq_server")
+async def test_a_replay_shows_a_handler_what_its_first_run_saw(monkeypatch):
+    """A server sends receipts in groups that the journal does not show."""
+    monkeypatch.setattr("cronoq.steps._spacing.BUDGET_S", 600)
+    app, runs = App(slots=4), {seed: [] for seed in range(60)}
+
+    @app.task
+    async def explore(seed: int, attempt: Attempt) -> None:
+        runs[seed].append(seen := [])
+        if seed % 2:  # The steps that begin just after a failure run in tasks of their own.
+            await asyncio.gather(attempt.step("bad", decline), return_exceptions=True)
+        await random_branch(attempt, str(seed), 3, seen)
+        await attempt.sleep("replay", 0)
+
+    async with app.running(worker=True), asyncio.timeout(100):
+        for handle in [await explore.submit(seed) for seed in runs]:
+            await handle.result()
+    assert [seed for seed, (first, replay) in runs.items() if first != replay] == []
+
+
+@pytest.mark.usefixtures("cronoq_server")
+async def test_a_cancelled_branch_gets_a_new_result_that_was_held(monkeypatch):
+    """Its step is recorded, so the attempt does not fail."""
+    monkeypatch.setattr("cronoq.steps._spacing.BUDGET_S", 600)
+    monkeypatch.setattr("cronoq.steps._spacing.TURNS", 10**9)
+    app = App()
+
+    @app.task(retries=0)
+    async def race(attempt: Attempt) -> str:
+        winner, loser = (asyncio.create_task(attempt.step(name, str, name)) for name in "ab")
+        await winner
+        while attempt._journal.running.by_name:  # noqa: ASYNC110 - an idle loop ends the hold
+            await asyncio.sleep(0)
+        assert loser.cancel()
+        return await loser
+
+    async with app.running(worker=True), asyncio.timeout(100):
+        assert await (await race.submit()).result() == "b"
 
 
 @pytest.mark.parametrize("first", ["a", "b"])

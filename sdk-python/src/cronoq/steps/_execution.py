@@ -87,6 +87,7 @@ class StepExecution:
         self._is_untyped = self._is_retried = False
         self._records = _NO_RECORDS
         self._running: RunningStep
+        self._turn: asyncio.Future[None] | None = None
         self._value: Any = None
         self._error: BaseException | None = None
 
@@ -105,6 +106,10 @@ class StepExecution:
                         await self._execute()
                 finally:
                     self._journal.running.end(self._running)
+                if self._turn is not None and (receipts := self._journal.receipt_order):
+                    await receipts.await_turn(self._turn, self._journal.run)
+            else:
+                self._journal.replayed_to = id(asyncio.current_task())
             return self._result()
         except asyncio.CancelledError:
             self._journal.deliver([self._key])
@@ -239,8 +244,10 @@ class StepExecution:
             finally:
                 INSIDE.reset(token)
             receipt = running.receipt = asyncio.get_running_loop().create_future()
-            if self._record():
+            if self._record() and not receipt.done():
                 await receipt
+                if self._error is None:
+                    self._turn = self._journal.hold_result()
         except asyncio.CancelledError:
             running.cancel()
             self._journal.note_cancelled(self._name, is_cut_off=running.receipt is None)
@@ -282,6 +289,8 @@ class StepExecution:
                 inner.exception()  # It is the journal's verdict already.
             raise cancellation
         inner.result()
+        if self._turn is None and (receipts := self._journal.receipt_order):
+            receipts.pause()  # The result has used some of its turns to get here.
 
     def _execute_blocking(self) -> None:
         token = INSIDE.set(self._running)

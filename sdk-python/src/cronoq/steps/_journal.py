@@ -41,6 +41,7 @@ from ._meaning import (
     meaning_of,
     reason_of,
 )
+from ._receipt_order import ReceiptOrder
 from ._replay_order import ReplayOrder
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
@@ -114,6 +115,8 @@ class Journal:
         winners: The winning wait of each `first` that is over, by the name of the `first`.
         called: The steps and waits that the handler has called in this attempt.
         order: That of the recorded results, if there are several. A failure suspends it.
+        receipt_order: That of the new results, once steps have been concurrent; likewise.
+        replayed_to: The id of the asyncio task that got the latest result, if that was replayed.
         ending: What a `Suspended` verdict reports.
         confirmed: Records of this attempt whose receipt has come.
         guard: Lets an integration reject what a step has done, given its name and error, or what
@@ -157,8 +160,13 @@ class Journal:
         self._held_failures = 0
         self.order: ReplayOrder | None = None
         if len(results := [entry for entry in self.steps.values() if _is_result(entry)]) > 1:
-            journal = weakref.ref(self)  # A cycle would keep the entries until a collection.
-            self.order = ReplayOrder(results, lambda: _is_failing(journal()))
+            self.order = ReplayOrder(results, self._failure_check())
+        self.receipt_order: ReceiptOrder | None = None
+        self.replayed_to: int | None = None
+
+    def _failure_check(self) -> Callable[[], bool]:
+        journal = weakref.ref(self)  # A cycle would keep the entries until a collection.
+        return lambda: _is_failing(journal())
 
     def _load(self, entry: Entry) -> None:
         kind, name = entry.kind, entry.name
@@ -304,6 +312,19 @@ class Journal:
             self.siblings.note_receipt()
             self._has_new_outcome |= is_outcome
 
+    def hold_result(self) -> asyncio.Future[None] | None:
+        """A running step has got its receipt; see `ReceiptOrder.hold`."""
+        has_siblings = len(self.running.by_name) > 1
+        replayed_to, self.replayed_to = self.replayed_to, None
+        follows_replay = replayed_to is not None and replayed_to != id(asyncio.current_task())
+        if self.receipt_order is None:
+            if not has_siblings and not follows_replay:
+                return None
+            self.receipt_order = ReceiptOrder(self._failure_check())
+        if follows_replay:
+            self.receipt_order.pause()
+        return self.receipt_order.hold(has_siblings=has_siblings)
+
     # --- verdicts -------------------------------------------------------------------------------
 
     def fail(self, message: str, step: str = "") -> BaseException:
@@ -434,7 +455,9 @@ class Journal:
         self._held_failures += 1
         try:
             if self.verdict is None:
-                is_releasing = self.order is not None and self.order.is_holding
+                is_releasing = any(
+                    one.is_holding for one in (self.order, self.receipt_order) if one
+                )
                 for _ in range(BEGINNING_TURNS + 2 * is_releasing):
                     await asyncio.sleep(0)
             await self.running.idle(watch)

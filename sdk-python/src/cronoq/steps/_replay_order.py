@@ -2,9 +2,8 @@
 
 Say `slow` and `fast` race in two asyncio tasks, and the journal is `fast, slow`. A replay calls
 `slow` first, and would let it win. So that call is held until `fast` has been called, and for a
-few more turns of the loop, in which `asyncio.wait` reports `fast` alone. Results that the server
-recorded at one instant had their receipts together, so they are delivered in one turn again.
-Calls without a result come after all that are held.
+few more turns of the loop, in which `asyncio.wait` reports `fast` alone; see `_spacing`. Calls
+without a result come after all that are held.
 
 Nothing tells whether a step will be called: the code may have changed, or its branch may be
 awaiting something else. So the wait for it lasts only a few turns too. A task that has had a
@@ -22,13 +21,7 @@ from collections.abc import Callable, Container, Sequence
 from cronoq._proto.task_pb2 import JournalEntry
 
 from ._lease import LeaseState
-from ._running_steps import is_in_cancelled_scope
-
-TURNS = 8
-"""Turns of the loop in which a result passes through nested tasks, or a branch begins."""
-
-SPACED_MAX = 32
-"""Results in a row that get those turns. Later ones only keep their order, as turns can be slow."""
+from ._spacing import TURNS, Spacing, put_off
 
 
 class ReplayOrder:
@@ -46,12 +39,12 @@ class ReplayOrder:
         self.unyielding_steps: Container[str] = ()
         self._is_suspended = is_suspended
         self._is_turning = self._is_releasing_rest = False
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._spacing: Spacing | None = None
         self._receiver: weakref.ref[asyncio.Task[object]] | None = None  # Of the latest result.
         self._next = 0  # It can go back: a step that new code adds is recorded late.
         self._held: list[tuple[int, asyncio.Future[None]]] = []
         self._waiting = 0  # Held, or released and yet to resume.
-        self._turns = self._in_a_row = self._free_turns = 0
+        self._free_turns = 0
 
     @property
     def is_holding(self) -> bool:
@@ -66,9 +59,9 @@ class ReplayOrder:
     def hold(self, name: str) -> asyncio.Future[None] | None:
         """Returns what a call has to pass to `await_turn` first; None if it is due."""
         place, loop = self._places.pop(name, None), asyncio.get_running_loop()
-        self._loop = self._loop or loop
+        spacing = self._spacing = self._spacing or Spacing(loop)
         is_over = place is None and not self._places and not self._waiting
-        if is_over or loop is not self._loop or self._is_off():
+        if is_over or loop is not spacing.loop or self._is_off():
             return None
         if place is None:
             place = next(self._places_after)
@@ -76,21 +69,16 @@ class ReplayOrder:
             self._next += 1
             return None
         if not self._held:
-            self._turns = 0
-            self._keep_turning(loop)
-        if not self._waiting:
-            self._in_a_row = 0
+            spacing.turns = 0
+            spacing.lap_s()  # The time in which nothing was held is free.
+            self._keep_turning()
         turn: asyncio.Future[None] = loop.create_future()
         heapq.heappush(self._held, (place, turn))
         self._waiting += 1
         return turn
 
     async def await_turn(self, turn: asyncio.Future[None], run: LeaseState) -> None:
-        """Waits for a call's turn.
-
-        The handler's own cancellation releases all calls, and is put off to the task's next wait:
-        the step had ended before it in the first run, so the handler must get its result.
-        """
+        """Waits for a call's turn. The handler's own cancellation releases all, and is put off."""
         task = asyncio.current_task()
         assert task is not None
         try:
@@ -99,9 +87,8 @@ class ReplayOrder:
             if run.stop is not None:
                 raise
             self._free_turns = TURNS
-            self._keep_turning(task.get_loop())
-            if not is_in_cancelled_scope():  # AnyIO repeats its own, and respects its shields.
-                task.get_loop().call_soon(_cancel_again, task, *error.args[:1])
+            self._keep_turning()
+            put_off(error)
         finally:
             self._waiting -= 1
         self._receiver = weakref.ref(task)
@@ -114,39 +101,38 @@ class ReplayOrder:
             return True
         return self._receiver is not None and self._receiver() is asyncio.current_task()
 
-    def _keep_turning(self, loop: asyncio.AbstractEventLoop) -> None:
-        if not self._is_turning:
+    def _keep_turning(self) -> None:
+        if not self._is_turning and self._spacing is not None:
             self._is_turning = True
-            loop.call_soon(self._turn, loop)
+            self._spacing.loop.call_soon(self._turn, self._spacing)
 
-    def _turn(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _turn(self, spacing: Spacing) -> None:
         self._is_turning = False
-        self._turns += 1
-        while self._held and self._is_due(self._held[0][0]):
+        spacing.turns += 1
+        spacing.charge()
+        while self._held and self._is_due(self._held[0][0], spacing):
             place, turn = heapq.heappop(self._held)
             self._is_releasing_rest = place >= len(self._instants)
             if not self._is_releasing_rest:
                 self._next = place + 1
-            self._turns, self._in_a_row = 0, self._in_a_row + 1
+                spacing.refill(self._gap_s(place))
+            spacing.turns = 0
             if not turn.done():
                 turn.set_result(None)
         if self._free_turns:
             self._free_turns -= 1
         if self._held or self._free_turns:
-            self._keep_turning(loop)
+            self._keep_turning()
 
-    def _is_due(self, place: int) -> bool:
-        if self._turns >= TURNS or self._is_off():
+    def _is_due(self, place: int, spacing: Spacing) -> bool:
+        if spacing.turns >= TURNS or self._is_off():
             return True
         if place >= len(self._instants):  # All together, once the last result has arrived.
-            return self._turns > 0 or self._is_releasing_rest
-        if self._turns == 0 and self._instants[self._next - 1] == self._instants[place] != 0:
-            return True
-        return place == self._next and (place == 0 or self._in_a_row >= SPACED_MAX)
+            return spacing.turns > 0 or self._is_releasing_rest
+        if place != self._next:
+            return False
+        return place == 0 or spacing.is_over or spacing.budget_s + self._gap_s(place) <= 0
 
-
-def _cancel_again(task: asyncio.Task[object], message: object = None) -> None:
-    """Unless it has been withdrawn, as by a timeout whose block has ended."""
-    if not task.done() and task.cancelling():
-        task.uncancel()
-        task.cancel(message)
+    def _gap_s(self, place: int) -> float:
+        """How long the first run waited for this result; a replay may always take that long."""
+        return max(self._instants[place] - self._instants[max(place - 1, 0)], 0) / 1e9

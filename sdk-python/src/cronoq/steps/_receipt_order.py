@@ -1,0 +1,78 @@
+"""Gives the new results of concurrent steps to the handler one by one, as a replay will.
+
+Receipts come in the order of the journal, but often several in one turn of the loop. A result is
+held only if it follows another that closely; see `_spacing`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from ._lease import LeaseState
+from ._spacing import Spacing, put_off
+
+REFILL_SHARE = 0.1
+"""This part of the time in which no result is held returns to the budget."""
+
+
+class ReceiptOrder:
+    """The order of one attempt. It applies on the event loop on which it is made."""
+
+    def __init__(self, is_suspended: Callable[[], bool]) -> None:
+        """While `is_suspended` is true, nothing is held."""
+        self._is_suspended = is_suspended
+        self._spacing = Spacing(asyncio.get_running_loop())
+        self._held: deque[asyncio.Future[None]] = deque()
+        self._is_pausing = False
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether a result waits for its turn."""
+        return bool(self._held)
+
+    def pause(self) -> None:
+        """A result is on its way through the handler."""
+        loop = self._spacing.loop
+        if loop is asyncio.get_running_loop():
+            self._spacing.turns = 0
+            if not self._is_pausing:
+                self._is_pausing = True
+                loop.call_soon(self._turn)
+
+    def hold(self, *, has_siblings: bool) -> asyncio.Future[None] | None:
+        """Returns what a result has to pass to `await_turn` first; None if it is due."""
+        spacing = self._spacing
+        if spacing.loop is not asyncio.get_running_loop() or self._is_suspended():
+            return None
+        if not self._is_pausing:
+            if has_siblings:
+                self.pause()
+            return None
+        if not self._held:
+            spacing.refill(spacing.lap_s() * REFILL_SHARE)
+        self._held.append(spacing.loop.create_future())
+        return self._held[-1]
+
+    async def await_turn(self, turn: asyncio.Future[None], run: LeaseState) -> None:
+        """Waits for a result's turn, or for the handler's own cancellation, which is put off."""
+        try:
+            await turn
+        except asyncio.CancelledError as error:
+            if run.stop is not None:
+                raise
+            put_off(error)
+
+    def _turn(self) -> None:
+        spacing, held = self._spacing, self._held
+        spacing.turns += 1
+        if held:
+            spacing.charge()
+        while held and (spacing.is_over or spacing.budget_s <= 0 or self._is_suspended()):
+            if not (turn := held.popleft()).done():
+                turn.set_result(None)
+                spacing.turns = 0
+        self._is_pausing = not spacing.is_over
+        if self._is_pausing:
+            spacing.loop.call_soon(self._turn)
