@@ -6,9 +6,10 @@ from collections import Counter
 
 from cronoq_server.engine.core.records import Attempt, HeldPermits, Task
 from cronoq_server.engine.core.state import State
+from cronoq_server.engine.core.unit_of_work import waits_without_failure
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.memory.table import Memory
-from cronoq_server.engine.model import PENDING, Outcome, Status
+from cronoq_server.engine.model import PENDING, Status
 from cronoq_server.engine.mutations import Hold
 from cronoq_server.engine.placement.waiting import OUT, STARTED
 from cronoq_server.engine.schedules.redriven import occurrence_before
@@ -66,12 +67,7 @@ def _check_counts(state: State) -> None:
         (t.spec.pool, t.priority) for t in state.tasks.live.values() if t.status in PENDING
     )
     retrying = (t for t in state.tasks.live.values() if t.status == Status.RETRYING)
-    snoozed = [
-        t
-        for t in retrying
-        if t.id in state.memory.held.tasks
-        or (t.history and t.history[-1].outcome == Outcome.SNOOZED)
-    ]
+    snoozed = [t for t in retrying if t.id in state.memory.held.tasks or waits_without_failure(t)]
     for name, pool in state.capacity.pools.items():
         for status in (*PENDING, Status.RUNNING):
             assert pool.counts[status] == by_status[name, status], (name, status)

@@ -359,3 +359,18 @@ def test_new_priority_does_not_pass_a_held_slot_to_a_later_start():
     move(world, first, Rescheduling(priority=Priority.HIGH))
     world.ask(SetPoolPaused(world.call(), "default", False))
     assert world.status(first) == Status.RUNNING
+
+
+@pytest.mark.parametrize("is_redriven", [False, True])
+def test_a_task_that_is_put_off_counts_as_a_retry_only_until_it_is_redriven(is_redriven):
+    """Alerts would otherwise report a failure without a message."""
+    world = Trees()
+    world.task = world.add(spec(retry=SLOW))
+    world.fail(world.worker)
+    move(world, world.task, Rescheduling(2 * HOUR))
+    if is_redriven:
+        world.cancel(world.task)
+        world.redrive()
+    for leader in (world.successor(), world):
+        view = leader.view(world.task)
+        assert (view.status, view.snoozed) == (Status.RETRYING, is_redriven)

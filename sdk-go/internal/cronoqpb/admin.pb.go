@@ -312,7 +312,8 @@ type PoolSnapshot struct {
 	OfPausedKinds uint64 `protobuf:"varint,43,opt,name=of_paused_kinds,json=ofPausedKinds,proto3" json:"of_paused_kinds,omitempty"`
 	// Tasks that wait for their next attempt after a failure or a snooze.
 	Retrying uint64 `protobuf:"varint,31,opt,name=retrying,proto3" json:"retrying,omitempty"`
-	// Those of them whose last attempt snoozed or was held back for memory.
+	// Those of them that wait without a failure: snoozed, held back for memory, or rescheduled after a
+	// redrive or a wait.
 	Snoozed uint64 `protobuf:"varint,41,opt,name=snoozed,proto3" json:"snoozed,omitempty"`
 	// Human-readable reasons why the oldest ready task has not started. Empty: none.
 	WaitingFor []string `protobuf:"bytes,32,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`

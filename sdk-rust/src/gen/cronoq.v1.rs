@@ -1688,7 +1688,8 @@ pub struct PoolSnapshot {
     /// Tasks that wait for their next attempt after a failure or a snooze.
     #[prost(uint64, tag="31")]
     pub retrying: u64,
-    /// Those of them whose last attempt snoozed or was held back for memory.
+    /// Those of them that wait without a failure: snoozed, held back for memory, or rescheduled after a
+    /// redrive or a wait.
     #[prost(uint64, tag="41")]
     pub snoozed: u64,
     /// Human-readable reasons why the oldest ready task has not started. Empty: none.

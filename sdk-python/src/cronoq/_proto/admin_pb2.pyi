@@ -227,7 +227,9 @@ class PoolSnapshot(_message.Message):
     retrying: _builtins.int
     """Tasks that wait for their next attempt after a failure or a snooze."""
     snoozed: _builtins.int
-    """Those of them whose last attempt snoozed or was held back for memory."""
+    """Those of them that wait without a failure: snoozed, held back for memory, or rescheduled after a
+    redrive or a wait.
+    """
     workers_disconnected: _builtins.int
     """Workers that have lost their connection and still hold leases."""
     groups_omitted: _builtins.int

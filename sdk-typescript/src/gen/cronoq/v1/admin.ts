@@ -156,7 +156,10 @@ export interface PoolSnapshot {
   ofPausedKinds: bigint;
   /** Tasks that wait for their next attempt after a failure or a snooze. */
   retrying: bigint;
-  /** Those of them whose last attempt snoozed or was held back for memory. */
+  /**
+   * Those of them that wait without a failure: snoozed, held back for memory, or rescheduled after a
+   * redrive or a wait.
+   */
   snoozed: bigint;
   /** Human-readable reasons why the oldest ready task has not started. Empty: none. */
   waitingFor: string[];

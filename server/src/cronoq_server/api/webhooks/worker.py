@@ -22,7 +22,6 @@ from cronoq_server.api.webhooks.endpoint import (
     Endpoint,
     NoResponse,
     Response,
-    Response,
     Transmission,
     Upload,
 )

@@ -467,7 +467,7 @@ class Pool:
         pending: Tasks that count against the queue's bound.
         pending_by_class: The same by priority.
         protected_by_class: Those of them with a step or wait, kept together with `by_class`.
-        snoozed: The ids of retrying tasks whose last attempt snoozed or was held back for memory.
+        snoozed: The ids of retrying tasks that snoozed, are held back for memory or only put off.
         suspended: Tasks that are suspended.
         dispatched: Attempts started under this leadership.
         configured: Whether the configuration has it; of a pool that it no longer has, recovered

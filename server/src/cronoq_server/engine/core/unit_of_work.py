@@ -245,9 +245,7 @@ class UnitOfWork:
         if tenants:
             pool.tenants.moved(tenants, before, after)
         if after == _RETRYING:
-            pool.snoozed.update(
-                [t.id for t in tasks if t.history and t.history[-1].outcome == Outcome.SNOOZED]
-            )
+            pool.snoozed.update([task.id for task in tasks if waits_without_failure(task)])
         elif before == _RETRYING and pool.snoozed:
             pool.snoozed.difference_update([task.id for task in tasks])
         if change:
@@ -444,3 +442,14 @@ class UnitOfWork:
         if self.events:
             effects.append(Publish(self.events))
         return tuple(effects)
+
+
+def waits_without_failure(task: Task) -> bool:
+    """Whether a retrying task has snoozed, or was put off after a redrive or a wait.
+
+    Those two leave it without a message, whereas a failure gives it that of its last attempt.
+    """
+    if not task.history:
+        return not task.message
+    last = task.history[-1]
+    return last.outcome == Outcome.SNOOZED or (not task.message and bool(last.message))
