@@ -3,6 +3,7 @@ package cronoq
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 // host is what an attempt needs of the worker that runs it.
 type host interface {
 	codec() Codec
+	logger() *slog.Logger
 	tellProgress(of *runningAttempt, progress *pb.Progress)
 	fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error)
 	panicked(attempt *Attempt, thrown any, stack []byte)

@@ -305,3 +305,45 @@ func TestStep_RecordsNoPermanentThatWrapsTheWorkersStop(t *testing.T) {
 		t.Errorf("got %+v", result)
 	}
 }
+
+func TestStep_ALongLoopOfRefusedCallsIsWarnedOfOnceAndRunsToItsEnd(t *testing.T) {
+	for _, test := range []struct {
+		rows            uint32
+		calls, warnings int
+		usesGroup       bool
+	}{{5, 10_000, 0, false}, {20_000, 20_000, 0, false}, {0, 50_000, 1, false}, {0, 50_000, 1, true}} {
+		t.Run(fmt.Sprint(test), func(t *testing.T) {
+			var logged strings.Builder
+			server, errs := newScriptedServer(t), make(chan error, test.calls)
+			worker, _ := NewWorker(WorkerOptions{
+				Endpoint: server.endpoint, Logger: slog.New(slog.NewTextHandler(&logged, nil)),
+			})
+			Handle(worker, "k", func(ctx context.Context, _ struct{}) (any, error) {
+				var group errgroup.Group
+				group.SetLimit(8)
+				for index := range test.calls {
+					call := func() error {
+						errs <- stepError(ctx, fmt.Sprint(index), func(context.Context) (int, error) { return 0, io.EOF })
+						return nil
+					}
+					if test.usesGroup {
+						group.Go(call)
+					} else {
+						_ = call()
+					}
+				}
+				return nil, group.Wait()
+			})
+			_ = worker.Start()
+			stream, _ := server.register(t, &pb.Registered{MaxJournalRows: test.rows})
+			stream.lease(&pb.Lease{Lease: 1, Kind: "k"})
+			message := stream.nextReports()
+			stream.receipt(message.Number)
+			worker.Stop(within(t))
+			if message.Reports[0].GetFail().GetMessage() != "EOF" || len(errs) != test.calls ||
+				strings.Count(logged.String(), "keeps calling") != test.warnings {
+				t.Fatal(message, len(errs), logged.String())
+			}
+		})
+	}
+}

@@ -3,6 +3,7 @@ package cronoq
 import (
 	"context"
 	"errors"
+	"fmt"
 	"reflect"
 	"runtime"
 	"slices"
@@ -101,7 +102,24 @@ func (j *journal) raise(ctx context.Context, err error) error {
 	if errors.Is(err, ErrSuspended) && isHandlerGoroutine() {
 		runtime.Goexit()
 	}
+	j.noteRefusal(err)
 	return err
+}
+
+// noteRefusal warns once more calls were refused than a journal may have rows.
+//
+// It ends no goroutine, not even the handler's: the loop may be finite, and the code after it may have to
+// unlock a mutex, or wait for the senders on a channel that a deferred call closes.
+func (j *journal) noteRefusal(err error) {
+	count := j.refusals.Add(1)
+	if count <= defaultJournalRows || count <= uint64(j.attempt.host.journalLimits().rows) {
+		return
+	}
+	j.loopWarning.Do(func() {
+		j.attempt.host.logger().Warn("cronoq: a handler keeps calling steps or waits after the error that ends "+
+			"its attempt, so none can succeed; return that error, and retry a step with StepOptions.Retry",
+			"task", j.attempt.TaskID(), "error", cleanMessage(fmt.Sprint(err)))
+	})
 }
 
 func isHandlerGoroutine() bool { return isCalledFrom(execute) }

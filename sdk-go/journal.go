@@ -58,6 +58,8 @@ type journal struct {
 
 	isReplaying atomic.Bool
 	changes     changes
+	refusals    atomic.Uint64 // Calls that have returned the error that ends the attempt.
+	loopWarning sync.Once
 
 	mu        sync.Mutex
 	used      map[entryKey]bool

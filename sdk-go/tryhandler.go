@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"sync"
@@ -224,6 +225,8 @@ type fakeHost struct {
 }
 
 func (h *fakeHost) codec() Codec { return h.encoding }
+
+func (h *fakeHost) logger() *slog.Logger { return slog.Default() }
 
 func (h *fakeHost) tellProgress(_ *runningAttempt, progress *pb.Progress) {
 	if h.fake.OnProgress != nil {

@@ -226,6 +226,8 @@ func (w *workerRun) panicked(attempt *Attempt, thrown any, stack []byte) {
 		"task", attempt.TaskID(), "panic", cleanMessage(fmt.Sprint(thrown)), "stack", string(stack))
 }
 
+func (w *workerRun) logger() *slog.Logger { return w.options.Logger }
+
 // --- running --------------------------------------------------------------------------------------
 
 // startAttempt gives a lease a free slot, unless it cannot run; the lock is held.

@@ -245,3 +245,27 @@ async fn lifecycle_outcome_outlasts_the_run() {
     assert_eq!(worker.ended().await.unwrap_err().kind(), GaveUp);
     assert_eq!(worker.wait_ready().await.unwrap_err().kind(), GaveUp);
 }
+
+#[tokio::test]
+async fn a_blocking_loop_of_refused_calls_is_warned_of_once() {
+    const CHILD: &str = "LOGGING_TEST_LOOP";
+    if std::env::var_os(CHILD).is_none() {
+        let name = "a_blocking_loop_of_refused_calls_is_warned_of_once";
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", name]).env(CHILD, "1").output().unwrap();
+        let warnings = String::from_utf8_lossy(&output.stderr).matches("keeps calling").count();
+        assert!(output.status.success() && warnings == 1, "{output:?}");
+        return;
+    }
+    for calls in [10_000, 50_000] {
+        let handler = move |attempt: Attempt, (): ()| {
+            for index in 0..calls {
+                let busy = || Err::<(), _>("busy".into());
+                attempt.step_blocking(format!("try-{index}"), busy).unwrap_err();
+            }
+            Ok::<_, HandlerError>(())
+        };
+        let outcome = cronoq::testing::run_handler_blocking(handler, FakeAttempt::default()).await;
+        assert_eq!(outcome.unwrap().failure.as_deref(), Some("busy"));
+    }
+}

@@ -43,6 +43,8 @@ pub(crate) const WORKFLOWS_SINCE: u32 = 6;
 pub(crate) const NAME_RULE: &str = "a name has 1 to 256 characters and no control characters";
 /// How long a test driver waits for running steps, which may themselves wait for a later one.
 const REPLAY_WAIT: Duration = Duration::from_secs(1);
+/// Refused calls that a handler may ignore, even if the server allows a journal fewer rows.
+const REFUSALS_MIN: u32 = 10_000;
 const BRANCH_ADVICE: &str = "to wait in concurrent branches, use a subtask for each branch";
 
 pub(crate) fn is_name(name: &str) -> bool {
@@ -119,6 +121,10 @@ struct State {
     wants_backoff: bool,
     /// Errors that the handler has received.
     deliveries: u64,
+    /// Those of them that end the attempt.
+    refusals: u64,
+    /// They outnumber the rows that a journal may have, so the handler may never return.
+    is_looping: bool,
     /// The verdict refuses a wait beside a step, and the handler has not received it yet.
     is_refusing_wait: bool,
     /// A wait is pending until the handler is dropped.
@@ -375,6 +381,18 @@ impl Journal {
         state.is_refusing_wait = false;
     }
 
+    /// Counts a refused call. True for the first that is one too many.
+    pub(crate) fn note_refusal(&self, attempt: &impl Owner) -> bool {
+        let limit = attempt.limits().journal_rows.max(REFUSALS_MIN);
+        let mut state = self.state();
+        state.refusals += 1;
+        state.refusals > limit.into() && !std::mem::replace(&mut state.is_looping, true)
+    }
+
+    pub(crate) fn is_looping(&self) -> bool {
+        self.state().is_looping
+    }
+
     // --- steps -------------------------------------------------------------------------------------
 
     /// Begins a step or a compensation.
@@ -569,7 +587,8 @@ impl Journal {
         state.running.note_handler_poll();
         let is_suspended = state.verdict.as_ref().is_some_and(Ending::is_suspension);
         let unwinds = std::mem::take(&mut state.is_parked)
-            || (state.running.is_empty() && (is_suspended || state.has_parked_calls));
+            || (state.running.is_empty()
+                && (is_suspended || state.has_parked_calls || state.is_looping));
         if unwinds {
             self.closed.cancel();
         }

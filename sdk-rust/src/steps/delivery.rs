@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::attempt::Attempt;
 use crate::attempt::running::RunningAttempt;
 use crate::journal::error::JournalError;
+use crate::outage::{Severity, announce};
 
 /// How often a held error checks that the steps it waits for are still being polled.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -16,6 +17,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const PATIENT_PROBES: u32 = 2400;
 /// Five seconds.
 const WARNING_PROBES: u32 = 20;
+const LOOP_WARNING: &str = "its handler keeps calling steps or waits after the error that ends its \
+    attempt, so none can succeed; return that error, and retry a step with Step::retry";
 
 /// An error that the handler has not received yet.
 pub(crate) struct Held<'a> {
@@ -40,6 +43,10 @@ impl<'a> Held<'a> {
 
     pub(crate) async fn deliver(self) -> JournalError {
         let run = &self.attempt.run;
+        if run.journal().is_looping() {
+            // Nothing below yields inside a step, or once a suspended handler was dropped.
+            tokio::task::yield_now().await;
+        }
         if self.error == JournalError::Suspended && !run.is_blocking.load(Ordering::Relaxed) {
             // Held until the handler was dropped, so that it cannot be taken for a failure.
             run.cancelled.run_until_cancelled(run.journal().park(self.attempt)).await;
@@ -74,7 +81,15 @@ impl<'a> Held<'a> {
     }
 
     fn release(mut self) -> JournalError {
-        self.attempt.run.journal().note_delivery();
+        let run = &self.attempt.run;
+        run.journal().note_delivery();
+        let is_refusal =
+            matches!(self.error, JournalError::Suspended | JournalError::AttemptEnded(_));
+        if is_refusal && run.journal().note_refusal(self.attempt) {
+            let task = run.message.task_id;
+            announce(Severity::Warning, format_args!("task {task}: {LOOP_WARNING}"));
+            run.handler_waker.wake();
+        }
         // The original moves on, since its address identifies a step's failure; see `StepError`.
         let copy = self.error.clone();
         std::mem::replace(&mut self.error, copy)

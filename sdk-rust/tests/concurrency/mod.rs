@@ -322,3 +322,41 @@ async fn steps_dropped_for_a_late_error_name_a_remedy_that_works() {
     .await;
     assert_eq!((joined.steps.len(), joined.failure), (32, None));
 }
+
+async fn ignore_errors(attempt: Attempt, calls: u32) {
+    for index in 0..calls {
+        let busy = || async { Err::<(), _>("busy".into()) };
+        attempt.step(format!("try-{index}"), busy).await.unwrap_err();
+    }
+}
+
+#[tokio::test]
+async fn a_loop_of_refused_calls_ends_the_attempt() {
+    for is_spawned in [false, true] {
+        let handler = move |attempt: Attempt, (): ()| async move {
+            let calls = ignore_errors(attempt, 10_001);
+            if is_spawned {
+                tokio::spawn(calls);
+            } else {
+                calls.await;
+            }
+            std::future::pending::<Result<(), HandlerError>>().await
+        };
+        let running = run_handler(handler, FakeAttempt::default());
+        let outcome = timeout(60 * SECOND, running).await.unwrap().unwrap();
+        assert_eq!((outcome.failure.as_deref(), outcome.is_permanent), (Some("busy"), false));
+    }
+}
+
+#[tokio::test]
+async fn a_loop_that_outlives_a_suspension_yields_and_runs_to_its_end() {
+    let (sender, attempts) = mpsc::channel();
+    let handler = move |attempt: Attempt, (): ()| {
+        sender.send(attempt.clone()).unwrap();
+        async move { attempt.restart::<()>(()).await }
+    };
+    run_handler(handler, FakeAttempt::default()).await.unwrap();
+    let mut calls = Box::pin(ignore_errors(attempts.recv().unwrap(), 50_000));
+    assert!(calls.as_mut().now_or_never().is_none());
+    tokio::spawn(calls).await.unwrap();
+}
