@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::attempt::Attempt;
+use crate::attempt::running::PayloadOf;
 use crate::client::{Client, TaskHandle};
 use crate::enums::{MissPolicy, Priority};
 use crate::errors::Result;
@@ -371,6 +372,14 @@ impl Attempt {
     pub fn subtask_of<S: IntoTask>(&self, task: S) -> Wait<<S::Task as Task>::Output> {
         self.subtask_from(task)
     }
+
+    /// Notes that its handler takes a `T`.
+    pub(crate) fn typed<T: Task>(self) -> Self {
+        let payload_of: PayloadOf =
+            |any| any.downcast_mut::<Option<T>>()?.take().map(T::payload_of);
+        self.run.payload_of.get_or_init(|| payload_of);
+        self
+    }
 }
 
 impl Worker {
@@ -382,6 +391,7 @@ impl Worker {
         F: Fn(Attempt, T) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<T::Output, E>> + Send + 'static,
     {
+        let function = move |attempt: Attempt, task| function(attempt.typed::<T>(), task);
         Ok(self.handler(T::KIND, function)?.declaring(KindSpec::of::<T>()))
     }
 
@@ -407,6 +417,7 @@ impl Worker {
         E: Into<HandlerError> + Send + 'static,
         F: Fn(Attempt, T) -> Result<T::Output, E> + Send + Sync + 'static,
     {
+        let function = move |attempt: Attempt, task| function(attempt.typed::<T>(), task);
         Ok(self.handler_blocking(T::KIND, function)?.declaring(KindSpec::of::<T>()))
     }
 }

@@ -14,6 +14,9 @@ use crate::journal::Journal;
 use crate::proto;
 use crate::transport::convert::duration_of;
 
+/// Takes the value out of an `Option<T>` if `T` is the handler's own task type.
+pub(crate) type PayloadOf = fn(&mut dyn std::any::Any) -> Option<crate::payload::Payload>;
+
 /// Why a handler was told to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
@@ -51,6 +54,8 @@ pub(crate) struct RunningAttempt {
     pub(crate) handler_waker: AtomicWaker,
     /// The handler has a thread, so it cannot be dropped.
     pub(crate) is_blocking: AtomicBool,
+    /// Set by the handler of a `Task`, so that a restart sends its type as a submit does.
+    pub(crate) payload_of: OnceLock<PayloadOf>,
     is_prefetched: AtomicBool,
     pub(crate) has_logged: AtomicBool,
     /// Used under the lock of the feed writer.
@@ -84,6 +89,7 @@ impl RunningAttempt {
             journal_batch: OnceLock::new(),
             handler_waker: AtomicWaker::new(),
             is_blocking: false.into(),
+            payload_of: OnceLock::new(),
             is_prefetched: false.into(),
             has_logged: false.into(),
             are_feeds_closed: false.into(),

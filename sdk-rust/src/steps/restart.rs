@@ -22,7 +22,7 @@ impl Attempt {
         &self,
         payload: impl Serialize + 'static,
     ) -> impl Future<Output = Result<T, HandlerError>> + Send {
-        let encoded = payload::encode(self.host.codec(), &payload);
+        let encoded = self.encode_restart(payload);
         async move { Err(Held::new(self, self.begin_restart(encoded)).deliver_restart().await.into()) }
     }
 
@@ -31,7 +31,7 @@ impl Attempt {
         &self,
         payload: impl Serialize + 'static,
     ) -> Result<T, HandlerError> {
-        let encoded = payload::encode(self.host.codec(), &payload);
+        let encoded = self.encode_restart(payload);
         Err(Held::new(self, self.begin_restart(encoded)).deliver_blocking().into())
     }
 
@@ -54,6 +54,15 @@ impl Attempt {
         if is_replaying && (ledger.calls > 0 || fill < NEARLY_FULL) { 0.0 } else { fill.min(1.0) }
     }
 
+    fn encode_restart(&self, value: impl Serialize + 'static) -> crate::errors::Result<Encoded> {
+        let mut value = Some(value);
+        let typed = self.run.payload_of.get().and_then(|payload_of| payload_of(&mut value));
+        match value {
+            Some(value) => payload::encode(self.host.codec(), &value),
+            None => payload::encode(self.host.codec(), &typed.unwrap_or_default()),
+        }
+    }
+
     fn begin_restart(&self, payload: crate::errors::Result<Encoded>) -> JournalError {
         let (journal, limit) = (self.run.journal(), self.host.limits().max_bytes);
         let problem = match payload {
@@ -62,5 +71,34 @@ impl Attempt {
             Err(error) => format!("not encodable: {error}"),
         };
         journal.fail(format!("restart: payload {problem}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::{FakeAttempt, run_handler};
+    use crate::{Attempt, HandlerError, Payload, Task};
+
+    #[derive(serde::Deserialize, serde::Serialize)]
+    struct Scan(Vec<u8>);
+
+    impl Task for Scan {
+        const KIND: &str = "scan";
+        type Output = ();
+
+        fn payload_of(task: Self) -> Payload {
+            Payload::bytes(task.0)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restart_sends_its_task_type_as_a_submit_does() {
+        let handler = |attempt: Attempt, (): ()| async move {
+            let attempt = attempt.typed::<Scan>();
+            assert_eq!(attempt.encode_restart(Scan(vec![1, 2])).unwrap().payload[..], [1, 2]);
+            assert_eq!(attempt.encode_restart([1, 2]).unwrap().payload[..], *b"[1,2]");
+            Ok::<_, HandlerError>(())
+        };
+        assert_eq!(run_handler(handler, FakeAttempt::default()).await.unwrap().failure, None);
     }
 }
