@@ -365,3 +365,9 @@ def test_python_names_a_union_that_is_a_result(load, others):
     made = load(None, {"anyOf": [leaf, node, *others]})
     value = {"type": "node", "child": {"type": "leaf"}}
     assert msgspec.convert(value, made.JobResult) == made.Node(child=made.Leaf())
+
+
+def test_a_usize_is_unsigned():
+    """Its maximum often stands for no limit."""
+    schema = {"type": "array", "items": {"type": "integer", "format": "uint", "minimum": 0}}
+    assert "[]uint64" in generate([KindSchemas("p", "job", "", schema)], "go").source

@@ -532,7 +532,8 @@ def _integer(schema: Schema) -> Type:
     low = schema.get("minimum", schema.get("exclusiveMinimum"))
     high = schema.get("maximum", schema.get("exclusiveMaximum"))
     if not isinstance(low, int | float) or not isinstance(high, int | float):
-        return Integer()
+        is_usize = text_of(schema, "format") == "uint"
+        return Integer(64, is_signed=False) if is_usize else Integer()
     if low >= 0 and high > 2**63:
         return Integer(64, is_signed=False)
     return Integer(is_safe=low > -_SAFE and high < _SAFE)
