@@ -18,6 +18,7 @@ import {
   StepFailedError,
 } from "../src/index.js";
 import { type FakeAttempt, type HandlerOutcome, runHandler } from "../src/testing.js";
+import { SILENT } from "../src/testing/fake-host.js";
 import { runProgram } from "./real-server.js";
 import { soon } from "./scripted-server.js";
 
@@ -103,6 +104,38 @@ describe("a step's failure", () => {
       }
     });
   }
+
+  it("counts as awaited in a replay if only a step's function has caught it", async () => {
+    const handler = (attempt: Attempt): Promise<unknown> => {
+      const cache = attempt.step("cache", decline);
+      return attempt.step("price", () => cache.catch(() => 42));
+    };
+    const { steps } = await execute(handler);
+    assert.equal((await execute(handler, { steps })).value(), 42);
+    const unrelated = { cache: new Error("declined"), price: 1 };
+    assert.equal((await execute(handler, { steps: unrelated })).failure, "declined");
+  });
+
+  it("ends the attempt although the handler catches it for ever", async () => {
+    const outcome = await execute(async (attempt) => {
+      for (let index = 0; ; index += 1) {
+        await attempt.step(`try-${index}`, () => Promise.reject(new Error("reset"))).catch(String);
+      }
+    });
+    assert.deepEqual([outcome.failure, outcome.isPermanent], ["Error: reset", false]);
+  });
+
+  it("is hidden from the process even if it is a string, while its attempt lasts", async () => {
+    const source = `
+      import { setImmediate as nextTurn } from "node:timers/promises";
+      import { runHandler } from "./build/src/testing.js";
+      await runHandler((_, attempt) => void attempt.step("a", () => Promise.reject("no")).then(String));
+      await nextTurn();
+      console.log("survived");
+      Promise.reject("no");`;
+    const ended = await runProgram(process.execPath, ["--input-type=module", "-e", source]);
+    assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
+  });
 
   it("may be awaited late", async () => {
     const outcome = await execute(async (attempt) => {
@@ -211,4 +244,21 @@ it("an ended attempt is not kept by the async context of a socket", async () => 
     kept.map(([, attempt]) => attempt.deref()),
     [undefined],
   );
+});
+
+describe("a step that begins after its handler's end", () => {
+  it("is warned of if nobody awaits its caller, but not if that has lost a race", async (t) => {
+    const warn = t.mock.method(SILENT, "warn");
+    await execute(async (attempt) => {
+      const branch = async (name: string): Promise<void> => {
+        await attempt.step(`begin ${name}`, () => slowly(1));
+        await attempt.step(name, () => 2);
+      };
+      void branch("forgotten");
+      await Promise.race([branch("loser"), attempt.step("winner", () => 1)]);
+    });
+    await slowly(0);
+    const named = warn.mock.calls.map((call) => /'(.*)'/.exec(call.arguments[0])?.[1]);
+    assert.deepEqual(named, ["forgotten"]);
+  });
 });

@@ -11,10 +11,12 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { MessageChannel } from "node:worker_threads";
 
-import { interceptUnhandled } from "./unhandled.js";
+import { Interceptor } from "./unhandled.js";
 
 /** How long a test driver waits for running steps, which may themselves wait for a later one. */
 const REPLAY_WAIT_MS = 1000;
+/** A handler that has caught so many unrecorded errors, one after another, will never stop. */
+const ERROR_ROUNDS_MAX = 100_000;
 
 // Taken at load, because fake timers replace it.
 const nextTick = process.nextTick.bind(process);
@@ -42,6 +44,8 @@ export interface RunningStep {
   readonly isLastTry?: boolean | undefined;
   /** Undefined if the step has no timeout. */
   readonly signal?: AbortSignal | undefined;
+  /** The errors of calls that its function has awaited, and the handler itself has not. */
+  received?: unknown[];
 }
 
 /** A call's value, with the position of its entry in the journal. */
@@ -58,6 +62,8 @@ export interface DeliveryListener {
   positionOf(error: unknown): number | undefined;
   /** An error has to wait for a step. Returns what to call when it waits no longer. */
   onWithheld(): () => void;
+  /** The handler answers each error with another call, so it gets no more of them. */
+  onEndlessLoop(): void;
 }
 
 interface Undelivered<Position = number> {
@@ -80,6 +86,7 @@ class CallPromise<T> extends Promise<T> {
   }
 
   isAwaited = false;
+  isAwaitedOutsideSteps = false;
   /** Returns the promise to subscribe to instead of this one, if any. */
   redirect: (() => Promise<T> | undefined) | undefined;
 
@@ -88,7 +95,9 @@ class CallPromise<T> extends Promise<T> {
     onError?: ((reason: unknown) => B | PromiseLike<B>) | null,
   ): Promise<A | B> {
     this.isAwaited = true;
-    return this.redirect?.()?.then(onValue, onError) ?? super.then(onValue, onError);
+    const other = this.redirect?.();
+    this.isAwaitedOutsideSteps ||= other === undefined;
+    return other?.then(onValue, onError) ?? super.then(onValue, onError);
   }
 }
 
@@ -99,6 +108,8 @@ export class Delivery {
   /** Highest position first, if `#isSorted`. */
   readonly #values: Undelivered[] = [];
   readonly #errors: Undelivered<number | undefined>[] = [];
+  readonly #interceptor = new Interceptor();
+  #errorRounds = 0;
   #isSorted = true;
   #isScheduled = false;
   #withholds = true;
@@ -168,7 +179,7 @@ export class Delivery {
           this.#schedule();
         },
         (error: unknown) => {
-          interceptUnhandled(error);
+          this.#interceptor.add(error);
           this.#errors.push({
             position: this.#listener.positionOf(error),
             deliver: () => {
@@ -182,7 +193,21 @@ export class Delivery {
       );
     });
     // A step that awaits another call would otherwise wait for its own end.
-    call.redirect = () => this.enclosing && outcome.then(({ value }) => value);
+    call.redirect = () => {
+      const step = this.enclosing;
+      return (
+        step &&
+        outcome.then(
+          ({ value }) => value,
+          (error: unknown) => {
+            if (!call.isAwaitedOutsideSteps) {
+              (step.received ??= []).push(error);
+            }
+            throw error;
+          },
+        )
+      );
+    };
     return call;
   }
 
@@ -198,6 +223,11 @@ export class Delivery {
       this.#onIdle = resolve;
       this.#schedule();
     });
+  }
+
+  /** The attempt is over. */
+  close(): void {
+    this.#interceptor.close();
   }
 
   /** A tick that a microtask queues runs after all microtasks: the handler has gone as far as it can. */
@@ -232,12 +262,24 @@ export class Delivery {
     } else {
       this.#endWithholding?.();
       this.#endWithholding = undefined;
-      for (const { deliver } of inRecordedOrder(this.#errors.splice(0))) {
-        deliver();
-      }
+      this.#deliverErrors();
     }
     if (this.#values.length + this.#errors.length > 0 || this.#onIdle !== undefined) {
       this.#schedule();
+    }
+  }
+
+  #deliverErrors(): void {
+    const errors = this.#errors.splice(0);
+    if (errors.some((error) => error.position === undefined)) {
+      this.#errorRounds += 1;
+    }
+    if (this.#errorRounds < ERROR_ROUNDS_MAX) {
+      for (const { deliver } of inRecordedOrder(errors)) {
+        deliver();
+      }
+    } else if (this.#errorRounds === ERROR_ROUNDS_MAX) {
+      this.#listener.onEndlessLoop();
     }
   }
 }

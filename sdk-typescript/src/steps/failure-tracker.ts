@@ -5,6 +5,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Permanent } from "../ends.js";
 import type { LastAttempt, StepRetry } from "../gen/cronoq/v1/workers.js";
 import type { FailureDetails } from "../worker/outcome.js";
+import type { JournalEntries } from "./entries.js";
 import { isUnhandled } from "./unhandled.js";
 
 // What the names in one report may take, so that it fits into the smallest message.
@@ -17,9 +18,17 @@ interface Failure {
   call?: { readonly isAwaited: boolean };
 }
 
+/** The entry which says that another step's function has awaited this step's failure. */
+function markerOf(step: string): string {
+  return `awaited: ${Array.from(step).slice(-240).join("")}`;
+}
+
 /** The failures of one attempt (WP-80 to WP-84). */
 export class FailureTracker {
   readonly #lastAttempt: LastAttempt | undefined;
+  readonly #entries: JournalEntries;
+  /** The markers that this attempt has recorded. */
+  #markers: Set<string> | undefined;
   readonly #failures = new Map<unknown, Failure>();
   readonly #withheld = new Set<string>();
   /** Names that were delivered since the last call began. */
@@ -32,7 +41,8 @@ export class FailureTracker {
   hasProgressed = false;
   undecodableSignal = "";
 
-  constructor(lastAttempt: LastAttempt | undefined) {
+  constructor(lastAttempt: LastAttempt | undefined, entries: JournalEntries) {
+    this.#entries = entries;
     this.#lastAttempt = lastAttempt;
   }
 
@@ -93,13 +103,32 @@ export class FailureTracker {
     return failure?.position;
   }
 
+  /**
+   * A step's function has awaited this error, which a replay will not do. Returns the name of the
+   * marker to record, if one is missing.
+   */
+  takeMarker(error: unknown): string | undefined {
+    const step = this.#failures.get(error)?.step;
+    if (step === undefined || this.#isMarked(step)) {
+      return undefined;
+    }
+    (this.#markers ??= new Set()).add(markerOf(step));
+    return markerOf(step);
+  }
+
+  #isMarked(step: string): boolean {
+    const marker = markerOf(step);
+    return this.#markers?.has(marker) === true || this.#entries.step(marker) !== undefined;
+  }
+
   /** Returns a delivered failure that nobody has awaited. */
   async ignored(): Promise<unknown> {
     if (this.#failures.size > 0) {
       await nextTurn(); // Node reports unhandled rejections first.
     }
-    for (const [error, { call }] of this.#failures) {
-      if (call !== undefined && (!call.isAwaited || isUnhandled(error as Permanent))) {
+    for (const [error, { call, step }] of this.#failures) {
+      const isAwaited = call?.isAwaited === true || (step !== undefined && this.#isMarked(step));
+      if (call !== undefined && (!isAwaited || isUnhandled(error as Permanent))) {
         return error;
       }
     }

@@ -39,6 +39,7 @@ import { Changes } from "./changes.js";
 import { Delivery, type DeliveryListener, type Positioned } from "./delivery.js";
 import { JournalEntries, labelOf, type Namespace } from "./entries.js";
 import { FailureTracker } from "./failure-tracker.js";
+import { isUnhandled } from "./unhandled.js";
 
 /** Validates a started task and gives it its defaults; a promise if its schema is asynchronous. */
 export type Validate = () => Promise<void> | undefined;
@@ -85,6 +86,8 @@ export class Journal implements DeliveryListener {
   readonly #used = new Set<string>();
   /** Waits that were made and not awaited yet. */
   readonly #unawaited = new Set<JournalWait>();
+  /** By undelivered error, the labels of calls that began after the handler's end. */
+  readonly #lateCalls = new Map<unknown, string>();
   #records = 0;
   /** Steps that ended the attempt, by any error. */
   #stepErrors = 0;
@@ -107,7 +110,7 @@ export class Journal implements DeliveryListener {
   ) {
     this.entries = new JournalEntries(run.entries);
     this.changes = new Changes(this.entries, run.message.tried);
-    this.failures = new FailureTracker(run.message.lastAttempt);
+    this.failures = new FailureTracker(run.message.lastAttempt, this.entries);
     this.#isClosed = run.isEnded;
   }
 
@@ -158,6 +161,7 @@ export class Journal implements DeliveryListener {
 
   onError(error: unknown, call: { readonly isAwaited: boolean }): void {
     this.onValue(this.failures.delivered(error, call) ?? -1);
+    this.#warnIfForgotten(error);
   }
 
   positionOf(error: unknown): number | undefined {
@@ -184,6 +188,14 @@ export class Journal implements DeliveryListener {
       clearTimeout(timer);
       removeAbortCallback(signal, release);
     };
+  }
+
+  onEndlessLoop(): void {
+    const text = "its handler catches the errors of its steps or waits in an endless loop";
+    this.host.logger.warn(
+      `task ${this.run.taskId}: ${text}, and is abandoned; rethrow them, and give a step its own retries`,
+    );
+    this.run.abandon?.(new Error(text));
   }
 
   // --- verdicts ---------------------------------------------------------------------------------
@@ -339,7 +351,7 @@ export class Journal implements DeliveryListener {
     this.throwVerdict();
     this.throwIfStopped();
     if (this.#isClosed) {
-      throw new StopError("the attempt has ended");
+      throw this.#refuseLate(label);
     }
     this.failures.callBegan();
     const { version } = this.host.limits;
@@ -356,6 +368,28 @@ export class Journal implements DeliveryListener {
     if (open !== undefined) {
       const advice = `one wait at a time, or attempt.all() or attempt.first(); ${USE_SUBTASKS}`;
       this.fail(`${label} began beside wait '${open.name}': ${advice}`);
+    }
+  }
+
+  /** Returns the error for a call that outlives the handler. The loser of a race may do that. */
+  #refuseLate(label: string): StopError {
+    const error = new StopError("the attempt has ended");
+    this.#lateCalls.set(error, label);
+    return error;
+  }
+
+  /** Node would report the error of a forgotten branch, had it not been hidden. */
+  #warnIfForgotten(error: unknown): void {
+    const label = this.#lateCalls.get(error);
+    if (this.#lateCalls.delete(error)) {
+      void nextTurn().then(() => {
+        if (isUnhandled(error as StopError)) {
+          this.host.logger.warn(
+            `task ${this.run.taskId}: ${label ?? ""} did not run, since the handler had ended: ` +
+              "await the function that calls it",
+          );
+        }
+      });
     }
   }
 
@@ -557,6 +591,7 @@ export class Journal implements DeliveryListener {
   async close(hasReturned: boolean, thrown?: unknown): Promise<void> {
     this.#isClosed = true;
     await this.delivery.idle();
+    this.delivery.close();
     if (this.#validating !== undefined) {
       await this.#validating;
     }

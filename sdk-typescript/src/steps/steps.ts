@@ -178,6 +178,7 @@ class StepTry {
         this.#encode(value),
       );
       const before = decoded === true ? (this.#step.before ?? "") : "";
+      this.#markReceived();
       const position = await this.#record({ output: payload, contentType, before });
       return { value: decoded, position };
     } finally {
@@ -267,6 +268,7 @@ class StepTry {
       await this.#record({ failure, failureInfo, errorType, willRetry: true });
       return verdict;
     }
+    this.#markReceived();
     const position = journal.nextPosition;
     const durable = this.#record({ failure, failureInfo, errorType });
     const error = new StepFailedError(failure, name, errorType, readFailure(kept));
@@ -282,6 +284,16 @@ class StepTry {
     return timeout === undefined
       ? thrown
       : new Retryable(timeout.message, thrown === timeout ? {} : { cause: thrown });
+  }
+
+  /** Precedes the record of an outcome, which then shares its fate. */
+  #markReceived(): void {
+    for (const error of this.#running.received ?? []) {
+      const name = this.#journal.failures.takeMarker(error);
+      if (name !== undefined) {
+        void Promise.allSettled([this.#journal.record({ name }, this.#receiptsBefore)]);
+      }
+    }
   }
 
   #record(fields: Partial<StepRecord>): Promise<number> {

@@ -7,19 +7,46 @@
  * program's own listener, which usually exits, would still be called. So the event is filtered.
  */
 
+import { setImmediate as nextTurn } from "node:timers/promises";
+
 import { causesOf } from "../util/thrown.js";
 
 /** By error, the promises that it rejected and that nothing handles. */
 const unhandledByError = new WeakMap<object, Set<unknown>>();
 const setOfPromise = new WeakMap<object, Set<unknown>>();
+/** A string or `undefined` has no identity, so it is hidden only while its attempt lasts. */
+const primitivesOfAttempts = new Set<Set<unknown>>();
 let isInstalled = false;
 
-/** Hides unhandled rejections with this error, or with one that wraps it, from the process. */
-export function interceptUnhandled(error: unknown): void {
-  if (typeof error !== "object" || error === null || unhandledByError.has(error)) {
-    return;
+/** Hides unhandled rejections with an attempt's errors, or errors that wrap them, from the process. */
+export class Interceptor {
+  #primitives: Set<unknown> | undefined;
+  #isClosed = false;
+
+  add(error: unknown): void {
+    install();
+    if (typeof error !== "object" || error === null) {
+      primitivesOfAttempts.add((this.#primitives ??= new Set()).add(error));
+      if (this.#isClosed) {
+        this.close();
+      }
+    } else if (!unhandledByError.has(error)) {
+      unhandledByError.set(error, new Set());
+    }
   }
-  unhandledByError.set(error, new Set());
+
+  /** Forgets the primitives, once Node has reported this turn's rejections. */
+  close(): void {
+    this.#isClosed = true;
+    const primitives = this.#primitives;
+    this.#primitives = undefined;
+    if (primitives !== undefined) {
+      void nextTurn().then(() => primitivesOfAttempts.delete(primitives));
+    }
+  }
+}
+
+function install(): void {
   if (!isInstalled) {
     isInstalled = true;
     const emitter: NodeJS.EventEmitter = process;
@@ -46,6 +73,10 @@ function intercepts(event: string | symbol, [first, second]: unknown[]): boolean
       setOfPromise.set(second, promises.add(second));
       return true;
     }
+  }
+  if ([...primitivesOfAttempts].some((primitives) => primitives.has(first))) {
+    setOfPromise.set(second, new Set([second]));
+    return true;
   }
   return false;
 }

@@ -160,7 +160,11 @@ export class Handler {
     let own: unknown;
     try {
       try {
-        value = await capturing(attempt, () => this.#call(0, value, attempt, run));
+        value = await new Promise((resolve, reject) => {
+          run.abandon = reject;
+          const called = capturing(attempt, () => this.#call(0, value, attempt, run));
+          Promise.resolve(called).then(resolve, reject);
+        });
         value = this.#originalIfUnchanged(value, attempt, run);
         usedJournal(run)?.checkAwaited("the handler returned", true);
         hasReturned = true;

@@ -42,6 +42,8 @@ export class RunningAttempt {
   input: Encoded;
   /** The state of its journal calls; read it with `usedJournal`. */
   journal: object | undefined;
+  /** Goes on as if the handler had thrown this, although it never returns. */
+  abandon: ((error: Error) => void) | undefined;
   /** Wraps the function of each step that runs; tracing sets it. */
   aroundStep: ((name: string, next: () => Promise<unknown>) => Promise<unknown>) | undefined;
   /** Wraps the abort of `signal`; log capture sets it. */
