@@ -11,7 +11,7 @@ from cronoq import App, Attempt, Permanent, StepFailedError
 from cronoq._proto.task_pb2 import JournalEntry
 from cronoq.steps._receipt_order import ReceiptOrder
 from cronoq.steps._replay_order import ReplayOrder
-from cronoq.steps._spacing import TURNS
+from cronoq.steps._spacing import TURNS_MAX
 from cronoq.testing import run_handler, run_task
 
 pytest_plugins = ["pytest_cronoq"]
@@ -98,7 +98,7 @@ async def test_a_failure_cancels_no_branch_whose_result_is_held(failing):
 async def releases(turns):
     """The names of the futures that are done, after each turn of the loop that adds some."""
     seen = []
-    for _ in range(5 * TURNS):
+    for _ in range(5 * TURNS_MAX):
         seen.append("".join(name for name in sorted(turns) if turns[name].done()))
         await asyncio.sleep(0)
     return list(dict.fromkeys(seen))
@@ -125,6 +125,81 @@ async def test_new_results_are_separated_while_there_is_budget(monkeypatch, budg
     order = ReceiptOrder(lambda: False)
     assert order.hold(has_siblings=True) is None
     assert await releases({name: order.hold(has_siblings=True) for name in "bc"}) == expected
+
+
+@pytest.mark.parametrize(("attempt", "timeout_s"), [(2, 0), (1, 1e-12)])
+async def test_a_replay_gets_no_budget_from_a_wait_or_beyond_its_timeout(
+    monkeypatch, attempt, timeout_s
+):
+    """Otherwise each wake would be slower than the last, until the task times out."""
+    monkeypatch.setattr("cronoq.steps._spacing.BUDGET_S", 0)
+    entries = [
+        JournalEntry(name="a", attempt=1),
+        JournalEntry(name="b", attempt=attempt, at_unix_ns=600 * 10**9),
+    ]
+    order = ReplayOrder(entries, lambda: False, timeout_s)
+    assert await releases({name: order.hold(name) for name in ("b", "a")}) == ["", "ab"]
+
+
+async def winners(*branches):
+    """The results of those that end first; the others are cancelled."""
+    racers = [asyncio.create_task(branch) for branch in branches]
+    done, pending = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+    for racer in pending:
+        racer.cancel()
+    return sorted(racer.result() for racer in done)
+
+
+async def test_a_cancelled_loser_leaves_the_next_race_in_order():
+    """Its result was recorded, and is still held."""
+
+    async def handler(attempt: Attempt):
+        return [await winners(*(attempt.step(n, str) for n in race)) for race in ("ab", "dc")]
+
+    assert await replayed(handler, "abcd") == [["a"], ["c"]]
+
+
+async def test_a_deeply_nested_winner_stays_alone():
+    """Its result takes two turns for each level."""
+
+    async def handler(attempt: Attempt):
+        async def nested(depth):
+            if not depth:
+                return await attempt.step("a", str)
+            return (await asyncio.gather(nested(depth - 1)))[0]
+
+        return await winners(attempt.step("b", str), nested(20))
+
+    assert await replayed(handler, "ab") == ["a"]
+
+
+async def test_a_single_result_waits_until_the_other_branches_have_begun():
+    """As in the first run, and in later replays."""
+
+    async def handler(attempt: Attempt):
+        seen = []
+
+        async def branch(name):
+            seen.append(name)
+            await attempt.step(name, str)
+            seen.append("done")
+
+        await asyncio.gather(*map(branch, "ab"))
+        return seen
+
+    assert await replayed(handler, "a") == ["a", "b", "done", "done"]
+
+
+async def test_the_test_driver_separates_results_in_a_first_run_too():
+    """Both steps end in the same turn."""
+    seen = []
+
+    async def handler(attempt: Attempt):
+        seen.append(await winners(*(attempt.step(n, asyncio.sleep, 0, n) for n in "ab")))
+        await attempt.step("c", str)
+
+    (await run_task(handler)).value()
+    assert seen[:2] == [["a"], ["a"]]
 
 
 async def take_turns(count: int) -> None:
@@ -183,7 +258,7 @@ async def test_a_replay_shows_a_handler_what_its_first_run_saw(monkeypatch):
 async def test_a_cancelled_branch_gets_a_new_result_that_was_held(monkeypatch):
     """Its step is recorded, so the attempt does not fail."""
     monkeypatch.setattr("cronoq.steps._spacing.BUDGET_S", 600)
-    monkeypatch.setattr("cronoq.steps._spacing.TURNS", 10**9)
+    monkeypatch.setattr("cronoq.steps._spacing.TURNS_MAX", 10**9)
     app = App()
 
     @app.task(retries=0)

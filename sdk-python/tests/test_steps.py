@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import subprocess
 import sys
@@ -317,3 +318,18 @@ async def test_advance_and_settle_wait_for_handlers(cronoq_server):
             await cronoq_server.settle(handlers=True, timeout=0.01)
         release.set()
         await task.result()
+
+
+async def test_a_loop_that_catches_a_steps_error_for_ever_is_unwound():
+    """It never yields, so it would block the worker."""
+    ends = []
+
+    async def handler(task: Attempt):
+        for index in range(100_000):
+            with contextlib.suppress(Exception):
+                await task.step(f"try-{index}", int, "x")
+        ends.append("not unwound")
+
+    outcome = await run_handler(handler)
+    assert outcome.failure.startswith("ValueError")
+    assert not ends

@@ -244,9 +244,11 @@ class StepExecution:
             finally:
                 INSIDE.reset(token)
             receipt = running.receipt = asyncio.get_running_loop().create_future()
-            if self._record() and not receipt.done():
+            if self._record():
+                # Only a test driver confirms at once; its step may take no turn at all.
+                yields = not receipt.done() or (begun is not None and self._name not in begun)
                 await receipt
-                if self._error is None:
+                if yields and self._error is None:
                     self._turn = self._journal.hold_result()
         except asyncio.CancelledError:
             running.cancel()

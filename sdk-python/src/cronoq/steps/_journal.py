@@ -9,9 +9,11 @@ The theory of replay, with an example, is in the server's `engine/steps/__init__
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import weakref
 from collections.abc import Callable, Iterable
+from types import TracebackType
 from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -46,6 +48,8 @@ from ._replay_order import ReplayOrder
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
 
+logger = logging.getLogger("cronoq.worker")
+
 JOURNALS_SINCE = 5
 WORKFLOWS_SINCE = 6  # Step retries, `first`, compensation and restarts.
 _NEARLY_FULL = 0.98  # The last chance for a handler that checks its fill only at its top.
@@ -57,6 +61,8 @@ CONCURRENCY_HINT = "to wait in concurrent branches, make each branch a subtask"
 UNHANDLED_MAX = 1000
 # Turns of the loop in which steps that were requested together with a failed call can begin.
 BEGINNING_TURNS = 4
+# As many calls as a journal has rows by default.
+REFUSALS_MAX = 10_000
 
 Entry = task_pb2.JournalEntry
 Key = tuple[Literal["step", "wait"], str]
@@ -114,7 +120,7 @@ class Journal:
         waits: Its waits likewise, except for the parts of a `first`.
         winners: The winning wait of each `first` that is over, by the name of the `first`.
         called: The steps and waits that the handler has called in this attempt.
-        order: That of the recorded results, if there are several. A failure suspends it.
+        order: That of the recorded results, if there are any. A failure suspends it.
         receipt_order: That of the new results, once steps have been concurrent; likewise.
         replayed_to: The id of the asyncio task that got the latest result, if that was replayed.
         ending: What a `Suspended` verdict reports.
@@ -149,7 +155,8 @@ class Journal:
         self._sent = self._sent_bytes = 0
         self._has_new_outcome = self._is_closed = False
         self._cleanups: tuple[Callable[[], object], ...] | None = ()
-        self._step_errors = 0
+        self._step_errors = self._refusals = 0
+        self._first_refusal: tuple[BaseException, TracebackType | None] | None = None
         self._delay_s = 0.0
         self._wants_backoff = self._is_given_back = False
         self._backoffs: tuple[workers_pb2.StepRetry, ...] = ()
@@ -159,8 +166,8 @@ class Journal:
             self._load(entry)
         self._held_failures = 0
         self.order: ReplayOrder | None = None
-        if len(results := [entry for entry in self.steps.values() if _is_result(entry)]) > 1:
-            self.order = ReplayOrder(results, self._failure_check())
+        if results := [entry for entry in self.steps.values() if _is_result(entry)]:
+            self.order = ReplayOrder(results, self._failure_check(), self.run.message.timeout_s)
         self.receipt_order: ReceiptOrder | None = None
         self.replayed_to: int | None = None
 
@@ -220,7 +227,7 @@ class Journal:
         """The checks that every call begins with."""
         self.calls += 1
         if (verdict := self.check()) is not None:
-            raise verdict
+            raise self._refusal(verdict)
         if self.run.stop is not None or self._is_closed:
             raise asyncio.CancelledError
         if self.host.protocol_version < version:
@@ -237,6 +244,24 @@ class Journal:
                 f"{_label(what, name)} began beside wait {self.ending.waits[0].name!r}: "
                 f"one wait at a time, or several in one all() or first(); {CONCURRENCY_HINT}"
             )
+
+    def _refusal(self, verdict: BaseException) -> BaseException:
+        """What a call raises after the verdict. A loop that catches it would block the worker."""
+        self._refusals += 1
+        if self._refusals == 1:
+            self._first_refusal = verdict, verdict.__traceback__
+        elif self._first_refusal and self._first_refusal[0] is verdict:
+            # Each raise adds its frames, and a loop may log them each time.
+            BaseException.with_traceback(*self._first_refusal)
+        if self._refusals < REFUSALS_MAX:
+            return verdict
+        if self._refusals == REFUSALS_MAX:
+            logger.warning(
+                "task %d: its handler keeps calling steps after an error, and is unwound; "
+                "let the error pass, and use Step(retries=…) in place of a loop",
+                self.run.task_id,
+            )
+        return Suspended()  # It passes `except Exception`; the verdict still ends the attempt.
 
     def claim(self, key: Key, version: int = JOURNALS_SINCE) -> None:
         """Begins a step or wait."""
@@ -320,7 +345,7 @@ class Journal:
         if self.receipt_order is None:
             if not has_siblings and not follows_replay:
                 return None
-            self.receipt_order = ReceiptOrder(self._failure_check())
+            self.receipt_order = ReceiptOrder(self._failure_check(), self.run.message.timeout_s)
         if follows_replay:
             self.receipt_order.pause()
         return self.receipt_order.hold(has_siblings=has_siblings)
@@ -566,7 +591,7 @@ class Journal:
                 drop_tracebacks(error)
         for held in (self._raised, self.steps, self.waits, self.winners):
             held.clear()
-        self.ending, self._escaped = Suspension(()), ()
+        self.ending, self._escaped, self._first_refusal = Suspension(()), (), None
         if not self.running.by_name:
             self.run, self.verdict = _ENDED, None
 

@@ -20,10 +20,10 @@ REFILL_SHARE = 0.1
 class ReceiptOrder:
     """The order of one attempt. It applies on the event loop on which it is made."""
 
-    def __init__(self, is_suspended: Callable[[], bool]) -> None:
+    def __init__(self, is_suspended: Callable[[], bool], timeout_s: float = 0.0) -> None:
         """While `is_suspended` is true, nothing is held."""
         self._is_suspended = is_suspended
-        self._spacing = Spacing(asyncio.get_running_loop())
+        self._spacing = Spacing(timeout_s)
         self._held: deque[asyncio.Future[None]] = deque()
         self._is_pausing = False
 
@@ -34,12 +34,11 @@ class ReceiptOrder:
 
     def pause(self) -> None:
         """A result is on its way through the handler."""
-        loop = self._spacing.loop
-        if loop is asyncio.get_running_loop():
+        if self._spacing.loop is asyncio.get_running_loop():
             self._spacing.turns = 0
             if not self._is_pausing:
                 self._is_pausing = True
-                loop.call_soon(self._turn)
+                self._spacing.next_turn(self._turn)
 
     def hold(self, *, has_siblings: bool) -> asyncio.Future[None] | None:
         """Returns what a result has to pass to `await_turn` first; None if it is due."""
@@ -69,10 +68,10 @@ class ReceiptOrder:
         spacing.turns += 1
         if held:
             spacing.charge()
-        while held and (spacing.is_over or spacing.budget_s <= 0 or self._is_suspended()):
+        while held and (spacing.is_over or spacing.is_spent() or self._is_suspended()):
             if not (turn := held.popleft()).done():
                 turn.set_result(None)
                 spacing.turns = 0
-        self._is_pausing = not spacing.is_over
+        self._is_pausing = bool(held) or not spacing.is_over
         if self._is_pausing:
-            spacing.loop.call_soon(self._turn)
+            spacing.next_turn(self._turn)

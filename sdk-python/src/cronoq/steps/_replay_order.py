@@ -21,7 +21,10 @@ from collections.abc import Callable, Container, Sequence
 from cronoq._proto.task_pb2 import JournalEntry
 
 from ._lease import LeaseState
-from ._spacing import TURNS, Spacing, put_off
+from ._spacing import Spacing, put_off
+
+TURNS = 8
+"""Turns of the loop for which a result waits for an earlier one that has not been called."""
 
 
 class ReplayOrder:
@@ -31,10 +34,17 @@ class ReplayOrder:
         unyielding_steps: Those that let no other task run, which only a test driver has.
     """
 
-    def __init__(self, results: Sequence[JournalEntry], is_suspended: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        results: Sequence[JournalEntry],
+        is_suspended: Callable[[], bool],
+        timeout_s: float = 0.0,
+    ) -> None:
         """`results` are in recorded order. While `is_suspended` is true, nothing is held."""
         self._places = {entry.name: place for place, entry in enumerate(results)}
-        self._instants = [entry.at_unix_ns for entry in results]  # 0 = unknown.
+        # How long the first run waited for each result, which a replay may do too.
+        self._gaps_s = [0.0, *itertools.starmap(_gap_s, itertools.pairwise(results))]
+        self._timeout_s = timeout_s
         self._places_after = itertools.count(len(results))
         self.unyielding_steps: Container[str] = ()
         self._is_suspended = is_suspended
@@ -59,7 +69,7 @@ class ReplayOrder:
     def hold(self, name: str) -> asyncio.Future[None] | None:
         """Returns what a call has to pass to `await_turn` first; None if it is due."""
         place, loop = self._places.pop(name, None), asyncio.get_running_loop()
-        spacing = self._spacing = self._spacing or Spacing(loop)
+        spacing = self._spacing = self._spacing or Spacing(self._timeout_s)
         is_over = place is None and not self._places and not self._waiting
         if is_over or loop is not spacing.loop or self._is_off():
             return None
@@ -78,7 +88,7 @@ class ReplayOrder:
         return turn
 
     async def await_turn(self, turn: asyncio.Future[None], run: LeaseState) -> None:
-        """Waits for a call's turn. The handler's own cancellation releases all, and is put off."""
+        """Waits for a call's turn. The handler's own cancellation ends that, and is put off."""
         task = asyncio.current_task()
         assert task is not None
         try:
@@ -86,8 +96,6 @@ class ReplayOrder:
         except asyncio.CancelledError as error:
             if run.stop is not None:
                 raise
-            self._free_turns = TURNS
-            self._keep_turning()
             put_off(error)
         finally:
             self._waiting -= 1
@@ -104,18 +112,20 @@ class ReplayOrder:
     def _keep_turning(self) -> None:
         if not self._is_turning and self._spacing is not None:
             self._is_turning = True
-            self._spacing.loop.call_soon(self._turn, self._spacing)
+            self._spacing.next_turn(self._turn)
 
-    def _turn(self, spacing: Spacing) -> None:
+    def _turn(self) -> None:
+        spacing = self._spacing
+        assert spacing is not None
         self._is_turning = False
         spacing.turns += 1
         spacing.charge()
         while self._held and self._is_due(self._held[0][0], spacing):
             place, turn = heapq.heappop(self._held)
-            self._is_releasing_rest = place >= len(self._instants)
+            self._is_releasing_rest = place >= len(self._gaps_s)
             if not self._is_releasing_rest:
                 self._next = place + 1
-                spacing.refill(self._gap_s(place))
+                spacing.refill(self._gaps_s[place])
             spacing.turns = 0
             if not turn.done():
                 turn.set_result(None)
@@ -125,14 +135,16 @@ class ReplayOrder:
             self._keep_turning()
 
     def _is_due(self, place: int, spacing: Spacing) -> bool:
-        if spacing.turns >= TURNS or self._is_off():
+        if self._is_off():
             return True
-        if place >= len(self._instants):  # All together, once the last result has arrived.
-            return spacing.turns > 0 or self._is_releasing_rest
-        if place != self._next:
+        if place >= len(self._gaps_s):  # All together, once the last result has arrived.
+            is_last_over = spacing.turns > 0 and (spacing.is_over or spacing.is_spent())
+            return self._is_releasing_rest or is_last_over
+        if place != self._next and spacing.turns < TURNS:
             return False
-        return place == 0 or spacing.is_over or spacing.budget_s + self._gap_s(place) <= 0
+        return spacing.is_over or spacing.is_spent(self._gaps_s[place])
 
-    def _gap_s(self, place: int) -> float:
-        """How long the first run waited for this result; a replay may always take that long."""
-        return max(self._instants[place] - self._instants[max(place - 1, 0)], 0) / 1e9
+
+def _gap_s(before: JournalEntry, entry: JournalEntry) -> float:
+    is_same_run = before.attempt == entry.attempt
+    return max(entry.at_unix_ns - before.at_unix_ns, 0) / 1e9 if is_same_run else 0.0

@@ -8,38 +8,75 @@ the handler's tasks before the next.
 from __future__ import annotations
 
 import asyncio
+import contextvars
+from collections.abc import Callable
 
-from ._running_steps import is_in_cancelled_scope
+from cronoq._context import ATTEMPT
 
-TURNS = 8
-"""Turns of the loop in which a result passes through nested tasks, or a branch begins."""
+from ._running_steps import INSIDE, is_in_cancelled_scope
+
+TURNS = 16
+"""The length of a pause where nothing shows whether the handler is still busy."""
+
+TURNS_MAX = 128
+"""Its length beside a branch that keeps the handler busy."""
+
+READY_MAX = 256
+"""The most callbacks that are searched for the handler's, since every attempt does that."""
 
 BUDGET_S = 1.0
-"""How long results may be delayed. Other handlers can make turns slow, and a task has a timeout."""
+"""How long results may be delayed at a stretch; other handlers can make turns slow."""
+
+REFILLS_S = 10.0
+"""What may return to the budget in one attempt."""
+
+TIMEOUT_SHARE = 0.1
+"""Neither of the two exceeds this part of the task's timeout."""
 
 CHARGE_MAX_S = 0.1
 """The most that one turn costs, so that a single stall does not use up the budget."""
 
 
 class Spacing:
-    """The pause after a result.
+    """The pause after a result, for the current attempt and event loop.
 
     Attributes:
         turns: Those since it began.
-        budget_s: What is left for pauses; negative after a turn that took more.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.loop = loop
+    def __init__(self, timeout_s: float) -> None:
+        """`timeout_s` is the task's; 0 = none."""
+        self.loop = asyncio.get_running_loop()
         self.turns = 0
-        self.budget_s = BUDGET_S
-        self._charged_at = loop.time()
+        self._attempt = id(ATTEMPT.get())  # A reference would make a cycle.
+        self._own_context = contextvars.Context()
+        share_s = timeout_s * TIMEOUT_SHARE or float("inf")
+        self._budget_s = self._budget_max_s = min(BUDGET_S, share_s)
+        self._refills_s = min(REFILLS_S, share_s)
+        self._charged_at = self.loop.time()
+
+    def next_turn(self, callback: Callable[[], None]) -> None:
+        """Schedules a callback that does not count as the handler's."""
+        self.loop.call_soon(callback, context=self._own_context)
 
     @property
     def is_over(self) -> bool:
-        """Whether the result has got as far as it will; to be asked from a callback."""
+        """Whether the result has got as far as it will; to be asked from `next_turn`."""
+        if not 0 < self.turns < TURNS_MAX:
+            return self.turns > 0
         # asyncio has no public list of ready callbacks, and other loops have none at all.
-        return self.turns >= TURNS or (self.turns > 0 and not getattr(self.loop, "_ready", True))
+        ready = getattr(self.loop, "_ready", None)
+        if ready is None or len(ready) > READY_MAX:
+            return self.turns >= TURNS
+        for handle in tuple(ready):  # Other threads add to it.
+            context = handle._context
+            if id(context.get(ATTEMPT)) == self._attempt and context.get(INSIDE) is None:
+                return False
+        return True
+
+    def is_spent(self, refill_s: float = 0.0) -> bool:
+        """Whether no budget is left, even after this refill."""
+        return self._budget_s + min(refill_s, self._refills_s) <= 0
 
     def lap_s(self) -> float:
         """The time since the last call of this or of `charge`."""
@@ -48,11 +85,13 @@ class Spacing:
 
     def charge(self) -> None:
         """A result has waited for a turn."""
-        self.budget_s -= min(self.lap_s(), CHARGE_MAX_S)
+        self._budget_s -= min(self.lap_s(), CHARGE_MAX_S)
 
     def refill(self, seconds: float) -> None:
         """Adds to the budget."""
-        self.budget_s = min(self.budget_s + seconds, BUDGET_S)
+        added_s = min(seconds, self._refills_s, self._budget_max_s - self._budget_s)
+        self._budget_s += added_s
+        self._refills_s -= added_s
 
 
 def put_off(cancellation: asyncio.CancelledError) -> None:
