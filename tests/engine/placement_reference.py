@@ -224,8 +224,11 @@ class Reference:
             order = partial(self._collection_order, starved)
             if all(order(name)[0] == 3 for name in short):
                 self.collects_permits.add(starved.id)
+            is_outranked = any(name in short and order(name)[0] != 3 for _, name in reserved)
             for name in sorted(starved.needs, key=order):
-                if order(name)[0] == 3 and starved.id not in self.collects_permits:
+                if order(name)[0] == 3 and (
+                    is_outranked or starved.id not in self.collects_permits
+                ):
                     continue
                 reserved.append((starved, name))
                 if name in short:

@@ -786,6 +786,22 @@ class TestStarvationGuard:
         assert desk.run() == []
         assert desk.run(1) == [(second, 1)]
 
+    def test_task_whose_tokens_go_to_a_higher_class_reserves_no_permit(self) -> None:
+        """Although it once lacked only the permit."""
+        desk = Desk(resources=[ResourceRules("db", 1), ResourceRules("api", None, NANO, 1)])
+        desk.worker(1, 9)
+        first, second, _ = (desk.push(HIGH, needs={"db": 1, "api": 1}) for _ in range(3))
+        desk.push(needs={"db": 1, "api": 1})
+        assert desk.run(120) == [(first, 1)]
+        assert desk.run(1) == []
+        desk.finish(first)
+        assert desk.run() == [(second, 1)]
+        desk.finish(second)
+
+        query = desk.push(needs={"db": 1})
+
+        assert desk.run() == [(query, 1)]
+
     def test_task_behind_reserved_tokens_is_woken_when_they_are_complete(self) -> None:
         """The bucket can never hold both amounts, and nothing else happens meanwhile."""
         desk = Desk(resources=[ResourceRules("db", 1), ResourceRules("api", None, NANO, 3)])

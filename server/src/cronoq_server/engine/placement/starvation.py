@@ -29,6 +29,7 @@ it does get all of them. The order puts the likely long waits first:
 
 It leaves out the shared semaphores until it has had all its other amounts once. Otherwise a backlog
 behind a rate limit would idle a permit during each task's wait for a token, which is all the time.
+It also leaves them out while it lacks tokens that a better-ranked task has reserved.
 """
 
 from __future__ import annotations
@@ -119,12 +120,12 @@ class Reservations:
 
     def to_collect(self, task: WaitingTask, pool: PoolQueues, needs: Needs, now: int) -> Needs:
         """Returns the needs for which a starved task may reserve by now."""
-        if task.id not in pool.collects_permits:
-            others = tuple(need for need in needs if _stage(need) != _SHARED_SEMAPHORE)
-            if not self.leave_enough(others, now):
-                return others
+        others = tuple(need for need in needs if _stage(need) != _SHARED_SEMAPHORE)
+        lacking = [account for account, amount in others if self._unreserved(account, now) < amount]
+        if not lacking:
             pool.collects_permits.add(task.id)
-        return needs
+        is_outranked = any(account in self.by_account for account in lacking)
+        return needs if task.id in pool.collects_permits and not is_outranked else others
 
     def next_level(self, bucket: Resource, wanted: int) -> int:
         """Returns `wanted`, or a lower level at which a starved task has the tokens it reserved."""
