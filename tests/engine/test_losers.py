@@ -259,3 +259,28 @@ async def test_going_back_names_a_failed_compensation_below_a_success(rewind):
     answer = world.ask(replace(event, histories=loader.histories))
 
     assert [f"undo (task {undo})" in each for each in answer.warnings] == [True] * bool(rewind)
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_going_back_waits_for_a_compensation_that_is_being_repaired(fails_over):
+    """EN-173: cancelling it would lose the refund, and submitting it again would double it."""
+    world = Trees()
+    world.task = world.add(spec())
+    world.registers(world.task)
+    world.end(world.task, failure="broken")
+    undo = world.compensation()
+    world.end(undo, failure="down")
+    world.step(events.SlotsSet(world.worker, 0))
+    world.redrive(task=undo)
+
+    answer = world.ask(world.redrive_event(Rewind("")))
+    if fails_over:
+        world.fail_over()
+    else:
+        world.step(events.SlotsSet(world.worker, 2))
+
+    assert answer.cancelled_subtasks == ()
+    assert ["only if they fail" in each for each in answer.warnings] == [True]
+    assert world.status(world.task) == Status.BLOCKED
+    world.end(undo)
+    assert (world.status(undo), world.status(world.task)) == (Status.SUCCEEDED, Status.RUNNING)

@@ -19,7 +19,7 @@ from cronoq_server.engine.mutations import (
 )
 from cronoq_server.engine.steps.fold import keeps_older_key, marker
 from cronoq_server.engine.steps.journal import Journal
-from cronoq_server.engine.steps.repair import Repair
+from cronoq_server.engine.steps.repair import Repair, to_abandon
 from cronoq_server.engine.steps.restart import is_unfinished, rewrite
 from cronoq_server.engine.steps.waits import expire_waits, mark_lost, open_wait, subtask_ended
 from cronoq_server.engine.trees.branches import abandon
@@ -67,7 +67,7 @@ def reopen_journal(
     else:
         unit.append(task, journal, marker(unit.now.wall, task.attempt, generation, repair.rows))
     reason = f"its starter, task {task.id}, was redriven from an earlier entry"
-    for subtask in repair.abandoned:
+    for subtask in to_abandon(repair, unit.state.tasks.live):
         abandon(unit, task, subtask, reason)
     return journal
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
@@ -149,6 +149,12 @@ def failed_compensations(entries: Iterable[JournalEntry]) -> list[int]:
     """The tasks of the compensations that failed at first; a redrive does not change an entry."""
     submitted = (e for e in entries if e.kind == EntryKind.COMPENSATION and e.subtask)
     return [entry.subtask for entry in submitted if entry.state == EntryState.FAILED]
+
+
+def to_abandon(repair: Repair, live: Container[int]) -> list[int]:
+    """The forgotten subtasks, except redriven compensations: the task waits for those to end."""
+    undoing = {task_id for task_id in failed_compensations(repair.forgotten) if task_id in live}
+    return [task_id for task_id in repair.abandoned if task_id not in undoing]
 
 
 def _is_call(entry: JournalEntry) -> bool:

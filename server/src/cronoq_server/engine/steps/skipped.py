@@ -56,18 +56,32 @@ def hold_warning(subtasks: Iterable[int], histories: Histories, holds: Container
     return f"subtasks that do not run again hold their sequences until a release: {listed(held)}"
 
 
-def unrepaired_warning(forgotten: Iterable[int], histories: Histories) -> str:
+def owed_compensations(
+    entries: Sequence[JournalEntry], histories: Histories, live: Container[int]
+) -> str:
+    """Lists those that have failed and not succeeded since, each with what to do; empty if none."""
+    failed = set(failed_compensations(entries)) - histories.repaired
+    parts = []
+    for is_live, advice in (
+        (False, "redrive them first, or submit them again"),
+        (True, "these have been redriven and run first, so submit them again only if they fail"),
+    ):
+        owed = [e for e in entries if e.subtask in failed and (e.subtask in live) == is_live]
+        if names := [f"{e.name} (task {e.subtask})" for e in owed]:
+            parts.append(f"{listed(names)}; {advice}")
+    return "; also ".join(parts)
+
+
+def unrepaired_warning(forgotten: Iterable[int], histories: Histories, live: Container[int]) -> str:
     """Names the compensations of these subtasks, and of theirs, that are still failed."""
     tree = _walk(forgotten, histories, any_end=True)
     entries = [e for _, own in tree for e in own if not _is_skipped(e)]
-    failed = set(failed_compensations(entries)) - histories.repaired
-    owed = [f"{e.name} (task {e.subtask})" for e in entries if e.subtask in failed]
+    owed = owed_compensations(entries, histories, live)
     if not owed:
         return ""
     return (
         "forgotten subtasks have compensations that had failed or were cancelled, "
-        f"and cannot be redriven afterwards: {listed(owed)}; "
-        "redrive them first, or submit them again"
+        f"and cannot be redriven afterwards: {owed}"
     )
 
 

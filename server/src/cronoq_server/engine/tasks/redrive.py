@@ -8,7 +8,7 @@ before its first task changes. It is accepted at once, but may be deferred (`ste
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
@@ -52,14 +52,15 @@ from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reo
 from cronoq_server.engine.steps.repair import (
     Repair,
     changed_meanwhile,
-    failed_compensations,
     not_redrivable,
     plan_repair,
     repeated_steps,
+    to_abandon,
 )
 from cronoq_server.engine.steps.skipped import (
     hold_warning,
     left_behind_warnings,
+    owed_compensations,
     unrepaired_warning,
     unsuccessful,
 )
@@ -157,7 +158,8 @@ def redrive_stored(
     repair, journal = plans[0].repair, plans[0].end.journal
     left_behind = list(left_behind_warnings(stored.task_id, _left_behind(plans), histories))
     left_behind += _unknown_loser_warnings(unit.state, plans, histories)
-    if unrepaired := unrepaired_warning(repair.abandoned, histories):
+    live = unit.state.tasks.live
+    if unrepaired := unrepaired_warning(repair.abandoned, histories, live):
         left_behind.append(unrepaired)
     holds = unit.state.sequences.holds
     if holds and (held := hold_warning(_left_behind(plans), histories, holds)):
@@ -169,7 +171,7 @@ def redrive_stored(
         "" if lineage is None else lineage.warning,
         "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
         skipped_warning(repair.forgotten),
-        _failed_compensation_warning(repair, histories),
+        _failed_compensation_warning(repair, histories, live),
         *left_behind,
         _overwrite_warning(unit.state, stored),
         _OVERLAP_WARNING if may_overlap else "",
@@ -184,9 +186,7 @@ def redrive_stored(
         dropped_signals=tuple(signal.name for signal in repair.dropped),
         unread_signals=tuple(name for _, name, _ in journal.unread) if journal else (),
         redriven_subtasks=tuple(plan.stored.task_id for plan in plans[1:]),
-        cancelled_subtasks=tuple(
-            each for each in repair.abandoned if each in unit.state.tasks.live
-        ),
+        cancelled_subtasks=tuple(each for each in to_abandon(repair, live) if each in live),
         repeats_failure=any(plan.repair.repeats_failure for plan in plans),
         starter_waits=lineage is not None and lineage.role == Role.NONE,
         warnings=tuple(filter(None, warnings)),
@@ -216,15 +216,13 @@ def _sibling_warning(names: tuple[str, ...]) -> str:
     )
 
 
-def _failed_compensation_warning(repair: Repair, histories: Histories) -> str:
-    failed = set(failed_compensations(repair.forgotten)) - histories.repaired
-    owed = [f"{e.name} (task {e.subtask})" for e in repair.forgotten if e.subtask in failed]
+def _failed_compensation_warning(repair: Repair, histories: Histories, live: Container[int]) -> str:
+    owed = owed_compensations(repair.forgotten, histories, live)
     if not owed:
         return ""
     return (
         "compensations that had failed or were cancelled are forgotten, "
-        f"and cannot be redriven afterwards: {listed(owed)}; "
-        "redrive them first, or submit them again"
+        f"and cannot be redriven afterwards: {owed}"
     )
 
 
