@@ -36,6 +36,7 @@ DEFAULT_TESTS = (
     "tests/api",
     "tests/cli",
     "tests/engine/test_cron.py",
+    "tests/engine/test_cron_pattern.py",
     "tests/figures",
     "tests/outbox",
     "tests/stores/test_postgres.py",

@@ -7,6 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from cronoq_server._proto import admin_pb2
+from cronoq_server.api.attention.conditions import of_schedule
+from cronoq_server.api.messages.admin import fill_schedule
 from cronoq_server.engine import effects
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.events import (
@@ -622,6 +625,10 @@ def test_schedule_that_can_not_be_read_any_more_is_kept_and_never_due() -> None:
     world.advance(HOUR)
     assert not world.ledger.rows
     assert stored(world).spec.cron == "broken"
+    info = admin_pb2.RecurringInfo()
+    fill_schedule(info, stored(world))
+    [item] = of_schedule(info, world.wall, world.wall)
+    assert "cannot read its cron expression" in item.detail
     event = BackfillSchedule(world.call(), "s", 0, FOREVER)
     assert world.engine.wants(event) == ([], [])
     refused(world.ask(event), ErrorReason.CRON_INVALID)

@@ -349,6 +349,8 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
     elif one.HasField("next_unix_ns") and now - one.next_unix_ns >= LONG_WAIT_S * SECOND:
         at = one.next_unix_ns
         detail = f"It was due {_ago(at, now)}. Schedules wait while the server's memory is full."
+        if one.skipped_unix_ns == at:
+            detail = f"It was due {_ago(at, now)}: {one.skip_reason}."
         yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
     elif one.chain_broken or (one.HasField("skipped_unix_ns") and one.skipped_unix_ns >= since):
         at = one.skipped_unix_ns

@@ -411,7 +411,8 @@ def _read(field: _Field, text: str, item: str) -> tuple[int, ...]:
 @lru_cache(maxsize=4096)  # a few hundred forms make up nearly all expressions
 def _ask_croniter(field: _Field, text: str) -> tuple[int, ...]:
     """What croniter reads in one value or range; it has seconds last."""
-    fields = ["*"] * len(_FIELDS)
+    # croniter 6 reads the weekday 7 as Sunday only without seconds.
+    fields = ["*"] * (len(_FIELDS) if field is _SECOND else _SECOND.place)
     fields[field.place] = text
     values = croniter.expand(" ".join(fields))[0][field.place]
     if values == ["*"]:

@@ -181,8 +181,16 @@ def review(unit: UnitOfWork, name: str) -> None:
     schedules.versions.set_outdated(name, restore_at)
 
 
-def _view(state: State, schedule: Schedule) -> ScheduleView:
-    return ScheduleView(schedule.stored, state.schedules.versions.has_drifted(schedule.stored.spec))
+def _view(unit: UnitOfWork, schedule: Schedule) -> ScheduleView:
+    stored = schedule.stored
+    is_overdue = (
+        not stored.paused and stored.next_at is not None and stored.next_at <= unit.now.wall
+    )
+    if schedule.timetable is None and is_overdue and not stored.is_quarantined:
+        # Only shown: another server, with other zone data, may be able to read it.
+        reason = "this server cannot read its cron expression or time zone"
+        stored = replace(stored, skipped_at=stored.next_at, skip_reason=reason)
+    return ScheduleView(stored, unit.state.schedules.versions.has_drifted(stored.spec))
 
 
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:
@@ -275,7 +283,7 @@ def get(unit: UnitOfWork, event: GetSchedule) -> None:
     """Reads the state of one schedule."""
     schedule = _find(unit, event.call, event.name, event.scope)
     if schedule is not None:
-        unit.reply(event.call, _view(unit.state, schedule))
+        unit.reply(event.call, _view(unit, schedule))
 
 
 def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
@@ -288,7 +296,7 @@ def list_all(unit: UnitOfWork, event: ListSchedules) -> None:
         and text in name.lower()
         and _may_see(schedule, event.scope)
     )
-    views = tuple(_view(unit.state, schedules[name]) for name in names[: event.limit])
+    views = tuple(_view(unit, schedules[name]) for name in names[: event.limit])
     unit.reply(event.call, views)
 
 
