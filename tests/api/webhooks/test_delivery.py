@@ -315,7 +315,9 @@ async def test_a_lost_response_holds_the_sequence_for_the_whole_timeout(receiver
     async with served(pool(receiver.url, "timeout_s = 100")) as server:
         first = await server.submit(sequence="s", retry={"max_attempts": 1})
         second = await server.submit(sequence="s")
-        (await receiver.next()).answer(504)
+        delivery = await receiver.next()
+        server.reload(pool(receiver.url, "timeout_s = 5"))  # applies only to later requests
+        delivery.answer(504)
         counted = re.compile(r'result="timed_out".* 1\.0')
         await eventually(lambda: server.web.get("/metrics"), lambda got: counted.search(got.text))
         await server.clock.advance(seconds=70)

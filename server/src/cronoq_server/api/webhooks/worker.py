@@ -114,6 +114,7 @@ class _Delivery:
     transmission: Transmission = field(default_factory=Transmission)
     is_aborted: bool = False
     sent_at: Instant = 0
+    timeout: Duration = 0  # the one it was sent with, which a reload does not change
 
     def abort(self) -> None:
         self.is_aborted = True
@@ -436,7 +437,7 @@ class WebhookWorker:
         may_run_on = isinstance(report, Failed) and report.still_running
         if may_run_on and (lease.spec.sequence or lease.spec.resources):
             delivery.response_room.release()
-            await self._await_timeout(began)
+            await self._await_timeout(began + delivery.timeout)
         elif delivery.response_room.size:
             self._offer_slots()
             await self._session.room()  # or outputs would pile up before a slow store
@@ -448,10 +449,10 @@ class WebhookWorker:
         else:
             self._report(report)
 
-    async def _await_timeout(self, began: Instant) -> None:
+    async def _await_timeout(self, ends_at: Instant) -> None:
         """Keeps a lease until the TTL that follows its report covers the rest of the timeout."""
         now = self._clock.now()
-        until = began + round(self.endpoint.timeout_s * SECOND) - self._lease_ttl
+        until = ends_at - self._lease_ttl
         if until > now.mono:
             self._lingering += 1
             self._offer_slots()
@@ -542,7 +543,8 @@ class WebhookWorker:
                 timeout.start(max(left, STALL_GRACE_MAX))
 
         transmission.reserve = reserve
-        timeout.start(round(endpoint.timeout_s * SECOND))
+        delivery.timeout = round(endpoint.timeout_s * SECOND)
+        timeout.start(delivery.timeout)
         try:
             await asyncio.wait({posting})
         except asyncio.CancelledError:
