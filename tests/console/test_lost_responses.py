@@ -219,7 +219,8 @@ async def test_an_interrupted_backfill_says_what_it_created(visit):
     await page.get_by_text("3 would be created").wait_for()
     await page.route("**/backfill?*", held.put)
     await page.get_by_role("button", name="Create them").click()
-    await (await held.get()).continue_()
+    for _ in range(3):  # two calls count again
+        await (await held.get()).continue_()
     error = {"reason": "stopping", "message": "nothing was executed"}
     await (await held.get()).fulfill(status=503, json={"error": error})
     assert "2 created" in await page.locator("form .note.bad").inner_text()

@@ -360,3 +360,19 @@ async def test_gap_and_fold_are_shown_only_where_they_apply(visit):
             await tab.go(f"schedules?open={spec.name}", f"Schedule {spec.name}")
             await expect(tab.page.get_by_text("passed over without")).to_contain_text(text)
     assert not tab.complaints
+
+
+async def test_a_backfill_creates_no_more_than_it_has_counted(visit):
+    """A deploy changes the schedule before the confirmation."""
+    tab = await visit()
+    page = tab.page
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.put_schedule(ScheduleSpec(name="sync", cron="@daily", template=TaskSpec("a")))
+        await tab.go("schedules?open=sync", "Schedule sync")
+        await page.get_by_label("Backfill from").fill("2023-04-09T00:00")
+        await page.get_by_label("to (in UTC)").fill("2023-04-10T00:00")
+        await page.get_by_role("button", name="Count…").click()
+        await page.get_by_text("1 would be created").wait_for()
+        await client.put_schedule(ScheduleSpec(name="sync", cron="@hourly", template=TaskSpec("a")))
+        await page.get_by_role("button", name="Create them").click()
+        await page.get_by_text("Nothing was created").wait_for()

@@ -216,7 +216,7 @@ function Backfill({ path, named, zone }) {
     const form = new FormData(event.target);
     try {
       const body = { from_unix_ns: await instantIn(form.get("from"), zone), to_unix_ns: await instantIn(form.get("to"), zone) };
-      setPlan({ body, edits, ...await run(body, true) });
+      setPlan({ body, edits, zone, ...await run(body, true) });
       setNote(null);
     } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
@@ -224,6 +224,8 @@ function Backfill({ path, named, zone }) {
     const { body } = plan;
     setPlan(null);
     try {
+      // A deploy may have changed the schedule since the count.
+      if ((await run(body, true)).created > plan.created) throw new Error("Nothing was created, as there are now more occurrences than were counted. Count again.");
       const { created, warning } = await run(body, false);
       setNote({ kind: warning ? "warn" : "good", text: `${count(created)} created.${warning}` });
     } catch (error) { setNote({ kind: "bad", text: error.message }); }
@@ -232,7 +234,7 @@ function Backfill({ path, named, zone }) {
     <label>Backfill from<input type="datetime-local" name="from" required/></label>
     <label>to (in ${zone})<input type="datetime-local" name="to" required/></label>
     <button>Count…</button>
-    ${plan?.edits === edits && html`<span class="note warn" role="status">${count(plan.created)} would be created.${plan.warning} <button type="button" class="main" disabled=${!plan.created} onClick=${go}>Create them</button></span>`}
+    ${plan?.edits === edits && plan.zone === zone && html`<span class="note warn" role="status">${count(plan.created)} would be created.${plan.warning} <button type="button" class="main" disabled=${!plan.created} onClick=${go}>Create them</button></span>`}
     ${note && html`<span class=${`note ${note.kind}`} role="status">${note.text}</span>`}
   </form>`;
 }
