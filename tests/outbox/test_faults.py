@@ -105,6 +105,25 @@ def folder(cluster):
         yield Path(name)
 
 
+async def test_a_failover_is_logged(shop, cluster, folder, caplog, monkeypatch):
+    """Rows may have returned, and the store has lost nothing that would raise an alarm."""
+    monkeypatch.setattr("cronoq_server.outbox.database.RENEW_AFTER_S", 0.2)
+    replica = Cluster(folder)
+    backup = [cluster._programs / "pg_basebackup", "-d", cluster.url, "-D", "data", "-RNc", "fast"]
+    with running(*cluster._as_user(), *backup, cwd=folder) as copying:
+        assert copying.wait() == 0
+    replica.start()
+    try:
+        async with relaying(shop.outbox(f"{replica.port},127.0.0.1:{cluster.port}")):
+            await shop.submit()
+            await shop.drained()
+            assert "has failed over" not in caplog.text
+            await (await shop.connect("cronoq", replica.port)).execute("SELECT pg_promote()")
+            await eventually(lambda: "has failed over" in caplog.text)
+    finally:
+        replica.stop()
+
+
 async def test_replica_is_relayed_once_promoted(shop, cluster, folder, caplog):
     """Until then it is down."""
     keys = await shop.submit_many(10)

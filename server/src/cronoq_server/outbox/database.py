@@ -298,6 +298,7 @@ class Database:
         self._read_from: Instance | None = None
         self._ids_checked_on: Instance | None = None
         self._policies_checked_on: Instance | None = None
+        self._history_checked_on: Instance | None = None
         self._left: set[str] = set()  # the start times of earlier instances
         self._arrived_at = 0.0
         self.is_store_behind = False  # so the last delete kept its rows
@@ -338,6 +339,11 @@ class Database:
         is_behind = may_read and (await self._fetch(_ARE_IDS_BEHIND, limit))[0][0]
         self._ids_checked_on = instance
         return bool(is_behind)
+
+    def finds_failover(self) -> bool:
+        """Whether the database has changed its history since the last call."""
+        before, self._history_checked_on = self._history_checked_on, self._instance
+        return before is not None and not self._instance.shares_history(before)
 
     async def may_hide_rows(self) -> bool:
         """Whether row-level security may hide rows."""

@@ -228,6 +228,12 @@ class Relay:
 
     async def _report_setup(self) -> None:
         """Logs what the database would otherwise get wrong without an error."""
+        if self._database.finds_failover():
+            text = (
+                "has failed over; if its replica lagged, rows may have returned: "
+                "repeat recent erasures, deletions and cancels of rows"
+            )
+            self._log(logging.WARNING, "outbox_failed_over", text)
         if await self._database.finds_ids_behind(COUNT_MAX):
             text = (
                 "has rows with ids beyond its counter, so new rows can overtake them: "
