@@ -168,8 +168,9 @@ def test_alerts_cover_paused_pools_vanished_targets_and_rare_schedules() -> None
     rules = {rule["alert"]: rule for rule in RULES}
     assert "cronoq_pool_paused" in rules["CronoqNoWorkers"]["expr"].partition("unless")[2]
     assert "max_over_time(up" in rules["CronoqShardUnavailable"]["expr"]
-    late = rules["CronoqSchedulesLate"]
-    assert int(METRIC.findall(late["expr"])[0][2].strip("[m]")) > int(late["for"].strip("m"))
+    for name in "CronoqSchedulesLate", "CronoqLeasesExpire", "CronoqTasksDie":
+        window = METRIC.findall(rules[name]["expr"])[0][2]
+        assert int(window.strip("[m]")) > int(rules[name]["for"].strip("m")), name
 
 
 def test_alerts_cover_paused_kinds_and_failures_before_the_first_scrape() -> None:

@@ -119,7 +119,7 @@ groups:
         expr: >-
           sum by (namespace, release, shard) (rate(cronoq_lease_expiries_total[10m]))
           / sum by (namespace, release, shard) (rate(cronoq_tasks_dispatched_total[10m])) > 0.01
-        for: 10m
+        for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the attempts are lost with their workers"
@@ -144,7 +144,7 @@ groups:
         expr: >-
           sum by (namespace, release, shard) (rate(cronoq_tasks_finished_total{status=~"failed|dead_lettered"}[15m]))
           / sum by (namespace, release, shard) (rate(cronoq_tasks_finished_total{status!="cancelled"}[15m])) > 0.05
-        for: 15m
+        for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the tasks that end have failed or are dead-lettered"
