@@ -347,3 +347,47 @@ func TestStep_ALongLoopOfRefusedCallsIsWarnedOfOnceAndRunsToItsEnd(t *testing.T)
 		})
 	}
 }
+
+func TestSuspension_EndsTheContextOfADeferredCallThatWaitsForIt(t *testing.T) {
+	var atFirst, cause error
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		defer func() {
+			atFirst = ctx.Err()
+			<-ctx.Done()
+			cause = context.Cause(ctx)
+		}()
+		_, err := Sleep(ctx, "nap", time.Hour).Get()
+		return err
+	})
+	if atFirst != nil || !errors.Is(cause, ErrSuspended) || len(result.WaitingFor) != 1 {
+		t.Errorf("got %v, %v, %+v", atFirst, cause, result)
+	}
+}
+
+func TestHandler_IsInterruptedIfItPanicsWithTheCancellationOfAStop(t *testing.T) {
+	for thrown, isInterrupted := range map[error]bool{context.Canceled: true, io.EOF: false} {
+		result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+			AttemptFrom(ctx).run.requestStop(stopStopped, "")
+			panic(thrown)
+		})
+		if (result.Failure == interrupted.message) != isInterrupted {
+			t.Errorf("%v: got %+v", thrown, result)
+		}
+	}
+}
+
+func TestStep_AnErrorThatWaitsLongForASiblingIsWarnedOf(t *testing.T) {
+	for took, want := range map[time.Duration]bool{stallAfter / 2: false, stallAfter * 2: true} {
+		hasWarned := true
+		inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+			go stepError(ctx, "produce", func(context.Context) (int, error) { <-time.After(took); return 0, nil })
+			synctest.Wait()
+			err := stepError(ctx, "consume", func(context.Context) (int, error) { return 0, io.EOF })
+			AttemptFrom(ctx).run.journal.Load().stallWarning.Do(func() { hasWarned = false })
+			return err
+		})
+		if hasWarned != want {
+			t.Errorf("after %s: warned = %t", took, hasWarned)
+		}
+	}
+}

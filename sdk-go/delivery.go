@@ -19,6 +19,8 @@ const (
 	siblingGrace = 2 * time.Millisecond
 	// withholdRoundsMax bounds how often they may do so: one could loop until it learns of the failure.
 	withholdRoundsMax = 16
+	// stallAfter is how long a withheld error or a suspension may take before it counts as stuck.
+	stallAfter = 30 * time.Second
 )
 
 // failureLedger holds the recorded failures that the handler has not acted on.
@@ -82,6 +84,7 @@ func (j *journal) awaitSteps(ctx context.Context) bool {
 	if idle == nil || tryFrom(ctx) != nil || isCalledFrom(callStep) {
 		return false
 	}
+	defer time.AfterFunc(stallAfter, j.warnOfWithheldError).Stop()
 	select {
 	case <-idle:
 		return true
@@ -100,10 +103,28 @@ func (j *journal) raise(ctx context.Context, err error) error {
 	}
 	j.awaitSteps(ctx)
 	if errors.Is(err, ErrSuspended) && isHandlerGoroutine() {
+		j.cancelIfUnwindingStalls()
 		runtime.Goexit()
 	}
 	j.noteRefusal(err)
 	return err
+}
+
+func (j *journal) warnOfWithheldError() {
+	j.stallWarning.Do(func() {
+		j.attempt.host.logger().Warn("cronoq: an error is waiting for a running step to end; "+
+			"a step must not wait for another step, or for its group's context", "task", j.attempt.TaskID())
+	})
+}
+
+// cancelIfUnwindingStalls frees a deferred call that waits for the context to end. Until then,
+// deferred calls can still use the context to clean up.
+func (j *journal) cancelIfUnwindingStalls() {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if j.unwinding == nil {
+		j.unwinding = time.AfterFunc(stallAfter, func() { j.attempt.run.cancel(ErrSuspended) })
+	}
 }
 
 // noteRefusal warns once more calls were refused than a journal may have rows.

@@ -115,11 +115,15 @@ func execute(found handler, attempt *Attempt, interceptors []Interceptor, report
 	hasReturned := false
 	defer func() {
 		if !hasReturned {
+			var cancellation error
 			if thrown := recover(); thrown != nil {
 				how = failed{message: fmt.Sprintf("panic: %v", thrown)}
+				if err, isError := thrown.(error); isError && errors.Is(pruned(err), context.Canceled) {
+					cancellation = context.Canceled
+				}
 				attempt.panicked(thrown)
 			}
-			how = afterStop(attempt.run, how, nil)
+			how = afterStop(attempt.run, how, cancellation)
 		}
 		if j := attempt.run.journal.Load(); j != nil {
 			how = j.close(how)

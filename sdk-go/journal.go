@@ -56,13 +56,15 @@ type journal struct {
 	newest  *pb.JournalEntry // Replay ends with it.
 	input   *pb.JournalEntry // The last restart, if there was one.
 
-	isReplaying atomic.Bool
-	changes     changes
-	refusals    atomic.Uint64 // Calls that have returned the error that ends the attempt.
-	loopWarning sync.Once
+	isReplaying  atomic.Bool
+	changes      changes
+	refusals     atomic.Uint64 // Calls that have returned the error that ends the attempt.
+	loopWarning  sync.Once
+	stallWarning sync.Once
 
 	mu        sync.Mutex
 	used      map[entryKey]bool
+	unwinding *time.Timer // Runs from a suspension until the handler's deferred calls have returned.
 	calls     int
 	running   map[string]bool
 	idle      chan struct{} // Closed when the running steps have ended.
@@ -253,6 +255,9 @@ func (j *journal) place(insideStep string) string {
 func (j *journal) close(how outcome) outcome {
 	j.mu.Lock()
 	j.isClosed = true
+	if j.unwinding != nil {
+		j.unwinding.Stop()
+	}
 	_, isCompleted := how.(completed)
 	if isCompleted {
 		_ = j.failUnawaited(EntrySleep, EntryReceive, EntrySubtask)
