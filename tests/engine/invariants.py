@@ -6,10 +6,9 @@ from collections import Counter
 
 from cronoq_server.engine.core.records import Attempt, HeldPermits, Task
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.core.unit_of_work import waits_without_failure
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.memory.table import Memory
-from cronoq_server.engine.model import PENDING, Status
+from cronoq_server.engine.model import PENDING, Outcome, Status
 from cronoq_server.engine.mutations import Hold
 from cronoq_server.engine.placement.waiting import OUT, STARTED
 from cronoq_server.engine.schedules.redriven import occurrence_before
@@ -66,13 +65,20 @@ def _check_counts(state: State) -> None:
     by_class = Counter(
         (t.spec.pool, t.priority) for t in state.tasks.live.values() if t.status in PENDING
     )
-    retrying = (t for t in state.tasks.live.values() if t.status == Status.RETRYING)
-    snoozed = [t for t in retrying if t.id in state.memory.held.tasks or waits_without_failure(t)]
+    retrying = [t for t in state.tasks.live.values() if t.status == Status.RETRYING]
+    snoozed = [
+        t
+        for t in retrying
+        if t.id in state.memory.held.tasks
+        or (t.history and t.history[-1].outcome == Outcome.SNOOZED)
+    ]
     for name, pool in state.capacity.pools.items():
         for status in (*PENDING, Status.RUNNING):
             assert pool.counts[status] == by_status[name, status], (name, status)
         assert pool.pending == sum(by_status[name, status] for status in PENDING)
-        assert pool.snoozed == {t.id for t in snoozed if t.spec.pool == name}
+        certain = {t.id for t in snoozed if t.spec.pool == name}
+        may_be_put_off = {t.id for t in retrying if t.spec.pool == name and not t.message}
+        assert certain <= pool.snoozed <= certain | may_be_put_off
         for priority in (1, 2, 3, 4):
             assert pool.pending_by_class[priority] == by_class[name, priority]
     assert state.capacity.pending == sum(pool.pending for pool in state.capacity.pools.values())

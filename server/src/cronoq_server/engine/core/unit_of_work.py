@@ -52,6 +52,7 @@ from cronoq_server.engine.mutations import (
     OutputStored,
     ScheduleSaved,
     StatusChanged,
+    StoredAttempts,
     TreeRow,
     TreesChanged,
 )
@@ -245,7 +246,7 @@ class UnitOfWork:
         if tenants:
             pool.tenants.moved(tenants, before, after)
         if after == _RETRYING:
-            pool.snoozed.update([task.id for task in tasks if waits_without_failure(task)])
+            pool.snoozed.update([task.id for task in tasks if _waits_without_failure(task)])
         elif before == _RETRYING and pool.snoozed:
             pool.snoozed.difference_update([task.id for task in tasks])
         if change:
@@ -444,7 +445,7 @@ class UnitOfWork:
         return tuple(effects)
 
 
-def waits_without_failure(task: Task) -> bool:
+def _waits_without_failure(task: Task) -> bool:
     """Whether a retrying task has snoozed, or was put off after a redrive or a wait.
 
     Those two leave it without a message, whereas a failure gives it that of its last attempt.
@@ -452,4 +453,6 @@ def waits_without_failure(task: Task) -> bool:
     if not task.history:
         return not task.message
     last = task.history[-1]
-    return last.outcome == Outcome.SNOOZED or (not task.message and bool(last.message))
+    if task.message or isinstance(last, StoredAttempts):  # an evicted history does not tell
+        return last.outcome == Outcome.SNOOZED
+    return bool(last.message)
