@@ -1,6 +1,7 @@
 """A replay gives the results of concurrent steps to the handler in their recorded order."""
 
 import asyncio
+import contextvars
 import itertools
 import random
 from unittest.mock import Mock
@@ -65,7 +66,7 @@ async def test_a_step_that_is_no_longer_called_holds_up_no_other():
     async def handler(attempt: Attempt):
         await attempt.step("b", str)
         turned = []
-        asyncio.get_running_loop().call_soon(turned.append, True)
+        asyncio.get_running_loop().call_soon(turned.append, True, context=contextvars.Context())
         return [await attempt.step("c", str), await attempt.step("d", str), *turned]
 
     assert await replayed(handler, "abcd") == ["c", "d"]
@@ -200,6 +201,63 @@ async def test_the_test_driver_separates_results_in_a_first_run_too():
 
     (await run_task(handler)).value()
     assert seen[:2] == [["a"], ["a"]]
+
+
+async def test_a_woken_task_runs_between_the_results_of_one_branch():
+    """Otherwise a consumer would find them all at once."""
+
+    async def handler(attempt: Attempt):
+        queue = asyncio.Queue()
+
+        async def take_batch():
+            return [await queue.get(), queue.qsize()]
+
+        batch = asyncio.create_task(take_batch())
+        for name in "abc":
+            queue.put_nowait(await attempt.step(name, str))
+        return await batch
+
+    assert await replayed(handler, "abc") == ["a", 0]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_held_step_without_a_result_runs_although_the_handler_ends(restarts):
+    """It has failed the attempt before."""
+    ran = []
+
+    async def handler(attempt: Attempt):
+        async def loser():
+            await attempt.step("b", str)
+            await attempt.step("audit", ran.append, "audit")
+
+        racers = map(asyncio.create_task, (attempt.step("a", str), loser()))
+        await asyncio.wait(list(racers), return_when=asyncio.FIRST_COMPLETED)
+        if restarts:
+            await attempt.restart()
+
+    await run_handler(handler, journal={"a": "a", "b": "b"})
+    assert ran == ["audit"]
+
+
+@pytest.mark.usefixtures("cronoq_server")
+@pytest.mark.parametrize("cancels", [False, True])
+async def test_a_delayed_branch_that_only_lacks_its_receipt_fails_no_attempt(monkeypatch, cancels):
+    """Without the delay, it would have ended together with the winner."""
+    monkeypatch.setattr(ReceiptOrder, "has_held", property(bool, lambda *_: None), raising=False)
+    app = App()
+
+    @app.task(retries=0)
+    async def race(attempt: Attempt) -> str:
+        await asyncio.gather(*(attempt.step(name, str) for name in "ab"))
+        loser = asyncio.create_task(attempt.step("c", str, "c"))
+        await asyncio.sleep(0)
+        if cancels:
+            loser.cancel()
+        await attempt.sleep("replay", 0)
+        return await loser
+
+    async with app.running(worker=True), asyncio.timeout(100):
+        assert await (await race.submit()).result() == "c"
 
 
 async def take_turns(count: int) -> None:

@@ -39,6 +39,7 @@ from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal
 from ._meaning import describe, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
+from ._spacing import put_off
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -84,7 +85,7 @@ class StepExecution:
             # Now, so that the driver also learns of a step that a sibling's failure cuts off.
             self._call = replace(self._name, call)
         self._function = call.args[0] if call.func is asyncio.to_thread and call.args else call.func
-        self._is_untyped = self._is_retried = False
+        self._is_untyped = self._is_retried = self._is_durable = False
         self._records = _NO_RECORDS
         self._running: RunningStep
         self._turn: asyncio.Future[None] | None = None
@@ -247,13 +248,27 @@ class StepExecution:
             if self._record():
                 # Only a test driver confirms at once; its step may take no turn at all.
                 yields = not receipt.done() or (begun is not None and self._name not in begun)
-                await receipt
+                try:
+                    await receipt
+                except asyncio.CancelledError as error:
+                    if self._error is not None or not self._journal.has_delayed_branch:
+                        raise
+                    await self._outlast(error)
+                    return
                 if yields and self._error is None:
                     self._turn = self._journal.hold_result()
         except asyncio.CancelledError:
             running.cancel()
             self._journal.note_cancelled(self._name, is_cut_off=running.receipt is None)
             raise
+
+    async def _outlast(self, cancellation: asyncio.CancelledError) -> None:
+        """Awaits the receipt all the same: undelayed, the step might have had it already."""
+        receipt = self._running.receipt = asyncio.get_running_loop().create_future()
+        if not self._is_durable and self._journal.run.stop is None:
+            with ignoring_repeated_cancellation():
+                await receipt
+        put_off(cancellation)
 
     async def _execute_shielded(self) -> None:
         """Lets the step finish if it is cancelled because a sibling has failed."""
@@ -376,6 +391,7 @@ class StepExecution:
         self._journal.note_receipt(is_outcome=not self._is_retried)
         if not self._is_retried and self._journal.run.stop is None:
             self._journal.changes.note_recorded(self._name)
+        self._is_durable = True
         self._running.wake()
 
     def _fill_success(self, record: StepRecord) -> None:

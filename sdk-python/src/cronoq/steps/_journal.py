@@ -350,6 +350,22 @@ class Journal:
             self.receipt_order.pause()
         return self.receipt_order.hold(has_siblings=has_siblings)
 
+    @property
+    def has_delayed_branch(self) -> bool:
+        """Whether a step that only lacks its receipt may be late through no fault of its own."""
+        return bool(self.receipt_order and self.receipt_order.has_held) and self.run.stop is None
+
+    async def catch_up(self) -> None:
+        """Precedes a wait or a restart, which would cut off the branches that an order delays."""
+        if self.running.current is not None:
+            return
+        if self.order is not None:
+            await self.order.catch_up(self.run)
+        if self.has_delayed_branch and all(
+            step.receipt is not None for step in self.running.by_name.copy().values()
+        ):
+            await self.running.idle()
+
     # --- verdicts -------------------------------------------------------------------------------
 
     def fail(self, message: str, step: str = "") -> BaseException:

@@ -18,14 +18,18 @@ REFILL_SHARE = 0.1
 
 
 class ReceiptOrder:
-    """The order of one attempt. It applies on the event loop on which it is made."""
+    """The order of one attempt. It applies on the event loop on which it is made.
+
+    Attributes:
+        has_held: Whether it has delayed a branch, which may now lose a race that was a tie.
+    """
 
     def __init__(self, is_suspended: Callable[[], bool], timeout_s: float = 0.0) -> None:
         """While `is_suspended` is true, nothing is held."""
         self._is_suspended = is_suspended
         self._spacing = Spacing(timeout_s)
         self._held: deque[asyncio.Future[None]] = deque()
-        self._is_pausing = False
+        self._is_pausing = self.has_held = False
 
     @property
     def is_holding(self) -> bool:
@@ -51,6 +55,7 @@ class ReceiptOrder:
             return None
         if not self._held:
             spacing.refill(spacing.lap_s() * REFILL_SHARE)
+        self.has_held = True
         self._held.append(spacing.loop.create_future())
         return self._held[-1]
 

@@ -7,7 +7,7 @@ without a result come after all that are held.
 
 Nothing tells whether a step will be called: the code may have changed, or its branch may be
 awaiting something else. So the wait for it lasts only a few turns too. A task that has had a
-result and calls the next one is not held.
+result and calls the next one is not held, unless it has started or woken another task.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class ReplayOrder:
             return None
         if place is None:
             place = next(self._places_after)
-        elif place == self._next and not self._waiting and self._follows_at_once(name):
+        elif place == self._next and not self._waiting and self._follows_at_once(name, spacing):
             self._next += 1
             return None
         if not self._held:
@@ -101,13 +101,21 @@ class ReplayOrder:
             self._waiting -= 1
         self._receiver = weakref.ref(task)
 
+    async def catch_up(self, run: LeaseState) -> None:
+        """Lets the held calls go first, since a wait or the handler's end would cut them off."""
+        for _ in range(2):  # The second is for new steps that follow a held result.
+            if self._waiting and (turn := self.hold("")) is not None:
+                await self.await_turn(turn, run)
+
     def _is_off(self) -> bool:
         return self._free_turns > 0 or self._is_suspended()
 
-    def _follows_at_once(self, name: str) -> bool:
+    def _follows_at_once(self, name: str, spacing: Spacing) -> bool:
         if name in self.unyielding_steps:
             return True
-        return self._receiver is not None and self._receiver() is asyncio.current_task()
+        if self._receiver is None or self._receiver() is not asyncio.current_task():
+            return False
+        return not spacing.is_handler_busy() or spacing.is_spent(self._gaps_s[self._next])
 
     def _keep_turning(self) -> None:
         if not self._is_turning and self._spacing is not None:
@@ -138,8 +146,7 @@ class ReplayOrder:
         if self._is_off():
             return True
         if place >= len(self._gaps_s):  # All together, once the last result has arrived.
-            is_last_over = spacing.turns > 0 and (spacing.is_over or spacing.is_spent())
-            return self._is_releasing_rest or is_last_over
+            return spacing.turns > 0 or self._is_releasing_rest
         if place != self._next and spacing.turns < TURNS:
             return False
         return spacing.is_over or spacing.is_spent(self._gaps_s[place])

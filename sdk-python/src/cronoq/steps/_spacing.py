@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import weakref
 from collections.abc import Callable
 
 from cronoq._context import ATTEMPT
@@ -50,6 +51,7 @@ class Spacing:
         self.turns = 0
         self._attempt = id(ATTEMPT.get())  # A reference would make a cycle.
         self._own_context = contextvars.Context()
+        self._searched_to: weakref.ref[asyncio.Handle] | None = None
         share_s = timeout_s * TIMEOUT_SHARE or float("inf")
         self._budget_s = self._budget_max_s = min(BUDGET_S, share_s)
         self._refills_s = min(REFILLS_S, share_s)
@@ -64,15 +66,23 @@ class Spacing:
         """Whether the result has got as far as it will; to be asked from `next_turn`."""
         if not 0 < self.turns < TURNS_MAX:
             return self.turns > 0
+        is_busy = self.is_handler_busy()
+        return self.turns >= TURNS if is_busy is None else not is_busy
+
+    def is_handler_busy(self) -> bool | None:
+        """Whether any of the handler's code outside steps is ready to run; None = unknown."""
         # asyncio has no public list of ready callbacks, and other loops have none at all.
         ready = getattr(self.loop, "_ready", None)
         if ready is None or len(ready) > READY_MAX:
-            return self.turns >= TURNS
+            return None
+        if not ready or (self._searched_to is not None and self._searched_to() is ready[-1]):
+            return False
         for handle in tuple(ready):  # Other threads add to it.
             context = handle._context
             if id(context.get(ATTEMPT)) == self._attempt and context.get(INSIDE) is None:
-                return False
-        return True
+                return True
+        self._searched_to = weakref.ref(handle)
+        return False
 
     def is_spent(self, refill_s: float = 0.0) -> bool:
         """Whether no budget is left, even after this refill."""

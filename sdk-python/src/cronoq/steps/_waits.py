@@ -119,6 +119,7 @@ class _WaitCall:
 
     async def run(self) -> Any:
         """Returns the call's result, or unwinds the handler."""
+        await self._journal.catch_up()
         try:
             result = self._resolve()
         except CALL_ERRORS as error:
