@@ -116,6 +116,15 @@ describe("a step's failure", () => {
     assert.equal((await execute(handler, { steps: unrelated })).failure, "declined");
   });
 
+  it("counts as awaited in a replay if it had lost a race inside a step", async () => {
+    const handler = (attempt: Attempt): Promise<unknown> => {
+      const slow = attempt.step("slow", () => slowly(0).then(decline));
+      return attempt.step("pick", () => Promise.any([slow, Promise.resolve(42)]));
+    };
+    const { steps } = await execute(handler);
+    assert.equal((await execute(handler, { steps })).value(), 42);
+  });
+
   it("ends the attempt although the handler catches it for ever", async () => {
     const outcome = await execute(async (attempt) => {
       for (let index = 0; ; index += 1) {

@@ -132,13 +132,13 @@ export class JournalCalls {
   }
 
   /** Every error of a call, invalid arguments included, reaches the handler through its promise. */
-  #call<T>(make: (journal: Journal) => Promise<Positioned<T>>): Promise<T> {
+  #call<T>(make: (journal: Journal) => Promise<Positioned<T>>, name?: string): Promise<T> {
     const journal = this.#journal;
     try {
-      return journal.delivery.promise(make(journal));
+      return journal.delivery.promise(make(journal), name);
     } catch (error) {
       // eslint-disable-next-line @typescript-eslint/prefer-promise-reject-errors -- a step may throw anything
-      return journal.delivery.promise<T>(Promise.reject(error));
+      return journal.delivery.promise<T>(Promise.reject(error), name);
     }
   }
 
@@ -222,7 +222,7 @@ export class JournalCalls {
         codec: this.#host.codec,
         ...checked,
       });
-    });
+    }, textOf(name));
   }
 
   /**

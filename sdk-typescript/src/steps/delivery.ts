@@ -44,8 +44,14 @@ export interface RunningStep {
   readonly isLastTry?: boolean | undefined;
   /** Undefined if the step has no timeout. */
   readonly signal?: AbortSignal | undefined;
-  /** The errors of calls that its function has awaited, and the handler itself has not. */
-  received?: unknown[];
+  /** The other steps that its function has awaited, by name. */
+  awaited?: Map<string, AwaitedStep>;
+}
+
+/** What is known of a step that another step's function has awaited. */
+interface AwaitedStep {
+  readonly hasSucceeded: boolean;
+  readonly isAwaitedOutsideSteps: boolean;
 }
 
 /** A call's value, with the position of its entry in the journal. */
@@ -87,6 +93,7 @@ class CallPromise<T> extends Promise<T> {
 
   isAwaited = false;
   isAwaitedOutsideSteps = false;
+  hasSucceeded = false;
   /** Returns the promise to subscribe to instead of this one, if any. */
   redirect: (() => Promise<T> | undefined) | undefined;
 
@@ -163,11 +170,12 @@ export class Delivery {
     return currentStep.run(new WeakRef(step), body);
   }
 
-  /** Returns the promise through which the handler receives an outcome. */
-  promise<T>(outcome: Promise<Positioned<T>>): Promise<T> {
+  /** Returns the promise through which the handler receives an outcome; a step's has a name. */
+  promise<T>(outcome: Promise<Positioned<T>>, name?: string): Promise<T> {
     const call: CallPromise<T> = new CallPromise<T>((resolve, reject) => {
       outcome.then(
         ({ position, value }) => {
+          call.hasSucceeded = true;
           this.#values.push({
             position,
             deliver: () => {
@@ -195,18 +203,10 @@ export class Delivery {
     // A step that awaits another call would otherwise wait for its own end.
     call.redirect = () => {
       const step = this.enclosing;
-      return (
-        step &&
-        outcome.then(
-          ({ value }) => value,
-          (error: unknown) => {
-            if (!call.isAwaitedOutsideSteps) {
-              (step.received ??= []).push(error);
-            }
-            throw error;
-          },
-        )
-      );
+      if (step !== undefined && name !== undefined) {
+        (step.awaited ??= new Map()).set(name, call);
+      }
+      return step && outcome.then(({ value }) => value);
     };
     return call;
   }

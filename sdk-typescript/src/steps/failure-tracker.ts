@@ -18,7 +18,7 @@ interface Failure {
   call?: { readonly isAwaited: boolean };
 }
 
-/** The entry which says that another step's function has awaited this step's failure. */
+/** The entry which says that another step's function has awaited this step. */
 function markerOf(step: string): string {
   return `awaited: ${Array.from(step).slice(-240).join("")}`;
 }
@@ -104,12 +104,11 @@ export class FailureTracker {
   }
 
   /**
-   * A step's function has awaited this error, which a replay will not do. Returns the name of the
+   * A step's function has awaited this step, which a replay will not do. Returns the name of the
    * marker to record, if one is missing.
    */
-  takeMarker(error: unknown): string | undefined {
-    const step = this.#failures.get(error)?.step;
-    if (step === undefined || this.#isMarked(step)) {
+  takeMarker(step: string): string | undefined {
+    if (this.#isMarked(step)) {
       return undefined;
     }
     (this.#markers ??= new Set()).add(markerOf(step));

@@ -178,7 +178,7 @@ class StepTry {
         this.#encode(value),
       );
       const before = decoded === true ? (this.#step.before ?? "") : "";
-      this.#markReceived();
+      this.#markAwaited();
       const position = await this.#record({ output: payload, contentType, before });
       return { value: decoded, position };
     } finally {
@@ -268,7 +268,7 @@ class StepTry {
       await this.#record({ failure, failureInfo, errorType, willRetry: true });
       return verdict;
     }
-    this.#markReceived();
+    this.#markAwaited();
     const position = journal.nextPosition;
     const durable = this.#record({ failure, failureInfo, errorType });
     const error = new StepFailedError(failure, name, errorType, readFailure(kept));
@@ -286,10 +286,13 @@ class StepTry {
       : new Retryable(timeout.message, thrown === timeout ? {} : { cause: thrown });
   }
 
-  /** Precedes the record of an outcome, which then shares its fate. */
-  #markReceived(): void {
-    for (const error of this.#running.received ?? []) {
-      const name = this.#journal.failures.takeMarker(error);
+  /** Precedes the record of an outcome, whose receipt also covers the markers. */
+  #markAwaited(): void {
+    for (const [other, { hasSucceeded, isAwaitedOutsideSteps }] of this.#running.awaited ?? []) {
+      const name =
+        hasSucceeded || isAwaitedOutsideSteps
+          ? undefined
+          : this.#journal.failures.takeMarker(other);
       if (name !== undefined) {
         void Promise.allSettled([this.#journal.record({ name }, this.#receiptsBefore)]);
       }
