@@ -270,6 +270,24 @@ describe("runTask", () => {
     );
   });
 
+  it("keeps a default of a restart's payload for all later attempts", async () => {
+    let drawn = 0;
+    const payload = z.object({ page: z.number(), batch: z.number().default(() => (drawn += 1)) });
+    const batches: number[] = [];
+    await runTask(
+      defineTask("scan", { payload }),
+      async ({ batch, page }, attempt) => {
+        if (page === 0) {
+          await attempt.restart({ page: 1 });
+        }
+        batches.push(batch);
+        await attempt.sleep("nap", 1);
+      },
+      { page: 0 },
+    );
+    assert.deepEqual(batches, [batches[0], batches[0]]);
+  });
+
   it("warns once of a restart with its own spec, but not of data of that shape", async (context) => {
     const { mock } = context.mock.method(process, "emitWarning", () => undefined);
     const account = defineTask("account");

@@ -200,20 +200,31 @@ function validatedAs(
     : runAsync(steps(), schema as StandardSchemaV1).then(withResult);
 }
 
+function* filling(value: unknown, schema: Schema, codec: Codec): Validating<Filled> {
+  const result = yield value;
+  if (result.issues) {
+    return { value, lost: [] };
+  }
+  const sender = { leaves: () => false, arriving: (each: unknown) => arriving(each, codec) };
+  return yield* withDefaults(value, result.value, declaredBy(originalOf(schema)), sender);
+}
+
+/** Returns a restart's payload with the defaults of a synchronous schema, or else as it is. */
+export function restartWithDefaults(value: unknown, schema: Schema, codec: Codec): unknown {
+  try {
+    return runSync(filling(value, schema, codec), syncOf(schema))?.value.value ?? value;
+  } catch {
+    return value; // The next attempt validates it.
+  }
+}
+
 /** Returns a handler's result with its schema's defaults. Whoever reads it refuses an invalid one. */
 export async function resultWithDefaults(
   value: unknown,
   schema: Schema,
   codec: Codec,
 ): Promise<Filled> {
-  function* steps(): Validating<Filled> {
-    const result = yield value;
-    if (result.issues) {
-      return { value, lost: [] };
-    }
-    const sender = { leaves: () => false, arriving: (each: unknown) => arriving(each, codec) };
-    return yield* withDefaults(value, result.value, declaredBy(originalOf(schema)), sender);
-  }
+  const steps = (): Validating<Filled> => filling(value, schema, codec);
   try {
     return (
       runSync(steps(), syncOf(schema))?.value ??

@@ -14,6 +14,7 @@ import {
 } from "../definition.js";
 import type * as wire from "../gen/cronoq/v1/task.js";
 import { encodeOutput, JsonCodec, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
+import { restartWithDefaults } from "../payloads/outgoing.js";
 import type { AfterJson, IfChanged } from "../payloads/json-types.js";
 import { RETRY, type RetryPolicy, type TaskOptions, type TaskSpec } from "../spec.js";
 import { unixNs, writeRetry } from "../transport/convert.js";
@@ -275,8 +276,11 @@ export class JournalCalls {
         // No error: a handler may ignore or unwrap the spec.
         warnOnce(`restart of ${kind}: the whole spec becomes the payload; pass the payload itself`);
       }
+      // A random default would otherwise differ in each attempt.
+      const schema = this.#run.payloadSchema;
+      const filled = schema ? restartWithDefaults(payload, schema, this.#host.codec) : payload;
       const encoded = journal.orFail("restart: payload not encodable", () =>
-        payload === undefined ? NO_PAYLOAD : encodeOutput(this.#host.codec, payload),
+        filled === undefined ? NO_PAYLOAD : encodeOutput(this.#host.codec, filled),
       );
       journal.checkSize("restart: payload", encoded.payload.length);
       journal.unwind({ type: "restarted", ...encoded });

@@ -145,6 +145,7 @@ export class Handler {
           decoded: (copy) => this.#checkDecoded(attempt, run, wanted, copy),
         };
       } else {
+        run.payloadSchema = isParser(this.#wanted) ? undefined : this.#wanted;
         value = isParser(this.#wanted)
           ? parsePayload(this.#codec, run.input, this.#wanted)
           : await validatePayload(this.#codec, run.input, this.#wanted);

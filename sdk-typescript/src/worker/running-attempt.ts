@@ -2,6 +2,7 @@
 
 import { EntryKind, type JournalEntry } from "../gen/cronoq/v1/task.js";
 import { type Encoded, JSON_TYPE, unshared } from "../payloads/codecs.js";
+import type { Schema } from "../payloads/schema.js";
 import { isReplayable } from "../steps/entries.js";
 import type { GrantedLease } from "../transport/columns.js";
 import type { Progress } from "../views.js";
@@ -42,6 +43,8 @@ export class RunningAttempt {
   input: Encoded;
   /** The state of its journal calls; read it with `usedJournal`. */
   journal: object | undefined;
+  /** The handler's, if it has one. */
+  payloadSchema: Schema | undefined;
   /** Goes on as if the handler had thrown this, although it never returns. */
   abandon: ((error: Error) => void) | undefined;
   /** Wraps the function of each step that runs; tracing sets it. */
