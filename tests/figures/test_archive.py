@@ -185,6 +185,14 @@ def test_tasks_that_cannot_start_do_not_drain(unstartable, paused, busy, expecte
     assert (found.trend, found.drained_in_s) == expected
 
 
+@pytest.mark.parametrize(("hung", "expected"), [(1, ("draining", 10)), (2, ("stalled", None))])
+def test_a_pool_is_stalled_once_all_its_handlers_hang(hung, expected):
+    """Its backlog was shrinking until then."""
+    pool = PoolView("pool", 2, 2, hung, (), 1, 0, 0, 0, (), False, 0, hung=hung)
+    found = outlook(pool, Sample(10, 120 * SECOND), [Sample(70, 60 * SECOND)], 1, True)
+    assert (found.trend, found.drained_in_s) == expected
+
+
 def test_a_pool_is_stalled_while_its_tasks_wait_for_a_webhook():
     """The probing task runs, backs off and is ready anew, so its wait is always short."""
     world = World()

@@ -423,6 +423,8 @@ class PoolView(msgspec.Struct, frozen=True, gc=False):
     snoozed: int = 0
     unstartable: int = 0
     """Ready tasks that no free slot would start."""
+    hung: int = 0
+    """Aborted handlers that have outlived their leases; they count as busy."""
     of_paused_kinds: int = 0
     """Those of them whose kind is paused."""
     is_down: bool = False

@@ -55,7 +55,7 @@ def outlook(
         trend = Trend.STALLED  # probes start attempts and renew waits, but are no progress
     elif pool.oldest_ready_at is None or now.at - pool.oldest_ready_at < KEEPS_UP_WITHIN:
         trend = Trend.KEEPING_UP
-    elif not pool.busy and not (has_started and pool.capacity and startable):
+    elif pool.busy <= pool.hung and not (has_started and pool.capacity > pool.hung and startable):
         trend = Trend.STALLED
     elif growth is None:
         trend = Trend.UNKNOWN

@@ -449,6 +449,7 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         ahead=pool.ahead,
         snoozed=len(pool.snoozed),
         unstartable=unstartable,
+        hung=sum(_hung_handlers(state, session, lease_now) for session in sessions),
         of_paused_kinds=of_paused_kinds,
         is_down=bool(state.workers.outage_of(name))
         and all(s.outage or not s.granted for s in sessions),
