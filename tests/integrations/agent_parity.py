@@ -37,7 +37,7 @@ import msgspec
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_validator
 from pydantic_ai import Agent, ApprovalRequired, ModelRetry, RunContext, TextOutput, Tool
 from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ModelFallback
-from pydantic_ai.exceptions import ModelHTTPError, ToolFailed, UnexpectedModelBehavior
+from pydantic_ai.exceptions import ModelHTTPError, RunCancelled, ToolFailed, UnexpectedModelBehavior
 from pydantic_ai.messages import BinaryImage, ModelResponse, TextPart, ToolCallPart, ToolReturn
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.usage import RequestUsage, RunUsage
@@ -45,9 +45,11 @@ from pydantic_ai.usage import RequestUsage, RunUsage
 import cronoq
 from cronoq.pydantic_ai import (
     CronoqDurability,
+    _backend,
     _calls,
     _foreign,
     _observer,
+    _overlaps,
     _runs,
     _snapshots,
     _unrestored,
@@ -2308,6 +2310,165 @@ async def check_unrecorded_run_state():
     assert (await durably(lambda world: world.task.step("run", in_tool, world)))[0] == "1"
 
 
+async def fall_behind():
+    """Lets all other calls get as far as they can."""
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+async def hooks_that_read_deps(world, late=None):
+    """Each sees the changes of the calls that had ended, and no later ones."""
+    seen, has_begun, has_ended = {}, asyncio.Event(), asyncio.Event()
+
+    async def add(ctx: RunContext, item: str) -> str:
+        if item == "jam":
+            has_begun.set()
+        await (has_begun if item == "tea" else has_ended).wait()
+        ctx.deps.items.append(item)
+        return item
+
+    async def before(ctx, *, args, **_):
+        if world.attempts > 1 and args.get("item") == late:
+            await fall_behind()
+        if ctx.deps.items:
+            raise ModelRetry("over budget")
+        return args
+
+    async def after(ctx, *, result, **_):
+        seen[result] = list(ctx.deps.items)
+        has_ended.set()
+        return result
+
+    tools = [add, Tool(world.book, sequential=True)]
+    hooks = Hooks(before_tool_execute=before, after_tool_execute=after)
+    calls = [*adding("tea", "jam"), ("book", {})]
+    await world.agent(calls, "$", tools=tools, capabilities=[hooks]).run("go", deps=Order())
+    return seen
+
+
+async def retry_beside_a_sibling(world, sibling="jam"):
+    """In a replay, the retry begins before the sibling."""
+
+    async def add(item: str) -> str:
+        if item == "tea" and world.book() == 1:
+            await fall_behind()
+            raise OSError("try again")
+        return item
+
+    async def retry(_ctx, *, args, handler, **_):
+        if world.attempts > 1 and args["item"] == sibling:
+            await fall_behind()
+        try:
+            return await handler(args)
+        except OSError:
+            return await handler(args)
+
+    hooks = Hooks(tool_execute=retry)
+    agent = world.agent(adding("tea", sibling), "$", tools=[add], capabilities=[hooks])
+    return [str(part.content) for part in (await agent.run("go")).all_messages()[2].parts]
+
+
+async def validator_that_enqueues(world, *, withdraws=False):
+    """Its message leads to another request."""
+    agent = world.agent("draft", "$")
+
+    @agent.output_validator
+    def review(ctx: RunContext, text: str) -> str:
+        if text == "draft":
+            ctx.enqueue("review it")
+            if withdraws:
+                ctx.dequeue(ctx.enqueue("never mind"))
+        return text
+
+    return [
+        str(part.content) for one in (await agent.run("go")).all_messages() for part in one.parts
+    ]
+
+
+async def recovery_that_acts(world, act):
+    """On its run, through `ctx`."""
+
+    async def recover(ctx, **_):
+        if asyncio.iscoroutine(acting := act(ctx)):
+            await acting
+        return world.book()
+
+    tools, hooks = [world.failing(ResponseError(500))], Hooks(tool_execute_error=recover)
+    agent = world.agent(FETCH, "$", tools=tools, capabilities=[hooks], output_type=[Seat, str])
+    try:
+        result = await agent.run("go")
+    except RunCancelled:
+        return "cancelled"
+    return result.output, [part.content for part in result.all_messages()[2].parts]
+
+
+async def change_before_a_failure(world, *, is_step=True, delay=fall_behind):
+    """In a replay, the failure is reached first."""
+    order, has_added = Order(), asyncio.Event()
+
+    async def add(ctx: RunContext, item: str) -> None:
+        ctx.deps.items.append(item)
+        has_added.set()
+
+    async def fetch() -> None:
+        if world.attempts <= 1:
+            await has_added.wait()
+            await fall_behind()
+        raise cronoq.Permanent("sold out")
+
+    async def before(_ctx, *, args, **_):
+        if world.attempts > 1 and args:
+            await delay()
+        return args
+
+    tools, hooks = [add, Tool(fetch, durable=is_step)], Hooks(before_tool_execute=before)
+    agent = world.agent([*adding("tea"), *FETCH], tools=tools, capabilities=[hooks])
+    with contextlib.suppress(cronoq.StepFailedError, cronoq.Permanent):
+        await agent.run("go", deps=order)
+    return order.items
+
+
+async def check_replayed_hooks():
+    """A whole run is replayed with other timing. It ends as before, or is doubted."""
+    vary = functools.partial
+    actions = (
+        lambda ctx: ctx.enqueue("do not ship"),
+        lambda ctx: ctx.submit_output("final_result", {"number": 7}),
+        lambda ctx: ctx.cancel(),
+    )
+
+    async def check(function):
+        plain = World(is_durable=False)
+        expected = repr(await function(plain)), plain.effects
+        found = await durably(function, is_strict=True)
+        assert found == expected, (function, found, expected)
+
+    with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
+        for function in (
+            *(vary(hooks_that_read_deps, late=one) for one in (None, "tea", "jam")),
+            *(vary(validator_that_enqueues, withdraws=one) for one in (False, True)),
+            *(vary(recovery_that_acts, act=one) for one in actions),
+            *(retry_beside_a_sibling, change_before_a_failure),
+        ):
+            await check(function)
+        for function, text in (
+            (vary(recovery_that_acts, act=lambda ctx: ctx.dequeue("1")), "ctx.dequeue"),
+            (vary(change_before_a_failure, is_step=False), "deps lacks its changes"),
+            (vary(change_before_a_failure, delay=asyncio.Event().wait), "not replayed in time"),
+        ):
+            with mock.patch.object(_overlaps, "WAIT_S", 0):
+                assert text in (await durably(function, is_strict=True))[0], text
+                assert any(text in one for one in await warnings_of(function)), text
+
+    async def steps_beside_an_invalid_call(world):
+        await retry_beside_a_sibling(world, sibling=None)
+        return sorted(world.task._journal.steps)
+
+    assert "add#3" in (await durably(steps_beside_an_invalid_call))[0]
+    with mock.patch.object(_backend, "reserving", dict):  # as 0.5 recorded a response
+        assert "add#2" in (await durably(steps_beside_an_invalid_call))[0]
+
+
 async def check_strict_runs():
     """What is declared works. All else fails after so many requests, and names its remedy."""
     for function in (
@@ -2374,6 +2535,7 @@ async def main():
     await check_strict_runs()
     await check_unrecorded_run_state()
     await check_late_replays()
+    await check_replayed_hooks()
     await check_overlapping_calls()
     assert (await durably(result_by_default))[0] == repr("[1, 2]")
     left = await leftovers()

@@ -16,9 +16,9 @@ from ._authors import in_turns
 from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import FAILURES, Failure, raise_recorded
-from ._names import current_attempt, current_names
+from ._names import current_attempt, current_names, reserving
 from ._runs import current_runs
-from ._steps import StepOptions, checked, note_of_failure, run_step
+from ._steps import StepOptions, checked, has_failed, note_of_failure, run_step
 from ._usage import Meter
 
 METADATA_KEY = "cronoq"
@@ -76,7 +76,8 @@ class _BoundStep:
         is_call = isinstance(kind, durable.ModelRequestId | durable.ToolsetCallToolId)
         failures = FAILURES.get() if is_call else None
         call_id = ctx.tool_call_id if isinstance(kind, durable.ToolsetCallToolId) else None
-        name = current_names().unique(self._name(ctx))
+        names = current_names()
+        name = names.unique(self._name(ctx))
         log, meter, codec = deps_log(ctx.deps), Meter(ctx.usage), operation.result_codec
         tries: list[Call] = []
 
@@ -93,7 +94,7 @@ class _BoundStep:
                     outcome, dumped, codec.load, call, typed=self.backend.typed_results
                 )
             elif isinstance(kind, durable.ModelRequestId):
-                dumped = current_runs().with_owner(ctx, dumped)
+                dumped = current_runs().with_owner(ctx, reserving(dumped))
             return call.with_changes(dumped)
 
         def changes() -> Any:
@@ -101,19 +102,22 @@ class _BoundStep:
 
         if failures is not None:
             await failures.record_handled(call_id)
-        log.restore(name, meter, await note_of_failure(name))
+        if has_failed(name):
+            await log.restore(name, meter, await note_of_failure(name))
         try:
             withdraws = failures is not None
             result = await run_step(name, config, body, withdraws=withdraws, note=changes)
         except Withdrawn as withdrawn:
             error = withdrawn.__cause__
         else:
-            result = without_changes(result) if tries else log.restore(name, meter, result)
+            result = without_changes(result) if tries else await log.restore(name, meter, result)
             if call_id is not None and not tries:
                 log.note_skipped_tool()
             if is_call:
                 current_runs().require_own(ctx, name, result)
                 raise_recorded(result)
+            if isinstance(kind, durable.ModelRequestId):
+                names.note_response(names.turn(self.backend.agent, ctx), result)
             return _results.load(result, codec.load)
         assert failures is not None
         assert isinstance(error, Exception)

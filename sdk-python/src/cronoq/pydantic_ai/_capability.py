@@ -42,6 +42,7 @@ from ._foreign import AGENT_PACKAGES
 from ._live_output import emit_text
 from ._names import current_names, scope
 from ._outcomes import execute_tool, process_output
+from ._overlaps import current_overlaps
 from ._runs import current_runs
 from ._steps import StepOptions, checked, is_permanent, marking_permanent
 from ._strict import IS_STRICT, doubt, strictness
@@ -217,6 +218,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         failures = FAILURES.get() if self.in_durable_context else None
         is_final = is_permanent(error) or isinstance(meaning_of(error), Permanent)
         if failures is not None and is_final and isinstance(error, Exception):
+            current_overlaps().doubt_unreached(f"{current_names().run(self.name, ctx)}/")
             await failures.fail_origin(error)
         return await super().on_run_error(ctx, error=error)
 
@@ -244,6 +246,8 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             super().wrap_tool_execute, ctx, call=call, tool_def=tool_def, args=args, handler=handler
         )
         await failures.record_handled(call.tool_call_id)
+        if tool_def.sequential:
+            deps_log(ctx.deps).begin_sequential_call()
         with scope(path):
             return await execute_tool(
                 path, call.tool_call_id, failures, ctx, execute, typed=self._typed_results

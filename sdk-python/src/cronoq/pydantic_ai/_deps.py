@@ -18,11 +18,12 @@ from . import _authors, _changes, _references, _snapshots
 from ._calls import KEY, Call, Replayed, authors_of, touches, without_changes
 from ._changes import Change, is_declared, place_of
 from ._names import current_attempt, current_names
-from ._nodes import Node, require_same_as_before, root_node
+from ._nodes import Node, outermost_turn, require_same_as_before, root_node
 from ._observer import HOOK, Observer
+from ._overlaps import current_overlaps
 from ._replay import Replay
 from ._reruns import Reruns
-from ._steps import fail_task, is_recorded, record
+from ._steps import fail_task, has_failed, is_recorded, record
 from ._strict import IS_STRICT, doubt
 from ._unrestored import about_object, current_losses, foresee, warn
 from ._usage import Meter
@@ -194,10 +195,10 @@ class DepsLog:
                         "concurrent call has moved that object; give each run its own deps"
                     )
 
-    def restore(self, name: str, meter: Meter, recorded: Any) -> Any:
+    async def restore(self, name: str, meter: Meter, recorded: Any) -> Any:
         """Takes the changes from what an earlier attempt recorded; returns the value."""
-        if isinstance(recorded, dict) and KEY in recorded:
-            noted = recorded[KEY]
+        noted = recorded.get(KEY) if isinstance(recorded, dict) else None
+        if noted is not None:
             if noted.get("salt") != _snapshots.salt() or noted.keys() & {"logins", "settings"}:
                 raise fail_task(
                     f"the changes of step {name!r} to deps were recorded for another task or by "
@@ -227,7 +228,16 @@ class DepsLog:
                 self._replay.apply_pending()
         elif recorded is not None:
             self._reruns.note_plain_result(name)
+        overlaps, turn = current_overlaps(), outermost_turn(self.observer.nodes, name)
+        if await overlaps.replay(name, turn, noted):
+            self._replay.apply_pending(until=recorded[KEY]["order"])
+        if turn is not None and has_failed(name):
+            await overlaps.wait_for_earlier(name, turn)
         return without_changes(recorded)
+
+    def begin_sequential_call(self) -> None:
+        """Makes the changes of the calls before it, which are all over."""
+        self._replay.apply_pending()
 
     def note_skipped_tool(self) -> None:
         """Warns of the clients in which a replayed tool may have left state that nothing shows."""

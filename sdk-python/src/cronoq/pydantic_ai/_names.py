@@ -24,6 +24,7 @@ from cronoq.steps._journal import Journal
 # The path of the run or tool call that the caller is in, with a trailing slash.
 SCOPE: contextvars.ContextVar[str] = contextvars.ContextVar("cronoq_agent_scope", default="")
 
+_RESERVES_KEY = "cronoq_reserves"
 _BY_JOURNAL: weakref.WeakKeyDictionary[Journal, Names] = weakref.WeakKeyDictionary()
 
 
@@ -54,7 +55,8 @@ class Names:
 
     def __init__(self) -> None:
         self._uses: Counter[str] = Counter()
-        self._given: set[str] = set()
+        self._taken: set[str] = set()  # given out, or reserved for a call by its position
+        self._unreserved_turns: set[str] = set()
         self._runs: dict[str | None, str] = {}
         self._unnumbered: dict[str | None, str] = {}
         self._active: set[str] = set()
@@ -63,10 +65,15 @@ class Names:
         """Returns `path`, numbered from its second use."""
         self._uses[path] += 1
         # A parallel call of the same tool may have this number.
-        while (name := _numbered(path, self._uses[path])) in self._given:
+        while (name := _numbered(path, self._uses[path])) in self._taken and name != path:
             self._uses[path] += 1
-        self._given.add(name)
+        self._taken.add(name)
         return name
+
+    def note_response(self, turn: str, recorded: Any) -> None:
+        """In a turn of 0.5, a repetition may have the number of a call that never ran."""
+        if isinstance(recorded, dict) and _RESERVES_KEY not in recorded:
+            self._unreserved_turns.add(turn)
 
     def new_run_id(self, agent: str) -> str:
         """Names a run without a `run_id` by the order in which it starts, and returns an id."""
@@ -113,18 +120,26 @@ class Names:
         """Returns the path of a tool call.
 
         Calls of one tool are numbered by their position in the recorded response, because parallel
-        calls need not start in the same order on replay.
+        calls need not start in the same order on replay. A repetition skips these numbers.
         """
         responses = (one for one in reversed(ctx.messages) if isinstance(one, ModelResponse))
         response = next(responses, None)
         calls = response.tool_calls if response else []
-        path = f"{self.turn(agent, ctx)}/"
+        turn = self.turn(agent, ctx)
         for call in calls:
             if call.tool_call_id == call_id:
                 ids = [one.tool_call_id for one in calls if one.tool_name == call.tool_name]
-                return path + _numbered(call.tool_name, ids.index(call_id) + 1)
+                paths = [_numbered(f"{turn}/{call.tool_name}", n + 1) for n in range(len(ids))]
+                if turn not in self._unreserved_turns:
+                    self._taken.update(paths)
+                return paths[ids.index(call_id)]
         # Another tool made this call, so only its id tells it apart.
-        return f"{path}{tool}:{call_id}"
+        return f"{turn}/{tool}:{call_id}"
+
+
+def reserving(response: dict[str, Any]) -> dict[str, Any]:
+    """What to record for a model's response; see `Names.note_response`."""
+    return response | {_RESERVES_KEY: True}
 
 
 def _numbered(path: str, number: int) -> str:

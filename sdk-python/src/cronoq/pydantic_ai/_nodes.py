@@ -49,6 +49,14 @@ def root_node(nodes: dict[str, Node], step: str) -> Node | None:
     return nodes.get(first) if is_root else None
 
 
+def outermost_turn(nodes: dict[str, Node], step: str) -> str | None:
+    """The prefix of all steps of the first open node that contains this one."""
+    for run in nodes:
+        if step.startswith(f"{run}/"):
+            return f"{run}/{step.removeprefix(f'{run}/').partition('/')[0]}/"
+    return None
+
+
 def require_same_as_before(node: Node, now: Snapshot) -> None:
     """Fails the task unless the replay of a node that was left unfinished is known to be right."""
     for one in node.replayed:

@@ -20,12 +20,13 @@ from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ToolFailed, T
 
 from cronoq.steps._running_steps import watching_calls
 
-from . import _results, _values
+from . import _actions, _results, _values
 from ._calls import without_changes
 from ._deps import deps_log
 from ._failures import Failures
 from ._names import current_names
 from ._steps import fail_task, is_recorded, record
+from ._strict import doubt
 from ._usage import Meter
 
 _FOR_THE_MODEL = (ModelRetry, ValidationError, ToolFailed, ApprovalRequired, CallDeferred)
@@ -52,6 +53,12 @@ def _for_the_model(error: Exception) -> BaseException | None:
     return meant if isinstance(meant, _FOR_THE_MODEL) else None
 
 
+async def _replay(name: str, ctx: RunContext[Any], meter: Meter) -> Any:
+    outcome = await deps_log(ctx.deps).restore(name, meter, await record(name, None))
+    await _actions.repeat(ctx, outcome)
+    return outcome
+
+
 async def execute_tool(
     path: str,
     call_id: str,
@@ -71,8 +78,9 @@ async def execute_tool(
     if is_recorded(name):
         names.unique(path)  # The call that failed took a name.
         log.note_skipped_tool()
-        return _load_result(log.restore(name, meter, await record(name, None)))
-    with log.watching(path, meter) as call:
+        return _load_result(await _replay(name, ctx, meter))
+    actions = _actions.Actions(ctx)
+    with log.watching(path, meter) as call, actions.noting():
         try:
             value = await log.observer.with_hooks(execute())
         except Exception as error:
@@ -89,6 +97,12 @@ async def execute_tool(
         raise fail_task(f"step {name!r}: result not encodable: {error}") from error
     log.finish(call)
     dumped = _results.with_types(outcome, dumped, _load_json, call, typed=typed)
+    for method in sorted(actions.lost):
+        doubt(
+            "a replay skips the hooks of a call that has recovered from an error, and cannot "
+            f"repeat their ctx.{method} exactly; call it in a later hook, such as after_node_run"
+        )
+    dumped = actions.added_to(dumped)
     return _load_result(without_changes(await record(name, call.with_changes(dumped))))
 
 
@@ -99,27 +113,31 @@ async def process_output(
     ctx: RunContext[Any],
     process: Callable[[Any], Awaitable[Any]],
 ) -> Any:
-    """Runs an output's function and validators once, unless they use the journal themselves."""
+    """Runs an output's function and validators once, unless a record cannot replace them.
+
+    That is so if they use the journal themselves, or act on the run in a way that is not recorded.
+    """
     log, meter = deps_log(ctx.deps), Meter(ctx.usage)
     if is_recorded(name):
-        match log.restore(name, meter, await record(name, None)):
+        match await _replay(name, ctx, meter):
             case {"output": dumped}:
                 return _values.load(dumped, hint)
             case {"retry": dumped}:
                 return _load_result(dumped)
             case _:
                 return output
-    before = _copy_of(output)
-    with watching_calls() as calls, log.watching(name, meter) as call:
+    before, actions = _copy_of(output), _actions.Actions(ctx)
+    with watching_calls() as calls, log.watching(name, meter) as call, actions.noting():
         try:
             result = await process(output)
         except Exception as error:
-            if not calls and (told := _for_the_model(error)) is not None:
+            if not (calls or actions.lost) and (told := _for_the_model(error)) is not None:
                 log.finish(call)
                 retry = _dump_json(await _outcome_of(None, told))
-                await record(name, call.with_changes({"retry": retry}))
+                await record(name, call.with_changes(actions.added_to({"retry": retry})))
             raise
-    if calls:
+    if calls or actions.lost:
+        _actions.note_lost(ctx, "submit_output")
         return result
     try:
         outcome = {"output": _values.dump(result, hint)}
@@ -131,7 +149,10 @@ async def process_output(
             ) from error
         outcome = {}  # A replay parses the same output from the model's response.
     log.finish(call)
-    await record(name, call.with_changes(outcome))
+    if call.record is not None:
+        # If a recovery hook has submitted this output, its record has these changes too.
+        _actions.note_lost(ctx, "submit_output")
+    await record(name, call.with_changes(actions.added_to(outcome)))
     return result
 
 

@@ -4,9 +4,9 @@ A replay makes a change only where it finds the value that the call found. So an
 outlives attempts, such as a cache of the process, is not set back.
 
 Parallel calls see each other's changes, and may be replayed in another order. Their changes are
-therefore made when all have been replayed, in the order of their records. If one of them has no
-record and runs again, its changes may be in the other's record already. Unless `_authors` tells
-them apart, the task fails.
+therefore made in the order of their records: as each ends if `_overlaps` can arrange that, or else
+when all have been replayed. If one of them has no record and runs again, its changes may be in the
+other's record already. Unless `_authors` tells them apart, the task fails.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ class Replay:
         self._replayed: list[Replayed] = []  # since the last `settle`
         self._made: list[Replayed] = []
         self._applied: dict[tuple[Any, ...], list[int]] = {}  # orders, by parallel step and path
+        # The changed paths and the starts of parallel calls, while others are still to end.
+        self._batch: tuple[set[tuple[Any, ...]], dict[str, Snapshot]] = set(), {}
         self._last_parts: dict[tuple[Any, ...], Replayed] = {}
 
     def add(self, replayed: list[Replayed]) -> None:
@@ -121,15 +123,21 @@ class Replay:
                 )
         return pending
 
-    def apply_pending(self) -> None:
-        """Makes the changes that are due, in the order of their records."""
-        if self._observer.running or not self._pending:
+    def apply_pending(self, until: list[int] | None = None) -> None:
+        """Makes the changes that are due, in the order of their records, up to that of `until`."""
+        if self._observer.running:
             return  # They would become part of that call's changes.
+        made, starts = self._batch
+        if until is None:
+            self._batch = set(), {}
+        if not self._pending:
+            return
         start = self._observer.observe()
         pending, self._pending = sorted(self._pending, key=lambda one: one.order), []
-        made: set[tuple[Any, ...]] = set()
-        starts: dict[str, Snapshot] = {}
-        for _, group in itertools.groupby(pending, key=lambda one: one.order):
+        for order, group in itertools.groupby(pending, key=lambda one: one.order):
+            if until is not None and order > until:
+                self._pending += group
+                continue
             due = [one for one in group if self._is_due(one, start, made)]
             detached = []
             for one in due:

@@ -148,8 +148,7 @@ async def _record_note(
 
 async def note_of_failure(name: str) -> Any:
     """What was noted when an earlier attempt failed this step for good; None if it did not."""
-    entry = current_attempt()._journal.steps.get(name)
-    if entry is None or entry.state != task_pb2.ENTRY_STATE_FAILED:
+    if not has_failed(name):
         return None
     last, _ = _note_names(name)
     return None if last is None else await record(last, None)
@@ -164,6 +163,12 @@ def is_recorded(name: str) -> bool:
     """Whether an earlier attempt has recorded a result under this name."""
     entry = current_attempt()._journal.steps.get(name)
     return entry is not None and entry.state == task_pb2.ENTRY_STATE_DONE
+
+
+def has_failed(name: str) -> bool:
+    """Whether an earlier attempt has failed this step for good."""
+    entry = current_attempt()._journal.steps.get(name)
+    return entry is not None and entry.state == task_pb2.ENTRY_STATE_FAILED
 
 
 async def record(name: str, value: Any) -> Any:
