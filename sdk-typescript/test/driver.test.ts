@@ -278,7 +278,7 @@ describe("runTask", () => {
       defineTask("scan", { payload }),
       async ({ batch, page }, attempt) => {
         if (page === 0) {
-          await attempt.restart({ page: 1 });
+          await attempt.restart({ page: { toJSON: () => 1 } });
         }
         batches.push(batch);
         await attempt.sleep("nap", 1);

@@ -212,7 +212,14 @@ function* filling(value: unknown, schema: Schema, codec: Codec): Validating<Fill
 /** Returns a restart's payload with the defaults of a synchronous schema, or else as it is. */
 export function restartWithDefaults(value: unknown, schema: Schema, codec: Codec): unknown {
   try {
-    return runSync(filling(value, schema, codec), syncOf(schema))?.value.value ?? value;
+    // A class instance or a date may fit the schema only as it arrives.
+    for (const form of [value, arriving(value, codec) ?? value]) {
+      const filled = runSync(filling(form, schema, codec), syncOf(schema))?.value.value ?? form;
+      if (filled !== form) {
+        return filled;
+      }
+    }
+    return value;
   } catch {
     return value; // The next attempt validates it.
   }
