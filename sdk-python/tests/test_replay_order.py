@@ -260,6 +260,35 @@ async def test_a_delayed_branch_that_only_lacks_its_receipt_fails_no_attempt(mon
         assert await (await race.submit()).result() == "c"
 
 
+@pytest.mark.usefixtures("cronoq_server")
+@pytest.mark.parametrize(("end", "effects"), [("cancel", 1), ("restart", 1), ("sleep", 2)])
+async def test_a_delayed_branch_does_not_run_on_to_its_end(monkeypatch, end, effects):
+    """Only the step that awaits its receipt is spared."""
+    monkeypatch.setattr(ReceiptOrder, "has_held", property(bool, lambda *_: None), raising=False)
+    app, ran = App(), []
+
+    @app.task(retries=0)
+    async def race(attempt: Attempt) -> None:
+        async def loop():
+            for index in range(20):
+                await attempt.step(str(index), ran.append, index)
+
+        async def interrupt():
+            if end == "cancel":
+                loser.cancel()
+            else:
+                await (attempt.restart(race.spec()) if end == "restart" else attempt.sleep("z", 0))
+
+        if not ran:
+            await asyncio.gather(*(attempt.step(name, str) for name in "ab"))
+            loser = asyncio.create_task(loop())
+            await asyncio.gather(loser, interrupt(), return_exceptions=True)
+
+    async with app.running(worker=True), asyncio.timeout(100):
+        await app.client.wait((await race.submit()).id)
+    assert 1 <= len(ran) <= effects
+
+
 async def take_turns(count: int) -> None:
     """A step whose receipt may or may not come together with others."""
     for _ in range(count):

@@ -56,6 +56,8 @@ AROUND_STEP: contextvars.ContextVar[Callable[[str], contextlib.AbstractContextMa
 REPLACE_CALL: contextvars.ContextVar[
     Callable[[str, functools.partial[Any]], Callable[[], Any]] | None
 ] = contextvars.ContextVar("cronoq_replace_call", default=None)
+# Whether this task's last step has put off a cancellation.
+_HAS_OUTLASTED = contextvars.ContextVar("cronoq_has_outlasted", default=False)
 
 
 class Withdrawn(Exception):
@@ -95,6 +97,8 @@ class StepExecution:
     async def run(self) -> Any:
         """Returns the step's result."""
         try:
+            if _HAS_OUTLASTED.get():
+                await self._take_cancellation()
             if (order := self._journal.order) and (turn := order.hold(self._name)) is not None:
                 await order.await_turn(turn, self._journal.run)
             if self._journal.running.is_replay_due and self._may_suspend():
@@ -269,6 +273,16 @@ class StepExecution:
             with ignoring_repeated_cancellation():
                 await receipt
         put_off(cancellation)
+        _HAS_OUTLASTED.set(True)
+
+    async def _take_cancellation(self) -> None:
+        """One that the step before has outlasted must end this one before it has any effect."""
+        _HAS_OUTLASTED.set(False)
+        try:
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            self._journal.note_cancelled(self._name)
+            raise
 
     async def _execute_shielded(self) -> None:
         """Lets the step finish if it is cancelled because a sibling has failed."""

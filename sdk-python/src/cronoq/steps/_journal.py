@@ -357,14 +357,15 @@ class Journal:
 
     async def catch_up(self) -> None:
         """Precedes a wait or a restart, which would cut off the branches that an order delays."""
-        if self.running.current is not None:
-            return
-        if self.order is not None:
+        if self.order is not None and self.running.current is None:
             await self.order.catch_up(self.run)
-        if self.has_delayed_branch and all(
-            step.receipt is not None for step in self.running.by_name.copy().values()
-        ):
-            await self.running.idle()
+
+    async def await_late_receipts(self) -> None:
+        """Precedes a wait, which would fail the task beside a step that only lacks its receipt."""
+        steps = [*self.running.by_name.copy().values()] if self.has_delayed_branch else []
+        if all(step.receipt is not None for step in steps):
+            for step in steps:
+                await self.running.ended(step)
 
     # --- verdicts -------------------------------------------------------------------------------
 

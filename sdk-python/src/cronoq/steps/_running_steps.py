@@ -41,6 +41,7 @@ class RunningStep:
         self.receipt: asyncio.Future[None] | threading.Event | None = None
         # What its caller awaits after an excused cancellation, which no task group sends twice.
         self.excused_wait: asyncio.Future[None] | None = None
+        self.on_end: tuple[Wake, ...] = ()
         self.is_cancelled = self.has_expired = False
         self._signal: threading.Event | None = None
 
@@ -126,8 +127,19 @@ class RunningSteps:
         with self.lock:
             del self.by_name[step.name]
             step.task = step.receipt = None
+            for wake in step.on_end:
+                wake()
             while self._on_idle and not self.by_name:
                 self._on_idle.pop()()
+
+    async def ended(self, step: RunningStep) -> None:
+        """Returns once this step no longer runs."""
+        future, wake = waker()
+        with self.lock:
+            if self.by_name.get(step.name) is not step:
+                return
+            step.on_end += (wake,)
+        await future
 
     def interrupt(self) -> None:
         """The attempt was asked to stop: no receipt is waited for, and no cancellation excused."""

@@ -120,6 +120,7 @@ class _WaitCall:
     async def run(self) -> Any:
         """Returns the call's result, or unwinds the handler."""
         await self._journal.catch_up()
+        await self._journal.await_late_receipts()
         try:
             result = self._resolve()
         except CALL_ERRORS as error:
