@@ -521,3 +521,30 @@ async def test_the_test_driver_keeps_the_winner_of_steps_that_await():
         return [racer.result() for racer in done]
 
     assert (await run_task(handler)).value() == ["a"]
+
+
+@pytest.mark.parametrize(("turns", "ends"), [(2, True), (10**9, False)])
+async def test_a_held_loser_gets_its_turns_back_in_its_next_step(turns, ends):
+    """Undelayed, a brief step would have ended before the cancellation. A long one is cut off."""
+    ended = []
+
+    async def work():
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        ended.append(True)
+
+    async def handler(attempt: Attempt):
+        async def branch():
+            await attempt.step("b", str)
+            await attempt.step("new", work)
+            await asyncio.Event().wait()
+
+        loser = asyncio.create_task(branch())
+        await attempt.step("a", str)
+        loser.cancel()
+        await asyncio.wait([loser])
+        return loser.cancelled()
+
+    outcome = await run_handler(handler, journal={"a": "a", "b": "b"})
+    assert bool(ended) == ends
+    assert outcome.value() if ends else "'new' was cancelled" in outcome.failure

@@ -33,13 +33,13 @@ from cronoq.outcomes import (
 from cronoq.transport._convert import read_failure
 from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_message
 
+from . import _deferred_cancel
 from ._anyio_threads import warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 from ._meaning import describe, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
-from ._spacing import put_off
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -56,7 +56,7 @@ AROUND_STEP: contextvars.ContextVar[Callable[[str], contextlib.AbstractContextMa
 REPLACE_CALL: contextvars.ContextVar[
     Callable[[str, functools.partial[Any]], Callable[[], Any]] | None
 ] = contextvars.ContextVar("cronoq_replace_call", default=None)
-# Whether this task's last step has put off a cancellation.
+# Whether this task's last step has deferred a cancellation.
 _HAS_OUTLASTED = contextvars.ContextVar("cronoq_has_outlasted", default=False)
 
 
@@ -229,6 +229,7 @@ class StepExecution:
     async def _execute(self) -> None:
         running = self._running
         running.task = asyncio.current_task()
+        _deferred_cancel.note_begun(running)
         if (begun := running.steps.begun_this_turn) is not None:
             begun.add(self._name)
             asyncio.get_running_loop().call_soon(begun.discard, self._name)
@@ -272,7 +273,7 @@ class StepExecution:
         if not self._is_durable and self._journal.run.stop is None:
             with ignoring_repeated_cancellation():
                 await receipt
-        put_off(cancellation)
+        _deferred_cancel.defer(cancellation)
         _HAS_OUTLASTED.set(True)
 
     async def _take_cancellation(self) -> None:

@@ -10,8 +10,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from . import _deferred_cancel
 from ._lease import LeaseState
-from ._spacing import Spacing, put_off
+from ._spacing import Spacing
 
 REFILL_SHARE = 0.1
 """This part of the time in which no result is held returns to the budget."""
@@ -60,13 +61,13 @@ class ReceiptOrder:
         return self._held[-1]
 
     async def await_turn(self, turn: asyncio.Future[None], run: LeaseState) -> None:
-        """Waits for a result's turn, or for the handler's own cancellation, which is put off."""
+        """Waits for a result's turn, or for the handler's own cancellation, which is deferred."""
         try:
             await turn
         except asyncio.CancelledError as error:
             if run.stop is not None:
                 raise
-            put_off(error)
+            _deferred_cancel.defer(error)
 
     def _turn(self) -> None:
         spacing, held = self._spacing, self._held

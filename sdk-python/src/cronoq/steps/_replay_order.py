@@ -20,8 +20,9 @@ from collections.abc import Callable, Container, Sequence
 
 from cronoq._proto.task_pb2 import JournalEntry
 
+from . import _deferred_cancel
 from ._lease import LeaseState
-from ._spacing import Spacing, put_off
+from ._spacing import Spacing
 
 TURNS = 8
 """Turns of the loop for which a result waits for an earlier one that has not been called."""
@@ -88,7 +89,7 @@ class ReplayOrder:
         return turn
 
     async def await_turn(self, turn: asyncio.Future[None], run: LeaseState) -> None:
-        """Waits for a call's turn. The handler's own cancellation ends that, and is put off."""
+        """Waits for a call's turn. The handler's own cancellation ends that, and is deferred."""
         task = asyncio.current_task()
         assert task is not None
         try:
@@ -96,7 +97,7 @@ class ReplayOrder:
         except asyncio.CancelledError as error:
             if run.stop is not None:
                 raise
-            put_off(error)
+            _deferred_cancel.defer(error)
         finally:
             self._waiting -= 1
         self._receiver = weakref.ref(task)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from cronoq._context import ATTEMPT
 
-from ._running_steps import INSIDE, is_in_cancelled_scope
+from ._running_steps import INSIDE
 
 TURNS = 16
 """The length of a pause where nothing shows whether the handler is still busy."""
@@ -102,21 +102,3 @@ class Spacing:
         added_s = min(seconds, self._refills_s, self._budget_max_s - self._budget_s)
         self._budget_s += added_s
         self._refills_s -= added_s
-
-
-def put_off(cancellation: asyncio.CancelledError) -> None:
-    """Repeats a caught cancellation at the task's next wait.
-
-    The step had ended before it, so the handler must get the result.
-    """
-    task = asyncio.current_task()
-    assert task is not None
-    if not is_in_cancelled_scope():  # AnyIO repeats its own, and respects its shields.
-        task.get_loop().call_soon(_cancel_again, task, *cancellation.args[:1])
-
-
-def _cancel_again(task: asyncio.Task[object], message: object = None) -> None:
-    """Unless it has been withdrawn, as by a timeout whose block has ended."""
-    if not task.done() and task.cancelling():
-        task.uncancel()
-        task.cancel(message)
