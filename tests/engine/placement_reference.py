@@ -36,6 +36,11 @@ class RefTask:
     expected: int = 0
     excluding: tuple[int, ...] = ()
 
+    @property
+    def shared(self) -> frozenset[str]:
+        """Its resources other than values."""
+        return frozenset(name for name in self.needs if ":" not in name)
+
     def score(self, now: int) -> int:
         """Class base, age and urgency, in units of 10**-15 points."""
         total = BASE[self.priority]
@@ -141,7 +146,7 @@ class Reference:
         self.resources: dict[str, RefResource] = {}
         self.waiting: list[RefTask] = []
         self.fair_queues: dict[tuple[str, int], RefTurns] = {}
-        self.passed_over: dict[tuple[str, int], RefTask] = {}  # by pool and class
+        self.passed_over: dict[tuple[str, int, frozenset[str]], RefTask] = {}
         self.patience: dict[int, tuple[int, int]] = {}  # by task: until when, and how long
         self.first_chance: dict[int, int] = {}  # by starved task: when it first could have started
         self.collects_permits: set[int] = set()  # starved tasks that once lacked nothing else
@@ -249,7 +254,7 @@ class Reference:
                     chance = self.first_chance.get(starved.id)
                     if chance is not None and now - chance < 60 * SECOND:
                         if starved in self.passed_over.values():
-                            del self.passed_over[starved.pool, starved.priority]
+                            del self.passed_over[starved.pool, starved.priority, starved.shared]
                     elif starved in self.waiting and not self._sessions_for(starved):
                         self._pass_over(starved, now)
                 return claims
@@ -261,7 +266,7 @@ class Reference:
 
     def _pass_over(self, task: RefTask, now: int) -> None:
         """It stays starved for a minute, and twice as long after each time that was too short."""
-        self.passed_over[task.pool, task.priority] = task
+        self.passed_over[task.pool, task.priority, task.shared] = task
         until, length = self.patience.get(task.id, (now + 1, 60 * SECOND))
         length *= 1 if now < until else 2
         self.patience[task.id] = now + length, length
@@ -304,10 +309,20 @@ class Reference:
                 and any(s.fits(task) for s in self.sessions.values() if s.pool == task.pool)
                 and (self._sessions_for(task) or self._is_passed_over(task, now))
             ]
-            oldest = min(old, key=lambda task: (task.since, task.id), default=None)
-            if oldest is not None and now - oldest.since >= 60 * SECOND:
-                starved_tasks.append(oldest)
+            chosen: list[RefTask] = []
+            for task in sorted(old, key=lambda task: (task.since, task.id)):
+                is_covered = any(self._stands_for(other, task, now) for other in chosen)
+                if now - task.since >= 60 * SECOND and not is_covered:
+                    chosen.append(task)
+            starved_tasks += chosen[:8]
         return sorted(starved_tasks, key=lambda task: task.rank(now))
+
+    def _stands_for(self, starved: RefTask, task: RefTask, now: int) -> bool:
+        stages = {
+            self._collection_order(starved, name)[0] for name in self._short(starved, {}, now)
+        }
+        overlaps = bool(starved.shared & task.shared)
+        return starved.shared == task.shared or (overlaps and not stages & {1, 2})
 
     def _kept(self, reserved: list[tuple[RefTask, str]], task: RefTask, now: int) -> dict[str, int]:
         kept: dict[str, int] = {}

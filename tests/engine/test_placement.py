@@ -802,6 +802,25 @@ class TestStarvationGuard:
 
         assert desk.run() == [(query, 1)]
 
+    @pytest.mark.parametrize("names", [["quota"], ["quota", "db"], ["lock"]])
+    def test_long_wait_leaves_other_tasks_protected(self, names: list[str]) -> None:
+        """An older task of the same class waits all the time."""
+        rules = [ResourceRules(name, 1) for name in ("db", "gpu", "lock")]
+        desk = Desk(resources=[*rules, ResourceRules("quota", None, NANO // 86_400, 1)])
+        desk.worker(1, 9)
+        desk.push(needs={names[0]: 1})
+        db, gpu = (desk.push(needs={name: 1}) for name in ("db", "gpu"))
+        desk.push(needs=dict.fromkeys(names, 1))
+        both = desk.push(needs={"db": 1, "gpu": 1})
+        desk.push(needs={"db": 1})
+        assert len(desk.run()) == 3
+        assert desk.run(60) == []
+
+        desk.finish(db)
+        assert desk.run() == []
+        desk.finish(gpu)
+        assert desk.run() == [(both, 1)]
+
     def test_task_behind_reserved_tokens_is_woken_when_they_are_complete(self) -> None:
         """The bucket can never hold both amounts, and nothing else happens meanwhile."""
         desk = Desk(resources=[ResourceRules("db", 1), ResourceRules("api", None, NANO, 3)])

@@ -29,7 +29,7 @@ from cronoq_server.engine.placement.starvation import (
     Reservations,
     Starved,
     has_free_slot,
-    longest_short,
+    in_line,
     note_passed_over,
     starved_tasks,
 )
@@ -129,15 +129,12 @@ class Dispatcher:
             if not pool.has_waiters or pool.paused:
                 continue
             for priority in PRIORITIES:
-                passed = pool.passed_over[priority]
-                if passed is not None and (at := pool.patience[passed.id][0]) > now:
-                    first = at if first is None or at < first else first
-                task = longest_short(pool, priority, now)
-                if task is None:
-                    continue
-                at = pool.yields_until.get(task.id, task.since + STARVATION_AGE)
-                if now < at:
-                    first = at if first is None or at < first else first
+                for passed in pool.passed_over[priority].values():
+                    if (at := pool.patience[passed.id][0]) > now:
+                        first = at if first is None or at < first else first
+        for task, pool in in_line(self._pools, now):
+            if (at := pool.yields_until.get(task.id, task.since + STARVATION_AGE)) > now:
+                first = at if first is None or at < first else first
         return first
 
     def _update_accounts(self, now: int) -> None:

@@ -1,9 +1,13 @@
 """The starvation guard, which lets a task collect several scarce resources.
 
 A claim lasts for one round and needs a free slot, so a task that needs two resources which are
-never free together could wait for ever. Per class, one task therefore counts as *starved*: the one
-that has waited longest for resources, if that is a minute or more. Amounts are *reserved* for it:
+never free together could wait for ever. Per class, the task that has waited longest for resources
+therefore counts as *starved*, if that is a minute or more. Amounts are *reserved* for it:
 lower-ranked tasks treat them as taken.
+
+Its wait may last a day, so the next oldest task that needs none of its shared accounts is starved
+too, and so on. While it lacks an amount of stage 1 or 2 below, it stands only for the tasks that
+need exactly its shared accounts.
 
 Only tasks that resources keep from starting count. One that waits behind busy slots would idle its
 amounts for as long as those run, so it needs a free slot. If another task takes that slot, it is
@@ -34,30 +38,23 @@ It also leaves them out while it lacks tokens that a better-ranked task has rese
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from heapq import heapify, heappop, heappush
 from itertools import accumulate
 from typing import TypeAlias
 
+from cronoq_server.engine.placement.fifo_queue import queue_order
 from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues, is_waiting
 from cronoq_server.engine.placement.resources import Needs, Resource
 from cronoq_server.engine.placement.urgency import FOREVER, SECOND, Rank, rank_of
 from cronoq_server.engine.placement.waiting import WaitingTask
 
 STARVATION_AGE = 60 * SECOND
+STARVED_MAX = 8  # per class; each one costs time in every round
 _SHARED_SEMAPHORE = 3
 
 Starved: TypeAlias = list[tuple[Rank, WaitingTask, PoolQueues]]
-
-
-def longest_short(pool: PoolQueues, priority: int, now: int) -> WaitingTask | None:
-    """Returns the oldest task of a class that wants resources and has a slot or was passed over."""
-    waiters, passed = pool.waiters[priority], pool.passed_over[priority]
-    task = waiters.first(pool.gates.free_bits)
-    if passed is None or pool.patience[passed.id][0] <= now:
-        return task
-    if not waiters.bit_of(passed) & pool.gates.connected_bits:
-        return task
-    return task if task and (task.since, task.id) < (passed.since, passed.id) else passed
 
 
 def has_free_slot(task: WaitingTask, pool: PoolQueues) -> bool:
@@ -69,33 +66,89 @@ def note_passed_over(offered: Starved, now: int) -> None:
     """Notes which of the starved tasks that had a slot before a round have lost it."""
     for _, task, pool in offered:
         if now < pool.yields_until.get(task.id, now):
-            if pool.passed_over[task.priority] is task:
-                pool.passed_over[task.priority] = None
+            pool.forget_passed_over(task)
         elif is_waiting(task) and not has_free_slot(task, pool):
             until, length = pool.patience.get(task.id, (FOREVER, STARVATION_AGE))
             if until <= now:
                 length *= 2
-            pool.passed_over[task.priority] = task
+            pool.passed_over[task.priority][task.demand.gate.accounts] = task
             pool.patience[task.id] = now + length, length
 
 
 def starved_tasks(pools: Iterable[PoolQueues], now: int) -> Starved:
-    """Returns the starved task of each class that has one, best rank first."""
-    starved: Starved = []
-    active = [pool for pool in pools if pool.has_waiters and not pool.paused]
-    for priority in PRIORITIES:
-        oldest: tuple[int, int, WaitingTask, PoolQueues] | None = None
-        for pool in active:
-            task = longest_short(pool, priority, now)
-            if task is not None and now - task.since >= STARVATION_AGE:
-                candidate = (task.since, task.id, task, pool)
-                if oldest is None or candidate[:2] < oldest[:2]:
-                    oldest = candidate
-        if oldest is not None:
-            _, _, task, pool = oldest
-            starved.append((rank_of(task, now), task, pool))
+    """Returns the starved tasks of all classes, best rank first."""
+    starved = [
+        (rank_of(task, now), task, pool)
+        for task, pool in in_line(pools, now)
+        if now - task.since >= STARVATION_AGE
+    ]
     starved.sort(key=lambda entry: entry[0])
     return starved
+
+
+def in_line(pools: Iterable[PoolQueues], now: int) -> Iterator[tuple[WaitingTask, PoolQueues]]:
+    """Yields the starved tasks of each class, and the task that will be starved next."""
+    active = [pool for pool in pools if pool.has_waiters and not pool.paused]
+    for priority in PRIORITIES:
+        heads = [
+            (task.since, task.id, task, pool)
+            for pool in active
+            if (task := _longest_short(pool, priority, now)) is not None
+        ]
+        if heads:
+            yield from _in_line_of_class(heads, now)
+
+
+def _in_line_of_class(
+    heads: list[tuple[int, int, WaitingTask, PoolQueues]], now: int
+) -> Iterator[tuple[WaitingTask, PoolQueues]]:
+    heapify(heads)
+    chosen: set[tuple[Resource, ...]] = set()
+    skipped: defaultdict[int, int] = defaultdict(int)  # gates, by pool
+    collected: set[Resource] = set()
+    while heads and len(chosen) < STARVED_MAX:
+        since, _, task, pool = heappop(heads)
+        shared = task.demand.gate.accounts
+        if shared not in chosen and collected.isdisjoint(shared):
+            yield task, pool
+            if now - since < STARVATION_AGE:
+                return
+            chosen.add(shared)
+            if not _awaits_quota(task, now):
+                collected.update(shared)
+        skipped[pool.index] |= pool.waiters[task.priority].bit_of(task)
+        for account in collected.intersection(shared):
+            skipped[pool.index] |= pool.gates.behind(account)
+        if following := _longest_short(pool, task.priority, now, skipped[pool.index]):
+            heappush(heads, (following.since, following.id, following, pool))
+
+
+def _longest_short(
+    pool: PoolQueues, priority: int, now: int, skipped_bits: int = 0
+) -> WaitingTask | None:
+    """Returns the oldest task of a class that wants resources and has a slot or was passed over."""
+    waiters = pool.waiters[priority]
+    task = waiters.first(pool.gates.free_bits & ~skipped_bits)
+    for passed in pool.passed_over[priority].values():
+        if (
+            now < pool.patience[passed.id][0]
+            and waiters.bit_of(passed) & pool.gates.connected_bits & ~skipped_bits
+            and (task is None or queue_order(passed) < queue_order(task))
+        ):
+            task = passed
+    return task
+
+
+def _awaits_quota(task: WaitingTask, now: int) -> bool:
+    """Whether it lacks an amount of the first two stages, and so reserves none of the others."""
+    for need in task.demand.needs:
+        account, amount = need
+        if _stage(need) < _SHARED_SEMAPHORE:
+            if account.is_bucket:
+                account.refill(now)
+            if account.available < amount:
+                return True
+    return False
 
 
 class Reservations:
