@@ -109,7 +109,7 @@ history:
 [no-exit-message]
 sdk-typescript:
     cd sdk-typescript && npm ci --prefer-offline --no-audit --no-fund
-    python -m tools.cached sdk-typescript npm run --silent lint
+    cd sdk-typescript && npm run --silent lint
     cd sdk-typescript && npm run --silent build && npm run --silent test
 
 # Check and test the Rust SDK (clippy compiles it)

@@ -5,7 +5,7 @@ import { existsSync, rmSync, writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
-// TypeScript 7 compiles many times faster; version 6 stays for ESLint, which needs its API.
+// TypeScript 7 compiles many times faster; version 6 stays for the tests of programs that use it.
 const tsc = fileURLToPath(new URL("../node_modules/typescript-7/bin/tsc", import.meta.url));
 
 function compile(...args) {

@@ -79,7 +79,7 @@ const THREAD_OPTIONS: Shape<ThreadOptions> = {
 export function threadHandler(
   file: string | URL,
   options: ThreadOptions = {},
-  // eslint-disable-next-line @typescript-eslint/no-explicit-any -- serveThread checks the result's type
+  // oxlint-disable-next-line typescript/no-explicit-any -- serveThread checks the result's type
 ): (payload: unknown, attempt: Attempt) => any {
   checkFields(options, THREAD_OPTIONS, RangeError);
   const threads = options.threads ?? availableParallelism();

@@ -401,7 +401,7 @@ export class ScriptedServer {
   }
 
   /** Sets the answer to a method, by its name. */
-  // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-parameters -- says what comes
+  // oxlint-disable-next-line typescript/no-unnecessary-type-parameters -- says what comes
   on<Request>(method: string, answer: (request: Request) => unknown): void {
     this.answers.set(method, answer);
   }

@@ -38,11 +38,6 @@ DRAWING = {
         {"shape": {"type": "circle", "radius": 0.5}, "anchor": [0, ""], "counts": {}, "parts": []}
     ],
 }
-# Without the rules that need types, which take several times as long.
-ESLINT = """
-import tseslint from "typescript-eslint";
-export default [...tseslint.configs.strict, ...tseslint.configs.stylistic];
-"""
 
 Command = list[str | Path]
 
@@ -119,13 +114,13 @@ def build_typescript(folder: Path) -> Command:
     (package / "src").mkdir()
     files = generate("typescript", package / "src", "{}_kinds.ts")
     shutil.copy(SOURCES / "program.mts", package / "src")
-    (package / "eslint.config.js").write_text(ESLINT)
+    shutil.copy(ROOT / "sdk-typescript/.oxlintrc.json", package)
     settings = json.loads((ROOT / "sdk-typescript/tsconfig.json").read_text())
     settings["compilerOptions"]["outDir"] = "built"
     (package / "tsconfig.json").write_text(json.dumps(settings))
     run(package, MODULES / ".bin/prettier", "--check", *files)
     run(package, "node", MODULES / "typescript-7/bin/tsc")
-    run(package, MODULES / ".bin/eslint", "--max-warnings", "0", *files)
+    run(package, MODULES / ".bin/oxlint", "--deny-warnings", *files)
     return ["node", package / "built/program.mjs"]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import cached, run_all
+from tools import run_all
 from tools.digest import LINES_MAX, digest, from_output
 from tools.run_all import PARTS, ROOT, Part, announce, count_tests, run_part
 
@@ -167,18 +167,6 @@ def test_a_part_that_hangs_is_cut_off():
     code, output, _ = run_all.run_bounded(["tail", "-f", os.devnull], 0)
     assert code != 0
     assert from_output(output) == ["cut off after 0 s"]
-
-
-def test_a_linter_is_skipped_only_for_files_that_passed(tmp_path, capfd):
-    """A failure is never cached."""
-    folder = tmp_path / "repo"
-    subprocess.run(["git", "init", "--quiet", folder], check=True)
-    seen = []
-    for text in ("good", "good", "bad", "bad"):
-        (folder / "source").write_text(text)
-        code = cached.run(folder, ["grep", "good", "source"], tmp_path / "cache")
-        seen.append((code, "passed before" in capfd.readouterr().out))
-    assert seen == [(0, False), (0, True), (1, False), (1, False)]
 
 
 def test_a_missing_report_counts_nothing(tmp_path: Path) -> None:

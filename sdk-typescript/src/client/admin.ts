@@ -54,7 +54,7 @@ import { gathered } from "./operations.js";
 import { type NamedPage, Pages } from "./pages.js";
 
 // The calls that older servers have in place of the final ones.
-// eslint-disable-next-line @typescript-eslint/no-deprecated
+// oxlint-disable-next-line typescript/no-deprecated
 const { addRecurring, listRecurring, listWorkers, putRecurring } = AdminService;
 
 const PREVIEW_COUNT = 10;

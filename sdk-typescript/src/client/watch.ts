@@ -95,7 +95,7 @@ const readBatches: Reader = async function* (caller, request, place, signal) {
 const readSingles: Reader = async function* (caller, request, place, signal) {
   const asked = { ...request, afterCursor: place.cursor };
   const channel = caller.connection.channel();
-  // eslint-disable-next-line @typescript-eslint/no-deprecated -- for older servers
+  // oxlint-disable-next-line typescript/no-deprecated -- for older servers
   for await (const item of channel.stream(TasksService.watch, asked, { signal })) {
     yield readEvent({ ...item, cursor: copyOf(item.cursor) });
     moveTo(place, item.cursor);

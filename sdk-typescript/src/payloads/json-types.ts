@@ -10,7 +10,7 @@ type Dropped = symbol | ((...args: never[]) => unknown);
  */
 export type AfterJson<T> = unknown extends T
   ? T
-  : // eslint-disable-next-line @typescript-eslint/no-invalid-void-type -- a function's result
+  : // oxlint-disable-next-line typescript/no-invalid-void-type -- a function's result
     T extends Uint8Array | undefined | void
     ? T
     : T extends ArrayBuffer

@@ -138,7 +138,7 @@ export class JournalCalls {
     try {
       return journal.delivery.promise(make(journal), name);
     } catch (error) {
-      // eslint-disable-next-line @typescript-eslint/prefer-promise-reject-errors -- a step may throw anything
+      // oxlint-disable-next-line typescript/prefer-promise-reject-errors -- a step may throw anything
       return journal.delivery.promise<T>(Promise.reject(error), name);
     }
   }
@@ -179,13 +179,13 @@ export class JournalCalls {
    *   earlier attempt.
    * @throws {UnsupportedError} The server keeps no journals, or is too old for a retry policy.
    */
-  // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-parameters -- so that step<T>() skips it
+  // oxlint-disable-next-line typescript/no-unnecessary-type-parameters -- so that step<T>() skips it
   step<T, Options extends Undecoded & { readonly timeoutMs: number }>(
     name: string,
     work: ((signal: AbortSignal) => T | PromiseLike<T>) & IfChanged<T>,
     options: Options,
   ): Promise<AfterJson<T>>;
-  // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-parameters -- so that step<T>() skips it
+  // oxlint-disable-next-line typescript/no-unnecessary-type-parameters -- so that step<T>() skips it
   step<T, Options extends Undecoded>(
     name: string,
     work: (() => T | PromiseLike<T>) & IfChanged<T>,
