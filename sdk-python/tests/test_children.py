@@ -395,6 +395,37 @@ def test_without_children_a_signal_ends_a_stop_hook_after_a_grace(site):
     assert "the stop hook load_model" in site.output
 
 
+UNRULY = """
+import asyncio, concurrent.futures, pathlib, sys, time, cronoq
+from cronoq.worker import _exits
+
+_exits.THREADS_GRACE_S = 0
+app = cronoq.App()
+
+@app.task(kind="exits")
+async def exits():
+    await asyncio.gather(asyncio.to_thread(sys.exit, 3))
+
+@app.task(kind="maps")
+def maps():
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        pool.submit(time.sleep, 600)
+        pathlib.Path("mapping").touch()
+"""
+
+
+def test_a_handler_neither_ends_the_worker_nor_holds_up_its_end(site):
+    (site.folder / "unruly.py").write_text(UNRULY)
+    worker = site.worker("--slots 1 --drain-timeout 0", "unruly:app")
+    with pytest.raises(cronoq.TaskFailedError, match="SystemExit"):
+        site.call("exits")
+    site.submit("maps")
+    until(lambda: site.has("mapping"))
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == 1
+    assert "threads still run" in site.output
+
+
 BLOCKED_LOOP = """
 import signal, time
 from cronoq.worker import _shutdown

@@ -15,6 +15,7 @@ import typer
 
 from cronoq.errors import ChildStartError, CronoqError
 from cronoq.worker import RunOptions, StartMethod, WorkerGroup, parse_pools
+from cronoq.worker._exits import watch_exit
 
 from .connection import Misconfigured
 from .dev import LOOK_EVERY_S, Children, connection_flags, describe_end, drop_stale_bytecode, stamps
@@ -115,6 +116,8 @@ def worker(
     except ChildStartError as error:
         print(f"cronoq: {error}", file=sys.stderr)  # The usual output escapes line breaks.
         raise typer.Exit(FAILED) from error
+    finally:
+        watch_exit()
 
 
 def _load(context: typer.Context, name: str, options: RunOptions, log_level: str) -> WorkerGroup:

@@ -16,6 +16,7 @@ class RunningAttempt(LeaseState, eq=False):
     """A lease, and its journal once the handler uses one."""
 
     journal: Journal | None = None
+    is_in_async_handler: bool = False
 
     def interrupt(self, stop: Stop, reason: str = "") -> None:
         """Asks the handler to stop."""

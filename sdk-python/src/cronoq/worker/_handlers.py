@@ -133,7 +133,7 @@ class Handler:
             return _explained(arguments, run)
         # What an interceptor that takes in an exception leaves behind.
         value: Any = None
-        token = CURRENT.set(attempt)
+        token, run.is_in_async_handler = CURRENT.set(attempt), True
         try:
             if self._interceptors:
                 with _around(self._interceptors, attempt), _forks.boundary:
@@ -150,6 +150,7 @@ class Handler:
             await _work_ended(attempt, run)
             return _explained(outcome_of_error(error, attempt, run), run, error)
         finally:
+            run.is_in_async_handler = False
             CURRENT.reset(token)
         if run.journal is None and not run.threads and not run.executor_calls:
             return self._completed(run.task_id, value)

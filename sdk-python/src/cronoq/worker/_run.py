@@ -40,6 +40,7 @@ from cronoq.transport._reported import Failed, Nacked, Outcome, StepRecord
 from ._budget import AttemptBudget
 from ._connection import END_S, WorkerConnection
 from ._declarations import Declarations
+from ._exits import HANDLER_ABANDONED
 from ._handlers import Handler, Handlers
 from ._journal_fetcher import Fetched, JournalFetcher
 from ._reconnect import ReconnectPolicy, ReconnectSettings
@@ -611,6 +612,7 @@ class WorkerRun:
             await self._until(lambda: not self._tasks, self._loop.time() + KILL_S)
         rest = self.session.open_runs()
         if rest:
+            HANDLER_ABANDONED.set()
             warn_of("handlers of tasks %s do not end", [run.task_id for run in rest])
             self.session.report([(run, run.left_running()) for run in rest], time.monotonic())
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from ._descriptors import fill_standard_descriptors
 from ._executor import observe_executors
+from ._exits import contain_exits
 
 logger = logging.getLogger("cronoq.worker")
 
@@ -97,10 +98,7 @@ async def _warning_of_slow_exit(main: Coroutine[Any, Any, None]) -> None:
 
 
 def run_loop(main: Coroutine[Any, Any, None]) -> None:
-    """Runs a worker's event loop, and logs where a `sys.exit` that ends it was called.
-
-    asyncio raises it out of the loop, past the handler that awaits the task in which it happened.
-    """
+    """Runs a worker's event loop, and logs where a `sys.exit` that ends it was called."""
     # As descriptor 2, the loop's wake-up socket would take error output for signal numbers.
     fill_standard_descriptors()
     try:
@@ -178,6 +176,7 @@ async def run_with_signals(
     """
     loop = asyncio.get_running_loop()
     observe_executors(loop)
+    contain_exits(loop)
     stops: set[asyncio.Task[None]] = set()
     arrivals = 0
 
