@@ -31,11 +31,22 @@ async def test_a_resource_and_its_value_may_contain_colons(visit):
     page, dialog = tab.page, tab.page.get_by_role("dialog")
     await tab.go("resources", "Resources")
     await page.get_by_role("button", name="Resize api:eu").click()
-    await dialog.get_by_label("Only for this value").fill("a:8443")
+    await dialog.get_by_label("Only for this value").fill(" a:8443 ")
     await dialog.get_by_label("permits").fill("5")
     await dialog.get_by_role("button", name="Resize").click()
     await expect(page.get_by_role("row", name="api:eu:a:8443")).to_contain_text("0 of 5 permits")
     await expect(page.get_by_role("row", name="per value")).to_contain_text("2 each")
+
+
+async def test_a_named_value_is_not_promised_the_default(visit):
+    """It gets the current size of its resource."""
+    tab = await visit("[[resources]]\nname = 'api'\npermits = 2\nper_value = true\n")
+    await tab.edge.admin.SetResource(admin_pb2.SetResourceRequest(name="api", permits=1))
+    await tab.go("resources", "Resources")
+    await tab.page.get_by_role("button", name="Resize api").click()
+    await expect(tab.page.get_by_role("button", name="Restore the default")).to_be_visible()
+    await tab.page.get_by_label("Only for this value").fill("oak")
+    await expect(tab.page.get_by_role("button", name="Use the resource's size")).to_be_visible()
 
 
 async def test_the_dialog_outlasts_its_row(visit):

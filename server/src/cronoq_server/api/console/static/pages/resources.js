@@ -51,6 +51,7 @@ function Resize({ of, done }) {
   const box = useRef(null);
   const [error, setError] = useState(null);
   const [busy, setBusy] = useState(false);
+  const [isValue, setIsValue] = useState(of.per_value && !of.isSum);
   const fields = of.kind === "semaphore" ? ["permits"] : ["rate", "burst"];
   // Only these are sent, since someone else may have just changed the others.
   const edited = useRef(new Set()).current;
@@ -58,7 +59,8 @@ function Resize({ of, done }) {
   async function resize(event) {
     event.preventDefault();
     const form = new FormData(event.target);
-    const name = form.get("value") ? `${of.name}:${form.get("value")}` : of.name;
+    const value = form.get("value")?.trim();
+    const name = value ? `${of.name}:${value}` : of.name;
     // Naming a value without an edit gives it the size that is shown.
     const sent = edited.size || name === of.name ? [...edited] : fields;
     const body = event.submitter?.name === "restore" ? { restore: true } : Object.fromEntries(sent.map((field) => [field, Number(form.get(field))]));
@@ -76,10 +78,10 @@ function Resize({ of, done }) {
     <dialog ref=${box} aria-label=${`Resize ${of.name}`} ...${openWhile(busy)}><form onSubmit=${resize}>
       <h2>${of.name}</h2>
       <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
-        ${of.isSum && html`<label>Only for this value (optional)<input name="value"/></label>`}</div>
+        ${of.isSum && html`<label>Only for this value (optional)<input name="value" onInput=${({ target }) => setIsValue(target.value.trim() !== "")}/></label>`}</div>
       <p class="dim">Fields that you do not edit stay as they are${of.isSum ? ", but a value that you name without an edit gets the size shown" : ""}. The new size survives restarts.</p>
       <${Trouble} error=${error}/>
-      <div class="row"><button class="main" disabled=${busy}>Resize</button>${of.overridden && html`<button name="restore" formnovalidate disabled=${busy}>${of.per_value && !of.isSum ? "Use the resource's size" : "Restore the default"}</button>`}
+      <div class="row"><button class="main" disabled=${busy}>Resize</button>${of.overridden && html`<button name="restore" formnovalidate disabled=${busy}>${isValue ? "Use the resource's size" : "Restore the default"}</button>`}
         <button type="button" disabled=${busy} onClick=${() => box.current.close()}>Close</button></div>
     </form></dialog>`;
 }
