@@ -410,6 +410,18 @@ def test_a_bulk_deletion_warns_that_it_releases_a_hold(dry_run, is_refused):
     assert len(world.ask(page).warnings) == (0 if is_refused else 1)
 
 
+@pytest.mark.parametrize("is_released", [False, True])
+def test_the_redrive_of_a_released_head_warns_that_it_has_lost_its_place(is_released):
+    """One that still holds its sequence runs first."""
+    world, _ = held(member())
+    if is_released:
+        world.release_sequence()
+    stored = (world.ledger.stored(world.task),)
+    page = events.Bulk(world.call(), TaskFilter(), BulkAction.REDRIVE, 10, found=stored)
+
+    assert len(world.ask(page).warnings) == is_released
+
+
 def test_retention_keeps_the_head():
     """EN-194."""
     world, _ = held(key_retention=SECOND)

@@ -10,7 +10,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.totals import Total
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import Overlap, Status
-from cronoq_server.engine.mutations import Hold, HoldSaved, RecoveredChunk
+from cronoq_server.engine.mutations import Hold, HoldSaved, RecoveredChunk, StoredTask
 from cronoq_server.engine.sequences.holds import remove_hold
 from cronoq_server.engine.sequences.nesting import is_member, key_to_pass
 from cronoq_server.engine.sequences.options import sequence_of
@@ -96,3 +96,9 @@ def _restore(state: State, entry: Entry) -> None:
 
 def _arrival(task: Task) -> int:
     return task.put_back or task.id
+
+
+def loses_place(state: State, stored: StoredTask) -> bool:
+    """Whether a task whose options say that its order matters would be redriven to the tail."""
+    is_strict = stored.spec.supersede or stored.spec.hold_on_failure
+    return is_strict and stored.task_id not in state.sequences.holds

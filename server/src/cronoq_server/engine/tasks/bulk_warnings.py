@@ -11,6 +11,7 @@ from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Bulk
 from cronoq_server.engine.model import EdgeCondition, ErrorReason, Refusal, Status
 from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.sequences.members import loses_place
 from cronoq_server.engine.steps.registrations import skipped_warning
 from cronoq_server.engine.steps.repair import failed_compensations
 
@@ -59,7 +60,7 @@ def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[s
         yield "some parents are not found, and count as satisfied however they ended"
     elif unchecked:
         yield "some parents are not found, so their outcomes cannot be read"
-    if stored.spec.supersede and stored.task_id not in state.sequences.holds:
+    if loses_place(state, stored):
         yield "some tasks run after any newer task of their sequence, and may overwrite its work"
 
 

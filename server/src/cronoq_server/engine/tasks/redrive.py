@@ -42,6 +42,7 @@ from cronoq_server.engine.mutations import (
 from cronoq_server.engine.schedules.redriven import forbids_overlap, uses_sequence
 from cronoq_server.engine.schedules.starts import is_fully_booked, start_of
 from cronoq_server.engine.sequences.cycles import redrive_cycle
+from cronoq_server.engine.sequences.members import loses_place
 from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
@@ -269,8 +270,8 @@ def _unknown_loser_warnings(state: State, plans: list[_Plan], histories: Histori
 
 
 def _overwrite_warning(state: State, stored: StoredTask) -> str:
-    """In a sequence where the latest wins, a redrive makes an old task the latest."""
-    if not stored.spec.supersede or stored.task_id in state.sequences.holds:
+    """A redrive makes an old task the latest of its sequence."""
+    if not loses_place(state, stored):
         return ""
     name = stored.spec.sequence
     return f"it runs after any newer task of sequence {name!r}, and may overwrite that one's work"
