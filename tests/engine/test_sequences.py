@@ -417,7 +417,7 @@ def test_the_redrive_of_a_released_head_warns_that_it_has_lost_its_place(is_rele
     if is_released:
         world.release_sequence()
     stored = (world.ledger.stored(world.task),)
-    page = events.Bulk(world.call(), TaskFilter(), BulkAction.REDRIVE, 10, found=stored)
+    page = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=stored)
 
     assert len(world.ask(page).warnings) == is_released
 

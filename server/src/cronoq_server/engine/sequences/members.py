@@ -100,5 +100,5 @@ def _arrival(task: Task) -> int:
 
 def loses_place(state: State, stored: StoredTask) -> bool:
     """Whether a task whose options say that its order matters would be redriven to the tail."""
-    is_strict = stored.spec.supersede or stored.spec.hold_on_failure
+    is_strict = bool(stored.spec.supersede) or stored.spec.hold_on_failure
     return is_strict and stored.task_id not in state.sequences.holds
