@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Literal
 
 import grpc
 import pytest
@@ -12,7 +13,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from scripted_server import ScriptedServer, make_lease
 
-from cronoq import Client, Retryable, Snooze, TaskSpec, Worker
+from cronoq import Client, Retryable, Snooze, Step, TaskSpec, Worker
 from cronoq._proto import tasks_pb2, workers_pb2
 from cronoq.errors import InvalidRequestError
 from cronoq.otel import current_trace_context, submitting, tracing
@@ -218,3 +219,15 @@ async def test_an_aborted_attempt_is_an_error(server, tracer, spans):
         stream.end()
     (span,) = spans.get_finished_spans()
     assert not span.status.is_ok
+
+
+async def test_a_span_does_not_quote_a_value_that_cannot_be_decoded(tracer, spans):
+    """The task's own message still does."""
+
+    async def handler(attempt):
+        with tracing(tracer)(attempt):
+            await attempt.step(Step("card", as_type=Literal["valid"]), str)
+
+    assert "4711" in (await run_handler(handler, journal={"card": "4711"})).failure
+    (span,) = spans.get_finished_spans()
+    assert (span.status.description, span.events) == ("PayloadError", ())

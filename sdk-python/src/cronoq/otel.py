@@ -21,7 +21,7 @@ from opentelemetry.util.types import AttributeValue
 
 from ._version import __version__
 from .attempt import Attempt, Interceptor
-from .errors import CronoqError
+from .errors import CronoqError, PayloadError
 from .options import OnSubmit, Submission
 from .outcomes import Snooze
 from .steps._execution import AROUND_STEP
@@ -147,7 +147,9 @@ def _current(span: Span) -> Iterator[Span]:
         try:
             yield span
         except (Exception, asyncio.CancelledError) as error:
-            if not isinstance(meaning_of(error), Snooze):
+            if isinstance(error, PayloadError) or isinstance(error.__cause__, PayloadError):
+                span.set_status(Status(StatusCode.ERROR, "PayloadError"))  # Its text quotes values.
+            elif not isinstance(meaning_of(error), Snooze):
                 span.record_exception(error)
                 span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))
             raise
