@@ -2,6 +2,8 @@
 
 import dataclasses
 import enum
+import sys
+import types
 from datetime import datetime
 from typing import Annotated, Any, Literal
 
@@ -430,3 +432,46 @@ def test_a_rust_union_rounds_no_integer_of_64_bits(integer, other, variants):
     schema = {"anyOf": [{"type": "integer", **integer}, {"type": other}]}
     source = generate([KindSchemas("p", "job", "", schema)], "rust").source
     assert f"{{ {variants} }}" in " ".join(source.split())
+
+
+def test_generated_types_read_all_that_a_model_writes(monkeypatch):
+    """With inherited aliases, serializers, subclasses and a hidden null."""
+
+    class Aliased(pydantic.BaseModel, alias_generator=str.upper):
+        fee: int = 1
+
+    @dataclasses.dataclass
+    class Plain:
+        fee: int = 0
+
+    class Room(pydantic.BaseModel):
+        number: int = 1
+
+    class Suite(Room):
+        butler: str = "J"
+
+    class Text(Room):
+        @pydantic.model_serializer
+        def write(self):
+            return "text"
+
+    class Wrapped(Room):
+        @pydantic.model_serializer(mode="wrap")
+        def write(self, handler):
+            return handler(self) | {"added": 1}
+
+    class Result(Aliased):
+        plain: Plain = Plain(9)
+        passed: Annotated[Aliased, pydantic.WrapSerializer(lambda value, write: write(value))]
+        room: pydantic.SerializeAsAny[Room] = Suite()
+        text: Text = Text()
+        wrapped: Wrapped = Wrapped()
+        note: str | pydantic.json_schema.SkipJsonSchema[None] = None
+
+    schema, module = schema_of(Result, is_result=True), types.ModuleType("generated")
+    monkeypatch.setitem(sys.modules, "generated", module)
+    exec(generate([KindSchemas("p", "job", "", None, schema)], "python").source, vars(module))
+    sent = JsonCodec().encode(Result(PASSED=Aliased(FEE=9)))
+    read = msgspec.to_builtins(JsonCodec().decode(*sent, module.Result))
+    assert {"NOTE": None} | read == msgspec.json.decode(sent[0])
+    assert {"type": "null"} in schema["properties"]["NOTE"]["anyOf"]

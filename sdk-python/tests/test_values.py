@@ -5,7 +5,7 @@ import json
 import math
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import numpy as np
@@ -155,3 +155,17 @@ def test_what_would_change_is_refused(name, value):
     """Always with a PayloadError."""
     with pytest.raises(PayloadError):
         CODECS[name].encode(value)
+
+
+def test_a_secret_beneath_an_unrelated_serializer_is_a_loss():
+    """Asterisks that are plain text are none."""
+
+    class Key(pydantic.BaseModel):
+        pin: str | pydantic.SecretStr
+
+    class Keys(pydantic.BaseModel):
+        keys: Annotated[list[Key], pydantic.PlainSerializer(lambda keys: keys[::-1])]
+
+    assert b"***" in JsonCodec(strict=True).encode(Keys(keys=[Key(pin="*" * 10)]))[0]
+    with pytest.raises(PayloadError, match="keys holds a secret"):
+        JsonCodec(strict=True).encode(Keys(keys=[Key(pin=pydantic.SecretStr("1"))]))

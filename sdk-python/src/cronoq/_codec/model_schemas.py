@@ -17,12 +17,15 @@ _UNWRITTEN = ("serialization_exclude", "serialization_exclude_if", "init_only")
 
 
 def _by_written_keys(node: Any) -> Any:
-    """Renames the fields of a record that is written under serialization aliases."""
+    """Renames the fields of a record that is not written under its validation aliases."""
+    is_aliased = node.get("config", {}).get("serialize_by_alias")
+    # A plain dataclass or TypedDict inherits aliases that `dump_model` cannot see.
+    is_plain = not hasattr(node.get("cls"), "__pydantic_fields__")
 
     def renamed(name: str, field: Node) -> Node:
-        if alias := field.get("serialization_alias"):
+        if is_aliased and (alias := field.get("serialization_alias")):
             return {**field, "name": alias, "validation_alias": alias}
-        return {**field, "name": name}
+        return {**field, "name": name} | ({"validation_alias": name} if is_plain else {})
 
     def copied(part: Node) -> Node:
         if part["type"] in ("model-fields", "typed-dict"):
@@ -32,8 +35,26 @@ def _by_written_keys(node: Any) -> Any:
             return {**part, "fields": [renamed(field["name"], field) for field in part["fields"]]}
         return {**part, "schema": copied(part["schema"])} if "schema" in part else part
 
-    is_aliased = node.get("config", {}).get("serialize_by_alias") and not node.get("root_model")
-    return copied(node) if is_aliased else node
+    return copied(node) if (is_aliased or is_plain) and not node.get("root_model") else node
+
+
+def _is_renamed(node: Node) -> bool:
+    """Whether it is a model whose keys `dump_model` changes."""
+    fields = getattr(node.get("cls"), "__pydantic_fields__", {})
+    return not node.get("config", {}).get("serialize_by_alias") and any(
+        info.validation_alias not in (None, name) for name, info in fields.items()
+    )
+
+
+def _as_serialized(described: JsonSchemaValue, node: Node) -> JsonSchemaValue:
+    """A model's serializer may write anything. One that wraps it, or a subclass, may add keys."""
+    serializer = node.get("serialization", {}).get("type")
+    if serializer == "function-plain":
+        return {}
+    may_add = serializer or node.get("config", {}).get("polymorphic_serialization")
+    if may_add and "properties" in described:
+        described["additionalProperties"] = True
+    return described
 
 
 class PayloadSchema(GenerateJsonSchema):
@@ -71,6 +92,28 @@ class ResultSchema(PayloadSchema):
         self._referenced = definitions_of(schema)
         return super().generate(schema, mode)
 
+    def generate_inner(self, schema: Any) -> JsonSchemaValue:
+        """Gives no type to `SerializeAsAny`, or to models that a serializer hides from renaming."""
+        described = super().generate_inner(schema)
+        serializer = schema.get("serialization", {}).get("type")
+        if serializer is None or "ref" in schema:
+            return described
+        inner = [*nodes_in(schema, self._referenced)]
+        has_subclasses = serializer == "any" and any("cls" in node for node in inner)
+        return {} if has_subclasses or any(map(_is_renamed, inner)) else described
+
+    def default_schema(self, schema: Any) -> JsonSchemaValue:
+        """A default of None is written, even if the type or `SkipJsonSchema` leaves null out."""
+        described = super().default_schema(schema)
+        members = described.get("anyOf", [described])
+        is_typed = all(
+            member.get("type", member.get("$ref", "null")) != "null" for member in members
+        )
+        if is_typed and described.get("default", True) is None:
+            del described["default"]
+            return {"anyOf": [*members, {"type": "null"}], "default": None}
+        return described
+
     def field_is_required(self, field: Any, total: bool) -> bool:
         """An excluded field or an `InitVar` is not written, even if validation requires it."""
         return not any(map(field.get, _UNWRITTEN)) and super().field_is_required(field, total)
@@ -100,11 +143,13 @@ class ResultSchema(PayloadSchema):
 
     def model_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
-        return self._with_computed(super().model_schema(_by_written_keys(schema)), schema)
+        described = super().model_schema(_by_written_keys(schema))
+        return _as_serialized(self._with_computed(described, schema), schema)
 
     def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""
-        return self._with_computed(super().dataclass_schema(_by_written_keys(schema)), schema)
+        described = super().dataclass_schema(_by_written_keys(schema))
+        return _as_serialized(self._with_computed(described, schema), schema)
 
     def typed_dict_schema(self, schema: Any) -> JsonSchemaValue:
         """See the base class."""

@@ -32,6 +32,7 @@ from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 from .time_units import MILLISECONDS_MARK, is_ambiguous
 from .unions import with_exact_members
 
+_MASK = "*" * 10
 _SCALARS = frozenset({str, int, bool, type(None)})
 _TEXTS = (str, enum.Enum, decimal.Decimal, uuid.UUID)
 _COLLECTIONS = (list, tuple, set, frozenset, collections.deque)
@@ -112,7 +113,7 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             WRITTEN.losses.append(
                 f"{field.name} loses its flags; begin the pattern with (?{flags})"
             )
-    elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), "*" * 10):
+    elif hasattr(value, "get_secret_value") and dumped and dumped in (str(value), _MASK):
         raise ValueError(
             f"{field.name} is a secret and would arrive as asterisks; to store it with the task, "
             "give the field a serializer that returns get_secret_value()"
@@ -204,7 +205,28 @@ def _restore_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
             restored[field.key] = _restore(value, part, field)
             if field.has_serializer and _has_offset(part):
                 restored[field.key] = _restore_instants(_field_value(model, field.name), part)
+            if field.has_serializer and _is_masked(_field_value(model, field.name), part):
+                WRITTEN.losses.append(f"{field.name} holds a secret that arrives as asterisks")
     return restored
+
+
+def _is_masked(value: Any, dumped: Any) -> bool:
+    """Whether a serializer has passed a secret on to pydantic unrevealed."""
+    if _MASK.encode() not in msgspec.json.encode(dumped):
+        return False
+    pending, seen = [value], set[int]()
+    for part in pending:
+        if id(part) in seen:
+            continue
+        seen.add(id(part))
+        if hasattr(part, "get_secret_value"):
+            return True
+        if hasattr(part, "__pydantic_fields__") or dataclasses.is_dataclass(part):
+            fields = filter(None, _layout(part.__class__).values())
+            pending += (_field_value(part, field.name) for field in fields)
+        elif isinstance(part, (Mapping, *_COLLECTIONS)):
+            pending += part.values() if isinstance(part, Mapping) else part
+    return False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
