@@ -13,6 +13,8 @@ import functools
 import gc
 import hashlib
 import http.client
+import importlib
+import inspect
 import io
 import itertools
 import json
@@ -45,6 +47,7 @@ from pydantic_ai.usage import RequestUsage, RunUsage
 import cronoq
 from cronoq.pydantic_ai import (
     CronoqDurability,
+    _actions,
     _backend,
     _calls,
     _foreign,
@@ -2469,6 +2472,106 @@ async def check_replayed_hooks():
         assert "add#2" in (await durably(steps_beside_an_invalid_call))[0]
 
 
+async def call_over_budget(world, refusal):
+    """A replay does not count the recovered call."""
+    used = itertools.count()
+
+    async def before(_ctx, *, args, **_):
+        if next(used):
+            raise refusal("over budget")
+        return args
+
+    async def recover(_ctx, **_):
+        return "recovered"
+
+    hooks = Hooks(before_tool_execute=before, tool_execute_error=recover)
+    tools = [world.failing(OSError("down")), world.book]
+    agent = world.agent(FETCH, [("book", {})], "$", tools=tools, capabilities=[hooks])
+    [told] = (await agent.run("go")).all_messages()[4].parts
+    return told.content, told.outcome
+
+
+async def check_late_calls():
+    """A tool that the first run went on without never runs in silence."""
+
+    async def tool_that_becomes_a_step(world):
+        async def book() -> int:
+            return world.book()
+
+        tool = Tool(book, durable=world.attempts > 1)
+        return (await world.agent([("book", {})], "done", tools=[tool]).run("go")).output
+
+    async def one_run_id_twice(world):
+        agent = world.agent([("book", {})], "$", tools=[world.book])
+        return [(await agent.run("go", run_id="x")).output for _ in range(2)]
+
+    text = "went on without"
+    assert (await durably(one_run_id_twice, is_strict=True))[0] == repr(["1", "2"])
+    with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
+        for refusal in ModelRetry, ToolFailed:
+            function = functools.partial(call_over_budget, refusal=refusal)
+            plain = World(is_durable=False)
+            assert await durably(function) == (repr(await function(plain)), plain.effects)
+            assert any(text in one for one in await warnings_of(function))
+            message, effects = await durably(function, is_strict=True)
+            assert text in message
+            assert effects == plain.effects
+        assert (await durably(tool_that_becomes_a_step))[1].count("book") == 2
+        assert any(text in one for one in await warnings_of(tool_that_becomes_a_step))
+
+
+async def check_cancelling_hooks():
+    """They run once, although the cancellation arrives before the receipt of their record."""
+    receipts = []
+
+    def record_slowly(task, run, record, original=SimulatedTask.record):
+        receipts.append(asyncio.create_task(fall_behind()))
+        receipts[-1].add_done_callback(lambda _: original(task, run, record))
+
+    async def cancel(ctx):
+        ctx.cancel()
+
+    async def cancel_and_wait(ctx):
+        ctx.cancel()
+        await asyncio.Event().wait()
+
+    async def validator_that_acts(world, act):
+        agent = world.agent("done")
+
+        @agent.output_validator
+        async def review(ctx: RunContext, text: str) -> str:
+            world.book()
+            await act(ctx)
+            return text
+
+        with contextlib.suppress(RunCancelled):
+            return (await agent.run("go")).output
+
+    with mock.patch.object(SimulatedTask, "record", record_slowly):
+        for function in validator_that_acts, recovery_that_acts:
+            for act in cancel, cancel_and_wait:
+                plain = World(is_durable=False)
+                expected = repr(await function(plain, act)), plain.effects
+                found = await durably(functools.partial(function, act=act), is_strict=True)
+                assert found == expected, (function, act, found)
+
+
+async def check_unloading_hook():
+    """With a stand-in for the method, which not every version of Pydantic AI has."""
+
+    def unload_capability(_ctx, _capability):
+        return True
+
+    async def unloading(world):
+        return await recovery_that_acts(world, lambda ctx: ctx.unload_capability("pay"))
+
+    methods = {name: one for name, one in vars(RunContext).items() if inspect.isfunction(one)}
+    methods["unload_capability"] = unload_capability
+    with mock.patch.multiple(RunContext, create=True, **methods), mock.patch.dict(vars(_actions)):
+        importlib.reload(_actions)  # The patches undo this.
+        assert "ctx.unload_capability" in (await durably(unloading, is_strict=True))[0]
+
+
 async def check_strict_runs():
     """What is declared works. All else fails after so many requests, and names its remedy."""
     for function in (
@@ -2536,6 +2639,9 @@ async def main():
     await check_unrecorded_run_state()
     await check_late_replays()
     await check_replayed_hooks()
+    await check_late_calls()
+    await check_cancelling_hooks()
+    await check_unloading_hook()
     await check_overlapping_calls()
     assert (await durably(result_by_default))[0] == repr("[1, 2]")
     left = await leftovers()

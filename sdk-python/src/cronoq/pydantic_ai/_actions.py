@@ -6,6 +6,7 @@ Parallel calls act on one run, so its state does not tell whose action is whose.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import inspect
@@ -32,6 +33,11 @@ class Actions:
         self.run_id = ctx.run_id
         self.made: list[list[Any]] = []
         self.lost: set[str] = set()
+
+    @property
+    def has_cancelled(self) -> bool:
+        """Whether the call has cancelled its run."""
+        return ["cancel"] in self.made
 
     @contextlib.contextmanager
     def noting(self) -> Iterator[None]:
@@ -67,6 +73,8 @@ async def repeat(ctx: RunContext[Any], outcome: Any) -> None:
                 await ctx.submit_output(tool, _values.load(args))
             case ["cancel"]:
                 ctx.cancel()
+            case ["interrupted"]:  # by that cancellation, so the call has no result
+                raise asyncio.CancelledError
             case _:
                 raise fail_task(f"ctx.{action[0]} was recorded by another version of the SDK")
 
@@ -132,3 +140,5 @@ _wrap("cancel", _cancel)
 _wrap("submit_output", _submit_output)
 for _method in _UNRECORDED:
     _wrap(_method, _unrecorded)
+if hasattr(RunContext, "unload_capability"):  # Older versions of Pydantic AI lack it.
+    _wrap("unload_capability", _unrecorded)

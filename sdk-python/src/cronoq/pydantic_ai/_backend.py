@@ -16,6 +16,7 @@ from ._authors import in_turns
 from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import FAILURES, Failure, raise_recorded
+from ._late_calls import check_call, with_refusals
 from ._names import current_attempt, current_names, reserving
 from ._runs import current_runs
 from ._steps import StepOptions, checked, has_failed, note_of_failure, run_step
@@ -94,7 +95,7 @@ class _BoundStep:
                     outcome, dumped, codec.load, call, typed=self.backend.typed_results
                 )
             elif isinstance(kind, durable.ModelRequestId):
-                dumped = current_runs().with_owner(ctx, reserving(dumped))
+                dumped = current_runs().with_owner(ctx, reserving(with_refusals(ctx, dumped)))
             return call.with_changes(dumped)
 
         def changes() -> Any:
@@ -102,6 +103,8 @@ class _BoundStep:
 
         if failures is not None:
             await failures.record_handled(call_id)
+        if call_id is not None:
+            check_call(self.backend.agent, ctx, name)
         if has_failed(name):
             await log.restore(name, meter, await note_of_failure(name))
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import itertools
 import weakref
 from collections import Counter
 from collections.abc import Iterator
@@ -69,6 +70,10 @@ class Names:
             self._uses[path] += 1
         self._taken.add(name)
         return name
+
+    def upcoming(self, path: str) -> Iterator[str]:
+        """The names of a request's next uses; an earlier run with its id may have had some."""
+        return (_numbered(path, number) for number in itertools.count(self._uses[path] + 1))
 
     def note_response(self, turn: str, recorded: Any) -> None:
         """In a turn of 0.5, a repetition may have the number of a call that never ran."""

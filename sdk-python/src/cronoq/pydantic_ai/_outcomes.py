@@ -7,6 +7,7 @@ it, and a replay that finds the record skips them.
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import functools
 from collections.abc import Awaitable, Callable
@@ -21,11 +22,11 @@ from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ToolFailed, T
 from cronoq.steps._running_steps import watching_calls
 
 from . import _actions, _results, _values
-from ._calls import without_changes
+from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import Failures
 from ._names import current_names
-from ._steps import fail_task, is_recorded, record
+from ._steps import fail_task, is_recorded, record, record_shielded
 from ._strict import doubt
 from ._usage import Meter
 
@@ -59,6 +60,21 @@ async def _replay(name: str, ctx: RunContext[Any], meter: Meter) -> Any:
     return outcome
 
 
+async def _record(name: str, call: Call, actions: _actions.Actions, outcome: Any) -> Any:
+    # The call's own `ctx.cancel` would cancel its record, which fails the attempt.
+    write = record_shielded if actions.has_cancelled else record
+    return await write(name, call.with_changes(actions.added_to(outcome)))
+
+
+async def _record_interrupted(
+    name: str, call: Call, actions: _actions.Actions, ctx: RunContext[Any]
+) -> None:
+    """Records a call that has waited after its `ctx.cancel`, and so has no result."""
+    actions.add("interrupted")
+    deps_log(ctx.deps).finish(call)
+    await _record(name, call, actions, {})
+
+
 async def execute_tool(
     path: str,
     call_id: str,
@@ -83,6 +99,10 @@ async def execute_tool(
     with log.watching(path, meter) as call, actions.noting():
         try:
             value = await log.observer.with_hooks(execute())
+        except asyncio.CancelledError:
+            if actions.has_cancelled and failures.drop_call(call_id):
+                await _record_interrupted(name, call, actions, ctx)
+            raise
         except Exception as error:
             if (told := _for_the_model(error)) is None or not failures.drop_call(call_id):
                 raise
@@ -102,8 +122,7 @@ async def execute_tool(
             "a replay skips the hooks of a call that has recovered from an error, and cannot "
             f"repeat their ctx.{method} exactly; call it in a later hook, such as after_node_run"
         )
-    dumped = actions.added_to(dumped)
-    return _load_result(without_changes(await record(name, call.with_changes(dumped))))
+    return _load_result(without_changes(await _record(name, call, actions, dumped)))
 
 
 async def process_output(
@@ -130,11 +149,15 @@ async def process_output(
     with watching_calls() as calls, log.watching(name, meter) as call, actions.noting():
         try:
             result = await process(output)
+        except asyncio.CancelledError:
+            if actions.has_cancelled and not (calls or actions.lost):
+                await _record_interrupted(name, call, actions, ctx)
+            raise
         except Exception as error:
             if not (calls or actions.lost) and (told := _for_the_model(error)) is not None:
                 log.finish(call)
                 retry = _dump_json(await _outcome_of(None, told))
-                await record(name, call.with_changes(actions.added_to({"retry": retry})))
+                await _record(name, call, actions, {"retry": retry})
             raise
     if calls or actions.lost:
         _actions.note_lost(ctx, "submit_output")
@@ -152,7 +175,7 @@ async def process_output(
     if call.record is not None:
         # If a recovery hook has submitted this output, its record has these changes too.
         _actions.note_lost(ctx, "submit_output")
-    await record(name, call.with_changes(actions.added_to(outcome)))
+    await _record(name, call, actions, outcome)
     return result
 
 

@@ -20,10 +20,10 @@ from cronoq._proto import task_pb2
 from cronoq.options import Seconds
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze
 from cronoq.spec import RetryPolicy
-from cronoq.steps import Step
+from cronoq.steps import Step, _deferred_cancel
 from cronoq.steps._execution import LateRecord, Withdrawn
 from cronoq.steps._meaning import describe, has_meaning, mark_permanent, meaning_of
-from cronoq.steps._running_steps import RunningStep
+from cronoq.steps._running_steps import RunningStep, ignoring_repeated_cancellation
 
 from ._names import current_attempt
 
@@ -174,3 +174,17 @@ def has_failed(name: str) -> bool:
 async def record(name: str, value: Any) -> Any:
     """Records JSON values that are known already, or returns those recorded under the name."""
     return await LateRecord(current_attempt()._journal, name, value).run()
+
+
+async def record_shielded(name: str, value: Any) -> Any:
+    """Like `record`, but a cancellation takes effect only at the caller's next wait."""
+    recording, cancellation = asyncio.create_task(record(name, value)), None
+    while not recording.done():  # The attempt's stop also ends it.
+        try:
+            with ignoring_repeated_cancellation():
+                await asyncio.wait([recording])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        _deferred_cancel.defer(cancellation)
+    return recording.result()
