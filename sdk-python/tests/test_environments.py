@@ -382,3 +382,23 @@ def test_a_clients_backoff_leaves_the_global_generator_alone():
     before = random.getstate()
     BackoffSeries(ClientOptions()).next_delay()
     assert random.getstate() == before
+
+
+INTERRUPTED_CALL = """
+import asyncio, sys, cronoq, grpc._channel
+from cronoq.transport import _connection
+
+async def main():
+    async with cronoq.Client(sys.argv[1]) as client:
+        await client.get(1)
+
+_connection.CLOSE_S = 0
+grpc._channel._run_channel_spin_thread = lambda _: sys.exit(3)
+asyncio.run(main())
+"""
+
+
+async def test_a_client_closes_after_an_exit_inside_grpc(server):
+    """As from a signal handler, before the thread starts that would end the call."""
+    command = [sys.executable, "-c", INTERRUPTED_CALL, server.endpoint]
+    assert (await asyncio.to_thread(subprocess.run, command, timeout=100)).returncode == 3

@@ -16,6 +16,7 @@ import asyncio
 import collections
 import contextlib
 import functools
+import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
@@ -47,6 +48,8 @@ _SERVING = b"\x08\x01"
 STREAM_BUFFER = 64
 # How often an open call looks at a connection that is not known to work, seconds.
 POLL_S = 0.25
+# How long a client waits for gRPC to close its connection, seconds.
+CLOSE_S = 5.0
 # After a failure, a name is resolved again if its addresses are this old, seconds.
 RESOLVE_AFTER_S = 1.0
 # gRPC varies each backoff by up to this fraction, both ways.
@@ -369,7 +372,17 @@ class Channel:
     def close(self, *, for_good: bool = False) -> None:
         """Ends all calls and the connection; for good, if its calls shall not be made elsewhere."""
         self._is_over = for_good
-        self._channel.close()
+        if not for_good or sys.is_finalizing():
+            self._channel.close()
+            return
+        # If a signal's exception has hit gRPC as it began a call, it waits for that call for ever.
+        closing = threading.Thread(target=self._channel.close, name="cronoq-close", daemon=True)
+        try:
+            closing.start()
+        except RuntimeError:  # The interpreter is shutting down, or out of threads.
+            self._channel.close()
+        else:
+            closing.join(CLOSE_S)
 
 
 def client_closed() -> ClosedError:
