@@ -146,7 +146,7 @@ class Reference:
         self.resources: dict[str, RefResource] = {}
         self.waiting: list[RefTask] = []
         self.fair_queues: dict[tuple[str, int], RefTurns] = {}
-        self.passed_over: dict[tuple[str, int, frozenset[str]], RefTask] = {}
+        self.passed_over: dict[tuple[str, int], RefTask] = {}  # by pool and class
         self.patience: dict[int, tuple[int, int]] = {}  # by task: until when, and how long
         self.first_chance: dict[int, int] = {}  # by starved task: when it first could have started
         self.collects_permits: set[int] = set()  # starved tasks that once lacked nothing else
@@ -213,7 +213,10 @@ class Reference:
     def _round(self, now: int, started: list[tuple[RefTask, int]]) -> set[str]:
         reserved: list[tuple[RefTask, str]] = []
         starved_tasks = self._starved_tasks(now)
-        offered = [starved for starved in starved_tasks if self._sessions_for(starved)]
+        oldest: dict[int, RefTask] = {}
+        for starved in sorted(starved_tasks, key=lambda task: (task.since, task.id)):
+            oldest.setdefault(starved.priority, starved)
+        offered = [starved for starved in oldest.values() if self._sessions_for(starved)]
         yielding: list[RefTask] = []
         for starved in starved_tasks:
             short = self._short(starved, self._kept(reserved, starved, now), now)
@@ -254,7 +257,7 @@ class Reference:
                     chance = self.first_chance.get(starved.id)
                     if chance is not None and now - chance < 60 * SECOND:
                         if starved in self.passed_over.values():
-                            del self.passed_over[starved.pool, starved.priority, starved.shared]
+                            del self.passed_over[starved.pool, starved.priority]
                     elif starved in self.waiting and not self._sessions_for(starved):
                         self._pass_over(starved, now)
                 return claims
@@ -266,7 +269,7 @@ class Reference:
 
     def _pass_over(self, task: RefTask, now: int) -> None:
         """It stays starved for a minute, and twice as long after each time that was too short."""
-        self.passed_over[task.pool, task.priority, task.shared] = task
+        self.passed_over[task.pool, task.priority] = task
         until, length = self.patience.get(task.id, (now + 1, 60 * SECOND))
         length *= 1 if now < until else 2
         self.patience[task.id] = now + length, length

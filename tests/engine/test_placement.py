@@ -821,6 +821,21 @@ class TestStarvationGuard:
         desk.finish(gpu)
         assert desk.run() == [(both, 1)]
 
+    def test_task_behind_an_unrelated_backlog_idles_no_permit(self) -> None:
+        """It loses each slot to that backlog, so another pool gets the permit."""
+        rules = [ResourceRules("db", 1), ResourceRules("api", 9)]
+        desk = Desk(PoolRules("p"), PoolRules("q"), resources=rules)
+        desk.worker(1, 0)
+        desk.worker(2, 9, pool="q")
+        backlog = [desk.push(needs={"api": 1}) for _ in range(4)]
+        desk.push(needs={"db": 1})
+        for task in backlog:
+            desk.placement.slots(1, 1)
+            assert desk.run(60) == [(task, 1)]
+            query = desk.push(pool="q", needs={"db": 1})
+            assert desk.run() == [(query, 2)]
+            desk.finish(query)
+
     def test_task_behind_reserved_tokens_is_woken_when_they_are_complete(self) -> None:
         """The bucket can never hold both amounts, and nothing else happens meanwhile."""
         desk = Desk(resources=[ResourceRules("db", 1), ResourceRules("api", None, NANO, 3)])

@@ -13,12 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cronoq_server.engine.placement.fifo_queue import queue_order
 from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues
 from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.placement.starvation import (
     STARVATION_AGE,
-    STARVED_MAX,
     note_passed_over,
     starved_tasks,
 )
@@ -58,15 +56,12 @@ def best_tasks(pools: list[PoolQueues], session: SessionSlots, now: int) -> Iter
 
 def _offer_to_old_waiters(pool: PoolQueues, reach: int, now: int) -> None:
     for priority in PRIORITIES:
-        waiters, bits = pool.waiters[priority], reach
-        for _ in range(STARVED_MAX):
-            task = waiters.first(bits)
-            if task is None or now - task.since < STARVATION_AGE:
-                break
-            bits &= ~waiters.bit_of(task)
-            passed = pool.passed_over[priority].get(task.demand.gate.accounts, task)
-            if queue_order(task) <= queue_order(passed) or pool.patience[passed.id][0] <= now:
-                note_passed_over([(rank_of(task, now), task, pool)], now)
+        task, passed = pool.waiters[priority].first(reach), pool.passed_over[priority]
+        if task is None or now - task.since < STARVATION_AGE:
+            continue
+        is_older = passed is None or (task.since, task.id) <= (passed.since, passed.id)
+        if is_older or (passed is not None and pool.patience[passed.id][0] <= now):
+            note_passed_over([(rank_of(task, now), task, pool)], now)
 
 
 def _has_spare_permits(pools: list[PoolQueues], task: WaitingTask, now: int) -> bool:

@@ -28,9 +28,9 @@ from cronoq_server.engine.placement.starvation import (
     STARVATION_AGE,
     Reservations,
     Starved,
-    has_free_slot,
     in_line,
     note_passed_over,
+    offered_a_slot,
     starved_tasks,
 )
 from cronoq_server.engine.placement.urgency import Rank, rank_of, score
@@ -129,9 +129,9 @@ class Dispatcher:
             if not pool.has_waiters or pool.paused:
                 continue
             for priority in PRIORITIES:
-                for passed in pool.passed_over[priority].values():
-                    if (at := pool.patience[passed.id][0]) > now:
-                        first = at if first is None or at < first else first
+                passed = pool.passed_over[priority]
+                if passed is not None and (at := pool.patience[passed.id][0]) > now:
+                    first = at if first is None or at < first else first
         for task, pool in in_line(self._pools, now):
             if (at := pool.yields_until.get(task.id, task.since + STARVATION_AGE)) > now:
                 first = at if first is None or at < first else first
@@ -183,9 +183,9 @@ class Dispatcher:
         offered: Starved = []
         for pool in self._pools:
             if pool.has_waiters:
-                starved = starved_tasks(self._pools, now)
-                offered = [each for each in starved if has_free_slot(each[1], each[2])]
-                self._start_starved_tasks(starved, now, started)
+                if starved := starved_tasks(self._pools, now):
+                    offered = offered_a_slot(starved)
+                    self._start_starved_tasks(starved, now, started)
                 break
         heap, fair = self._candidates(now)
         while heap:

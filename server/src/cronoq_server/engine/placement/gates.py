@@ -131,6 +131,7 @@ class Gates:
         self._private: dict[Resource, list[list[Demand]]] = {}  # the siblings that want each
         self._leaves: dict[Resource, int] = {}  # each shared account's index in `_shut`
         self._account_bits: list[int] = []  # gates behind each account
+        self.by_accounts: dict[tuple[Resource, ...], int] = {}  # gates with exactly these
         self._spare_leaves: list[int] = []
         self._shut = UnionTree()
         self.open_bits = 0  # the gates that are open
@@ -404,6 +405,7 @@ class Gates:
         index = self._spare_indexes.pop() if self._spare_indexes else len(self._gates)
         gate = Gate(index, fits, excluding, accounts)
         self._gates[(fits, excluding, accounts)] = gate
+        self.by_accounts[accounts] = self.by_accounts.get(accounts, 0) | gate.bit
         if excluding == NOBODY:
             for profile_index in _bits_of(fits):
                 self._workers.set_reach(
@@ -429,6 +431,8 @@ class Gates:
 
     def _drop_bits(self, gate: Gate) -> None:
         self._connected = 0
+        if others := self.by_accounts.pop(gate.accounts) & ~gate.bit:
+            self.by_accounts[gate.accounts] = others
         if gate.excluding == NOBODY:
             for profile_index in _bits_of(gate.fits):
                 if profile_index < len(self._workers.reaches):

@@ -19,7 +19,7 @@ from cronoq_server.engine.placement.fair_queue import FairQueue
 from cronoq_server.engine.placement.fifo_queue import ResourceWaiters, queue_order
 from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
-from cronoq_server.engine.placement.resources import Resource, Resources
+from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.task_queue import TaskQueue
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, WaitingTask
 from cronoq_server.engine.placement.worker_index import WorkerIndex
@@ -98,8 +98,7 @@ class PoolQueues:
         self.queues: list[Queue] = [*self.fair_queues] or [TaskQueue() for _ in range(5)]
         self.classes = tuple(self.queues[1:])
         self.waiters = [ResourceWaiters() for _ in range(5)]
-        # By priority and shared accounts; see `starvation`.
-        self.passed_over: list[dict[tuple[Resource, ...], WaitingTask]] = [{} for _ in range(5)]
+        self.passed_over: list[WaitingTask | None] = [None] * 5  # see `starvation`
         # By task id: until when it reserves without a slot, and how long that is.
         self.patience: dict[int, tuple[int, int]] = {}
         # By id of a starved task that could have started: until when it waits for its turn.
@@ -194,8 +193,9 @@ class PoolQueues:
         demand.waiting -= 1
         if demand.needs:
             self.waiters[task.priority].remove(task)
+            if self.passed_over[task.priority] is task:
+                self.passed_over[task.priority] = None
             if self.patience:
-                self.forget_passed_over(task)
                 self.patience.pop(task.id, None)
             self.collects_permits.discard(task.id)
             if self.yields_until:
@@ -207,12 +207,6 @@ class PoolQueues:
             task.queued_as = task.private_demand = None
             if override is not demand:
                 self.gates.release(override)
-
-    def forget_passed_over(self, task: WaitingTask) -> None:
-        """Makes a task need a free slot again to count as starved."""
-        passed_over, shared = self.passed_over[task.priority], task.demand.gate.accounts
-        if passed_over.get(shared) is task:
-            del passed_over[shared]
 
     def replan(self, task: WaitingTask, window: DeadlineWindow | None, is_urgent: bool) -> None:
         """Changes a queued task's deadline; `is_urgent` says whether its window is open."""

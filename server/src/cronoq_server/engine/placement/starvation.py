@@ -7,7 +7,8 @@ lower-ranked tasks treat them as taken.
 
 Its wait may last a day, so the next oldest task that needs none of its shared accounts is starved
 too, and so on. While it lacks an amount of stage 1 or 2 below, it stands only for the tasks that
-need exactly its shared accounts.
+need exactly its shared accounts. These further tasks are never passed over (see below): behind an
+older backlog, they would idle their amounts for as long as that lasts.
 
 Only tasks that resources keep from starting count. One that waits behind busy slots would idle its
 amounts for as long as those run, so it needs a free slot. If another task takes that slot, it is
@@ -62,16 +63,24 @@ def has_free_slot(task: WaitingTask, pool: PoolQueues) -> bool:
     return bool(pool.waiters[task.priority].bit_of(task) & pool.gates.free_bits)
 
 
+def offered_a_slot(starved: Starved) -> Starved:
+    """Returns the oldest starved task of each class, if it has a free slot."""
+    oldest_last = sorted(starved, key=lambda entry: queue_order(entry[1]), reverse=True)
+    by_class = {entry[1].priority: entry for entry in oldest_last}
+    return [entry for entry in by_class.values() if has_free_slot(entry[1], entry[2])]
+
+
 def note_passed_over(offered: Starved, now: int) -> None:
     """Notes which of the starved tasks that had a slot before a round have lost it."""
     for _, task, pool in offered:
         if now < pool.yields_until.get(task.id, now):
-            pool.forget_passed_over(task)
+            if pool.passed_over[task.priority] is task:
+                pool.passed_over[task.priority] = None
         elif is_waiting(task) and not has_free_slot(task, pool):
             until, length = pool.patience.get(task.id, (FOREVER, STARVATION_AGE))
             if until <= now:
                 length *= 2
-            pool.passed_over[task.priority][task.demand.gate.accounts] = task
+            pool.passed_over[task.priority] = task
             pool.patience[task.id] = now + length, length
 
 
@@ -116,7 +125,7 @@ def _in_line_of_class(
             chosen.add(shared)
             if not _awaits_quota(task, now):
                 collected.update(shared)
-        skipped[pool.index] |= pool.waiters[task.priority].bit_of(task)
+        skipped[pool.index] |= pool.gates.by_accounts[shared]
         for account in collected.intersection(shared):
             skipped[pool.index] |= pool.gates.behind(account)
         if following := _longest_short(pool, task.priority, now, skipped[pool.index]):
@@ -127,16 +136,13 @@ def _longest_short(
     pool: PoolQueues, priority: int, now: int, skipped_bits: int = 0
 ) -> WaitingTask | None:
     """Returns the oldest task of a class that wants resources and has a slot or was passed over."""
-    waiters = pool.waiters[priority]
+    waiters, passed = pool.waiters[priority], pool.passed_over[priority]
     task = waiters.first(pool.gates.free_bits & ~skipped_bits)
-    for passed in pool.passed_over[priority].values():
-        if (
-            now < pool.patience[passed.id][0]
-            and waiters.bit_of(passed) & pool.gates.connected_bits & ~skipped_bits
-            and (task is None or queue_order(passed) < queue_order(task))
-        ):
-            task = passed
-    return task
+    if passed is None or pool.patience[passed.id][0] <= now:
+        return task
+    if not waiters.bit_of(passed) & pool.gates.connected_bits & ~skipped_bits:
+        return task
+    return task if task and queue_order(task) < queue_order(passed) else passed
 
 
 def _awaits_quota(task: WaitingTask, now: int) -> bool:
