@@ -95,19 +95,32 @@ class ResultSchema(PayloadSchema):
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         """Gives no type to `SerializeAsAny`, or to models that a serializer hides from renaming."""
         described = super().generate_inner(schema)
-        serializer = schema.get("serialization", {}).get("type")
-        if serializer is None or "ref" in schema:
+        serializer = schema.get("serialization", {})
+        function = serializer.get("function")
+        module = str(getattr(getattr(function, "func", function), "__module__", ""))
+        if not serializer or "ref" in schema or module.startswith("pydantic."):
             return described
         inner = [*nodes_in(schema, self._referenced)]
-        has_subclasses = serializer == "any" and any("cls" in node for node in inner)
+        has_subclasses = serializer["type"] == "any" and any("cls" in node for node in inner)
         return {} if has_subclasses or any(map(_is_renamed, inner)) else described
+
+    def tagged_union_schema(self, schema: Any) -> JsonSchemaValue:
+        """A member without a type would match every value, which `oneOf` does not allow."""
+        described = super().tagged_union_schema(schema)
+        is_untyped = any(
+            "cls" in node and node.get("serialization", {}).get("type") == "function-plain"
+            for choice in schema["choices"].values()
+            for node in [self._referenced.get(choice.get("schema_ref"), choice)]
+        )
+        return {} if is_untyped or {} in described["oneOf"] else described
 
     def default_schema(self, schema: Any) -> JsonSchemaValue:
         """A default of None is written, even if the type or `SkipJsonSchema` leaves null out."""
         described = super().default_schema(schema)
         members = described.get("anyOf", [described])
         is_typed = all(
-            member.get("type", member.get("$ref", "null")) != "null" for member in members
+            isinstance(member, dict) and member.get("type", member.get("$ref", "null")) != "null"
+            for member in members
         )
         if is_typed and described.get("default", True) is None:
             del described["default"]
