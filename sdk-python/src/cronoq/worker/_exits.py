@@ -6,8 +6,10 @@ import asyncio
 import atexit
 import logging
 import os
+import signal
 import threading
 import traceback
+from typing import Any
 
 from cronoq.attempt import CURRENT
 
@@ -21,7 +23,7 @@ HANDLER_ABANDONED = threading.Event()
 
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
-    """Leaves a `sys.exit` in an asyncio task of a running handler to whoever awaits that task.
+    """Leaves a `sys.exit` in an asyncio task to the handler that awaits that task.
 
     asyncio makes it the task's exception, but then raises it out of the loop as well.
     """
@@ -33,22 +35,38 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
         try:
             run_once()
         except SystemExit as error:
-            if not _ended_task_of_handler(error):
+            if _comes_from_signal(error) or not _reaches_handler(error, loop):
                 raise
+            logger.warning("sys.exit ended a task that a handler awaits; the worker goes on")
 
     loop._run_once = contained  # type: ignore[attr-defined]
 
 
-def _ended_task_of_handler(error: SystemExit) -> bool:
+def _comes_from_signal(error: SystemExit) -> bool:
+    handlers = map(signal.getsignal, signal.valid_signals())
+    codes = {getattr(getattr(each, "func", each), "__code__", None) for each in handlers}
+    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def _reaches_handler(error: SystemExit, loop: Any) -> bool:
+    """Whether it has ended a task that a running handler awaits."""
     for frame, _ in traceback.walk_tb(error.__traceback__):
         if frame.f_globals is vars(asyncio.events) and frame.f_code.co_name == "_run":
-            handle = frame.f_locals.get("self")
-            task = getattr(getattr(handle, "_callback", None), "__self__", None)
-            if handle is None or not isinstance(task, asyncio.Task) or not task.done():
-                return False
-            attempt = handle._context.get(CURRENT)
-            return attempt is not None and bool(attempt._run.is_in_async_handler)
+            callback = getattr(frame.f_locals.get("self"), "_callback", None)
+            task = getattr(callback, "__self__", None)
+            return isinstance(task, asyncio.Task) and any(
+                _wakes_handler(handle, task) for handle in tuple(loop._ready)
+            )
     return False
+
+
+def _wakes_handler(handle: Any, task: asyncio.Task[Any]) -> bool:
+    if not handle._args or handle._args[0] is not task:
+        return False
+    callback, attempt = handle._callback, handle._context.get(CURRENT)
+    is_group = str(getattr(callback, "__module__", "")).startswith(("asyncio.", "anyio."))
+    is_awaited = is_group or isinstance(getattr(callback, "__self__", None), asyncio.Task)
+    return is_awaited and attempt is not None and bool(attempt._run.is_in_async_handler)
 
 
 def watch_exit() -> None:
