@@ -219,6 +219,8 @@ class Reference:
         offered = [starved for starved in oldest.values() if self._sessions_for(starved)]
         yielding: list[RefTask] = []
         for starved in starved_tasks:
+            if starved in offered and any(other.pool == starved.pool for other in yielding):
+                offered.remove(starved)
             short = self._short(starved, self._kept(reserved, starved, now), now)
             if self._sessions_for(starved) and not short:
                 if now - self.first_chance.setdefault(starved.id, now) < 60 * SECOND or any(

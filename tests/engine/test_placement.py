@@ -821,20 +821,41 @@ class TestStarvationGuard:
         desk.finish(gpu)
         assert desk.run() == [(both, 1)]
 
-    def test_task_behind_an_unrelated_backlog_idles_no_permit(self) -> None:
+    @pytest.mark.parametrize("priority", [HIGH, NORMAL])
+    @pytest.mark.parametrize("prefetches", [False, True])
+    def test_task_behind_an_unrelated_backlog_idles_no_permit(
+        self, priority: int, prefetches: bool
+    ) -> None:
         """It loses each slot to that backlog, so another pool gets the permit."""
         rules = [ResourceRules("db", 1), ResourceRules("api", 9)]
         desk = Desk(PoolRules("p"), PoolRules("q"), resources=rules)
         desk.worker(1, 0)
         desk.worker(2, 9, pool="q")
-        backlog = [desk.push(needs={"api": 1}) for _ in range(4)]
+        backlog = [desk.push(priority, needs={"api": 1}) for _ in range(4)]
         desk.push(needs={"db": 1})
         for task in backlog:
-            desk.placement.slots(1, 1)
-            assert desk.run(60) == [(task, 1)]
+            if prefetches:
+                desk.run(60)
+                desk.placement.take_ahead(next(desk.placement.best_ahead(1)))
+            else:
+                desk.placement.slots(1, 1)
+                assert desk.run(60) == [(task, 1)]
             query = desk.push(pool="q", needs={"db": 1})
             assert desk.run() == [(query, 2)]
             desk.finish(query)
+
+    def test_prefetching_stops_for_a_task_that_has_yielded_for_a_minute(self) -> None:
+        """Otherwise it would idle its permit until the backlog is gone."""
+        desk = Desk(resources=[ResourceRules("db", 1)])
+        desk.worker(1, 0)
+        first, _ = desk.push(), desk.push()
+        starved = desk.push(needs={"db": 1})
+        desk.run(60)
+        assert next(desk.placement.best_ahead(1)).id == first
+        desk.run(60)
+        assert next(desk.placement.best_ahead(1), None) is None
+        desk.placement.slots(1, 1)
+        assert desk.run() == [(starved, 1)]
 
     def test_task_behind_reserved_tokens_is_woken_when_they_are_complete(self) -> None:
         """The bucket can never hold both amounts, and nothing else happens meanwhile."""

@@ -6,7 +6,7 @@ may not go ahead. The worker's queue then drains, and that task gets a real slot
 
 A prefetching session never shows a free slot while its queue lasts, so the starvation guard would
 not notice its tasks. Each selection therefore counts as a slot that an old task was offered and
-lost (see `starvation`).
+lost (see `starvation`). Once that task is due to start out of turn, nothing goes ahead of it.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ def best_tasks(pools: list[PoolQueues], session: SessionSlots, now: int) -> Iter
     if gates.is_full and (pool.workers.free != HELD_BIT or pool.room != 0):
         return  # it would never free a slot, for other workers or to get back within `max`
     reach = gates.reach_of(session)
-    if pool.has_waiters:
-        _offer_to_old_waiters(pool, reach, now)
+    old = _offer_to_old_waiters(pool, reach, now) if pool.has_waiters else None
     bits = gates.without_shut(reach)
     queues = [queue for queue in pool.classes if queue.first(bits, now) is not None]
     while queues:
@@ -46,7 +45,9 @@ def best_tasks(pools: list[PoolQueues], session: SessionSlots, now: int) -> Iter
             task = min(heads, key=lambda head: rank_of(head, now), default=None)
         if task is None:
             return
-        needs = task.demand.needs
+        if old is not None and old is not task and _has_yielded_enough(pools, pool, old, now):
+            return
+        old, needs = None, task.demand.needs
         if needs and not _has_spare_permits(pools, task, now):
             return
         yield task
@@ -54,14 +55,26 @@ def best_tasks(pools: list[PoolQueues], session: SessionSlots, now: int) -> Iter
             bits = gates.without_shut(reach)
 
 
-def _offer_to_old_waiters(pool: PoolQueues, reach: int, now: int) -> None:
-    for priority in PRIORITIES:
-        task, passed = pool.waiters[priority].first(reach), pool.passed_over[priority]
-        if task is None or now - task.since < STARVATION_AGE:
-            continue
+def _offer_to_old_waiters(pool: PoolQueues, reach: int, now: int) -> WaitingTask | None:
+    """Returns the best-ranked one that has all its amounts."""
+    heads = (pool.waiters[priority].first(reach) for priority in PRIORITIES)
+    old = [task for task in heads if task is not None and now - task.since >= STARVATION_AGE]
+    for task in sorted(old, key=lambda task: rank_of(task, now)):
+        passed = pool.passed_over[task.priority]
         is_older = passed is None or (task.since, task.id) <= (passed.since, passed.id)
         if is_older or (passed is not None and pool.patience[passed.id][0] <= now):
             note_passed_over([(rank_of(task, now), task, pool)], now)
+        if all(account.available >= amount for account, amount in task.demand.needs):
+            return task  # the others would idle their amounts behind its backlog
+    return None
+
+
+def _has_yielded_enough(
+    pools: list[PoolQueues], pool: PoolQueues, task: WaitingTask, now: int
+) -> bool:
+    """Notes a chance of a task that has its amounts; returns whether it is due out of turn."""
+    until = pool.yields_until.setdefault(task.id, now + STARVATION_AGE)
+    return until <= now and any(task is starved for _, starved, _ in starved_tasks(pools, now))
 
 
 def _has_spare_permits(pools: list[PoolQueues], task: WaitingTask, now: int) -> bool:

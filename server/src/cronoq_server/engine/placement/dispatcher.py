@@ -184,8 +184,7 @@ class Dispatcher:
         for pool in self._pools:
             if pool.has_waiters:
                 if starved := starved_tasks(self._pools, now):
-                    offered = offered_a_slot(starved)
-                    self._start_starved_tasks(starved, now, started)
+                    offered = self._start_starved_tasks(starved, now, started)
                 break
         heap, fair = self._candidates(now)
         while heap:
@@ -297,11 +296,16 @@ class Dispatcher:
             self._update_closed(account)
         return bool(claimed)
 
-    def _start_starved_tasks(self, starved: Starved, now: int, started: Started) -> None:
-        """Reserves for the starved tasks that cannot start; starts those that no longer yield."""
-        reservations = self._reservations
+    def _start_starved_tasks(self, starved: Starved, now: int, started: Started) -> Starved:
+        """Reserves for the starved tasks that cannot start; starts those that no longer yield.
+
+        Returns those that are passed over if they lose their slot in this round.
+        """
+        reservations, offered = self._reservations, offered_a_slot(starved)
         wanted: set[PoolQueues | Resource] = set()  # by better-ranked tasks that yield
         for rank, task, pool in starved:
+            if pool in wanted:
+                offered = [each for each in offered if each[1] is not task]
             demand = task.private_demand or task.queued_as or task.demand
             has_slot = demand.gate.bit & pool.gates.open_bits
             if not (has_slot and reservations.leave_enough(demand.needs, now)):
@@ -314,6 +318,7 @@ class Dispatcher:
                 self._start(task, demand, pool, started)
             else:
                 wanted.update(wants)
+        return offered
 
     def _start(self, task: WaitingTask, demand: Demand, pool: PoolQueues, started: Started) -> None:
         workers = pool.workers

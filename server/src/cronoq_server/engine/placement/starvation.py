@@ -21,7 +21,8 @@ A starved task that has a slot and all its amounts *yields*: it reserves nothing
 usual order. Every task of an old backlog becomes starved in its turn, so starting it first would
 override priorities, deadlines and fair share. A minute after its first chance, it does start first,
 unless a better-ranked starved task yields in its pool or at one of its accounts. During that
-minute it is never passed over: it would idle its amounts for a slot that it then yields again.
+minute it is never passed over: it would idle its amounts for a slot that it then yields again. Nor
+is it while a better-ranked starved task yields in its pool.
 
 A reserved amount is idle until the task starts. So the task collects its resources in a fixed
 order, and reserves nothing beyond the first one that it lacks. It keeps what it has collected, so
