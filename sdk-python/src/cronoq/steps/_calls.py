@@ -291,7 +291,7 @@ class JournalCalls:
         Args:
             payload: Value for the handler; for a task function, `function.spec(...)`.
         """
-        await self._journal.catch_up()
+        await self._journal.order.catch_up(self._journal.run)
         try:
             raise self._restarting(payload)
         except CALL_ERRORS as error:

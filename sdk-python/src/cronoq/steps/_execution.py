@@ -99,7 +99,8 @@ class StepExecution:
         try:
             if _HAS_OUTLASTED.get():
                 await self._take_cancellation()
-            if (order := self._journal.order) and (turn := order.hold(self._name)) is not None:
+            order = self._journal.order.replay
+            if order and (turn := order.hold(self._name)) is not None:
                 await order.await_turn(turn, self._journal.run)
             if self._journal.running.is_replay_due and self._may_suspend():
                 await self._await_replay()
@@ -111,10 +112,10 @@ class StepExecution:
                         await self._execute()
                 finally:
                     self._journal.running.end(self._running)
-                if self._turn is not None and (receipts := self._journal.receipt_order):
+                if self._turn is not None and (receipts := self._journal.order.receipts):
                     await receipts.await_turn(self._turn, self._journal.run)
             else:
-                self._journal.replayed_to = id(asyncio.current_task())
+                self._journal.order.note_replayed()
             return self._result()
         except asyncio.CancelledError:
             self._journal.deliver([self._key])
@@ -132,7 +133,7 @@ class StepExecution:
                 "(under a manual clock, sync handlers also run in the event loop)"
             )
             raise self._journal.fail(f"step {self._name!r}: {text}")
-        if order := self._journal.order:
+        if order := self._journal.order.replay:
             order.release()  # A thread cannot wait for its turn, and would overtake.
         try:
             if self._journal.running.is_replay_due and self._may_suspend():
@@ -256,12 +257,13 @@ class StepExecution:
                 try:
                     await receipt
                 except asyncio.CancelledError as error:
-                    if self._error is not None or not self._journal.has_delayed_branch:
+                    is_delayed = self._journal.order.has_delayed(self._journal.run)
+                    if self._error is not None or not is_delayed:
                         raise
                     await self._outlast(error)
                     return
                 if yields and self._error is None:
-                    self._turn = self._journal.hold_result()
+                    self._turn = self._journal.order.hold_new()
         except asyncio.CancelledError:
             running.cancel()
             self._journal.note_cancelled(self._name, is_cut_off=running.receipt is None)
@@ -321,7 +323,7 @@ class StepExecution:
                 inner.exception()  # It is the journal's verdict already.
             raise cancellation
         inner.result()
-        if self._turn is None and (receipts := self._journal.receipt_order):
+        if self._turn is None and (receipts := self._journal.order.receipts):
             receipts.pause()  # The result has used some of its turns to get here.
 
     def _execute_blocking(self) -> None:

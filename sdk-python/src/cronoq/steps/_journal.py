@@ -43,8 +43,7 @@ from ._meaning import (
     meaning_of,
     reason_of,
 )
-from ._receipt_order import ReceiptOrder
-from ._replay_order import ReplayOrder
+from ._result_order import ResultOrder
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
 
@@ -120,9 +119,6 @@ class Journal:
         waits: Its waits likewise, except for the parts of a `first`.
         winners: The winning wait of each `first` that is over, by the name of the `first`.
         called: The steps and waits that the handler has called in this attempt.
-        order: That of the recorded results, if there are any. A failure suspends it.
-        receipt_order: That of the new results, once steps have been concurrent; likewise.
-        replayed_to: The id of the asyncio task that got the latest result, if that was replayed.
         ending: What a `Suspended` verdict reports.
         confirmed: Records of this attempt whose receipt has come.
         guard: Lets an integration reject what a step has done, given its name and error, or what
@@ -165,15 +161,11 @@ class Journal:
         for entry in entries:
             self._load(entry)
         self._held_failures = 0
-        self.order: ReplayOrder | None = None
-        if results := [entry for entry in self.steps.values() if _is_result(entry)]:
-            self.order = ReplayOrder(results, self._failure_check(), self.run.message.timeout_s)
-        self.receipt_order: ReceiptOrder | None = None
-        self.replayed_to: int | None = None
-
-    def _failure_check(self) -> Callable[[], bool]:
+        results = [entry for entry in self.steps.values() if _is_result(entry)]
         journal = weakref.ref(self)  # A cycle would keep the entries until a collection.
-        return lambda: _is_failing(journal())
+        self.order = ResultOrder(
+            results, self.running, lambda: _is_failing(journal()), run.message.timeout_s
+        )
 
     def _load(self, entry: Entry) -> None:
         kind, name = entry.kind, entry.name
@@ -337,36 +329,6 @@ class Journal:
             self.siblings.note_receipt()
             self._has_new_outcome |= is_outcome
 
-    def hold_result(self) -> asyncio.Future[None] | None:
-        """A running step has got its receipt; see `ReceiptOrder.hold`."""
-        has_siblings = len(self.running.by_name) > 1
-        replayed_to, self.replayed_to = self.replayed_to, None
-        follows_replay = replayed_to is not None and replayed_to != id(asyncio.current_task())
-        if self.receipt_order is None:
-            if not has_siblings and not follows_replay:
-                return None
-            self.receipt_order = ReceiptOrder(self._failure_check(), self.run.message.timeout_s)
-        if follows_replay:
-            self.receipt_order.pause()
-        return self.receipt_order.hold(has_siblings=has_siblings)
-
-    @property
-    def has_delayed_branch(self) -> bool:
-        """Whether a step that only lacks its receipt may be late through no fault of its own."""
-        return bool(self.receipt_order and self.receipt_order.has_held) and self.run.stop is None
-
-    async def catch_up(self) -> None:
-        """Precedes a wait or a restart, which would cut off the branches that an order delays."""
-        if self.order is not None and self.running.current is None:
-            await self.order.catch_up(self.run)
-
-    async def await_late_receipts(self) -> None:
-        """Precedes a wait, which would fail the task beside a step that only lacks its receipt."""
-        steps = [*self.running.by_name.copy().values()] if self.has_delayed_branch else []
-        if all(step.receipt is not None for step in steps):
-            for step in steps:
-                await self.running.ended(step)
-
     # --- verdicts -------------------------------------------------------------------------------
 
     def fail(self, message: str, step: str = "") -> BaseException:
@@ -497,10 +459,7 @@ class Journal:
         self._held_failures += 1
         try:
             if self.verdict is None:
-                is_releasing = any(
-                    one.is_holding for one in (self.order, self.receipt_order) if one
-                )
-                for _ in range(BEGINNING_TURNS + 2 * is_releasing):
+                for _ in range(BEGINNING_TURNS + 2 * self.order.is_holding):
                     await asyncio.sleep(0)
             await self.running.idle(watch)
             if self.verdict is None:

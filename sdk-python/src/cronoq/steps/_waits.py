@@ -119,8 +119,8 @@ class _WaitCall:
 
     async def run(self) -> Any:
         """Returns the call's result, or unwinds the handler."""
-        await self._journal.catch_up()
-        await self._journal.await_late_receipts()
+        await self._journal.order.catch_up(self._journal.run)
+        await self._journal.order.await_late_receipts(self._journal.run)
         try:
             result = self._resolve()
         except CALL_ERRORS as error:

@@ -87,8 +87,8 @@ class SimulatedTask(LocalHost):
     def _open_journal(self, run: RunningAttempt) -> Journal:
         journal = Journal(run, self, self.entries.values())
         journal.running.begun_this_turn = set()
-        if journal.order is not None:
-            journal.order.unyielding_steps = self._unyielding_steps
+        if journal.order.replay is not None:
+            journal.order.replay.unyielding_steps = self._unyielding_steps
         return journal
 
     def record(self, run: RunningAttempt, record: StepRecord) -> None:

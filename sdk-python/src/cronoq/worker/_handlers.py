@@ -212,9 +212,8 @@ def _has_unfinished_step(run: RunningAttempt) -> bool:
 async def _work_ended(attempt: Attempt, run: RunningAttempt) -> None:
     """Waits for steps and threads that outlive the handler, so that no retry runs beside them."""
     if (journal := run.journal) is not None:
-        if journal.order is not None:
-            with contextlib.suppress(asyncio.CancelledError):  # Only a stop raises it.
-                await journal.order.catch_up(run)
+        with contextlib.suppress(asyncio.CancelledError):  # Only a stop raises it.
+            await journal.order.catch_up(run)
         journal.close()
     while True:
         try:
