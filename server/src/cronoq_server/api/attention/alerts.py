@@ -40,7 +40,7 @@ OF_SCHEDULES: Final = frozenset(
         Condition.SCHEDULE_UNDECLARED,
     }
 )
-_MARKUP: Final = re.compile(r"[<>]|@(?=\w)|\](?=\()")
+_MARKUP: Final = re.compile(r"[<>\u202a-\u202e\u2066-\u2069]|@(?=\w)|\](?=\()")
 _HARMLESS: Final = {"<": "\u2039", ">": "\u203a", "@": "@\u200b", "]": "] "}
 
 
@@ -293,8 +293,8 @@ def task_of(change: Change, config: AlertsConfig, pool: str, shard: str, now: In
         "since": _iso(alert.since),
         "at": _iso(now),
     }
-    # Error messages are users' text: in a chat they must not mention people or become links.
-    text = _MARKUP.sub(lambda found: _HARMLESS[found[0]], text)
+    # Error messages are users' text: they must not mention people, become links or reverse a line.
+    text = _MARKUP.sub(lambda found: _HARMLESS.get(found[0], ""), text)
     body: dict[str, object] = {"text": f"{config.prefix} {text}".lstrip()}
     if not config.text_only:
         body["alert"] = facts
