@@ -254,3 +254,43 @@ async def test_an_outage_stops_a_redrive_of_selected_tasks(visit, suffix):
         statuses = [(await client.get(each)).status.name for each in ids]
         assert statuses == ["READY", "CANCELLED", "CANCELLED"]
         await expect(dialog.get_by_role("alert")).to_contain_text("keep their order")
+
+
+@pytest.mark.parametrize("is_console", [False, True])
+async def test_a_signal_for_an_answered_wait_does_not_reach_the_next(visit, is_console):
+    """A colleague answers before the form's check of the journal, or in a console after it."""
+    tab = await visit()
+    page, address = tab.page, str(tab.edge.server.address)
+    worker = Worker(endpoint=address)
+    held, answered = asyncio.Event(), asyncio.Event()
+
+    async def hold(route):
+        held.set()
+        await answered.wait()
+        await route.continue_()
+
+    @worker.handler("loan")
+    async def loan(_: None, task: Attempt) -> list[str]:
+        return [await task.receive("approved", name=name) for name in "ab"]
+
+    async with worker, Client(address) as client:
+        task = await client.submit("loan")
+        await tab.open_task(task.id)
+        await page.get_by_label("Payload (JSON").fill('"late"')
+        await page.route("**/signals" if is_console else "**/detail", hold)
+        await page.get_by_role("button", name="Send signal").click()
+        await held.wait()
+        if is_console:
+            other = await page.context.browser.new_page()
+            await other.goto(page.url)
+            await other.get_by_label("Payload (JSON").fill('"first"')
+            async with other.expect_response("**/signals"):
+                await other.get_by_role("button", name="Send signal").click()
+            await other.close()
+        else:
+            await client.signal(task.id, "approved", "first")
+        answered.set()
+        await expect(page.get_by_role("alert").filter(has_text="Signal approved")).to_be_visible()
+        await client.signal(task.id, "approved", "second")
+        assert await task.result() == ["first", "second"]
+        await page.unroute_all(behavior="wait")

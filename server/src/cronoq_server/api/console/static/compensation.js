@@ -18,7 +18,8 @@ function useRepaired(failed) {
   useLoad(ids.join(), async (signal) => {
     let misses = 0;
     for (const id of ids.filter((one) => !known.has(one))) {
-      if ((await call(`/v1/tasks/${id}`, { signal })).status === "succeeded") known.add(id);
+      const task = await call(`/v1/tasks/${id}`, { signal }).catch(() => null); // It may be in a hidden pool.
+      if (task?.status === "succeeded") known.add(id);
       else if (++misses >= SHOWN) break;
     }
     return known.size;
@@ -56,9 +57,10 @@ export function Compensations({ task, compensations: { failed, isRepaired, skipp
 
 // The entry keeps its first outcome, so the state after a redrive comes from the compensation's task.
 function Failed({ entry }) {
-  const [task, , again] = usePoll(entry.task_id && `/v1/tasks/${entry.task_id}`, 3000);
+  const [task, error, again] = usePoll(entry.task_id && `/v1/tasks/${entry.task_id}`, 3000);
   return html`<div class="head">
       <span><b>${entry.name}</b> ${entry.task_id && html`task <${Named} of="task" name=${entry.task_id}/>`} ${task && html`<${Status} of=${task.status}/>`}</span>
       ${task && isRedrivable(task) && html`<${RedriveButton} of=${`compensation ${entry.name}`} id=${task.id} done=${again}/>`}</div>
+    ${!task && error && html`<p class="dim">Its task cannot be read, so it may have been repaired since.</p>`}
     ${entry.message && task?.status !== "succeeded" && html`<${Traceback} text=${entry.message}/>`}`;
 }

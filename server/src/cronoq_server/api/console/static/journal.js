@@ -109,7 +109,7 @@ function Entry({ task, entry, index, span, axis, receiver, isRepaired, redrive, 
     ${entry.message && html`<${Traceback} text=${entry.message}/>`}
     <${FailureInfo} failure=${entry.failure}/>
     ${state === "waiting" && entry.kind === "receive" && mayChange(who) && (receiver === entry
-      ? html`<${SignalForm} key=${waitKey} id=${task.id} name=${entry.signal} sent=${sent}/>`
+      ? html`<${SignalForm} key=${waitKey} task=${task} wait=${entry} sent=${sent}/>`
       : html`<div class="more dim">The next signal ${entry.signal} goes to ${entryName(receiver)}, an earlier entry.</div>`)}
   </li>`;
 }
@@ -133,10 +133,26 @@ function OmittedContent({ id, entry, index }) {
     <${Trouble} error=${error}/>`;
 }
 
-function SignalForm({ id, name, sent }) {
-  // One id per wait: a second click, or a retry after a lost answer, sends no second signal.
-  const [signalId] = useState(() => `console-${crypto.getRandomValues(new Uint32Array(3)).join("-")}`);
-  const tried = useRef(new Set()).current;
+// One id per wait, in every console: neither a retry nor a colleague sends it a second signal.
+function signalIdOf(task, wait) {
+  const hash = [...entryName(wait)].reduce((sum, letter) => BigInt.asUintN(64, sum * 1_114_117n + BigInt(letter.codePointAt(0))), 0n);
+  return `console-${task.attempt}-${wait.at_unix_ns}-${hash}`;
+}
+
+// False if the journal cannot be read; the signal then reports the trouble.
+async function hasEnded(task, wait) {
+  const detail = await call(`/v1/tasks/${task.id}/detail`).catch(() => null);
+  const isIt = (one) => ["kind", "name", "first", "state", "at_unix_ns"].every((field) => one[field] === wait[field]);
+  return detail !== null && !detail.entries?.some(isIt);
+}
+
+function SignalForm({ task, wait, sent }) {
+  const [id, name] = [task.id, wait.signal];
+  const [signalId] = useState(() => signalIdOf(task, wait));
+  const tooLate = () => sent(name, new Error(`Signal ${name} was not sent, because the wait ${entryName(wait)} has ended.`));
+  const [draft, ended] = [useRef(""), useRef(null)];
+  useEffect(() => () => draft.current && tooLate(), []);
+  const tried = useRef([]).current;
   const [error, setError] = useState(null);
   async function send(event) {
     event.preventDefault();
@@ -146,9 +162,11 @@ function SignalForm({ id, name, sent }) {
       if (text) JSON.parse(text);
       // The payload goes as typed, so that large numbers keep their digits.
       const json = `{"name":${JSON.stringify(name)},"id":"${signalId}"${text && `,"payload":${text}`}}`;
-      tried.add(text);
+      tried.push(text);
+      draft.current = "";
+      if (await (ended.current ??= hasEnded(task, wait))) return tooLate();
       const { duplicate } = await call(`/v1/tasks/${id}/signals`, { method: "POST", json });
-      sent(name, duplicate && tried.size > 1 && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try had arrived. The journal shows which.`));
+      sent(name, duplicate && (tried.length === 1 || new Set(tried).size > 1) && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try, or someone else's, had arrived. The journal shows which.`));
     } catch (problem) {
       if (problem instanceof SyntaxError) setError(new Error(`The payload is not JSON: ${problem.message}`));
       else sent(name, new Error(`Sending signal ${name} failed: ${problem.message}`));
@@ -157,7 +175,7 @@ function SignalForm({ id, name, sent }) {
   // The next wait's form can appear under the pointer between the halves of a double click.
   const ignoreRepeat = (event) => isRepeatedClick(event) && event.preventDefault();
   return html`<form class="row" onSubmit=${send}>
-    <label class="grow">Payload (JSON, optional)<textarea name="payload" rows="1" class="mono" autocapitalize="off"></textarea></label>
+    <label class="grow">Payload (JSON, optional)<textarea name="payload" rows="1" class="mono" autocapitalize="off" onInput=${({ target }) => { draft.current = target.value; }}></textarea></label>
     <button class="main" onClick=${ignoreRepeat}>Send signal ${name}</button>
   </form><${Trouble} error=${error}/>`;
 }

@@ -22,7 +22,8 @@ async function withRepairs(plan, signal) {
   const failed = plan.forgotten.filter((one) => one.kind === "compensation" && one.state === "failed");
   const tasks = await Promise.all(failed.slice(0, CHECKED).map((one) => one.task_id && call(`/v1/tasks/${one.task_id}`, { signal }).catch(() => null)));
   const repaired = new Set(failed.filter((_, index) => tasks[index]?.status === "succeeded").map((one) => one.task_id));
-  return { ...plan, repaired, owed: failed.filter((one) => !repaired.has(one.task_id) && !isReported(one)) };
+  const label = (one) => (one.task_id && !tasks[failed.indexOf(one)] ? `${one.name} (not readable; it may have been repaired since)` : one.name);
+  return { ...plan, repaired, owed: failed.filter((one) => !repaired.has(one.task_id) && !isReported(one)).map(label) };
 }
 
 // What the operator agrees to, without the times of entries.
@@ -32,7 +33,7 @@ function Preview({ plan }) {
   if (!plan.redriven) return html`<p>The task has succeeded, so there is nothing to redrive.</p>`;
   const tasks = (ids) => ids.map((id) => html`<${Named} of="task" name=${id}/>`);
   return html`
-    <${List} level="warn" title="Compensations that failed, and that this does not run" items=${plan.owed.map((one) => one.name)}/>
+    <${List} level="warn" title="Compensations that failed, and that this does not run" items=${plan.owed}/>
     ${plan.warnings?.map((text) => html`<p class="note warn">${text[0].toUpperCase()}${text.slice(1)}.</p>`)}
     ${plan.starter_waits && html`<p class="note">Its starter waits for it again, and gets the new outcome.</p>`}
     ${plan.repeats_failure && html`<p class="note warn">Unless its code has changed, it will replay to the same recorded failure.</p>`}
