@@ -60,6 +60,21 @@ def _as_serialized(described: JsonSchemaValue, node: Node) -> JsonSchemaValue:
 class PayloadSchema(GenerateJsonSchema):
     """Describes what a model reads."""
 
+    def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
+        """See the base class."""
+        self._referenced = definitions_of(schema)
+        return super().generate(schema, mode)
+
+    def generate_inner(self, schema: Any) -> JsonSchemaValue:
+        """Inlines a plain record with aliases: it inherits them, so its other uses may differ."""
+        is_plain = "cls" in schema and not hasattr(schema["cls"], "__pydantic_fields__")
+        if is_plain and self._referenced.get(schema.get("ref")) is not schema:
+            fields = schema.get("schema", schema).get("fields", ())
+            fields = fields.values() if isinstance(fields, dict) else fields
+            if any("validation_alias" in field for field in fields):
+                schema = {key: part for key, part in schema.items() if key != "ref"}
+        return super().generate_inner(schema)
+
     def set_schema(self, schema: Any) -> JsonSchemaValue:
         """See `IS_SET`."""
         return super().set_schema(schema) | {IS_SET: True}
@@ -86,11 +101,6 @@ class ResultSchema(PayloadSchema):
 
     Computed fields are optional, since a subclass or a serializer may leave them out.
     """
-
-    def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
-        """See the base class."""
-        self._referenced = definitions_of(schema)
-        return super().generate(schema, mode)
 
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         """Gives no type to `SerializeAsAny`, or to models that a serializer hides from renaming."""

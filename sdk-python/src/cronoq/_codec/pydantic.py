@@ -16,6 +16,7 @@ import inspect
 import math
 import re
 import sys
+import typing
 import uuid
 from collections.abc import Callable, Mapping
 from datetime import datetime, time
@@ -23,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from .core_schemas import nodes_in
 from .json_fields import PARSED_MARK, has_json_field, has_parsed_string
 from .keys import merge_without_loss
 from .leaves import TIMES
@@ -52,10 +54,29 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     validate: Callable[..., Any] = (
         json_validator(adapter, wanted) if from_json else adapter.validate_python
     )
-    if "validate_by_name" in pydantic.ConfigDict.__annotations__:  # since pydantic 2.11
+    has_option = "validate_by_name" in pydantic.ConfigDict.__annotations__  # since pydantic 2.11
+    if has_option and not _reads_aliases_only(adapter):
         # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
         validate = functools.partial(validate, by_name=True)
     return validate if from_json else with_exact_members(validate, adapter.core_schema)
+
+
+def _reads_aliases_only(adapter: Any) -> bool:
+    """Whether a field's name is another's key, and nothing in the type is written by name."""
+    adapter.rebuild(raise_errors=False)
+    nodes = [*nodes_in(adapter.core_schema, {})]
+    has_clash = any(
+        field.get("validation_alias") in tuple(node["fields"].keys() - {name})
+        for node in nodes
+        if node["type"] == "model-fields"
+        for name, field in node["fields"].items()
+    )
+    return has_clash and not any(
+        node["type"] in ("dataclass", "typed-dict")
+        or "serialization" in node
+        or isinstance(node.get("validation_alias"), list)
+        for node in nodes
+    )
 
 
 @functools.lru_cache(maxsize=1024)
@@ -90,7 +111,7 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             return [_restore(item, part, field) for item, part in zip(value, dumped, strict=True)]
     elif isinstance(dumped, dict):
         if hasattr(value, "__pydantic_fields__") or dataclasses.is_dataclass(value):
-            return _restore_fields(value, dumped)
+            return _restore_fields(value, dumped, declared_class(value.__class__, field.models))
         if isinstance(value, Mapping) and len(value) == len(dumped):
             if "None" in dumped and any(key is None for key in value):
                 WRITTEN.losses.append(f"{field.name} has the key None, which arrives as text")
@@ -191,8 +212,10 @@ def _restore_instants(value: Any, dumped: Any) -> Any:
     }
 
 
-def _restore_fields(model: Any, dumped: dict[str, Any]) -> dict[str, Any]:
+def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[str, Any]:
     layout = _layout(model.__class__)
+    if declared is not model.__class__:
+        layout = layout | _layout(declared)  # That class reads it.
     extra = getattr(model, "__pydantic_extra__", None) or {}
     restored = {}
     for key, part in dumped.items():
@@ -234,6 +257,26 @@ class _Field:
     name: str
     key: str
     has_serializer: bool = False
+    models: frozenset[type] = frozenset()
+
+
+def models_in(hint: Any) -> frozenset[type]:
+    """The models that a hint names itself, such as the items of a list."""
+    if isinstance(hint, type) and hasattr(hint, "__pydantic_fields__"):
+        return frozenset([hint])
+    return frozenset[type]().union(*map(models_in, typing.get_args(hint)))
+
+
+@functools.lru_cache(maxsize=1024)
+def declared_class(own: type, models: frozenset[type]) -> type:
+    """The base among `models` whose keys a subclass has changed; otherwise the class itself."""
+    base = next((each for each in own.__mro__ if each in models), own)
+    if base is own:
+        return own
+    keys = {field.name: field.key for field in _layout(own).values() if field}
+    fields = filter(None, _layout(base).values())
+    is_changed = any(keys.get(field.name) not in (field.key, field.name) for field in fields)
+    return base if is_changed else own
 
 
 @functools.lru_cache(maxsize=1024)
@@ -259,5 +302,6 @@ def _layout(model: Any) -> dict[str, _Field | None]:
             choices = getattr(info.validation_alias, "choices", [info.validation_alias])
             key = next((choice for choice in choices if isinstance(choice, str)), name)
         is_annotated = any(isinstance(item, serializers) for item in info.metadata)
-        layout[dumped_key] = _Field(name, key, is_annotated or name in custom or "*" in custom)
+        has_serializer = is_annotated or name in custom or "*" in custom
+        layout[dumped_key] = _Field(name, key, has_serializer, models_in(info.annotation))
     return layout

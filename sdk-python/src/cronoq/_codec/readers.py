@@ -26,7 +26,7 @@ from .decimals import check_json_fields, decimal_schema, has_decimal_in_json_fie
 from .forms import BOOL_KEYS, as_json, in_wanted_form
 from .hint_cache import cached_by_hint
 from .json_fields import PARSED_MARK, has_json_field
-from .pydantic import validator
+from .pydantic import declared_class, validator
 from .string_runs import untyped
 from .subclasses import base_of, from_base, keep_unknown_keys, typed_base, warn_of_plain_items
 from .text_bytes import (
@@ -673,6 +673,8 @@ def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -
         names = _field_names(now)
         if was is not now:
             lost = [name for name in _field_names(was) if name not in names]
+            if is_model(now) and declared_class(was, frozenset([now])) is now:
+                lost += original.model_fields_set.intersection(names) - decoded.model_fields_set
             if issubclass(was, now) and lost:
                 raise TypeError(
                     f"{was.__name__} would be read as {now.__name__}, without {', '.join(lost)}"

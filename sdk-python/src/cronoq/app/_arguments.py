@@ -37,6 +37,7 @@ from cronoq._codec.payload import (
     is_strict,
     plain_type,
 )
+from cronoq._codec.pydantic import declared_class, models_in
 from cronoq._codec.readers import DECODE_ERRORS, read
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
 from cronoq._codec.text_bytes import check_text_kept, marks_text, refuse_or_warn
@@ -197,12 +198,30 @@ class Arguments:
         for name in self._unhinted:
             if isinstance(value := values.get(name), _SENT_AS_STRINGS):
                 _warn_of_no_hint(self._kind, name, type(value).__name__)
+        for name in self._models.keys() & values.keys():
+            self.check_subclass(name, values[name], codec)
         if check:
             self.decode(*payload, codec, is_check=True)
         if not (omitted := [name for name in self._nonzero_defaults if name not in values]):
             return payload
         own, mark, transforms = payload[1].partition(TRANSFORM_MARK)
         return payload[0], own + _omitted_mark(omitted, own) + mark + transforms
+
+    def check_subclass(self, name: str, value: Any, codec: Codec) -> None:
+        """Reports an argument, or the result as `return`, whose keys its hint would not read."""
+        if not (models := self._models.get(name)):
+            return
+        for own in set(map(type, value if isinstance(value, list | tuple) else [value])):
+            if (base := declared_class(own, models)) is not own:
+                text = f"{own.__name__} has aliases that {base.__name__} does not read; convert it"
+                try:
+                    refuse_or_warn(self._kind, text, strict=is_strict(codec))
+                except DECODE_ERRORS as error:
+                    raise PayloadError(f"task {self._kind!r}: {name}: {text}") from error
+
+    @functools.cached_property
+    def _models(self) -> dict[str, frozenset[type]]:
+        return {name: models for name, hint in self.hints.items() if (models := models_in(hint))}
 
     @functools.cached_property
     def _nonzero_defaults(self) -> tuple[str, ...]:

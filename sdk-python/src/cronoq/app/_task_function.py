@@ -208,6 +208,10 @@ class TaskFunction(Generic[P, T]):
     def _checked(self, value: Any) -> Any:
         if "return" not in self._arguments.hints:
             warn_if_untyped(self.function, value)
+        try:
+            self._arguments.check_subclass("return", value, self._app.codec)
+        except PayloadError as error:
+            raise Permanent(str(error)) from error
         return value
 
     def _read(self, attempt: Attempt) -> Any:
