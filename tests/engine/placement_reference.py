@@ -232,13 +232,14 @@ class Reference:
                     self._start(starved, started)
                 continue
             order = partial(self._collection_order, starved)
-            if all(order(name)[0] == 3 for name in short):
+            has_quota = any(order(name)[0] in (0, 2) for name in starved.needs)
+            permits = {name for name in starved.needs if self.resources[name].permits is not None}
+            late = {name for name in permits if has_quota or ":" not in name}
+            if late.issuperset(short):
                 self.collects_permits.add(starved.id)
-            is_outranked = any(name in short and order(name)[0] != 3 for _, name in reserved)
+            is_outranked = any(name in short and name not in late for _, name in reserved)
             for name in sorted(starved.needs, key=order):
-                if order(name)[0] == 3 and (
-                    is_outranked or starved.id not in self.collects_permits
-                ):
+                if name in late and (is_outranked or starved.id not in self.collects_permits):
                     continue
                 reserved.append((starved, name))
                 if name in short:
@@ -265,6 +266,8 @@ class Reference:
                 return claims
             short = self._short(task, self._kept(reserved, task, now), now)
             if short:
+                quotas = [name for name in short if self._collection_order(task, name)[0] in (0, 2)]
+                short = quotas or short
                 claims.update([name for name in short if ":" in name] or short)
             else:
                 self._start(task, started)
@@ -282,11 +285,12 @@ class Reference:
     def _collection_order(self, task: RefTask, name: str) -> tuple[int, str]:
         """Values first, then buckets that take over a minute, semaphores, and other buckets."""
         resource = self.resources[name]
+        is_quota = resource.permits is None and task.needs[name] * NANO > 60 * resource.rate
         if ":" in name:
-            return 1, name
+            return (0 if is_quota else 1), name
         if resource.permits is not None:
             return 3, name
-        return (2 if task.needs[name] * NANO > 60 * resource.rate else 4), name
+        return (2 if is_quota else 4), name
 
     def _first(self, in_line: list[RefTask], now: int) -> RefTask | None:
         heads: list[RefTask] = []
@@ -327,7 +331,7 @@ class Reference:
             self._collection_order(starved, name)[0] for name in self._short(starved, {}, now)
         }
         overlaps = bool(starved.shared & task.shared)
-        return starved.shared == task.shared or (overlaps and not stages & {1, 2})
+        return starved.shared == task.shared or (overlaps and not stages & {0, 1, 2})
 
     def _kept(self, reserved: list[tuple[RefTask, str]], task: RefTask, now: int) -> dict[str, int]:
         kept: dict[str, int] = {}

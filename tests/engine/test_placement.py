@@ -857,6 +857,25 @@ class TestStarvationGuard:
         desk.placement.slots(1, 1)
         assert desk.run() == [(starved, 1)]
 
+    @pytest.mark.parametrize("permits", ["gpu", "calls:a"])
+    @pytest.mark.parametrize("quota", ["day", "own:a"])
+    def test_task_that_lacks_a_quota_keeps_nobody_from_permits(self, quota, permits) -> None:
+        """It lacks some of those too, and the quota is not quite spent."""
+        desk = Desk(
+            resources=[
+                ResourceRules(permits.partition(":")[0], 2, per_value=":" in permits),
+                ResourceRules(
+                    quota.partition(":")[0], None, NANO // 86_400, 9, per_value=":" in quota
+                ),
+            ]
+        )
+        desk.worker(1, 9)
+        first = desk.push(needs={quota: 5, permits: 1})
+        desk.push(needs={quota: 5, permits: 2})
+        assert desk.run(60) == [(first, 1)]
+        small = desk.push(needs={permits: 1})
+        assert desk.run() == [(small, 1)]
+
     def test_task_behind_reserved_tokens_is_woken_when_they_are_complete(self) -> None:
         """The bucket can never hold both amounts, and nothing else happens meanwhile."""
         desk = Desk(resources=[ResourceRules("db", 1), ResourceRules("api", None, NANO, 3)])

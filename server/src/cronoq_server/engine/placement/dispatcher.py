@@ -29,6 +29,7 @@ from cronoq_server.engine.placement.starvation import (
     Reservations,
     Starved,
     in_line,
+    is_quota,
     note_passed_over,
     offered_a_slot,
     starved_tasks,
@@ -274,6 +275,9 @@ class Dispatcher:
                 shortages.append((account, amount))
         if not shortages:
             return False
+        if len(shortages) > 1:  # It idles nothing else during a long wait for tokens.
+            quotas = {need[0] for need in needs if is_quota(need)}
+            shortages = [each for each in shortages if each[0] in quotas] or shortages
         # A task at its own limit could not use a shared account, so it does not claim one.
         private = [shortage for shortage in shortages if shortage[0].is_private]
         for account, amount in private or shortages:

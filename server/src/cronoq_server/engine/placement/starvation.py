@@ -28,14 +28,15 @@ A reserved amount is idle until the task starts. So the task collects its resour
 order, and reserves nothing beyond the first one that it lacks. It keeps what it has collected, so
 it does get all of them. The order puts the likely long waits first:
 
-1. private accounts, since other tenants must not wait for a task that is at its own limit;
-2. shared buckets that take more than a minute to gain the amount;
+1. private accounts, quotas first, since other tenants must not wait for a task at its own limit;
+2. shared *quotas*: buckets that take more than a minute to gain the amount;
 3. shared semaphores;
 4. the other shared buckets.
 
 It leaves out the shared semaphores until it has had all its other amounts once. Otherwise a backlog
 behind a rate limit would idle a permit during each task's wait for a token, which is all the time.
-It also leaves them out while it lacks tokens that a better-ranked task has reserved.
+It also leaves them out while it lacks tokens that a better-ranked task has reserved. A task that
+needs a quota leaves out its private semaphores likewise.
 """
 
 from __future__ import annotations
@@ -181,6 +182,8 @@ class Reservations:
     def to_collect(self, task: WaitingTask, pool: PoolQueues, needs: Needs, now: int) -> Needs:
         """Returns the needs for which a starved task may reserve by now."""
         others = tuple(need for need in needs if _stage(need) != _SHARED_SEMAPHORE)
+        if any(map(is_quota, needs)):
+            others = tuple(need for need in others if need[0].is_bucket)
         lacking = [account for account, amount in others if self._unreserved(account, now) < amount]
         if not lacking:
             pool.collects_permits.add(task.id)
@@ -208,9 +211,15 @@ class Reservations:
 
 def _stage(need: tuple[Resource, int]) -> int:
     """The position of a need in the module's order. Needs are sorted by name, which breaks ties."""
-    account, amount = need
+    account = need[0]
     if account.is_private:
-        return 1
+        return 0 if is_quota(need) else 1
     if not account.is_bucket:
         return _SHARED_SEMAPHORE
-    return 2 if amount * SECOND > account.rate * STARVATION_AGE else 4
+    return 2 if is_quota(need) else 4
+
+
+def is_quota(need: tuple[Resource, int]) -> bool:
+    """Whether it is an amount that its bucket takes more than a minute to gain."""
+    account, amount = need
+    return account.is_bucket and amount * SECOND > account.rate * STARVATION_AGE
