@@ -182,3 +182,9 @@ def test_a_boolean_is_no_duration(fields):
 def test_a_skipped_bound_is_the_end_of_its_gap(text, zone, utc):
     """Later times never become earlier instants."""
     assert bound(instant(text, "start", zone)).astimezone(UTC) == datetime.fromisoformat(utc)
+
+
+def test_json_is_not_labelled_as_messagepack():
+    """The text `5` would be read as 53."""
+    with pytest.raises(Exception, match="cannot be MessagePack"):
+        _read(content_type="application/msgpack", payload=5)

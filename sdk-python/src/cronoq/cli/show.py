@@ -160,6 +160,8 @@ class Output:
             self._columns(rows)
             return
         table = Table(box=None, show_header=False, pad_edge=False)
+        table.add_column()
+        table.add_column(overflow="fold")
         for name, value in rows:
             table.add_row(Text(name, style="dim"), _styled(value))
         self.console.print(table)
