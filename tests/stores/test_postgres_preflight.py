@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 
 import pytest
+from msgspec.structs import replace
 
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
@@ -14,6 +15,7 @@ from cronoq_server.stores.blocks import BLOCK
 from cronoq_server.stores.postgres import privileges, reads
 from cronoq_server.stores.postgres import session as pg_session
 from cronoq_server.stores.postgres.session import quoted
+from cronoq_server.stores.postgres.stalled import end_session
 from cronoq_server.stores.raise_epoch import raise_store
 from cronoq_server.testing.builders import batch, changed, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered, written
@@ -286,3 +288,27 @@ async def test_policies_that_read_a_column_can_be_trusted(
         await acquire(postgres.open_with(url=url))
     await postgres.execute(str(refusal.value).split("`")[1])
     assert await acquire(postgres.open_with(url=url)) is None
+
+
+async def test_an_epoch_is_not_raised_in_the_database_of_a_stale_lock_url(postgres) -> None:
+    """As when only `url` was pointed at a restored copy."""
+    own = postgres.settings
+    other = own.url.replace("/postgres?", "/template1?")
+    with pytest.raises(Unusable, match="different databases"):
+        await raise_store(
+            StoreSettings("postgres", postgres=replace(own, url=other, lock_url=own.url))
+        )
+
+
+async def test_a_login_that_has_switched_its_role_ends_its_own_sessions(postgres, url) -> None:
+    """It keeps that role afterwards."""
+    await postgres.execute("GRANT pg_read_all_data TO app")
+    await postgres.execute("ALTER ROLE app SET role = pg_read_all_data")
+    old, new = [await pg_session.connect(postgres.settings, url, name) for name in ("old", "new")]
+    try:
+        await end_session(new, old.get_server_pid(), 100_000)
+        assert await new.fetchval("SELECT current_user") == "pg_read_all_data"
+        assert not await new.fetch("SELECT FROM pg_stat_activity WHERE application_name = 'old'")
+    finally:
+        old.terminate()
+        await new.close()

@@ -15,6 +15,7 @@ import pytest
 from cronoq_server import dev_certs
 from cronoq_server.stores.base import Unusable
 from cronoq_server.stores.postgres.session import PostgresSettings, connect
+from cronoq_server.stores.postgres.url import parse_url
 from tests.stores.pg import Cluster, find_programs, running_cluster
 
 PASSWORD = "s3cret+#?[x"
@@ -198,6 +199,16 @@ async def test_a_services_password_may_hold_a_percent_sign(
     monkeypatch.setenv("PGSERVICEFILE", str(services))
     await log_in(f"{odd_url}?service=q")
     await log_in(f"{odd_url}?service=q&dbname=&database=postgres")
+
+
+def test_only_the_named_service_must_be_well_formed(monkeypatch, tmp_path: Path) -> None:
+    """An indented line would count as a part of the value before it."""
+    text = b"# caf\xe9\n[x]\na=1\na=2\n[q]\n host=h\n dbname=d\n[r]\nuser=u\n sslmode=require\n"
+    (services := tmp_path / "services").write_bytes(text)
+    monkeypatch.setenv("PGSERVICEFILE", str(services))
+    assert "dbname=d" in parse_url("postgresql://?service=q").dsns[0]
+    with pytest.raises(ValueError, match="sslmode of service 'r' must not be indented"):
+        parse_url("postgresql://?service=r")
 
 
 async def test_a_services_port_is_used_with_its_host_or_reported(

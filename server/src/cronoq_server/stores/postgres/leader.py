@@ -43,6 +43,7 @@ from cronoq_server.stores.postgres.session import (
     session_name,
     transaction,
 )
+from cronoq_server.stores.postgres.stalled import end_session
 
 log = logging.getLogger(__name__)
 
@@ -334,7 +335,7 @@ async def _end_sessions(connection: Connection, schema: str, epoch: int) -> None
         if not number.isdecimal() or int(number) > epoch:
             continue
         try:
-            await connection.execute("SELECT pg_terminate_backend($1, $2)", pid, _ENDING_TIMEOUT_MS)
+            await end_session(connection, pid, _ENDING_TIMEOUT_MS)
         except FAULTS as error:
             # It belongs to another role. It may stay connected, but it can no longer write.
             log.warning(

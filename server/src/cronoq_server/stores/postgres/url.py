@@ -195,16 +195,31 @@ def _service(params: dict[str, str]) -> dict[str, str]:
     path = os.environ.get("PGSERVICEFILE", os.path.expanduser("~/.pg_service.conf"))
     services = configparser.ConfigParser()
     try:
-        services.read(path)
+        services.read_string(_service_text(path, name))
     except configparser.Error:  # its message may quote a password
         raise ValueError(f"{path} is not a valid service file") from None
     if services.has_section(name):
-        return {key: _service_value(services[name], key) for key in services[name]}
+        values = {key: _service_value(services[name], key) for key in services[name]}
+        continued = re.findall(r"\n(\w+)\s*=", " ".join(values.values()))
+        if lost := [key for key in continued if key in _FROM_SERVICE]:
+            # Earlier releases did not apply it, so following it could open another database.
+            raise ValueError(f"{path}: {lost[0]} of service {name!r} must not be indented")
+        return values
     has_host = params.keys() & {"host", "hostaddr"} or os.environ.get("PGHOST")
     has_database = params.keys() & {"dbname", "database"} or os.environ.get("PGDATABASE")
     if not (has_host and has_database):
         raise ValueError(f"service {name!r} is not defined in {path}")
     return {}
+
+
+def _service_text(path: str, name: str) -> str:
+    """A service's section and the defaults; faults in other sections do not concern it."""
+    try:
+        with open(path, encoding="utf-8-sig", errors="replace") as file:
+            sections = re.split(r"(?m)^[ \t]*(?=\[)", file.read())
+    except OSError:
+        return ""
+    return "".join(each for each in sections if each.startswith((f"[{name}]", "[DEFAULT]")))
 
 
 def _service_value(service: configparser.SectionProxy, key: str) -> str:
