@@ -17,6 +17,7 @@ from cronoq_server.engine.placement.pool_queues import PRIORITIES, PoolQueues
 from cronoq_server.engine.placement.resources import Resource
 from cronoq_server.engine.placement.starvation import (
     STARVATION_AGE,
+    Reservations,
     note_passed_over,
     starved_tasks,
 )
@@ -64,7 +65,7 @@ def _offer_to_old_waiters(pool: PoolQueues, reach: int, now: int) -> WaitingTask
         is_older = passed is None or (task.since, task.id) <= (passed.since, passed.id)
         if is_older or (passed is not None and pool.patience[passed.id][0] <= now):
             note_passed_over([(rank_of(task, now), task, pool)], now)
-        if all(account.available >= amount for account, amount in task.demand.needs):
+        if Reservations().leave_enough(task.demand.needs, now):
             return task  # the others would idle their amounts behind its backlog
     return None
 
@@ -73,8 +74,13 @@ def _has_yielded_enough(
     pools: list[PoolQueues], pool: PoolQueues, task: WaitingTask, now: int
 ) -> bool:
     """Notes a chance of a task that has its amounts; returns whether it is due out of turn."""
-    until = pool.yields_until.setdefault(task.id, now + STARVATION_AGE)
-    return until <= now and any(task is starved for _, starved, _ in starved_tasks(pools, now))
+    if now < pool.yields_until.setdefault(task.id, now + STARVATION_AGE):
+        return False
+    accounts = dict(task.demand.needs)
+    for _, starved, _ in starved_tasks(pools, now):
+        if any(account in accounts for account, _ in starved.demand.needs):
+            return starved is task  # a better one may have reserved what is available
+    return False
 
 
 def _has_spare_permits(pools: list[PoolQueues], task: WaitingTask, now: int) -> bool:
