@@ -1,6 +1,7 @@
 """A model's keys are those that its reader uses."""
 
 import dataclasses
+from typing import Annotated
 
 import pydantic
 import pytest
@@ -50,14 +51,14 @@ async def test_other_aliases_are_refused_in_arguments_and_steps():
 
 
 @pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
-def test_a_key_fills_one_field(codec):
-    """Although it is the name of another."""
+def test_a_subclass_that_a_validator_chooses_keeps_its_keys(codec):
+    """The declared class does not read it."""
 
-    class Event(pydantic.BaseModel):
-        id: int | None = pydantic.Field(None, alias="parcel")
-        event: int = pydantic.Field(alias="id")
+    class Parcel(pydantic.BaseModel):
+        options: Annotated[Options, pydantic.BeforeValidator(Renamed.model_validate)]
 
-    assert dict(codec.decode(*codec.encode({"id": 7}), Event)) == {"id": None, "event": 7}
+    sent = codec.encode(Parcel(options={"CENTS": 5}))
+    assert codec.decode(*sent, Parcel).options.cents == 5
 
 
 @pytest.mark.parametrize("is_result", [False, True])

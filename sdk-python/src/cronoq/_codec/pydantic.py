@@ -24,7 +24,6 @@ from typing import Any
 
 import msgspec
 
-from .core_schemas import nodes_in
 from .json_fields import PARSED_MARK, has_json_field, has_parsed_string
 from .keys import merge_without_loss
 from .leaves import TIMES
@@ -54,29 +53,10 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     validate: Callable[..., Any] = (
         json_validator(adapter, wanted) if from_json else adapter.validate_python
     )
-    has_option = "validate_by_name" in pydantic.ConfigDict.__annotations__  # since pydantic 2.11
-    if has_option and not _reads_aliases_only(adapter):
+    if "validate_by_name" in pydantic.ConfigDict.__annotations__:  # since pydantic 2.11
         # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
         validate = functools.partial(validate, by_name=True)
     return validate if from_json else with_exact_members(validate, adapter.core_schema)
-
-
-def _reads_aliases_only(adapter: Any) -> bool:
-    """Whether a field's name is another's key, and nothing in the type is written by name."""
-    adapter.rebuild(raise_errors=False)
-    nodes = [*nodes_in(adapter.core_schema, {})]
-    has_clash = any(
-        field.get("validation_alias") in tuple(node["fields"].keys() - {name})
-        for node in nodes
-        if node["type"] == "model-fields"
-        for name, field in node["fields"].items()
-    )
-    return has_clash and not any(
-        node["type"] in ("dataclass", "typed-dict")
-        or "serialization" in node
-        or isinstance(node.get("validation_alias"), list)
-        for node in nodes
-    )
 
 
 @functools.lru_cache(maxsize=1024)
@@ -261,22 +241,35 @@ class _Field:
 
 
 def models_in(hint: Any) -> frozenset[type]:
-    """The models that a hint names itself, such as the items of a list."""
-    if isinstance(hint, type) and hasattr(hint, "__pydantic_fields__"):
-        return frozenset([hint])
-    return frozenset[type]().union(*map(models_in, typing.get_args(hint)))
+    """The models that a hint names itself; none if it may read their subclasses as such."""
+    parts = [hint]
+    for part in parts:
+        if part is Any or typing.get_origin(part) is typing.Annotated:
+            return frozenset()
+        parts += typing.get_args(part)
+    classes = (part for part in parts if isinstance(part, type))
+    return frozenset(each for each in classes if hasattr(each, "__pydantic_fields__"))
+
+
+def _sees_raw_input(model: Any) -> bool:
+    """Whether a model has validators that can choose a subclass, or read other keys."""
+    found = model.__pydantic_decorators__
+    kinds = found.model_validators, found.field_validators, found.validators, found.root_validators
+    return any(each.info.mode != "after" for kind in kinds for each in kind.values())
 
 
 @functools.lru_cache(maxsize=1024)
 def declared_class(own: type, models: frozenset[type]) -> type:
     """The base among `models` whose keys a subclass has changed; otherwise the class itself."""
-    base = next((each for each in own.__mro__ if each in models), own)
-    if base is own:
+    base: Any = next((each for each in own.__mro__ if each in models), own)
+    if base is own or _sees_raw_input(base):
         return own
     keys = {field.name: field.key for field in _layout(own).values() if field}
-    fields = filter(None, _layout(base).values())
-    is_changed = any(keys.get(field.name) not in (field.key, field.name) for field in fields)
-    return base if is_changed else own
+    for name, info in base.__pydantic_fields__.items():
+        choices = getattr(info.validation_alias, "choices", [info.validation_alias])
+        if keys.get(name) not in (name, info.serialization_alias, *choices):
+            return typing.cast("type", base)
+    return own
 
 
 @functools.lru_cache(maxsize=1024)
@@ -303,5 +296,6 @@ def _layout(model: Any) -> dict[str, _Field | None]:
             key = next((choice for choice in choices if isinstance(choice, str)), name)
         is_annotated = any(isinstance(item, serializers) for item in info.metadata)
         has_serializer = is_annotated or name in custom or "*" in custom
-        layout[dumped_key] = _Field(name, key, has_serializer, models_in(info.annotation))
+        hint = Any if info.metadata or _sees_raw_input(model) else info.annotation
+        layout[dumped_key] = _Field(name, key, has_serializer, models_in(hint))
     return layout
