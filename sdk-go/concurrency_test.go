@@ -292,6 +292,23 @@ func TestWorker_LogsOnlyAFinalFailureAsAnError(t *testing.T) {
 	}
 }
 
+// Many libraries' errors do not wrap the cancellation.
+func TestHandler_IsInterruptedByAnyRetryableFailureAfterTheWorkersStop(t *testing.T) {
+	for _, fail := range []func() error{
+		func() error { return RetryAfter(time.Minute, "query") },
+		func() error { panic(io.EOF) },
+		func() error { panic(context.Canceled) },
+	} {
+		result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+			AttemptFrom(ctx).run.requestStop(stopStopped, "")
+			return fail()
+		})
+		if result.Failure != interrupted.message {
+			t.Errorf("got %+v", result)
+		}
+	}
+}
+
 // A handler that returns the same error is interrupted, and runs again.
 func TestStep_RecordsNoPermanentThatWrapsTheWorkersStop(t *testing.T) {
 	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
@@ -361,18 +378,6 @@ func TestSuspension_EndsTheContextOfADeferredCallThatWaitsForIt(t *testing.T) {
 	})
 	if atFirst != nil || !errors.Is(cause, ErrSuspended) || len(result.WaitingFor) != 1 {
 		t.Errorf("got %v, %v, %+v", atFirst, cause, result)
-	}
-}
-
-func TestHandler_IsInterruptedIfItPanicsWithTheCancellationOfAStop(t *testing.T) {
-	for thrown, isInterrupted := range map[error]bool{context.Canceled: true, io.EOF: false} {
-		result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
-			AttemptFrom(ctx).run.requestStop(stopStopped, "")
-			panic(thrown)
-		})
-		if (result.Failure == interrupted.message) != isInterrupted {
-			t.Errorf("%v: got %+v", thrown, result)
-		}
 	}
 }
 

@@ -92,12 +92,13 @@ func encodeDetails(details any) (raw []byte, err error) {
 // Among joined errors, those of a permanent failure win, and those of a snooze beside a failure do not count.
 func FailureOf(err error) FailureInfo {
 	var first FailureInfo
+	_, hasPermanent := errors.AsType[*PermanentError](err)
 	for _, carrier := range carriersIn(err) {
 		info := carrier.failureInfo()
 		if _, isPermanent := errors.AsType[*PermanentError](carrier); isPermanent && !info.isZero() {
 			return info
 		}
-		if first.isZero() && (!IsSnooze(carrier) || IsSnooze(err)) {
+		if first.isZero() && !hasPermanent && (!IsSnooze(carrier) || IsSnooze(err)) {
 			first = info
 		}
 	}

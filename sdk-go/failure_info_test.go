@@ -118,7 +118,7 @@ func TestFailureOf_PrefersTheErrorThatEndsTheTask(t *testing.T) {
 		{retryable, Permanent("no: %w", WithCode(errors.New("gone"), "inner", nil)), "inner"},
 		{snooze, retryable, "retryable"},
 		{snooze, Permanent("no code"), ""},
-		{retryable, Permanent("no code"), "retryable"},
+		{retryable, Permanent("no code"), ""},
 		{&StepFailedError{}, permanent, "permanent"},
 	} {
 		for _, joined := range []error{errors.Join(each.one, each.other), errors.Join(each.other, each.one)} {

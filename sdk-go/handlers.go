@@ -186,11 +186,11 @@ func nilIfEmpty(value any) any {
 func afterStop(of *runningAttempt, how outcome, err error) outcome {
 	// Many libraries report a cancelled context by an error of their own.
 	fail, isFailed := how.(failed)
-	isPlainError := err != nil && isFailed && !fail.isPermanent && (fail.retryAfter == nil || fail.keepsBackoff)
+	isRetryable := isFailed && !fail.isPermanent && !fail.isSnoozed
 	switch kind := of.stop(); {
 	case kind == "":
 		return how
-	case kind == stopStopped && (isPlainError || errors.Is(err, context.Canceled)):
+	case kind == stopStopped && (isRetryable || errors.Is(err, context.Canceled)):
 		return interrupted
 	case kind == stopExpired, errors.Is(err, context.Canceled):
 		return failed{message: string(kind)}

@@ -21,7 +21,8 @@ var isCapturing atomic.Bool
 
 // LogHandler returns a slog handler that passes records on to next and copies those logged with a
 // handler's context, as by slog.InfoContext(ctx, …), to the attempt's log. Next decides which levels
-// are enabled; nil writes text to the standard logger's output.
+// are enabled; nil writes text to the standard logger's output. So does slog's initial handler here, and
+// neither takes that logger's lock: if both are in use, the output must be safe for concurrent use.
 //
 // The copy hides what next hides. If next is slog's text or JSON handler, its ReplaceAttr applies. Any
 // other handler may redact attributes in ways that cannot be seen from outside, so only the message is

@@ -256,7 +256,7 @@ func (o ClientOptions) filled() (ClientOptions, connectOptions, error) {
 	if o.Codec == nil {
 		o.Codec = JSONCodec{}
 	}
-	o.Logger = or(o.Logger, slog.Default())
+	o.Logger = or(o.Logger, defaultLogger)
 	if err := cmp.Or(
 		inRange("MaxMessageBytes", o.MaxMessageBytes, messageRoom+1, math.MaxInt),
 		inRange("MaxTasksPerBatch", o.MaxTasksPerBatch, 1, math.MaxInt),
@@ -284,7 +284,7 @@ func (o WorkerOptions) filled() (WorkerOptions, connectOptions, error) {
 		o.Codec = JSONCodec{}
 	}
 	if o.Logger == nil {
-		o.Logger = slog.Default()
+		o.Logger = defaultLogger
 	}
 	if o.Name == "" {
 		host, err := os.Hostname()
