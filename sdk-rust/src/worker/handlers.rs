@@ -252,6 +252,9 @@ async fn call(
             let text = format!("panic: {}", text_of(thrown.as_ref()));
             let task = run.message.task_id;
             tracing::error!(task, why = &*clean_message(&text), "handler panicked");
+            if run.stop() == Some(Stop::Stopped) {
+                return Outcome::Interrupted; // It may have unwrapped its cancellation.
+            }
             after_stop(run, Outcome::retryable(text))
         }
     }
@@ -293,9 +296,7 @@ fn meaning_of(run: &RunningAttempt, ended: Ended) -> Outcome {
         failure.is_some().then(|| Box::new(proto::Fail { failure, ..Default::default() }));
     let outcome = match error.0 {
         // Libraries report a cancellation by errors of their own.
-        Ending::Stopped | Ending::Retryable { retry_after: None, .. }
-            if run.stop() == Some(Stop::Stopped) =>
-        {
+        Ending::Stopped | Ending::Retryable { .. } if run.stop() == Some(Stop::Stopped) => {
             Outcome::Interrupted
         }
         Ending::Retryable { message, retry_after, .. } => {

@@ -455,6 +455,37 @@ async fn a_drain_that_times_out_tells_handlers_to_stop() {
     tokio::join!(soon(worker.stop_within(Duration::ZERO)), serve);
 }
 
+#[tokio::test]
+async fn a_delayed_retry_or_a_panic_after_a_drain_is_an_interruption() {
+    for panics in [false, true] {
+        let mut server = ScriptedServer::start().await;
+        let mut worker = Worker::new(options(&server)).unwrap();
+        let begun = Arc::new(Notify::new());
+        let begins = Arc::clone(&begun);
+        let handler = move |attempt: Attempt, (): ()| {
+            begins.notify_one();
+            async move {
+                attempt.cancelled().await;
+                assert!(!panics);
+                Err::<(), _>(HandlerError::retry_after(Duration::from_secs(9), "query"))
+            }
+        };
+        worker.handler("echo", handler).unwrap();
+        worker.start().unwrap();
+        let mut stream = server.stream().await;
+        stream.accept();
+        stream.lease([lease_of(1)]);
+        soon(begun.notified()).await;
+        let serve = async {
+            assert!(matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(_))));
+            let report = stream.reports(1).await.remove(0);
+            assert!(matches!(report, Report::Fail(fail) if fail.interrupted));
+            stream.finish().await;
+        };
+        tokio::join!(soon(worker.stop_within(Duration::ZERO)), serve);
+    }
+}
+
 /// A handler that ignores its token is reported without it, and dropped where it waits (WP-42).
 #[tokio::test]
 async fn handlers_that_do_not_end_are_reported_without_them() {
