@@ -490,3 +490,20 @@ async def test_a_cancellation_of_unknown_cause_spares_the_step_with_a_warning(ca
     outcome = await run_handler(handler)
     assert (outcome.value(), list(outcome.journal)) == (None, ["bad", "slow"])
     assert ("runs to its end" in caplog.text) == (canceller == "supervisor")
+
+
+async def test_a_step_that_fails_after_its_timeout_keeps_its_delay_and_code():
+    """A blocking call cannot be cut off, and may yet get a 503."""
+
+    async def call():
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            raise Retryable("503", retry_after=4, code="busy") from None
+
+    async def handler(attempt: Attempt):
+        await attempt.step(Step("call", timeout=0.001), call)
+
+    outcome = await run_handler(handler)
+    assert "exceeded its timeout" in outcome.failure
+    assert (outcome.retry_after_s, outcome.failure_info.code) == (4, "busy")

@@ -357,6 +357,22 @@ describe("a step with options", () => {
     assert.match(run.message, /^step 'slow' timed out after 1 ms; caused by AbortError/);
   });
 
+  it("keeps the delay of an error that follows its timeout", async () => {
+    let thrown: unknown;
+    const late = async (signal: AbortSignal): Promise<void> => {
+      await Promise.allSettled([delay(DAY, 0, { signal })]);
+      throw new Retryable("503", { retryAfterMs: 4000 });
+    };
+    await execute(async (attempt) => {
+      await attempt
+        .step("slow", late, { timeoutMs: 1 })
+        .catch((error: unknown) => (thrown = error));
+    });
+    assert.ok(thrown instanceof Retryable);
+    assert.match(thrown.message, /timed out/);
+    assert.equal(thrown.retryAfterMs, 4000);
+  });
+
   for (const options of [
     { retry: {} },
     { retries: 1, retry: { maxAttempts: 2 } },

@@ -1,7 +1,7 @@
 /** Runs and replays the calls that record something: steps and compensations. */
 
 import { endOf, isSnooze, kindOfEnd, messageOfEnd, Retryable, StepFailedError } from "../ends.js";
-import { FAILURE_INFO_SINCE, failureOf, readFailure } from "../failure-info.js";
+import { FAILURE_INFO_SINCE, failureOf, readFailure, withFailure } from "../failure-info.js";
 import {
   EntryKind,
   EntryState,
@@ -281,9 +281,15 @@ class StepTry {
   /** Libraries throw errors of their own for an aborted signal, which do not say why. */
   #namingTimeout(thrown: unknown): unknown {
     const timeout = this.#timeout;
-    return timeout === undefined
-      ? thrown
-      : new Retryable(timeout.message, thrown === timeout ? {} : { cause: thrown });
+    if (timeout === undefined) {
+      return thrown;
+    }
+    const end = endOf(thrown) as Partial<Retryable> | undefined;
+    const named = new Retryable(timeout.message, {
+      ...(thrown !== timeout && { cause: thrown }),
+      ...(end?.retryAfterMs !== undefined && { retryAfterMs: end.retryAfterMs }),
+    });
+    return withFailure(named, failureOf(end));
   }
 
   /** Precedes the record of an outcome, whose receipt also covers the markers. */

@@ -29,6 +29,7 @@ from cronoq.outcomes import (
     StepFailedError,
     Suspended,
     failure_of,
+    with_failure,
 )
 from cronoq.transport._convert import read_failure
 from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_message
@@ -37,7 +38,7 @@ from . import _deferred_cancel
 from ._anyio_threads import warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
-from ._meaning import describe, meaning_of, message_of, reason_of
+from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
 
@@ -445,9 +446,9 @@ class StepExecution:
         record.error_type = clean_message(type(meaning).__name__[:ERROR_TYPE_MAX])
         if running.has_timed_out and not isinstance(meaning, Permanent | Cancel):
             record.error_type = "TimeoutError"
-            meaning = Retryable(
-                f"step {self._name!r} exceeded its timeout of {running.timeout_s} s"
-            )
+            text = f"step {self._name!r} exceeded its timeout of {running.timeout_s} s"
+            delay_s = longest_delay_s(error) or None
+            meaning = with_failure(Retryable(text, retry_after=delay_s), failure_of(meaning))
             meaning.__cause__, error = error, meaning
             self._error = error
         is_own = isinstance(meaning, Permanent | Retryable)
