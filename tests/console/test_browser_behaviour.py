@@ -30,6 +30,18 @@ async def test_a_repeated_change_is_made_once(visit) -> None:
         assert len([task async for task in client.list()]) == 1
 
 
+async def test_a_held_enter_key_submits_one_task(visit) -> None:
+    """The form stays filled."""
+    tab = await visit()
+    await tab.go("kind?pool=default&name=pay", "pay")
+    await tab.page.get_by_label("Idempotency key").focus()
+    for _ in range(3):
+        await tab.page.keyboard.down("Enter")
+        await tab.page.get_by_text("Submitted task").wait_for()
+    async with Client(str(tab.edge.server.address)) as client:
+        assert len([task async for task in client.list()]) == 1
+
+
 async def test_a_double_click_submits_one_task(visit) -> None:
     """A near server answers between the two clicks."""
     tab = await visit()

@@ -277,6 +277,9 @@ async def test_a_signal_for_an_answered_wait_does_not_reach_the_next(visit, is_c
         task = await client.submit("loan")
         await tab.open_task(task.id)
         await page.get_by_label("Payload (JSON").fill('"late"')
+        await page.route("**/signals", lambda route: route.abort(), times=1)
+        await page.get_by_role("button", name="Send signal").click()
+        await expect(page.get_by_role("alert").filter(has_text="failed")).to_be_visible()
         await page.route("**/signals" if is_console else "**/detail", hold)
         await page.get_by_role("button", name="Send signal").click()
         await held.wait()
@@ -290,7 +293,7 @@ async def test_a_signal_for_an_answered_wait_does_not_reach_the_next(visit, is_c
         else:
             await client.signal(task.id, "approved", "first")
         answered.set()
-        await expect(page.get_by_role("alert").filter(has_text="Signal approved")).to_be_visible()
+        await expect(page.get_by_role("alert").filter(has_text="journal shows")).to_be_visible()
         await client.signal(task.id, "approved", "second")
         assert await task.result() == ["first", "second"]
         await page.unroute_all(behavior="wait")

@@ -68,7 +68,8 @@ async def test_each_signal_reaches_the_wait_whose_form_sent_it(visit):
         async def hide_the_restart(route):
             response = await route.fetch()
             text = await response.text()
-            await (route.fulfill(response=response) if "witness" in text else route.abort())
+            is_waiting = '"open"' in text
+            await (route.fulfill(response=response) if is_waiting else route.abort())
 
         await payload.fill('"Ann"')
         details = re.compile(f"/v1/tasks/{contract.id}/detail")

@@ -133,26 +133,25 @@ function OmittedContent({ id, entry, index }) {
     <${Trouble} error=${error}/>`;
 }
 
-// One id per wait, in every console: neither a retry nor a colleague sends it a second signal.
-function signalIdOf(task, wait) {
-  const hash = [...entryName(wait)].reduce((sum, letter) => BigInt.asUintN(64, sum * 1_114_117n + BigInt(letter.codePointAt(0))), 0n);
-  return `console-${task.attempt}-${wait.at_unix_ns}-${hash}`;
+// One id per wait or `first`, in every console: neither a retry nor a colleague sends it a second signal.
+function signalIdOf(wait) {
+  const hash = [...(wait.first || wait.name)].reduce((sum, letter) => BigInt.asUintN(64, sum * 1_114_117n + BigInt(letter.codePointAt(0))), 0n);
+  return `console-${wait.attempt}-${wait.at_unix_ns}-${hash}`;
 }
 
-// False if the journal cannot be read; the signal then reports the trouble.
 async function hasEnded(task, wait) {
-  const detail = await call(`/v1/tasks/${task.id}/detail`).catch(() => null);
+  const detail = await call(`/v1/tasks/${task.id}/detail`);
   const isIt = (one) => ["kind", "name", "first", "state", "at_unix_ns"].every((field) => one[field] === wait[field]);
-  return detail !== null && !detail.entries?.some(isIt);
+  return !detail.entries?.some(isIt);
 }
 
 function SignalForm({ task, wait, sent }) {
   const [id, name] = [task.id, wait.signal];
-  const [signalId] = useState(() => signalIdOf(task, wait));
-  const tooLate = () => sent(name, new Error(`Signal ${name} was not sent, because the wait ${entryName(wait)} has ended.`));
-  const [draft, ended] = [useRef(""), useRef(null)];
+  const [signalId] = useState(() => signalIdOf(wait));
+  const tooLate = () => sent(name, new Error(`Signal ${name} was not sent${hasTried.current ? " again" : ""}, because the wait ${entryName(wait)} has ended. The journal shows how.`));
+  const draft = useRef("");
   useEffect(() => () => draft.current && tooLate(), []);
-  const tried = useRef([]).current;
+  const hasTried = useRef(false);
   const [error, setError] = useState(null);
   async function send(event) {
     event.preventDefault();
@@ -162,11 +161,11 @@ function SignalForm({ task, wait, sent }) {
       if (text) JSON.parse(text);
       // The payload goes as typed, so that large numbers keep their digits.
       const json = `{"name":${JSON.stringify(name)},"id":"${signalId}"${text && `,"payload":${text}`}}`;
-      tried.push(text);
       draft.current = "";
-      if (await (ended.current ??= hasEnded(task, wait))) return tooLate();
+      if (await hasEnded(task, wait)) return tooLate();
+      hasTried.current = true;
       const { duplicate } = await call(`/v1/tasks/${id}/signals`, { method: "POST", json });
-      sent(name, duplicate && (tried.length === 1 || new Set(tried).size > 1) && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try, or someone else's, had arrived. The journal shows which.`));
+      sent(name, duplicate && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try, or someone else's, had arrived. The journal shows which.`));
     } catch (problem) {
       if (problem instanceof SyntaxError) setError(new Error(`The payload is not JSON: ${problem.message}`));
       else sent(name, new Error(`Sending signal ${name} failed: ${problem.message}`));

@@ -114,10 +114,11 @@ function Submit({ kind, done }) {
     }
   }
   const { task, error, isBusy } = outcome;
-  return html`<section class="card" aria-label="Submit a task"><h2>Submit a task</h2>
+  const ignoreHeldEnter = (event) => event.repeat && event.key === "Enter" && !event.target.matches("textarea") && event.preventDefault();
+  return html`<section class="card" aria-label="Submit a task" onKeyDown=${ignoreHeldEnter}><h2>Submit a task</h2>
     <${PayloadForm} schema=${kind.payload_schema} onSubmit=${submit}>
       <${Trouble} error=${error}/>
-      ${task && html`<p class="note good" role="status">${task.duplicate ? "This key belongs to task" : "Submitted task"} <${Named} of="task" name=${task.id}/>.</p>`}
+      ${task && html`<p class="note good" role="status">${task.duplicate ? "Nothing was submitted. This key belongs to task" : "Submitted task"} <${Named} of="task" name=${task.id}/>.</p>`}
       <div class="row"><label class="grow">Idempotency key (optional)<input name="key"/></label><button class="main" disabled=${isBusy}
         onClick=${(event) => isRepeatedClick(event) && event.preventDefault()}>Submit</button></div>
     <//>
