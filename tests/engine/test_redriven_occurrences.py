@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from cronoq_server.engine.dependencies import resolution
-from cronoq_server.engine.events import BackfillSchedule, TriggerSchedule
+from cronoq_server.engine.events import BackfillSchedule, Cancel, TriggerSchedule
 from cronoq_server.engine.model import SECOND, Overlap, Status
 from tests.engine.harness import World, spec
 from tests.engine.test_redrive import redrive
@@ -71,6 +71,21 @@ def test_one_that_a_broken_chain_skipped_needs_the_success_of_the_one_before(
     else:
         world.fail(session, permanent=True)
     assert world.status(second) == (Status.RUNNING if is_repaired else Status.SKIPPED)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_one_that_fails_again_stops_a_resumed_schedule(fails: bool) -> None:
+    """EN-122: also before the next occurrence exists. To cancel it is to go on without it."""
+    world = World()
+    put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
+    first = failed(world)
+    redrive(world, first)
+    put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
+    if fails:
+        world.fail(world.join(), permanent=True)
+    else:
+        world.ask(Cancel(world.call(), first))
+    assert world.status(trigger(world)) == (Status.SKIPPED if fails else Status.READY)
 
 
 def test_it_has_a_place_in_the_queue() -> None:

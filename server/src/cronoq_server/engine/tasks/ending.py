@@ -179,7 +179,11 @@ def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:
     if schedule is None or cause == _COMPLETED or schedule.stored.chain_broken:
         return
     stored = schedule.stored
-    if stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and 0 < stored.first_task <= task.id:
+    # After a put has resumed the schedule, its first occurrence would have waited for this one.
+    precedes_chain = not stored.first_task and task.id <= stored.last_task
+    has_failed = cause in (Cause.FAILED_PERMANENTLY, Cause.ATTEMPTS_USED_UP)
+    is_link = 0 < stored.first_task <= task.id or (precedes_chain and has_failed)
+    if stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and is_link:
         schedule.stored = replace(stored, chain_broken=True, broken_at=unit.now.wall)
         unit.saved[task.schedule] = schedule
 
