@@ -4,13 +4,14 @@ import asyncio
 
 import asyncpg
 import pytest
+from msgspec.structs import replace
 
 from cronoq import Client
 from cronoq_server import Pool, PostgresStore, Scheduler
 from cronoq_server.engine.model import SECOND
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.postgres import proxies
-from cronoq_server.stores.postgres.session import connect, quoted, session_name
+from cronoq_server.stores.postgres.session import connect, quoted, routes_differ, session_name
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.api.conftest import serving
@@ -94,6 +95,7 @@ async def test_a_direct_route_for_the_lock_is_used_for_commits_as_well(
         await store.commit(term, batch(1, inserted(1)))
         assert ids(await store.load_tasks([1])) == [1]
         assert "store.lock_url is used for everything" in caplog.text
+        assert "different databases" not in caplog.text
         await postgres.lapse(store, term)
         with pytest.raises(Fenced):
             await store.commit(term, batch(2, inserted(2)))
@@ -267,3 +269,10 @@ async def test_an_application_that_shares_the_pool_keeps_its_session(postgres, c
             assert await application.execute("COMMIT") == "COMMIT"
         finally:
             application.terminate()
+
+
+async def test_a_lock_url_on_another_database_is_noticed_through_a_pooler(postgres, cluster):
+    """Even if its sessions do not last."""
+    other = postgres.settings.url.replace("/postgres?", "/template1?")
+    with pgbouncer(cluster, pool_mode="transaction") as port:
+        assert await routes_differ(replace(postgres.settings, url=at(port), lock_url=other))

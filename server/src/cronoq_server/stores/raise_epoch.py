@@ -41,13 +41,11 @@ from cronoq_server.stores.forks import Marks as Marks
 from cronoq_server.stores.forks import raised as raised
 from cronoq_server.stores.postgres import forks as postgres_forks
 from cronoq_server.stores.postgres.leader import LockSession, migrate
-from cronoq_server.stores.postgres.preflight import check_same_database
 from cronoq_server.stores.postgres.session import (
     Connection,
-    Pooled,
     PostgresSettings,
-    open_session,
     quoted,
+    routes_differ,
     survey,
 )
 from cronoq_server.stores.postgres.session import transaction as pg_transaction
@@ -140,8 +138,8 @@ async def _raise_schema(settings: PostgresSettings, above: int) -> tuple[Marks, 
 
     try:
         await survey(settings, settings.lock_url or settings.url, settings.keepalive / SECOND)
-        if settings.lock_url:
-            await _check_routes(settings, session)
+        if settings.lock_url and await routes_differ(settings):
+            raise Unusable("store.lock_url and store.url lead to different databases")
         await session.run(look)
         if not await session.take():
             raise Unavailable(LED)
@@ -149,18 +147,6 @@ async def _raise_schema(settings: PostgresSettings, above: int) -> tuple[Marks, 
     finally:
         await session.end()
     return found[0]
-
-
-async def _check_routes(settings: PostgresSettings, session: LockSession) -> None:
-    """After a restore, `lock_url` may still name the original database."""
-    try:
-        db = (await open_session(settings, settings.url, "cronoq raise-epoch")).connection
-    except (Pooled, Unavailable):
-        return  # It is a pooler, which may be stopped during a restore.
-    try:
-        await check_same_database(db, session)
-    finally:
-        db.terminate()
 
 
 async def _rebuild_postgres_row(db: Connection, shard: int | None) -> Marks:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import secrets
 import socket
 import ssl
 from collections import Counter
@@ -217,6 +218,23 @@ async def survey(settings: PostgresSettings, url: str, timeout_s: float) -> None
     target = _target(settings, url)
     attempt = partial(_attempt, settings, target, "cronoq survey")
     await route_to(target).survey(target, attempt, timeout_s)
+
+
+async def routes_differ(settings: PostgresSettings) -> bool:
+    """Whether `url` and `lock_url` are known to lead to different databases."""
+    take = f"SELECT 1 WHERE pg_try_advisory_xact_lock({secrets.randbits(63)})"
+    opened: list[Connection] = []
+    try:
+        async with asyncio.timeout(_silence_s(settings)):
+            for url in (settings.lock_url, settings.url):
+                opened.append((await _reach(settings, url, "cronoq routes")).connection)
+            await opened[0].execute(f"BEGIN; {take}")
+            return bool(await opened[1].execute(take) == "SELECT 1")
+    except (*FAULTS, Unavailable, Unusable):
+        return False
+    finally:
+        for connection in opened:
+            connection.terminate()
 
 
 def _silence_s(settings: PostgresSettings) -> int:

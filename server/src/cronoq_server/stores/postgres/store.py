@@ -118,6 +118,7 @@ from cronoq_server.stores.postgres.session import (
     lock_key,
     open_session,
     prepared,
+    routes_differ,
     session_name,
     survey,
     transaction,
@@ -242,6 +243,11 @@ class PostgresStore:
         except Pooled:
             if settings.lock_url in ("", self._url):
                 raise
+            if await routes_differ(settings):  # No refusal: a pooler may lag behind a failover.
+                log.error(
+                    "store.lock_url and store.url lead to different databases; lock_url's is used",
+                    extra={"action": "routes_differ"},
+                )
             log.warning(
                 "store.url leads through a pooler: store.lock_url is used for everything",
                 extra={"action": "pooler_avoided"},
