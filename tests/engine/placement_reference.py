@@ -223,6 +223,7 @@ class Reference:
                 offered.remove(starved)
             short = self._short(starved, self._kept(reserved, starved, now), now)
             if self._sessions_for(starved) and not short:
+                self.collects_permits.discard(starved.id)
                 if now - self.first_chance.setdefault(starved.id, now) < 60 * SECOND or any(
                     other.pool == starved.pool or other.needs.keys() & starved.needs
                     for other in yielding

@@ -36,6 +36,12 @@ def test_starts_are_those_of_the_definition(first: int) -> None:
     assert starts > 20 * BATCH
 
 
+@pytest.mark.parametrize("seed", [20531, 22357])
+def test_a_skipped_round_changes_no_reservation(seed: int) -> None:
+    """In these worlds, a starved task has its tokens while no pool is dirty."""
+    World(seed).run_events(150)
+
+
 @pytest.mark.parametrize("uniform_max", [2, fifo_queue.UNIFORM_MAX])
 def test_tenants_with_their_own_limits(uniform_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their queues are plain lists until a task differs or they grow long; the order holds."""

@@ -315,6 +315,7 @@ class Dispatcher:
             if not (has_slot and reservations.leave_enough(demand.needs, now)):
                 reservations.add(reservations.to_collect(task, pool, demand.needs, now), rank, now)
                 continue
+            pool.collects_permits.discard(task.id)  # it may now lose its tokens
             wants: list[PoolQueues | Resource] = [pool, *(account for account, _ in demand.needs)]
             until = pool.yields_until.setdefault(task.id, now + STARVATION_AGE)
             is_withheld = any(account.withheld for account, _ in demand.needs)
