@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server.engine.events import CancelledByWorker
-from cronoq_server.engine.model import SECOND, Status
+from cronoq_server.engine.model import SECOND, Rewind, Status
 from tests.engine.harness import spec
 from tests.engine.journals import (
     DAY,
@@ -141,3 +141,10 @@ def test_large_fan_out_is_summarized_and_listed_by_starter():
     assert world.view(world.task).waiting_for == ("600 subtasks, 12 running",)
     page = world.page(limit=1000, starter=world.task)
     assert [view.task_id for view in page.tasks] == world.subtasks
+
+
+def test_a_redrive_from_a_part_is_told_to_name_the_whole():
+    """A task's detail lists only the parts."""
+    world = racing()
+    world.cancel(world.task)
+    assert "'race'" in world.redrive(Rewind("sub")).message
