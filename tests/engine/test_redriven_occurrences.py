@@ -78,14 +78,27 @@ def test_one_that_fails_again_stops_a_resumed_schedule(fails: bool) -> None:
     """EN-122: also before the next occurrence exists. To cancel it is to go on without it."""
     world = World()
     put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
-    first = failed(world)
+    first, second = failed(world), trigger(world)
     redrive(world, first)
+    redrive(world, second)
     put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
     if fails:
         world.fail(world.join(), permanent=True)
     else:
         world.ask(Cancel(world.call(), first))
     assert world.status(trigger(world)) == (Status.SKIPPED if fails else Status.READY)
+
+
+def test_a_failure_that_an_older_overlap_passes_stops_nothing() -> None:
+    """EN-122: the new chain begins behind the occurrence that follows it."""
+    world = World()
+    put(world, overlap=Overlap.QUEUE)
+    trigger(world)
+    trigger(world)
+    put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
+    world.fail(session := world.join(), permanent=True)
+    world.complete(session)
+    assert world.status(trigger(world)) == Status.RUNNING
 
 
 def test_it_has_a_place_in_the_queue() -> None:

@@ -17,7 +17,14 @@ from cronoq_server.engine.core.records import FailedWithInfo, Finished, NotTaken
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.resolution import child_ended, parent_ended
 from cronoq_server.engine.effects import Result
-from cronoq_server.engine.model import ErrorReason, FailureInfo, Overlap, Status, no_task_with
+from cronoq_server.engine.model import (
+    EdgeCondition,
+    ErrorReason,
+    FailureInfo,
+    Overlap,
+    Status,
+    no_task_with,
+)
 from cronoq_server.engine.mutations import OutputStored
 from cronoq_server.engine.schedules.redriven import pass_turns
 from cronoq_server.engine.sequences.members import member_ended, with_superseder
@@ -179,13 +186,27 @@ def _end_occurrence(unit: UnitOfWork, task: Task, cause: Cause) -> None:
     if schedule is None or cause == _COMPLETED or schedule.stored.chain_broken:
         return
     stored = schedule.stored
-    # After a put has resumed the schedule, its first occurrence would have waited for this one.
-    precedes_chain = not stored.first_task and task.id <= stored.last_task
-    has_failed = cause in (Cause.FAILED_PERMANENTLY, Cause.ATTEMPTS_USED_UP)
-    is_link = 0 < stored.first_task <= task.id or (precedes_chain and has_failed)
-    if stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and is_link:
+    if stored.spec.overlap != Overlap.QUEUE_ON_SUCCESS:
+        return
+    if stored.first_task:
+        breaks_chain = stored.first_task <= task.id
+    else:  # The first occurrence after a put would have waited for this one.
+        has_failed = cause in (Cause.FAILED_PERMANENTLY, Cause.ATTEMPTS_USED_UP)
+        breaks_chain = has_failed and task.id <= stored.last_task and _is_awaited(unit, task)
+    if breaks_chain:
         schedule.stored = replace(stored, chain_broken=True, broken_at=unit.now.wall)
         unit.saved[task.schedule] = schedule
+
+
+def _is_awaited(unit: UnitOfWork, task: Task) -> bool:
+    """Whether all other live occurrences need the success of the one before them."""
+    live = unit.state.tasks.live
+    others = unit.state.schedules.occurrences.get(task.schedule, ())
+    return all(
+        any(edge.condition == EdgeCondition.ON_SUCCESS for edge in live[other].spec.dependencies)
+        for other in others
+        if other != task.id
+    )
 
 
 def refuse_unknown(unit: UnitOfWork, call: int, target: int | str) -> None:
