@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 import os
 import secrets
 import socket
@@ -53,6 +54,8 @@ FAULTS = (
 A timeout is an OSError; the internal error comes from the first call after the server closed the
 connection.
 """
+
+log = logging.getLogger(__name__)
 
 VERSION_MIN = 14
 """The first PostgreSQL whose `pg_terminate_backend` waits for the session to end."""
@@ -221,16 +224,21 @@ async def survey(settings: PostgresSettings, url: str, timeout_s: float) -> None
 
 
 async def routes_differ(settings: PostgresSettings) -> bool:
-    """Whether `url` and `lock_url` are known to lead to different databases."""
+    """Whether `url` and `lock_url` lead to different databases; if unknown, warns and says no."""
     take = f"SELECT 1 WHERE pg_try_advisory_xact_lock({secrets.randbits(63)})"
     opened: list[Connection] = []
     try:
+        for url in (settings.lock_url, settings.url):
+            opened.append((await _reach(settings, url, "cronoq routes")).connection)
         async with asyncio.timeout(_silence_s(settings)):
-            for url in (settings.lock_url, settings.url):
-                opened.append((await _reach(settings, url, "cronoq routes")).connection)
             await opened[0].execute(f"BEGIN; {take}")
             return bool(await opened[1].execute(take) == "SELECT 1")
-    except (*FAULTS, Unavailable, Unusable):
+    except (*FAULTS, Unavailable, Unusable) as error:
+        log.warning(
+            "store.lock_url is used without comparing it with store.url: %s",
+            str(error),
+            extra={"action": "routes_unchecked"},
+        )
         return False
     finally:
         for connection in opened:
