@@ -1,6 +1,14 @@
 /** Runs and replays the calls that record something: steps and compensations. */
 
-import { endOf, isSnooze, kindOfEnd, messageOfEnd, Retryable, StepFailedError } from "../ends.js";
+import {
+  endOf,
+  isSnooze,
+  kindOfEnd,
+  longestDelayMs,
+  messageOfEnd,
+  Retryable,
+  StepFailedError,
+} from "../ends.js";
 import { FAILURE_INFO_SINCE, failureOf, readFailure, withFailure } from "../failure-info.js";
 import {
   EntryKind,
@@ -287,7 +295,7 @@ class StepTry {
     const end = endOf(thrown) as Partial<Retryable> | undefined;
     const named = new Retryable(timeout.message, {
       ...(thrown !== timeout && { cause: thrown }),
-      ...(end?.retryAfterMs !== undefined && { retryAfterMs: end.retryAfterMs }),
+      ...(end?.retryAfterMs !== undefined && { retryAfterMs: longestDelayMs(thrown) }),
     });
     return withFailure(named, failureOf(end));
   }

@@ -37,6 +37,7 @@ from cronoq.transport._reported import FAILURE_INFO_SINCE, StepRecord, clean_mes
 from . import _deferred_cancel
 from ._anyio_threads import warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
+from ._backoffs import replaces_backoff
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
@@ -447,7 +448,7 @@ class StepExecution:
         if running.has_timed_out and not isinstance(meaning, Permanent | Cancel):
             record.error_type = "TimeoutError"
             text = f"step {self._name!r} exceeded its timeout of {running.timeout_s} s"
-            delay_s = longest_delay_s(error) or None
+            delay_s = longest_delay_s(error) if replaces_backoff(error) else None
             meaning = with_failure(Retryable(text, retry_after=delay_s), failure_of(meaning))
             meaning.__cause__, error = error, meaning
             self._error = error
