@@ -106,8 +106,9 @@ async def test_a_payload_that_is_edited_after_a_lost_response_is_reported_as_ign
         payload = page.get_by_label("Payload (JSON")
         send = page.get_by_role("button", name="Send signal")
         await payload.fill('"Bob"')
-        await page.route(re.compile("/detail"), lambda route: route.abort())
-        await expect(alerts.filter(has_text="out of date").first).to_be_visible()
+        # As if the first signal arrived only after the second try's check of the journal.
+        before = await page.evaluate(f"fetch('/v1/tasks/{contract.id}/detail').then(r => r.json())")
+        await page.route(re.compile("/detail"), lambda route: route.fulfill(json=before))
         await page.route("**/signals", time_out, times=1)
         await send.click()
         await expect(alerts.filter(has_text="504")).to_contain_text("may have been made")
