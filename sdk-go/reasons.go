@@ -111,6 +111,9 @@ var (
 	// is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`, `memory`
 	// or `expiry`. It wraps ErrConflict.
 	ErrNotReschedulable = under(ErrConflict, ReasonNotReschedulable)
+	// ErrWaitMismatch: The wait that a signal names would not take it, usually because the wait has
+	// ended. The signal was not stored. It wraps ErrConflict.
+	ErrWaitMismatch = under(ErrConflict, ReasonWaitMismatch)
 	// ErrExhausted: A limit is reached; the same call may pass later.
 	ErrExhausted = top("a limit is reached; the same call may pass later")
 	// ErrQueueFull: The queue is full and has not drained before the call's deadline. Metadata
@@ -213,4 +216,5 @@ const (
 	ReasonDataDamaged             ErrorReason = "data_damaged"
 	ReasonPredecessorRefused      ErrorReason = "predecessor_refused"
 	ReasonNotReschedulable        ErrorReason = "not_reschedulable"
+	ReasonWaitMismatch            ErrorReason = "wait_mismatch"
 )

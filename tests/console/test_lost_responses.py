@@ -106,9 +106,8 @@ async def test_a_payload_that_is_edited_after_a_lost_response_is_reported_as_ign
         payload = page.get_by_label("Payload (JSON")
         send = page.get_by_role("button", name="Send signal")
         await payload.fill('"Bob"')
-        # As if the first signal arrived only after the second try's check of the journal.
-        before = await page.evaluate(f"fetch('/v1/tasks/{contract.id}/detail').then(r => r.json())")
-        await page.route(re.compile("/detail"), lambda route: route.fulfill(json=before))
+        await page.route(re.compile("/detail"), lambda route: route.abort())
+        await expect(alerts.filter(has_text="out of date").first).to_be_visible()
         await page.route("**/signals", time_out, times=1)
         await send.click()
         await expect(alerts.filter(has_text="504")).to_contain_text("may have been made")
@@ -257,44 +256,34 @@ async def test_an_outage_stops_a_redrive_of_selected_tasks(visit, suffix):
         await expect(dialog.get_by_role("alert")).to_contain_text("keep their order")
 
 
-@pytest.mark.parametrize("is_console", [False, True])
-async def test_a_signal_for_an_answered_wait_does_not_reach_the_next(visit, is_console):
-    """A colleague answers before the form's check of the journal, or in a console after it."""
+@pytest.mark.parametrize("is_old_shard", [False, True])
+async def test_a_signal_for_an_answered_wait_does_not_reach_the_next(visit, is_old_shard):
+    """A program answers while the form's signal is under way."""
     tab = await visit()
     page, address = tab.page, str(tab.edge.server.address)
     worker = Worker(endpoint=address)
-    held, answered = asyncio.Event(), asyncio.Event()
 
-    async def hold(route):
-        held.set()
-        await answered.wait()
-        await route.continue_()
+    async def intercept(route):
+        body = route.request.post_data_json
+        if body["payload"] == "late":
+            await task.signal("approved", "first")
+        if is_old_shard and "wait" in body:
+            await route.fulfill(status=501, json={"error": {"reason": "unsupported"}})
+        else:
+            await route.continue_()
 
     @worker.handler("loan")
     async def loan(_: None, task: Attempt) -> list[str]:
-        return [await task.receive("approved", name=name) for name in "ab"]
+        return [await task.receive("approved", name=name) for name in ("clerk", "manager")]
 
     async with worker, Client(address) as client:
         task = await client.submit("loan")
         await tab.open_task(task.id)
+        await page.route("**/signals", intercept)
         await page.get_by_label("Payload (JSON").fill('"late"')
-        await page.route("**/signals", lambda route: route.abort(), times=1)
         await page.get_by_role("button", name="Send signal").click()
-        await expect(page.get_by_role("alert").filter(has_text="failed")).to_be_visible()
-        await page.route("**/signals" if is_console else "**/detail", hold)
-        await page.get_by_role("button", name="Send signal").click()
-        await held.wait()
-        if is_console:
-            other = await page.context.browser.new_page()
-            await other.goto(page.url)
-            await other.get_by_label("Payload (JSON").fill('"first"')
-            async with other.expect_response("**/signals"):
-                await other.get_by_role("button", name="Send signal").click()
-            await other.close()
-        else:
-            await client.signal(task.id, "approved", "first")
-        answered.set()
-        await expect(page.get_by_role("alert").filter(has_text="journal shows")).to_be_visible()
-        await client.signal(task.id, "approved", "second")
+        await expect(page.get_by_role("alert").filter(has_text="clerk has ended")).to_be_visible()
+        manager = page.locator(".journal > li").filter(has_text="manager")
+        await manager.get_by_label("Payload (JSON").fill('"second"')
+        await manager.get_by_role("button", name="Send signal").click()
         assert await task.result() == ["first", "second"]
-        await page.unroute_all(behavior="wait")

@@ -220,6 +220,27 @@ def test_signal_leaves_an_unstarted_task_waiting_for_its_dependency():
     assert world.view(world.task).waiting_for == ("dependency parent",)
 
 
+@pytest.mark.parametrize("interruption", ["none", "failover", "redrive"])
+def test_signal_that_names_its_wait_reaches_no_other(interruption):
+    """EN-165: the wait's name recurs in the next `first`."""
+    world = Journals().start(protocol=8)
+    world.suspend(receive(timeout=SECOND), sleep(), first="one")
+    world.advance(SECOND)
+    assert world.signal(wait=("go", 1)).reason == ErrorReason.WAIT_MISMATCH
+    world.suspend(receive(), receive("later"), subtask(), first="two")
+    if interruption == "failover":
+        world.fail_over()
+    elif interruption == "redrive":
+        world.cancel(world.task)
+        world.redrive()
+    entry = next(each for each in fold(world.ledger.journals[world.task]) if each.state == OPEN)
+
+    for wait in (("go", 1), ("later", entry.attempt)):
+        assert world.signal(wait=wait, signal_id="s").reason == ErrorReason.WAIT_MISMATCH
+    answers = [world.signal(wait=(entry.name, entry.attempt), signal_id="s") for _ in range(2)]
+    assert answers == [Done(True), Done(False)]
+
+
 def test_full_mailbox_refuses_all_but_the_awaited_signal():
     """EN-168."""
     world = Journals(max_unread_signals=1, max_journal_bytes=4).start()

@@ -510,7 +510,7 @@ var kinds = map[string]error{
 	"watch_too_slow": cronoq.ErrWatchTooSlow, "cursor_unknown": cronoq.ErrCursorUnknown,
 	"ids_exhausted": cronoq.ErrIDsExhausted, "not_redrivable": cronoq.ErrNotRedrivable,
 	"data_damaged": cronoq.ErrDataDamaged, "predecessor_refused": cronoq.ErrPredecessorRefused,
-	"not_reschedulable": cronoq.ErrNotReschedulable,
+	"not_reschedulable": cronoq.ErrNotReschedulable, "wait_mismatch": cronoq.ErrWaitMismatch,
 }
 
 func nameIn(table map[string]error, err error) string {

@@ -171,6 +171,9 @@ const (
 	// `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`,
 	// `memory` or `expiry`.
 	ErrorReason_ERROR_REASON_NOT_RESCHEDULABLE ErrorReason = 51
+	// FAILED_PRECONDITION, 409: the wait that a signal names would not take it, usually because the
+	// wait has ended. The signal was not stored.
+	ErrorReason_ERROR_REASON_WAIT_MISMATCH ErrorReason = 52
 )
 
 // Enum value maps for ErrorReason.
@@ -228,6 +231,7 @@ var (
 		49: "ERROR_REASON_DATA_DAMAGED",
 		50: "ERROR_REASON_PREDECESSOR_REFUSED",
 		51: "ERROR_REASON_NOT_RESCHEDULABLE",
+		52: "ERROR_REASON_WAIT_MISMATCH",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":               0,
@@ -282,6 +286,7 @@ var (
 		"ERROR_REASON_DATA_DAMAGED":              49,
 		"ERROR_REASON_PREDECESSOR_REFUSED":       50,
 		"ERROR_REASON_NOT_RESCHEDULABLE":         51,
+		"ERROR_REASON_WAIT_MISMATCH":             52,
 	}
 )
 
@@ -316,7 +321,7 @@ var File_cronoq_v1_errors_proto protoreflect.FileDescriptor
 
 const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\n" +
-	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1\x1a\x18cronoq/v1/versions.proto*\xdf\r\n" +
+	"\x16cronoq/v1/errors.proto\x12\tcronoq.v1\x1a\x18cronoq/v1/versions.proto*\x85\x0e\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1f\n" +
@@ -370,7 +375,8 @@ const file_cronoq_v1_errors_proto_rawDesc = "" +
 	"\x1bERROR_REASON_NOT_REDRIVABLE\x100\x12\x1d\n" +
 	"\x19ERROR_REASON_DATA_DAMAGED\x101\x12*\n" +
 	" ERROR_REASON_PREDECESSOR_REFUSED\x102\x1a\x04\xa0\x9f\x19\a\x12(\n" +
-	"\x1eERROR_REASON_NOT_RESCHEDULABLE\x103\x1a\x04\xa0\x9f\x19\bB`\n" +
+	"\x1eERROR_REASON_NOT_RESCHEDULABLE\x103\x1a\x04\xa0\x9f\x19\b\x12$\n" +
+	"\x1aERROR_REASON_WAIT_MISMATCH\x104\x1a\x04\xa0\x9f\x19\bB`\n" +
 	"\x13io.github.cronoq.v1B\vErrorsProtoP\x01Z:github.com/cronoq/cronoq/sdk-go/internal/cronoqpb;cronoqpbb\x06proto3"
 
 var (

@@ -322,6 +322,17 @@ func (x *BulkRequest) Need() (need Need) {
 }
 
 // Need returns the protocol version that the message needs.
+func (x *SignalRequest) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	if x.Wait != nil {
+		need = need.Or(Need{8, "wait"})
+	}
+	return need
+}
+
+// Need returns the protocol version that the message needs.
 func (x *RedriveRequest) Need() (need Need) {
 	if x == nil {
 		return need
@@ -386,6 +397,8 @@ func RequestNeed(request any) Need {
 	case *WaitManyRequest:
 		return x.Need()
 	case *BulkRequest:
+		return x.Need()
+	case *SignalRequest:
 		return x.Need()
 	case *RedriveRequest:
 		return x.Need()

@@ -2705,7 +2705,10 @@ type SignalRequest struct {
 	ContentType string `protobuf:"bytes,4,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	// Idempotency id: an id among the task's last 100 is a duplicate. At most 256 characters. Empty:
 	// none.
-	Id            string `protobuf:"bytes,5,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,5,opt,name=id,proto3" json:"id,omitempty"`
+	// Precondition: this open wait takes the signal, or it is refused with WAIT_MISMATCH. A duplicate
+	// is recognized first. Absent: any wait takes it, now or later.
+	Wait          *WaitRef `protobuf:"bytes,6,opt,name=wait,proto3" json:"wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2775,6 +2778,68 @@ func (x *SignalRequest) GetId() string {
 	return ""
 }
 
+func (x *SignalRequest) GetWait() *WaitRef {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
+// A wait, by the fields of its open journal entry.
+type WaitRef struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entry's name. Required.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The entry's attempt, since names recur after a restart and in each `first`.
+	Attempt       uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WaitRef) Reset() {
+	*x = WaitRef{}
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WaitRef) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WaitRef) ProtoMessage() {}
+
+func (x *WaitRef) ProtoReflect() protoreflect.Message {
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WaitRef.ProtoReflect.Descriptor instead.
+func (*WaitRef) Descriptor() ([]byte, []int) {
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *WaitRef) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *WaitRef) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
 // Outcome of a signal.
 type SignalResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2786,7 +2851,7 @@ type SignalResponse struct {
 
 func (x *SignalResponse) Reset() {
 	*x = SignalResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2798,7 +2863,7 @@ func (x *SignalResponse) String() string {
 func (*SignalResponse) ProtoMessage() {}
 
 func (x *SignalResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[33]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2811,7 +2876,7 @@ func (x *SignalResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalResponse.ProtoReflect.Descriptor instead.
 func (*SignalResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{33}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SignalResponse) GetDuplicate() bool {
@@ -2844,7 +2909,7 @@ type ReadFeedRequest struct {
 
 func (x *ReadFeedRequest) Reset() {
 	*x = ReadFeedRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2856,7 +2921,7 @@ func (x *ReadFeedRequest) String() string {
 func (*ReadFeedRequest) ProtoMessage() {}
 
 func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[34]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2869,7 +2934,7 @@ func (x *ReadFeedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadFeedRequest.ProtoReflect.Descriptor instead.
 func (*ReadFeedRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{34}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReadFeedRequest) GetTask() *TaskRef {
@@ -2949,7 +3014,7 @@ type FeedPart struct {
 
 func (x *FeedPart) Reset() {
 	*x = FeedPart{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2961,7 +3026,7 @@ func (x *FeedPart) String() string {
 func (*FeedPart) ProtoMessage() {}
 
 func (x *FeedPart) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[35]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2974,7 +3039,7 @@ func (x *FeedPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeedPart.ProtoReflect.Descriptor instead.
 func (*FeedPart) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{35}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FeedPart) GetAttempt() uint32 {
@@ -3055,7 +3120,7 @@ type PollLiveRequest struct {
 
 func (x *PollLiveRequest) Reset() {
 	*x = PollLiveRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3067,7 +3132,7 @@ func (x *PollLiveRequest) String() string {
 func (*PollLiveRequest) ProtoMessage() {}
 
 func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[36]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3080,7 +3145,7 @@ func (x *PollLiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveRequest.ProtoReflect.Descriptor instead.
 func (*PollLiveRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{36}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PollLiveRequest) GetTaskIds() []uint64 {
@@ -3127,7 +3192,7 @@ type PollLiveResponse struct {
 
 func (x *PollLiveResponse) Reset() {
 	*x = PollLiveResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3139,7 +3204,7 @@ func (x *PollLiveResponse) String() string {
 func (*PollLiveResponse) ProtoMessage() {}
 
 func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[37]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3152,7 +3217,7 @@ func (x *PollLiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollLiveResponse.ProtoReflect.Descriptor instead.
 func (*PollLiveResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{37}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PollLiveResponse) GetIndexes() []uint32 {
@@ -3220,7 +3285,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3232,7 +3297,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[38]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3245,7 +3310,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{38}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *FailureGroup) GetKind() string {
@@ -3316,7 +3381,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3328,7 +3393,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[39]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3341,7 +3406,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{39}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -3401,7 +3466,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3413,7 +3478,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[40]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3426,7 +3491,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{40}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RedriveRequest) GetTask() *TaskRef {
@@ -3496,7 +3561,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3508,7 +3573,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[41]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3521,7 +3586,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{41}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RedriveResponse) GetRedriven() bool {
@@ -3624,7 +3689,7 @@ type RedriveManyRequest struct {
 
 func (x *RedriveManyRequest) Reset() {
 	*x = RedriveManyRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3636,7 +3701,7 @@ func (x *RedriveManyRequest) String() string {
 func (*RedriveManyRequest) ProtoMessage() {}
 
 func (x *RedriveManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[42]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3649,7 +3714,7 @@ func (x *RedriveManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveManyRequest.ProtoReflect.Descriptor instead.
 func (*RedriveManyRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{42}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RedriveManyRequest) GetFilter() *TaskFilter {
@@ -3718,7 +3783,7 @@ type Rescheduling struct {
 
 func (x *Rescheduling) Reset() {
 	*x = Rescheduling{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3730,7 +3795,7 @@ func (x *Rescheduling) String() string {
 func (*Rescheduling) ProtoMessage() {}
 
 func (x *Rescheduling) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[43]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3743,7 +3808,7 @@ func (x *Rescheduling) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rescheduling.ProtoReflect.Descriptor instead.
 func (*Rescheduling) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{43}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Rescheduling) GetDelayS() float64 {
@@ -3782,7 +3847,7 @@ type RescheduleRequest struct {
 
 func (x *RescheduleRequest) Reset() {
 	*x = RescheduleRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3794,7 +3859,7 @@ func (x *RescheduleRequest) String() string {
 func (*RescheduleRequest) ProtoMessage() {}
 
 func (x *RescheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[44]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3807,7 +3872,7 @@ func (x *RescheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RescheduleRequest.ProtoReflect.Descriptor instead.
 func (*RescheduleRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{44}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RescheduleRequest) GetTask() *TaskRef {
@@ -3845,7 +3910,7 @@ type RescheduleResponse struct {
 
 func (x *RescheduleResponse) Reset() {
 	*x = RescheduleResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3857,7 +3922,7 @@ func (x *RescheduleResponse) String() string {
 func (*RescheduleResponse) ProtoMessage() {}
 
 func (x *RescheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[45]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3870,7 +3935,7 @@ func (x *RescheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RescheduleResponse.ProtoReflect.Descriptor instead.
 func (*RescheduleResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{45}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RescheduleResponse) GetChanged() bool {
@@ -3907,7 +3972,7 @@ type RescheduleManyRequest struct {
 
 func (x *RescheduleManyRequest) Reset() {
 	*x = RescheduleManyRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3919,7 +3984,7 @@ func (x *RescheduleManyRequest) String() string {
 func (*RescheduleManyRequest) ProtoMessage() {}
 
 func (x *RescheduleManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[46]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3932,7 +3997,7 @@ func (x *RescheduleManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RescheduleManyRequest.ProtoReflect.Descriptor instead.
 func (*RescheduleManyRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{46}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RescheduleManyRequest) GetFilter() *TaskFilter {
@@ -3981,7 +4046,7 @@ type SequenceDefaultsRequest struct {
 
 func (x *SequenceDefaultsRequest) Reset() {
 	*x = SequenceDefaultsRequest{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3993,7 +4058,7 @@ func (x *SequenceDefaultsRequest) String() string {
 func (*SequenceDefaultsRequest) ProtoMessage() {}
 
 func (x *SequenceDefaultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[47]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4006,7 +4071,7 @@ func (x *SequenceDefaultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequenceDefaultsRequest.ProtoReflect.Descriptor instead.
 func (*SequenceDefaultsRequest) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{47}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SequenceDefaultsRequest) GetPool() string {
@@ -4027,7 +4092,7 @@ type SequenceDefaultsResponse struct {
 
 func (x *SequenceDefaultsResponse) Reset() {
 	*x = SequenceDefaultsResponse{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4039,7 +4104,7 @@ func (x *SequenceDefaultsResponse) String() string {
 func (*SequenceDefaultsResponse) ProtoMessage() {}
 
 func (x *SequenceDefaultsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[48]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4052,7 +4117,7 @@ func (x *SequenceDefaultsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequenceDefaultsResponse.ProtoReflect.Descriptor instead.
 func (*SequenceDefaultsResponse) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{48}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SequenceDefaultsResponse) GetKinds() []*SequenceDefaults {
@@ -4077,7 +4142,7 @@ type SequenceDefaults struct {
 
 func (x *SequenceDefaults) Reset() {
 	*x = SequenceDefaults{}
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[49]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4089,7 +4154,7 @@ func (x *SequenceDefaults) String() string {
 func (*SequenceDefaults) ProtoMessage() {}
 
 func (x *SequenceDefaults) ProtoReflect() protoreflect.Message {
-	mi := &file_cronoq_v1_tasks_proto_msgTypes[49]
+	mi := &file_cronoq_v1_tasks_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4102,7 +4167,7 @@ func (x *SequenceDefaults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequenceDefaults.ProtoReflect.Descriptor instead.
 func (*SequenceDefaults) Descriptor() ([]byte, []int) {
-	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{49}
+	return file_cronoq_v1_tasks_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SequenceDefaults) GetKind() string {
@@ -4339,13 +4404,17 @@ const file_cronoq_v1_tasks_proto_rawDesc = "" +
 	"\rResultColumns\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\x04R\x03ids\x12\x18\n" +
 	"\aoutputs\x18\x02 \x03(\fR\aoutputs\x12!\n" +
-	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\x98\x01\n" +
+	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\xc6\x01\n" +
 	"\rSignalRequest\x12&\n" +
 	"\x04task\x18\x01 \x01(\v2\x12.cronoq.v1.TaskRefR\x04task\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\apayload\x18\x03 \x01(\fR\apayload\x12!\n" +
 	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\x12\x0e\n" +
-	"\x02id\x18\x05 \x01(\tR\x02id\".\n" +
+	"\x02id\x18\x05 \x01(\tR\x02id\x12,\n" +
+	"\x04wait\x18\x06 \x01(\v2\x12.cronoq.v1.WaitRefB\x04\xa0\x9f\x19\bR\x04wait\"7\n" +
+	"\aWaitRef\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aattempt\x18\x02 \x01(\rR\aattempt\".\n" +
 	"\x0eSignalResponse\x12\x1c\n" +
 	"\tduplicate\x18\x01 \x01(\bR\tduplicate\"\xe6\x01\n" +
 	"\x0fReadFeedRequest\x12&\n" +
@@ -4515,7 +4584,7 @@ func file_cronoq_v1_tasks_proto_rawDescGZIP() []byte {
 }
 
 var file_cronoq_v1_tasks_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
+var file_cronoq_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
 var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(BulkAction)(0),                  // 0: cronoq.v1.BulkAction
 	(SubmitMode)(0),                  // 1: cronoq.v1.SubmitMode
@@ -4552,154 +4621,156 @@ var file_cronoq_v1_tasks_proto_goTypes = []any{
 	(*SubmitError)(nil),              // 32: cronoq.v1.SubmitError
 	(*ResultColumns)(nil),            // 33: cronoq.v1.ResultColumns
 	(*SignalRequest)(nil),            // 34: cronoq.v1.SignalRequest
-	(*SignalResponse)(nil),           // 35: cronoq.v1.SignalResponse
-	(*ReadFeedRequest)(nil),          // 36: cronoq.v1.ReadFeedRequest
-	(*FeedPart)(nil),                 // 37: cronoq.v1.FeedPart
-	(*PollLiveRequest)(nil),          // 38: cronoq.v1.PollLiveRequest
-	(*PollLiveResponse)(nil),         // 39: cronoq.v1.PollLiveResponse
-	(*FailureGroup)(nil),             // 40: cronoq.v1.FailureGroup
-	(*ListFailuresResponse)(nil),     // 41: cronoq.v1.ListFailuresResponse
-	(*RedriveRequest)(nil),           // 42: cronoq.v1.RedriveRequest
-	(*RedriveResponse)(nil),          // 43: cronoq.v1.RedriveResponse
-	(*RedriveManyRequest)(nil),       // 44: cronoq.v1.RedriveManyRequest
-	(*Rescheduling)(nil),             // 45: cronoq.v1.Rescheduling
-	(*RescheduleRequest)(nil),        // 46: cronoq.v1.RescheduleRequest
-	(*RescheduleResponse)(nil),       // 47: cronoq.v1.RescheduleResponse
-	(*RescheduleManyRequest)(nil),    // 48: cronoq.v1.RescheduleManyRequest
-	(*SequenceDefaultsRequest)(nil),  // 49: cronoq.v1.SequenceDefaultsRequest
-	(*SequenceDefaultsResponse)(nil), // 50: cronoq.v1.SequenceDefaultsResponse
-	(*SequenceDefaults)(nil),         // 51: cronoq.v1.SequenceDefaults
-	nil,                              // 52: cronoq.v1.TaskFilter.TagsEntry
-	nil,                              // 53: cronoq.v1.BulkResponse.RefusedByCauseEntry
-	nil,                              // 54: cronoq.v1.ListTasksRequest.TagsEntry
-	nil,                              // 55: cronoq.v1.FailureGroup.TenantsEntry
-	(*TaskSpec)(nil),                 // 56: cronoq.v1.TaskSpec
-	(*TaskResult)(nil),               // 57: cronoq.v1.TaskResult
-	(*status.Status)(nil),            // 58: google.rpc.Status
-	(*TaskRef)(nil),                  // 59: cronoq.v1.TaskRef
-	(TaskStatus)(0),                  // 60: cronoq.v1.TaskStatus
-	(*TaskInfo)(nil),                 // 61: cronoq.v1.TaskInfo
-	(*StatusEvent)(nil),              // 62: cronoq.v1.StatusEvent
-	(Priority)(0),                    // 63: cronoq.v1.Priority
-	(*MapColumn)(nil),                // 64: cronoq.v1.MapColumn
-	(*AmountColumn)(nil),             // 65: cronoq.v1.AmountColumn
-	(Feed)(0),                        // 66: cronoq.v1.Feed
-	(*JournalEntry)(nil),             // 67: cronoq.v1.JournalEntry
-	(*TaskDetail)(nil),               // 68: cronoq.v1.TaskDetail
+	(*WaitRef)(nil),                  // 35: cronoq.v1.WaitRef
+	(*SignalResponse)(nil),           // 36: cronoq.v1.SignalResponse
+	(*ReadFeedRequest)(nil),          // 37: cronoq.v1.ReadFeedRequest
+	(*FeedPart)(nil),                 // 38: cronoq.v1.FeedPart
+	(*PollLiveRequest)(nil),          // 39: cronoq.v1.PollLiveRequest
+	(*PollLiveResponse)(nil),         // 40: cronoq.v1.PollLiveResponse
+	(*FailureGroup)(nil),             // 41: cronoq.v1.FailureGroup
+	(*ListFailuresResponse)(nil),     // 42: cronoq.v1.ListFailuresResponse
+	(*RedriveRequest)(nil),           // 43: cronoq.v1.RedriveRequest
+	(*RedriveResponse)(nil),          // 44: cronoq.v1.RedriveResponse
+	(*RedriveManyRequest)(nil),       // 45: cronoq.v1.RedriveManyRequest
+	(*Rescheduling)(nil),             // 46: cronoq.v1.Rescheduling
+	(*RescheduleRequest)(nil),        // 47: cronoq.v1.RescheduleRequest
+	(*RescheduleResponse)(nil),       // 48: cronoq.v1.RescheduleResponse
+	(*RescheduleManyRequest)(nil),    // 49: cronoq.v1.RescheduleManyRequest
+	(*SequenceDefaultsRequest)(nil),  // 50: cronoq.v1.SequenceDefaultsRequest
+	(*SequenceDefaultsResponse)(nil), // 51: cronoq.v1.SequenceDefaultsResponse
+	(*SequenceDefaults)(nil),         // 52: cronoq.v1.SequenceDefaults
+	nil,                              // 53: cronoq.v1.TaskFilter.TagsEntry
+	nil,                              // 54: cronoq.v1.BulkResponse.RefusedByCauseEntry
+	nil,                              // 55: cronoq.v1.ListTasksRequest.TagsEntry
+	nil,                              // 56: cronoq.v1.FailureGroup.TenantsEntry
+	(*TaskSpec)(nil),                 // 57: cronoq.v1.TaskSpec
+	(*TaskResult)(nil),               // 58: cronoq.v1.TaskResult
+	(*status.Status)(nil),            // 59: google.rpc.Status
+	(*TaskRef)(nil),                  // 60: cronoq.v1.TaskRef
+	(TaskStatus)(0),                  // 61: cronoq.v1.TaskStatus
+	(*TaskInfo)(nil),                 // 62: cronoq.v1.TaskInfo
+	(*StatusEvent)(nil),              // 63: cronoq.v1.StatusEvent
+	(Priority)(0),                    // 64: cronoq.v1.Priority
+	(*MapColumn)(nil),                // 65: cronoq.v1.MapColumn
+	(*AmountColumn)(nil),             // 66: cronoq.v1.AmountColumn
+	(Feed)(0),                        // 67: cronoq.v1.Feed
+	(*JournalEntry)(nil),             // 68: cronoq.v1.JournalEntry
+	(*TaskDetail)(nil),               // 69: cronoq.v1.TaskDetail
 }
 var file_cronoq_v1_tasks_proto_depIdxs = []int32{
-	56, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
-	57, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
-	56, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	57, // 0: cronoq.v1.SubmitRequest.task:type_name -> cronoq.v1.TaskSpec
+	58, // 1: cronoq.v1.SubmitResponse.result:type_name -> cronoq.v1.TaskResult
+	57, // 2: cronoq.v1.SubmitBatchRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	3,  // 3: cronoq.v1.SubmitBatchResponse.tasks:type_name -> cronoq.v1.SubmitResponse
-	56, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
-	56, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	57, // 4: cronoq.v1.SubmitManyRequest.tasks:type_name -> cronoq.v1.TaskSpec
+	57, // 5: cronoq.v1.SubmitStreamRequest.tasks:type_name -> cronoq.v1.TaskSpec
 	9,  // 6: cronoq.v1.SubmitManyResponse.outcomes:type_name -> cronoq.v1.SubmitOutcome
 	3,  // 7: cronoq.v1.SubmitOutcome.response:type_name -> cronoq.v1.SubmitResponse
-	58, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
-	59, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
-	59, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
-	60, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
-	52, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
+	59, // 8: cronoq.v1.SubmitOutcome.error:type_name -> google.rpc.Status
+	60, // 9: cronoq.v1.CancelRequest.task:type_name -> cronoq.v1.TaskRef
+	60, // 10: cronoq.v1.RetryRequest.task:type_name -> cronoq.v1.TaskRef
+	61, // 11: cronoq.v1.TaskFilter.statuses:type_name -> cronoq.v1.TaskStatus
+	53, // 12: cronoq.v1.TaskFilter.tags:type_name -> cronoq.v1.TaskFilter.TagsEntry
 	14, // 13: cronoq.v1.BulkRequest.filter:type_name -> cronoq.v1.TaskFilter
 	0,  // 14: cronoq.v1.BulkRequest.action:type_name -> cronoq.v1.BulkAction
 	0,  // 15: cronoq.v1.BulkRequest.search_action:type_name -> cronoq.v1.BulkAction
 	16, // 16: cronoq.v1.BulkRequest.selection:type_name -> cronoq.v1.TaskSelection
-	53, // 17: cronoq.v1.BulkResponse.refused_by_cause:type_name -> cronoq.v1.BulkResponse.RefusedByCauseEntry
-	59, // 18: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
-	59, // 19: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
-	60, // 20: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
-	54, // 21: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
-	61, // 22: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
-	59, // 23: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
-	57, // 24: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
+	54, // 17: cronoq.v1.BulkResponse.refused_by_cause:type_name -> cronoq.v1.BulkResponse.RefusedByCauseEntry
+	60, // 18: cronoq.v1.DeleteRequest.task:type_name -> cronoq.v1.TaskRef
+	60, // 19: cronoq.v1.GetRequest.task:type_name -> cronoq.v1.TaskRef
+	61, // 20: cronoq.v1.ListTasksRequest.statuses:type_name -> cronoq.v1.TaskStatus
+	55, // 21: cronoq.v1.ListTasksRequest.tags:type_name -> cronoq.v1.ListTasksRequest.TagsEntry
+	62, // 22: cronoq.v1.ListTasksResponse.tasks:type_name -> cronoq.v1.TaskInfo
+	60, // 23: cronoq.v1.WaitRequest.task:type_name -> cronoq.v1.TaskRef
+	58, // 24: cronoq.v1.TaskResults.results:type_name -> cronoq.v1.TaskResult
 	26, // 25: cronoq.v1.TaskResults.errors:type_name -> cronoq.v1.WaitError
 	33, // 26: cronoq.v1.TaskResults.succeeded:type_name -> cronoq.v1.ResultColumns
-	59, // 27: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
-	58, // 28: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
-	62, // 29: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
-	56, // 30: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
-	56, // 31: cronoq.v1.SubmitTasksRequest.templates:type_name -> cronoq.v1.TaskSpec
+	60, // 27: cronoq.v1.WaitError.task:type_name -> cronoq.v1.TaskRef
+	59, // 28: cronoq.v1.WaitError.status:type_name -> google.rpc.Status
+	63, // 29: cronoq.v1.StatusEvents.events:type_name -> cronoq.v1.StatusEvent
+	57, // 30: cronoq.v1.SubmitColumnsRequest.specs:type_name -> cronoq.v1.TaskSpec
+	57, // 31: cronoq.v1.SubmitTasksRequest.templates:type_name -> cronoq.v1.TaskSpec
 	1,  // 32: cronoq.v1.SubmitTasksRequest.mode:type_name -> cronoq.v1.SubmitMode
-	63, // 33: cronoq.v1.SubmitTasksRequest.priorities:type_name -> cronoq.v1.Priority
-	64, // 34: cronoq.v1.SubmitTasksRequest.tags:type_name -> cronoq.v1.MapColumn
-	65, // 35: cronoq.v1.SubmitTasksRequest.resources:type_name -> cronoq.v1.AmountColumn
-	64, // 36: cronoq.v1.SubmitTasksRequest.trace_contexts:type_name -> cronoq.v1.MapColumn
+	64, // 33: cronoq.v1.SubmitTasksRequest.priorities:type_name -> cronoq.v1.Priority
+	65, // 34: cronoq.v1.SubmitTasksRequest.tags:type_name -> cronoq.v1.MapColumn
+	66, // 35: cronoq.v1.SubmitTasksRequest.resources:type_name -> cronoq.v1.AmountColumn
+	65, // 36: cronoq.v1.SubmitTasksRequest.trace_contexts:type_name -> cronoq.v1.MapColumn
 	32, // 37: cronoq.v1.SubmitColumnsResponse.errors:type_name -> cronoq.v1.SubmitError
-	58, // 38: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
-	59, // 39: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
-	59, // 40: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
-	66, // 41: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
-	60, // 42: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
-	60, // 43: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
-	55, // 44: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
-	40, // 45: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
-	59, // 46: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
-	67, // 47: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
-	14, // 48: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
-	63, // 49: cronoq.v1.Rescheduling.priority:type_name -> cronoq.v1.Priority
-	59, // 50: cronoq.v1.RescheduleRequest.task:type_name -> cronoq.v1.TaskRef
-	45, // 51: cronoq.v1.RescheduleRequest.change:type_name -> cronoq.v1.Rescheduling
-	14, // 52: cronoq.v1.RescheduleManyRequest.filter:type_name -> cronoq.v1.TaskFilter
-	45, // 53: cronoq.v1.RescheduleManyRequest.change:type_name -> cronoq.v1.Rescheduling
-	51, // 54: cronoq.v1.SequenceDefaultsResponse.kinds:type_name -> cronoq.v1.SequenceDefaults
-	2,  // 55: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
-	6,  // 56: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
-	4,  // 57: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
-	30, // 58: cronoq.v1.Tasks.SubmitTasks:input_type -> cronoq.v1.SubmitTasksRequest
-	10, // 59: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
-	20, // 60: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
-	21, // 61: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
-	23, // 62: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
-	24, // 63: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
-	27, // 64: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
-	12, // 65: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
-	15, // 66: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
-	20, // 67: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
-	18, // 68: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
-	34, // 69: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
-	36, // 70: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
-	38, // 71: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
-	21, // 72: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
-	42, // 73: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
-	44, // 74: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
-	46, // 75: cronoq.v1.Tasks.Reschedule:input_type -> cronoq.v1.RescheduleRequest
-	48, // 76: cronoq.v1.Tasks.RescheduleMany:input_type -> cronoq.v1.RescheduleManyRequest
-	49, // 77: cronoq.v1.Tasks.GetSequenceDefaults:input_type -> cronoq.v1.SequenceDefaultsRequest
-	27, // 78: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
-	29, // 79: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
-	7,  // 80: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
-	3,  // 81: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
-	8,  // 82: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
-	5,  // 83: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
-	31, // 84: cronoq.v1.Tasks.SubmitTasks:output_type -> cronoq.v1.SubmitColumnsResponse
-	11, // 85: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
-	61, // 86: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
-	22, // 87: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
-	57, // 88: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
-	25, // 89: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
-	28, // 90: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
-	13, // 91: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
-	17, // 92: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
-	68, // 93: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
-	19, // 94: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
-	35, // 95: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
-	37, // 96: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
-	39, // 97: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
-	41, // 98: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
-	43, // 99: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
-	17, // 100: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
-	47, // 101: cronoq.v1.Tasks.Reschedule:output_type -> cronoq.v1.RescheduleResponse
-	17, // 102: cronoq.v1.Tasks.RescheduleMany:output_type -> cronoq.v1.BulkResponse
-	50, // 103: cronoq.v1.Tasks.GetSequenceDefaults:output_type -> cronoq.v1.SequenceDefaultsResponse
-	62, // 104: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
-	31, // 105: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
-	8,  // 106: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
-	81, // [81:107] is the sub-list for method output_type
-	55, // [55:81] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	59, // 38: cronoq.v1.SubmitError.status:type_name -> google.rpc.Status
+	60, // 39: cronoq.v1.SignalRequest.task:type_name -> cronoq.v1.TaskRef
+	35, // 40: cronoq.v1.SignalRequest.wait:type_name -> cronoq.v1.WaitRef
+	60, // 41: cronoq.v1.ReadFeedRequest.task:type_name -> cronoq.v1.TaskRef
+	67, // 42: cronoq.v1.ReadFeedRequest.feed:type_name -> cronoq.v1.Feed
+	61, // 43: cronoq.v1.FeedPart.ended:type_name -> cronoq.v1.TaskStatus
+	61, // 44: cronoq.v1.PollLiveResponse.statuses:type_name -> cronoq.v1.TaskStatus
+	56, // 45: cronoq.v1.FailureGroup.tenants:type_name -> cronoq.v1.FailureGroup.TenantsEntry
+	41, // 46: cronoq.v1.ListFailuresResponse.groups:type_name -> cronoq.v1.FailureGroup
+	60, // 47: cronoq.v1.RedriveRequest.task:type_name -> cronoq.v1.TaskRef
+	68, // 48: cronoq.v1.RedriveResponse.forgotten:type_name -> cronoq.v1.JournalEntry
+	14, // 49: cronoq.v1.RedriveManyRequest.filter:type_name -> cronoq.v1.TaskFilter
+	64, // 50: cronoq.v1.Rescheduling.priority:type_name -> cronoq.v1.Priority
+	60, // 51: cronoq.v1.RescheduleRequest.task:type_name -> cronoq.v1.TaskRef
+	46, // 52: cronoq.v1.RescheduleRequest.change:type_name -> cronoq.v1.Rescheduling
+	14, // 53: cronoq.v1.RescheduleManyRequest.filter:type_name -> cronoq.v1.TaskFilter
+	46, // 54: cronoq.v1.RescheduleManyRequest.change:type_name -> cronoq.v1.Rescheduling
+	52, // 55: cronoq.v1.SequenceDefaultsResponse.kinds:type_name -> cronoq.v1.SequenceDefaults
+	2,  // 56: cronoq.v1.Tasks.Submit:input_type -> cronoq.v1.SubmitRequest
+	6,  // 57: cronoq.v1.Tasks.SubmitMany:input_type -> cronoq.v1.SubmitManyRequest
+	4,  // 58: cronoq.v1.Tasks.SubmitBatch:input_type -> cronoq.v1.SubmitBatchRequest
+	30, // 59: cronoq.v1.Tasks.SubmitTasks:input_type -> cronoq.v1.SubmitTasksRequest
+	10, // 60: cronoq.v1.Tasks.Cancel:input_type -> cronoq.v1.CancelRequest
+	20, // 61: cronoq.v1.Tasks.Get:input_type -> cronoq.v1.GetRequest
+	21, // 62: cronoq.v1.Tasks.ListTasks:input_type -> cronoq.v1.ListTasksRequest
+	23, // 63: cronoq.v1.Tasks.Wait:input_type -> cronoq.v1.WaitRequest
+	24, // 64: cronoq.v1.Tasks.WaitMany:input_type -> cronoq.v1.WaitManyRequest
+	27, // 65: cronoq.v1.Tasks.WatchBatches:input_type -> cronoq.v1.WatchRequest
+	12, // 66: cronoq.v1.Tasks.Retry:input_type -> cronoq.v1.RetryRequest
+	15, // 67: cronoq.v1.Tasks.Bulk:input_type -> cronoq.v1.BulkRequest
+	20, // 68: cronoq.v1.Tasks.Describe:input_type -> cronoq.v1.GetRequest
+	18, // 69: cronoq.v1.Tasks.Delete:input_type -> cronoq.v1.DeleteRequest
+	34, // 70: cronoq.v1.Tasks.Signal:input_type -> cronoq.v1.SignalRequest
+	37, // 71: cronoq.v1.Tasks.ReadFeed:input_type -> cronoq.v1.ReadFeedRequest
+	39, // 72: cronoq.v1.Tasks.PollLive:input_type -> cronoq.v1.PollLiveRequest
+	21, // 73: cronoq.v1.Tasks.ListFailures:input_type -> cronoq.v1.ListTasksRequest
+	43, // 74: cronoq.v1.Tasks.Redrive:input_type -> cronoq.v1.RedriveRequest
+	45, // 75: cronoq.v1.Tasks.RedriveMany:input_type -> cronoq.v1.RedriveManyRequest
+	47, // 76: cronoq.v1.Tasks.Reschedule:input_type -> cronoq.v1.RescheduleRequest
+	49, // 77: cronoq.v1.Tasks.RescheduleMany:input_type -> cronoq.v1.RescheduleManyRequest
+	50, // 78: cronoq.v1.Tasks.GetSequenceDefaults:input_type -> cronoq.v1.SequenceDefaultsRequest
+	27, // 79: cronoq.v1.Tasks.Watch:input_type -> cronoq.v1.WatchRequest
+	29, // 80: cronoq.v1.Tasks.SubmitColumns:input_type -> cronoq.v1.SubmitColumnsRequest
+	7,  // 81: cronoq.v1.Tasks.SubmitStream:input_type -> cronoq.v1.SubmitStreamRequest
+	3,  // 82: cronoq.v1.Tasks.Submit:output_type -> cronoq.v1.SubmitResponse
+	8,  // 83: cronoq.v1.Tasks.SubmitMany:output_type -> cronoq.v1.SubmitManyResponse
+	5,  // 84: cronoq.v1.Tasks.SubmitBatch:output_type -> cronoq.v1.SubmitBatchResponse
+	31, // 85: cronoq.v1.Tasks.SubmitTasks:output_type -> cronoq.v1.SubmitColumnsResponse
+	11, // 86: cronoq.v1.Tasks.Cancel:output_type -> cronoq.v1.CancelResponse
+	62, // 87: cronoq.v1.Tasks.Get:output_type -> cronoq.v1.TaskInfo
+	22, // 88: cronoq.v1.Tasks.ListTasks:output_type -> cronoq.v1.ListTasksResponse
+	58, // 89: cronoq.v1.Tasks.Wait:output_type -> cronoq.v1.TaskResult
+	25, // 90: cronoq.v1.Tasks.WaitMany:output_type -> cronoq.v1.TaskResults
+	28, // 91: cronoq.v1.Tasks.WatchBatches:output_type -> cronoq.v1.StatusEvents
+	13, // 92: cronoq.v1.Tasks.Retry:output_type -> cronoq.v1.RetryResponse
+	17, // 93: cronoq.v1.Tasks.Bulk:output_type -> cronoq.v1.BulkResponse
+	69, // 94: cronoq.v1.Tasks.Describe:output_type -> cronoq.v1.TaskDetail
+	19, // 95: cronoq.v1.Tasks.Delete:output_type -> cronoq.v1.DeleteResponse
+	36, // 96: cronoq.v1.Tasks.Signal:output_type -> cronoq.v1.SignalResponse
+	38, // 97: cronoq.v1.Tasks.ReadFeed:output_type -> cronoq.v1.FeedPart
+	40, // 98: cronoq.v1.Tasks.PollLive:output_type -> cronoq.v1.PollLiveResponse
+	42, // 99: cronoq.v1.Tasks.ListFailures:output_type -> cronoq.v1.ListFailuresResponse
+	44, // 100: cronoq.v1.Tasks.Redrive:output_type -> cronoq.v1.RedriveResponse
+	17, // 101: cronoq.v1.Tasks.RedriveMany:output_type -> cronoq.v1.BulkResponse
+	48, // 102: cronoq.v1.Tasks.Reschedule:output_type -> cronoq.v1.RescheduleResponse
+	17, // 103: cronoq.v1.Tasks.RescheduleMany:output_type -> cronoq.v1.BulkResponse
+	51, // 104: cronoq.v1.Tasks.GetSequenceDefaults:output_type -> cronoq.v1.SequenceDefaultsResponse
+	63, // 105: cronoq.v1.Tasks.Watch:output_type -> cronoq.v1.StatusEvent
+	31, // 106: cronoq.v1.Tasks.SubmitColumns:output_type -> cronoq.v1.SubmitColumnsResponse
+	8,  // 107: cronoq.v1.Tasks.SubmitStream:output_type -> cronoq.v1.SubmitManyResponse
+	82, // [82:108] is the sub-list for method output_type
+	56, // [56:82] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_tasks_proto_init() }
@@ -4719,15 +4790,15 @@ func file_cronoq_v1_tasks_proto_init() {
 	file_cronoq_v1_tasks_proto_msgTypes[19].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[21].OneofWrappers = []any{}
 	file_cronoq_v1_tasks_proto_msgTypes[22].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[34].OneofWrappers = []any{}
-	file_cronoq_v1_tasks_proto_msgTypes[43].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[35].OneofWrappers = []any{}
+	file_cronoq_v1_tasks_proto_msgTypes[44].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cronoq_v1_tasks_proto_rawDesc), len(file_cronoq_v1_tasks_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   54,
+			NumMessages:   55,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

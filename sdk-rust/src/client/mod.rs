@@ -547,7 +547,7 @@ impl Client {
             encoded.map(|made| (made.payload.into(), made.content_type)).unwrap_or_default();
         let (task, name, id) = (Some(write_ref(target.into())), name.into(), id.into());
         let has_id = !id.is_empty();
-        let request = proto::SignalRequest { task, name, payload, content_type, id };
+        let request = proto::SignalRequest { task, name, payload, content_type, id, wait: None };
         Ok(!self.ask("signal", rpc!(tasks, signal), request, has_id).await?.duplicate)
     }
 

@@ -2954,6 +2954,9 @@ pub enum ErrorReason {
     /// `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`,
     /// `memory` or `expiry`.
     NotReschedulable = 51,
+    /// FAILED_PRECONDITION, 409: the wait that a signal names would not take it, usually because the
+    /// wait has ended. The signal was not stored.
+    WaitMismatch = 52,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3014,6 +3017,7 @@ impl ErrorReason {
             Self::DataDamaged => "ERROR_REASON_DATA_DAMAGED",
             Self::PredecessorRefused => "ERROR_REASON_PREDECESSOR_REFUSED",
             Self::NotReschedulable => "ERROR_REASON_NOT_RESCHEDULABLE",
+            Self::WaitMismatch => "ERROR_REASON_WAIT_MISMATCH",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3071,6 +3075,7 @@ impl ErrorReason {
             "ERROR_REASON_DATA_DAMAGED" => Some(Self::DataDamaged),
             "ERROR_REASON_PREDECESSOR_REFUSED" => Some(Self::PredecessorRefused),
             "ERROR_REASON_NOT_RESCHEDULABLE" => Some(Self::NotReschedulable),
+            "ERROR_REASON_WAIT_MISMATCH" => Some(Self::WaitMismatch),
             _ => None,
         }
     }
@@ -3700,6 +3705,20 @@ pub struct SignalRequest {
     /// none.
     #[prost(string, tag="5")]
     pub id: ::prost::alloc::string::String,
+    /// Precondition: this open wait takes the signal, or it is refused with WAIT_MISMATCH. A duplicate
+    /// is recognized first. Absent: any wait takes it, now or later.
+    #[prost(message, optional, tag="6")]
+    pub wait: ::core::option::Option<WaitRef>,
+}
+/// A wait, by the fields of its open journal entry.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitRef {
+    /// The entry's name. Required.
+    #[prost(string, tag="1")]
+    pub name: ::prost::alloc::string::String,
+    /// The entry's attempt, since names recur after a restart and in each `first`.
+    #[prost(uint32, tag="2")]
+    pub attempt: u32,
 }
 /// Outcome of a signal.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

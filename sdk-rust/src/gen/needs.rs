@@ -212,6 +212,14 @@ impl BulkRequest {
     }
 }
 
+impl SignalRequest {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if let Some(_) = &self.r#wait { need = need.or(Need { version: 8, field: "wait" }); }
+        need
+    }
+}
+
 impl RedriveRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
@@ -283,7 +291,7 @@ impl CallRequest for WatchRequest {}
 impl CallRequest for RetryRequest {}
 impl CallRequest for BulkRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for DeleteRequest {}
-impl CallRequest for SignalRequest {}
+impl CallRequest for SignalRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for ReadFeedRequest {}
 impl CallRequest for PollLiveRequest {}
 impl CallRequest for RedriveRequest { fn request_need(&self) -> Need { self.need() } }

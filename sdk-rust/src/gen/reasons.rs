@@ -52,4 +52,5 @@ reasons! {
     DataDamaged, "data_damaged", Conflict, "The answer needs stored data that is damaged.", "The answer needs stored data that is damaged. It is left as it is.";
     PredecessorRefused, "predecessor_refused", Conflict, "A parent, or an earlier task of the same sequence, was refused in this request.", "A parent, or an earlier task of the same sequence, was refused in this request. This one was not admitted: send it again once that task is admitted or given up.";
     NotReschedulable, "not_reschedulable", Conflict, "The task cannot be rescheduled this way, and is unchanged.", "The task cannot be rescheduled this way, and is unchanged. Metadata `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`, `memory` or `expiry`.";
+    WaitMismatch, "wait_mismatch", Conflict, "The wait that a signal names would not take it, usually because the wait has ended.", "The wait that a signal names would not take it, usually because the wait has ended. The signal was not stored.";
 }

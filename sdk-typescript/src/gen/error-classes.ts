@@ -272,6 +272,13 @@ export class NotReschedulableError extends ConflictError {
   static override readonly defaultMessage: string = "The task cannot be rescheduled this way, and is unchanged.";
 }
 
+/** The wait that a signal names would not take it, usually because the wait has ended. The signal was not stored. */
+export class WaitMismatchError extends ConflictError {
+  static override readonly errorName: string = "WaitMismatchError";
+  static override readonly defaultReason: ErrorReason = "wait_mismatch";
+  static override readonly defaultMessage: string = "The wait that a signal names would not take it, usually because the wait has ended.";
+}
+
 /** A limit is reached; the same call may pass later. */
 export class ExhaustedError extends CronoqError {
   static override readonly errorName: string = "ExhaustedError";

@@ -189,6 +189,13 @@ export function needOfBulkRequest(message: tasks.BulkRequest | undefined): Need 
   return need;
 }
 
+export function needOfSignalRequest(message: tasks.SignalRequest | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  if (message.wait !== undefined) need = higher(need, { version: 8, field: "wait" });
+  return need;
+}
+
 export function needOfRedriveRequest(message: tasks.RedriveRequest | undefined): Need {
   let need = NOTHING;
   if (message === undefined) return need;
@@ -234,6 +241,7 @@ export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Tasks/WaitMany", needOfWaitManyRequest],
   ["/cronoq.v1.Tasks/Bulk", needOfBulkRequest],
   ["/cronoq.v1.Tasks/Describe", needOfGetRequest],
+  ["/cronoq.v1.Tasks/Signal", needOfSignalRequest],
   ["/cronoq.v1.Tasks/ListFailures", needOfListTasksRequest],
   ["/cronoq.v1.Tasks/Redrive", needOfRedriveRequest],
   ["/cronoq.v1.Tasks/RedriveMany", needOfRedriveManyRequest],

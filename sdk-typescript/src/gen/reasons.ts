@@ -53,6 +53,7 @@ export const ErrorReason = {
   DATA_DAMAGED: "data_damaged",
   PREDECESSOR_REFUSED: "predecessor_refused",
   NOT_RESCHEDULABLE: "not_reschedulable",
+  WAIT_MISMATCH: "wait_mismatch",
 } as const;
 
 /** One of the reasons. */

@@ -251,6 +251,15 @@ class NotReschedulableError(ConflictError):
     default_reason = ErrorReason.NOT_RESCHEDULABLE
 
 
+class WaitMismatchError(ConflictError):
+    """The wait that a signal names would not take it, usually because the wait has ended.
+
+    The signal was not stored.
+    """
+
+    default_reason = ErrorReason.WAIT_MISMATCH
+
+
 class ExhaustedError(CronoqError):
     """A limit is reached; the same call may pass later."""
 
@@ -432,4 +441,5 @@ __all__ = [
     "DataDamagedError",
     "PredecessorRefusedError",
     "NotReschedulableError",
+    "WaitMismatchError",
 ]

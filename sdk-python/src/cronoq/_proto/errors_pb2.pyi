@@ -174,6 +174,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`,
     `memory` or `expiry`.
     """
+    ERROR_REASON_WAIT_MISMATCH: _ErrorReason.ValueType  # 52
+    """FAILED_PRECONDITION, 409: the wait that a signal names would not take it, usually because the
+    wait has ended. The signal was not stored.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """The machine-readable reason of a refusal. The comment of each value names the gRPC status and
@@ -306,5 +310,9 @@ ERROR_REASON_NOT_RESCHEDULABLE: ErrorReason.ValueType  # 51
 """FAILED_PRECONDITION, 409: the task cannot be rescheduled this way, and is unchanged. Metadata
 `cause` is `running`, `dependency`, `sequence`, `cancelled_work`, `suspended`, `compensating`,
 `memory` or `expiry`.
+"""
+ERROR_REASON_WAIT_MISMATCH: ErrorReason.ValueType  # 52
+"""FAILED_PRECONDITION, 409: the wait that a signal names would not take it, usually because the
+wait has ended. The signal was not stored.
 """
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

@@ -60,6 +60,7 @@ class ErrorReason(str, enum.Enum):
     DATA_DAMAGED = "data_damaged"
     PREDECESSOR_REFUSED = "predecessor_refused"
     NOT_RESCHEDULABLE = "not_reschedulable"
+    WAIT_MISMATCH = "wait_mismatch"
 
     @classmethod
     def from_wire(cls, word: str) -> ErrorReason | None:

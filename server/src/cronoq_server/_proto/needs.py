@@ -245,6 +245,13 @@ def of_bulk_request(message: tasks_pb2.BulkRequest) -> Need:
     return need
 
 
+def of_signal_request(message: tasks_pb2.SignalRequest) -> Need:
+    need = NOTHING
+    if message.HasField("wait") and need.version < 8:
+        need = Need(8, "wait")
+    return need
+
+
 def of_redrive_request(message: tasks_pb2.RedriveRequest) -> Need:
     need = NOTHING
     if message.keep_compensations and need.version < 8:
@@ -289,6 +296,7 @@ _VERSIONED: dict[type, Callable[[Any], Need]] = {
     tasks_pb2.ListTasksRequest: of_list_tasks_request,
     tasks_pb2.WaitManyRequest: of_wait_many_request,
     tasks_pb2.BulkRequest: of_bulk_request,
+    tasks_pb2.SignalRequest: of_signal_request,
     tasks_pb2.RedriveRequest: of_redrive_request,
     tasks_pb2.RedriveManyRequest: of_redrive_many_request,
     tasks_pb2.RescheduleManyRequest: of_reschedule_many_request,

@@ -1551,6 +1551,7 @@ class SignalRequest(_message.Message):
     PAYLOAD_FIELD_NUMBER: _builtins.int
     CONTENT_TYPE_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the signal, 1 to 256 characters. Required."""
     payload: _builtins.bytes
@@ -1565,6 +1566,12 @@ class SignalRequest(_message.Message):
     def task(self) -> _task_pb2.TaskRef:
         """Which task. Required."""
 
+    @_builtins.property
+    def wait(self) -> Global___WaitRef:
+        """Precondition: this open wait takes the signal, or it is refused with WAIT_MISMATCH. A duplicate
+        is recognized first. Absent: any wait takes it, now or later.
+        """
+
     def __init__(
         self,
         *,
@@ -1573,14 +1580,41 @@ class SignalRequest(_message.Message):
         payload: _builtins.bytes = ...,
         content_type: _builtins.str = ...,
         id: _builtins.str = ...,
+        wait: Global___WaitRef | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_type", b"content_type", "id", b"id", "name", b"name", "payload", b"payload", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_type", b"content_type", "id", b"id", "name", b"name", "payload", b"payload", "task", b"task", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SignalRequest: _TypeAlias = SignalRequest  # noqa: Y015
+
+@_typing.final
+class WaitRef(_message.Message):
+    """A wait, by the fields of its open journal entry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The entry's name. Required."""
+    attempt: _builtins.int
+    """The entry's attempt, since names recur after a restart and in each `first`."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitRef: _TypeAlias = WaitRef  # noqa: Y015
 
 @_typing.final
 class SignalResponse(_message.Message):

@@ -77,7 +77,7 @@ class Family(msgspec.Struct, frozen=True):
 
 
 _ENTRY_KINDS: Final = ("step", "sleep", "receive", "subtask", "signal", "restart")
-_SIGNAL_OUTCOMES: Final = ("accepted", "duplicate", "mailbox_full", "no_live_task")
+_SIGNAL_OUTCOMES: Final = ("accepted", "duplicate", "mailbox_full", "wait_mismatch", "no_live_task")
 
 
 def _gauge(name: str, meaning: str, *labels: str) -> Family:

@@ -566,6 +566,8 @@ class Signal(msgspec.Struct, frozen=True, gc=False):
     content_type: str = ""
     signal_id: str = ""
     scope: Scope = None
+    wait: tuple[str, int] | None = None
+    """Name and attempt of the wait that must take it."""
 
 
 class GetJournal(msgspec.Struct, frozen=True, gc=False):

@@ -238,6 +238,7 @@ class ErrorReason(StrEnum):
     DATA_DAMAGED = "data_damaged"
     PREDECESSOR_REFUSED = "predecessor_refused"
     NOT_RESCHEDULABLE = "not_reschedulable"
+    WAIT_MISMATCH = "wait_mismatch"
 
 
 class Refusal(msgspec.Struct, frozen=True):

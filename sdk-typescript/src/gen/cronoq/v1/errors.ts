@@ -178,4 +178,9 @@ export enum ErrorReason {
    * `memory` or `expiry`.
    */
   NOT_RESCHEDULABLE = 51,
+  /**
+   * WAIT_MISMATCH - FAILED_PRECONDITION, 409: the wait that a signal names would not take it, usually because the
+   * wait has ended. The signal was not stored.
+   */
+  WAIT_MISMATCH = 52,
 }

@@ -659,6 +659,19 @@ export interface SignalRequest {
    * none.
    */
   id: string;
+  /**
+   * Precondition: this open wait takes the signal, or it is refused with WAIT_MISMATCH. A duplicate
+   * is recognized first. Absent: any wait takes it, now or later.
+   */
+  wait: WaitRef | undefined;
+}
+
+/** A wait, by the fields of its open journal entry. */
+export interface WaitRef {
+  /** The entry's name. Required. */
+  name: string;
+  /** The entry's attempt, since names recur after a restart and in each `first`. */
+  attempt: number;
 }
 
 /** Outcome of a signal. */
@@ -4725,7 +4738,7 @@ export const ResultColumns: MessageFns<ResultColumns> = {
 };
 
 function createBaseSignalRequest(): SignalRequest {
-  return { task: undefined, name: "", payload: new Uint8Array(0), contentType: "", id: "" };
+  return { task: undefined, name: "", payload: new Uint8Array(0), contentType: "", id: "", wait: undefined };
 }
 
 export const SignalRequest: MessageFns<SignalRequest> = {
@@ -4744,6 +4757,9 @@ export const SignalRequest: MessageFns<SignalRequest> = {
     }
     if (message.id !== "") {
       writer.uint32(42).string(message.id);
+    }
+    if (message.wait !== undefined) {
+      WaitRef.encode(message.wait, writer.uint32(50).fork()).join();
     }
     return writer;
   },
@@ -4801,6 +4817,14 @@ export const SignalRequest: MessageFns<SignalRequest> = {
             message.id = reader.string();
             continue;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.wait = WaitRef.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4823,6 +4847,74 @@ export const SignalRequest: MessageFns<SignalRequest> = {
     message.payload = object.payload ?? new Uint8Array(0);
     message.contentType = object.contentType ?? "";
     message.id = object.id ?? "";
+    message.wait = (object.wait !== undefined && object.wait !== null) ? WaitRef.fromPartial(object.wait) : undefined;
+    return message;
+  },
+};
+
+function createBaseWaitRef(): WaitRef {
+  return { name: "", attempt: 0 };
+}
+
+export const WaitRef: MessageFns<WaitRef> = {
+  encode(message: WaitRef, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.attempt !== 0) {
+      writer.uint32(16).uint32(message.attempt);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): WaitRef {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseWaitRef();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.attempt = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<WaitRef>): WaitRef {
+    return WaitRef.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<WaitRef>): WaitRef {
+    const message = createBaseWaitRef();
+    message.name = object.name ?? "";
+    message.attempt = object.attempt ?? 0;
     return message;
   },
 };

@@ -123,6 +123,13 @@ class NewTask(TaskOptions, forbid_unknown_fields=True):
     not_before_unix_ns: Annotated[Whole | None, Meta(description="Not before.")] = None
 
 
+class WaitRef(Request, kw_only=True):
+    """A wait, by the fields of its open journal entry."""
+
+    name: str
+    attempt: Annotated[int, Meta(ge=0, lt=2**32)]
+
+
 class NewSignal(Request, kw_only=True):
     """A signal for a task. At most one of the three forms of its payload may be given."""
 
@@ -132,6 +139,9 @@ class NewSignal(Request, kw_only=True):
     payload_base64: Annotated[str | None, Meta(description="Any bytes, in base64.")] = None
     content_type: Annotated[str, Meta(description="Media type of the payload.")] = ""
     id: Annotated[str, Meta(description="Idempotency id; the task remembers its last 100.")] = ""
+    wait: Annotated[
+        WaitRef | None, Meta(description="Refuse the signal unless this open wait takes it.")
+    ] = None
 
 
 class NewBatch(Request, kw_only=True):

@@ -342,6 +342,8 @@ async def _signal_task(call: HttpCall, task: task_pb2.TaskRef) -> Response:
     request = tasks_pb2.SignalRequest(
         task=task, name=body.name, id=_idempotency_key(call, body.id, "id")
     )
+    if body.wait is not None:
+        request.wait.name, request.wait.attempt = body.wait.name, body.wait.attempt
     request.payload, request.content_type = payload.read(
         body.payload, body.payload_text, body.payload_base64, body.content_type
     )

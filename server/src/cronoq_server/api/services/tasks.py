@@ -96,10 +96,15 @@ class TaskCalls:
             raise validators.too_large("payload", len(payload), self._reader.task_bytes_max)
         content_type = validators.word(request.content_type, "content_type", empty=True)
         signal_id = validators.word(request.id, "id", empty=True)
+        wait = None
+        if request.HasField("wait"):
+            wait = validators.word(request.wait.name, "wait.name"), request.wait.attempt
         who, target = await self._own(request.task)
         done = await self._engine.ask(
             Done,
-            lambda call: Signal(call, target, name, payload, content_type, signal_id, who.pools),
+            lambda call: Signal(
+                call, target, name, payload, content_type, signal_id, who.pools, wait
+            ),
         )
         return tasks_pb2.SignalResponse(duplicate=not done.changed)
 

@@ -55,6 +55,14 @@ def _deliver(unit: UnitOfWork, task: Task, event: Signal) -> Done | Refusal:
     if journal.waits:
         expire_waits(unit, task)  # its timer may be behind many others
     wait = next((each for each in journal.waits.values() if each.signal == event.name), None)
+    # No attempt begins while a wait is open, so the task's attempt is the wait's.
+    if event.wait is not None and (wait is None or event.wait != (wait.name, task.attempt)):
+        name, attempt = event.wait
+        return Refusal(
+            ErrorReason.WAIT_MISMATCH,
+            f"wait {name!r} of attempt {attempt} has ended, or is not the next to take signal "
+            f"{event.name!r} of task {task.id}",
+        )
     entry = JournalEntry(
         EntryKind.SIGNAL,
         event.name,

@@ -7,7 +7,7 @@ const TOKEN = `cronoq.token${ROOT.pathname}`;
 const LOGOUT = `cronoq.logout${ROOT.pathname}`;
 
 // Pages served over plain HTTP have no `randomUUID`.
-const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+export const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 // A token is kept per tab, so that it is gone with the last one. A new tab asks the open ones for it.
 const tabs = new BroadcastChannel(TOKEN);

@@ -1,7 +1,7 @@
 // A task's journal on a time axis, with a form for each signal that it waits for.
 import { useEffect, useRef, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
-import { call } from "./api.js";
+import { call, randomId } from "./api.js";
 import { Content, FailureInfo, Traceback, download, textOf } from "./content.js";
 import { count, entryName, entryState, millis, seconds } from "./format.js";
 import { ENDED, Link, Named, isRedrivable, to } from "./links.js";
@@ -48,7 +48,7 @@ export function Journal({ task, entries, omitted = 0, repaired, changed, redrive
   const axis = timeline(rows);
   const mark = (share) => html`<span>+${seconds((axis.at(share) - start) / 1000)}</span>`;
   const canRedrive = mayChange(useWho()) && isRedrivable(task);
-  // A signal cannot name its wait: the earliest open one takes it.
+  // The earliest open wait takes a signal.
   const receivers = new Map(entries.filter((one) => one.kind === "receive" && one.state === "open").reverse().map((one) => [one.signal, one]));
   return html`<section class="card"><div class="head"><h2>Journal</h2>
       ${entries.some((one) => one.task_id) && html`<${Link} href=${to.tasks({ starter: task.id })}>All its subtasks<//>`}
@@ -133,21 +133,32 @@ function OmittedContent({ id, entry, index }) {
     <${Trouble} error=${error}/>`;
 }
 
-// One id per wait or `first`, in every console: neither a retry nor a colleague sends it a second signal.
-function signalIdOf(wait) {
-  const hash = [...(wait.first || wait.name)].reduce((sum, letter) => BigInt.asUintN(64, sum * 1_114_117n + BigInt(letter.codePointAt(0))), 0n);
-  return `console-${wait.attempt}-${wait.at_unix_ns}-${hash}`;
-}
-
 async function hasEnded(task, wait) {
   const detail = await call(`/v1/tasks/${task.id}/detail`);
   const isIt = (one) => ["kind", "name", "first", "state", "at_unix_ns"].every((field) => one[field] === wait[field]);
   return !detail.entries?.some(isIt);
 }
 
+// Returns the server's response, or null if the wait has ended.
+async function sendSignal(task, wait, id, payloadJson) {
+  // The payload goes as typed, so that large numbers keep their digits.
+  const post = (fields) => call(`/v1/tasks/${task.id}/signals`, {
+    method: "POST",
+    json: `{${payloadJson && `"payload":${payloadJson},`}${JSON.stringify({ name: wait.signal, id, ...fields }).slice(1)}`,
+  });
+  try {
+    return await post({ wait: { name: wait.name, attempt: wait.attempt } });
+  } catch (error) {
+    if (error.reason === "wait_mismatch") return null;
+    if (error.reason !== "unsupported") throw error;
+    // A shard before protocol 8 has no such precondition.
+    return (await hasEnded(task, wait)) ? null : post({});
+  }
+}
+
 function SignalForm({ task, wait, sent }) {
-  const [id, name] = [task.id, wait.signal];
-  const [signalId] = useState(() => signalIdOf(wait));
+  const name = wait.signal;
+  const [signalId] = useState(() => `console-${randomId()}`);
   const tooLate = () => sent(name, new Error(`Signal ${name} was not sent${hasTried.current ? " again" : ""}, because the wait ${entryName(wait)} has ended. The journal shows how.`));
   const draft = useRef("");
   useEffect(() => () => draft.current && tooLate(), []);
@@ -159,17 +170,15 @@ function SignalForm({ task, wait, sent }) {
     setError(null);
     try {
       if (text) JSON.parse(text);
-      // The payload goes as typed, so that large numbers keep their digits.
-      const json = `{"name":${JSON.stringify(name)},"id":"${signalId}"${text && `,"payload":${text}`}}`;
       draft.current = "";
-      if (await hasEnded(task, wait)) return tooLate();
-      hasTried.current = true;
-      const { duplicate } = await call(`/v1/tasks/${id}/signals`, { method: "POST", json });
-      sent(name, duplicate && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try, or someone else's, had arrived. The journal shows which.`));
+      const response = await sendSignal(task, wait, signalId, text);
+      if (response) sent(name, response.duplicate && new Error(`Signal ${name} with ${text || "no payload"} was ignored, because an earlier try had arrived. The journal shows which.`));
+      else tooLate();
     } catch (problem) {
       if (problem instanceof SyntaxError) setError(new Error(`The payload is not JSON: ${problem.message}`));
       else sent(name, new Error(`Sending signal ${name} failed: ${problem.message}`));
     }
+    hasTried.current ||= !draft.current;
   }
   // The next wait's form can appear under the pointer between the halves of a double click.
   const ignoreRepeat = (event) => isRepeatedClick(event) && event.preventDefault();
