@@ -301,6 +301,7 @@ def test_variables_make_a_list_from_nothing() -> None:
         ("CRONOQ_POOLS__A__MAX", "1", "by its number"),
         ("CRONOQ_POOLS", "[", "neither"),
         ("CRONOQ_STORE__KIND__X", "1", "has no parts"),
+        ("CRONOQ_POOLS__0__MAX__ACME", "1", "set it whole"),
     ],
 )
 def test_wrong_variable_is_named(variable: str, value: str, word: str) -> None:

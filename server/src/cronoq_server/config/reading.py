@@ -190,6 +190,9 @@ def _fitting(rule: Rule, given: object) -> Any:
     Raises:
         ValueError: It fits neither way.
     """
+    if isinstance(given, dict) and any(isinstance(each, Text) for each in given.values()):
+        # A variable's name loses the case of the key.
+        raise ValueError("a variable must set it whole, and a table as { key = value }")
     if not isinstance(given, Text):
         return rule(given)
     try:
