@@ -184,7 +184,8 @@ def test_a_skipped_bound_is_the_end_of_its_gap(text, zone, utc):
     assert bound(instant(text, "start", zone)).astimezone(UTC) == datetime.fromisoformat(utc)
 
 
-def test_json_is_not_labelled_as_messagepack():
+@pytest.mark.parametrize("media", ["application/msgpack", "Application/MsgPack; v=1"])
+def test_json_is_not_labelled_as_messagepack(media):
     """The text `5` would be read as 53."""
     with pytest.raises(Exception, match="cannot be MessagePack"):
-        _read(content_type="application/msgpack", payload=5)
+        _read(content_type=media, payload=5)

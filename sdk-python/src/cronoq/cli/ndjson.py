@@ -23,7 +23,7 @@ import msgspec
 import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from cronoq._codec.payload import JSON_TYPE, MSGPACK_TYPE, JsonCodec
+from cronoq._codec.payload import JSON_TYPE, MSGPACK_TYPE, JsonCodec, plain_type
 from cronoq._proto import task_pb2
 from cronoq.client import Client, TaskHandle
 from cronoq.client._gaps import SequencePlaces
@@ -115,7 +115,7 @@ def _spec(line: bytes, defaults: TaskSpec) -> TaskSpec:
     is_string = fields.get("payload", b"").startswith(b'"')
     if is_string and isinstance(media := fields["content_type"], str) and is_verbatim(media):
         spec = msgspec.structs.replace(spec, payload=_text(spec.payload, media))
-    elif "payload" in fields and fields["content_type"] == MSGPACK_TYPE:
+    elif "payload" in fields and plain_type(spec.content_type or "") == MSGPACK_TYPE:
         raise ValueError("payload: a line holds JSON, so its content_type cannot be MessagePack")
     fill_spec(task_pb2.TaskSpec(), spec, _CODEC)
     return spec
