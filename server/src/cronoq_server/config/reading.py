@@ -138,7 +138,7 @@ def _placed(
     line = line_for(lines, problem.path)
     # A table that only the environment has may be wrong as a whole.
     within = [one for path, one in variables.items() if path.startswith(f"{problem.path}.")]
-    if own or (within and not line):
+    if own or (within and problem.path not in lines):
         return problem._replace(place=f"environment variable {(own or within)[0]}")
     return problem._replace(place=f"{source}:{line}") if line else problem
 
