@@ -434,6 +434,14 @@ def test_a_rust_union_rounds_no_integer_of_64_bits(integer, other, variants):
     assert f"{{ {variants} }}" in " ".join(source.split())
 
 
+def test_a_rust_union_has_no_variant_that_is_never_read():
+    """The string of a day would take each instant too."""
+    schema = {"anyOf": [{"type": "string", "format": each} for each in ("date", "date-time")]}
+    generated = generate([KindSchemas("p", "job", "", schema)], "rust")
+    assert "pub enum" not in generated.source
+    assert "an instant and other text" in str(generated.warnings)
+
+
 def test_generated_types_read_all_that_a_model_writes(monkeypatch):
     """With inherited aliases, serializers, subclasses and a hidden null."""
 

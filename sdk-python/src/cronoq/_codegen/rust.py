@@ -168,6 +168,8 @@ class RustWriter(Writer):
         for form in (ListOf | TupleOf, MapOf):
             if sum(isinstance(member, form) for member in of.members) > 1:
                 return "a union of several arrays or several maps"
+        if Scalar.TIME in of.members and Scalar.STRING in of.members:
+            return "a union of an instant and other text"
         if Scalar.BYTE_LIST in of.members and not all(
             isinstance(one, Integer) or one in (Scalar.BYTE_LIST, Scalar.BOOLEAN, Scalar.NUMBER)
             for one in of.members
