@@ -37,7 +37,7 @@ async def test_other_aliases_are_refused_in_arguments_and_steps():
     """The codec does not know their hints."""
 
     @App(strict_payloads=True).task
-    def ship(options: Options) -> None: ...
+    def ship(options: Options | dict[str, list[Options]]) -> None: ...
 
     def choose() -> Options:
         return Renamed(CENTS=5)
@@ -45,8 +45,9 @@ async def test_other_aliases_are_refused_in_arguments_and_steps():
     async def handler(attempt: Attempt):
         await attempt.step("choose", choose)
 
-    with pytest.raises(PayloadError, match="Renamed has aliases"):
-        ship.spec(choose())
+    for options in (choose(), {"north": [choose()]}):
+        with pytest.raises(PayloadError, match="Renamed has aliases"):
+            ship.spec(options)
     assert "without cents" in (await run_handler(handler)).failure
 
 

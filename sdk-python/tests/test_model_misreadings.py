@@ -6,8 +6,9 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from cronoq import JsonCodec, MsgpackCodec, PayloadError
+from cronoq import App, JsonCodec, MsgpackCodec, PayloadError
 from cronoq._codec.schemas import schema_of
+from cronoq.testing import run_handler
 
 
 class Photo(pydantic.BaseModel):
@@ -117,3 +118,40 @@ def test_an_alias_that_a_path_reads_is_accepted() -> None:
     codec = JsonCodec(strict=True)
     read = codec.decode(*codec.encode([{"DPI": 300}, {}]), list[Layout])
     assert [layout.dpi for layout in read] == [300, 72]
+
+
+class Confirm(pydantic.BaseModel):
+    """Its fields also fit `Decline`."""
+
+    visit: int
+
+
+class Decline(pydantic.BaseModel):
+    """The first member of the union."""
+
+    visit: int
+    reason: str = ""
+
+
+class Replies(pydantic.BaseModel):
+    """Has the union at some depth."""
+
+    each: list[Decline | Confirm]
+
+
+@pytest.mark.parametrize("strict", [False, True])
+async def test_a_model_that_would_arrive_as_another_member_is_reported(strict, caplog):
+    """As an argument and as a result."""
+    app = App(strict_payloads=strict)
+
+    @app.task
+    def answer(replies: Replies) -> Decline | Confirm:
+        return Confirm(visit=len(replies.each))
+
+    spec = answer.spec(Replies(each=[Decline(visit=1)]))
+    assert not caplog.text
+    outcome = await run_handler(answer, spec)
+    assert "Confirm would be read as Decline" in (outcome.failure if strict else caplog.text)
+    if strict:
+        with pytest.raises(PayloadError, match="replies: Confirm would be read as Decline"):
+            answer.spec(Replies(each=[Decline(visit=1), Confirm(visit=2)]))

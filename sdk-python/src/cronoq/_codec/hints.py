@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from .hint_cache import order_of
-from .readers import first_record, require_readable
+from .readers import require_readable
+from .records import first_record
 
 logger = logging.getLogger("cronoq.worker")
 

@@ -9,7 +9,7 @@ import functools
 import itertools
 import types
 import typing
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -26,7 +26,8 @@ from .decimals import check_json_fields, decimal_schema, has_decimal_in_json_fie
 from .forms import BOOL_KEYS, as_json, in_wanted_form
 from .hint_cache import cached_by_hint
 from .json_fields import PARSED_MARK, has_json_field
-from .pydantic import declared_class, validator
+from .pydantic import validator
+from .records import SCALARS, children_of, class_defaults, field_names, model_parts, with_defaults
 from .string_runs import untyped
 from .subclasses import base_of, from_base, keep_unknown_keys, typed_base, warn_of_plain_items
 from .text_bytes import (
@@ -61,8 +62,6 @@ DECODE_ERRORS = (msgspec.MsgspecError, ValueError, TypeError, RecursionError)
 
 Reader = Callable[[Any], Any]
 
-_SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
-_NESTING_CHECKED = 3
 _UNTYPED_VALUES: tuple[object, ...] = ({}, [], "", 0, 0.0, b"")
 _COLLECTIONS: dict[object, type] = {
     list: list,
@@ -98,8 +97,8 @@ def _unchecked_reader(media: str, wanted: Any) -> Reader:
         if not _has_dataclass_union(wanted):
             raise
         decode = _piecewise(media, unwrap(wanted))
-    if any(_class_defaults(cls) for cls in record_types(wanted)):
-        return lambda payload: _with_defaults(decode(payload))
+    if any(class_defaults(cls) for cls in record_types(wanted)):
+        return lambda payload: with_defaults(decode(payload))
     return decode
 
 
@@ -294,25 +293,12 @@ def _rivals_with_bytes(wanted: Any) -> dict[type, list[Reader]]:
     """For each model in a union, the validators of the other members that have bytes."""
     rivals: dict[type, list[Reader]] = {}
     hints = [wanted] if mentions_model(wanted) else []
-    for union in filter(is_union, _model_parts(hints)):
+    for union in filter(is_union, model_parts(hints)):
         models = filter(is_model, map(unwrap, typing.get_args(union)))
         for model, other in itertools.permutations(models, 2):
             if _text_bytes_field(other) or _has_encoded_field(other):
                 rivals.setdefault(model, []).append(_plain_validator(other))
     return rivals
-
-
-def _model_parts(hints: list[Any]) -> Iterator[Any]:
-    """Like `parts_of`, but also enters models. It uses up the list."""
-    entered = set()
-    while hints:
-        # pydantic resolves names that `typing` cannot.
-        with contextlib.suppress(NameError, TypeError):
-            for part in parts_of(hints.pop()):
-                yield part
-                if is_model(part) and part not in entered:
-                    entered.add(part)
-                    hints += [field.annotation for field in part.model_fields.values()]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -331,7 +317,7 @@ def _private_fields(media: str, wanted: Any) -> list[tuple[str, bytes]]:
     encode = msgspec.json.encode if media == _JSON else msgspec.msgpack.encode
     hints, classes = [wanted], list[Any]()
     for hint in hints:
-        with contextlib.suppress(NameError, TypeError):  # as in `_model_parts`
+        with contextlib.suppress(NameError, TypeError):  # as in `model_parts`
             for part in parts_of(hint):
                 cls = typing.get_origin(part) or part
                 if hasattr(cls, "__attrs_attrs__") and cls not in classes:
@@ -362,11 +348,11 @@ def _unread_aliases(media: str, wanted: Any) -> list[tuple[type, str, str, bytes
 def _fields_outside_init(wanted: Any) -> dict[tuple[type, str], Any]:
     """The hints of dataclass fields that pydantic ignores, or `__post_init__` may overwrite."""
     found: dict[tuple[type, str], Any] = {}
-    for cls in _model_parts([wanted]):
+    for cls in model_parts([wanted]):
         if isinstance(cls, type) and dataclasses.is_dataclass(cls):
             names = [field.name for field in dataclasses.fields(cls) if not field.init]
             if names and (hasattr(cls, "__post_init__") or mentions_model(wanted)):
-                with contextlib.suppress(NameError, TypeError):  # as in `_model_parts`
+                with contextlib.suppress(NameError, TypeError):  # as in `model_parts`
                     found |= {(cls, name): typing.get_type_hints(cls)[name] for name in names}
     return found
 
@@ -381,12 +367,12 @@ def _reset(payload: bytes, media: str, value: Any, fields: dict[tuple[type, str]
     with contextlib.suppress(*DECODE_ERRORS):  # Some numbers can only be read with their type.
         pending.append((untyped(payload, is_json=media == _JSON), value))
     for sent, part in pending:
-        if (cls := part.__class__) in _SCALARS:
+        if (cls := part.__class__) in SCALARS:
             continue
         if getattr(cls, "__pydantic_root_model__", False):
             pending.append((sent, part.root))
         elif isinstance(sent, dict) and is_record(cls):
-            for name, key in zip(_field_names(cls), _field_keys(cls), strict=True):
+            for name, key in zip(field_names(cls), _field_keys(cls), strict=True):
                 item, now = sent.get(key, sent.get(name, ...)), getattr(part, name, None)
                 hint = fields.get((cls, name))
                 if hint is not None and item is not ... and _differs(item, now, media, hint):
@@ -395,16 +381,16 @@ def _reset(payload: bytes, media: str, value: Any, fields: dict[tuple[type, str]
         elif isinstance(sent, dict) and isinstance(part, dict) and sent.keys() & part.keys():
             pending += ((sent.get(key), item) for key, item in part.items())
         elif isinstance(part, dict | list | tuple):
-            children = _children(part)
-            if not _SCALARS.issuperset(map(type, children)):
-                pending += zip(_children(sent), children, strict=False)
+            children = children_of(part)
+            if not SCALARS.issuperset(map(type, children)):
+                pending += zip(children_of(sent), children, strict=False)
     return ""
 
 
 def _field_keys(cls: Any) -> Sequence[str]:
     if is_model(cls):
         return [field.alias or name for name, field in cls.model_fields.items()]
-    return getattr(cls, "__struct_encode_fields__", _field_names(cls))
+    return getattr(cls, "__struct_encode_fields__", field_names(cls))
 
 
 def _differs(sent: Any, now: Any, media: str, hint: Any) -> bool:
@@ -421,26 +407,26 @@ def _differs(sent: Any, now: Any, media: str, hint: Any) -> bool:
 
 
 def _has_model(value: Any) -> bool:
-    return is_model(value.__class__) or any(map(_has_model, _children(value)))
+    return is_model(value.__class__) or any(map(_has_model, children_of(value)))
 
 
 def _has_unset(value: Any, model: Any, name: str) -> bool:
     """Whether some instance of a model in a value has left a field to its default."""
     pending, seen = [value], set[int]()
     for part in pending:
-        if type(part) in _SCALARS or id(part) in seen:
+        if type(part) in SCALARS or id(part) in seen:
             continue
         if isinstance(part, model) and name not in part.model_fields_set:
             return True
         seen.add(id(part))  # A validator may have given a part its parent.
-        pending += _children(part)
+        pending += children_of(part)
     return False
 
 
 def takes_no_arguments(wanted: Any) -> bool:
     """Whether a type is None, or a record without fields."""
     wanted = unwrap(wanted)
-    return wanted in (None, type(None)) or (is_record(wanted) and not _field_names(wanted))
+    return wanted in (None, type(None)) or (is_record(wanted) and not field_names(wanted))
 
 
 @functools.lru_cache(maxsize=1024)
@@ -574,7 +560,7 @@ def _union_reader(
     records = _dataclasses_of(union)
     _require_distinct(records)
     others = [member for member in typing.get_args(union) if unwrap(member) not in records]
-    names = {record: set(_field_names(record)) for record in records}
+    names = {record: set(field_names(record)) for record in records}
 
     def groups_for(payload: bytes) -> list[list[Any]]:
         """The members by how many fields they drop, beginning with none."""
@@ -611,81 +597,3 @@ def _union_reader(
         raise ValueError(f"the value matches no member of {union}")
 
     return read_union
-
-
-# --- values -------------------------------------------------------------------------------------
-
-
-@functools.lru_cache(maxsize=1024)
-def _field_names(cls: Any) -> tuple[str, ...]:
-    if dataclasses.is_dataclass(cls):
-        return tuple(field.name for field in dataclasses.fields(cls))
-    if is_model(cls):
-        return tuple(cls.model_fields)
-    return tuple(getattr(cls, "__struct_fields__", ()))
-
-
-@functools.lru_cache(maxsize=1024)
-def _class_defaults(cls: Any) -> tuple[tuple[str, Any], ...]:
-    """The defaults that msgspec leaves on the class when it decodes, and omits when it encodes."""
-    if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:  # type: ignore[union-attr]
-        return ()
-    return tuple(
-        (field.name, field.default)
-        for field in dataclasses.fields(cls)
-        if field.default is not dataclasses.MISSING
-        and getattr(cls, field.name, dataclasses.MISSING) is field.default
-    )
-
-
-def _children(value: Any) -> Sequence[Any]:
-    if isinstance(value, dict):
-        return list(value.values())
-    if isinstance(value, list | tuple | set | frozenset):
-        return list(value)
-    return [getattr(value, name, None) for name in _field_names(value.__class__)]
-
-
-def _with_defaults(value: Any) -> Any:
-    children = _children(value)
-    if not _SCALARS.issuperset(map(type, children)):
-        for child in children:
-            if type(child) not in _SCALARS:
-                _with_defaults(child)
-    for name, default in _class_defaults(value.__class__):
-        value.__dict__.setdefault(name, default)
-    return value
-
-
-def first_record(value: Any) -> type | None:
-    """The class of a record that is a value, or the first member of its collections."""
-    for _ in range(_NESTING_CHECKED):
-        if not isinstance(value, dict | list | tuple):
-            break
-        value = next(iter(value.values() if isinstance(value, dict) else value), None)
-    return value.__class__ if _field_names(value.__class__) else None
-
-
-def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -> None:
-    """Raises TypeError if decoding turned a record into one of a class that lacks its fields."""
-    was, now = original.__class__, decoded.__class__
-    if is_record(now):
-        names = _field_names(now)
-        if was is not now:
-            lost = [name for name in _field_names(was) if name not in names]
-            if is_model(now) and declared_class(was, frozenset([now])) is now:
-                lost += original.model_fields_set.intersection(names) - decoded.model_fields_set
-            if issubclass(was, now) and lost:
-                raise TypeError(
-                    f"{was.__name__} would be read as {now.__name__}, without {', '.join(lost)}"
-                )
-            if was in records and not issubclass(was, now):
-                raise TypeError(f"{was.__name__} would be read as {now.__name__}")
-        before = [getattr(original, name, None) for name in names]
-    elif isinstance(original, dict | list | tuple):
-        before = list(_children(original))
-    else:
-        return
-    if not _SCALARS.issuperset(map(type, before)):
-        for one, other in zip(before, _children(decoded), strict=False):
-            require_same_fields(one, other, records)

@@ -34,11 +34,13 @@ from cronoq._codec.payload import (
     MSGPACK_TYPE,
     TRANSFORM_MARK,
     Codec,
+    JsonCodec,
     is_strict,
     plain_type,
 )
 from cronoq._codec.pydantic import declared_class, models_in
 from cronoq._codec.readers import DECODE_ERRORS, read
+from cronoq._codec.records import mistaken_record, rival_records
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
 from cronoq._codec.text_bytes import check_text_kept, marks_text, refuse_or_warn
 from cronoq._codec.time_units import MILLISECONDS_MARK
@@ -199,25 +201,47 @@ class Arguments:
             if isinstance(value := values.get(name), _SENT_AS_STRINGS):
                 _warn_of_no_hint(self._kind, name, type(value).__name__)
         for name in self._models.keys() & values.keys():
-            self.check_subclass(name, values[name], codec)
+            self._check_subclass(name, values[name], codec)
         if check:
-            self.decode(*payload, codec, is_check=True)
+            decoded = self.decode(*payload, codec, is_check=True)
+            for name, rivals in self._rivals.items():
+                if text := mistaken_record(values.get(name), decoded.get(name), rivals):
+                    self._report(name, text, codec)
         if not (omitted := [name for name in self._nonzero_defaults if name not in values]):
             return payload
         own, mark, transforms = payload[1].partition(TRANSFORM_MARK)
         return payload[0], own + _omitted_mark(omitted, own) + mark + transforms
 
-    def check_subclass(self, name: str, value: Any, codec: Codec) -> None:
+    def check_result(self, value: Any, codec: Codec) -> None:
+        """Reports a result that its hint would misread."""
+        self._check_subclass("return", value, codec)
+        if rivals := self._rivals.get("return"):
+            plain = JsonCodec()  # The app's transforms may have effects, such as an upload.
+            try:
+                decoded = plain.decode(*plain.encode(value), self.hints["return"])
+            except Exception:  # noqa: BLE001 - a validator may raise anything; its reader reports it
+                return
+            if text := mistaken_record(value, decoded, rivals):
+                self._report("return", text, codec)
+
+    def _check_subclass(self, name: str, value: Any, codec: Codec) -> None:
         """Reports an argument, or the result as `return`, whose keys its hint would not read."""
         if not (models := self._models.get(name)):
             return
-        for own in set(map(type, value if isinstance(value, list | tuple) else [value])):
+        for own in _item_types(value):
             if (base := declared_class(own, models)) is not own:
                 text = f"{own.__name__} has aliases that {base.__name__} does not read; convert it"
-                try:
-                    refuse_or_warn(self._kind, text, strict=is_strict(codec))
-                except DECODE_ERRORS as error:
-                    raise PayloadError(f"task {self._kind!r}: {name}: {text}") from error
+                self._report(name, text, codec)
+
+    def _report(self, name: str, text: str, codec: Codec) -> None:
+        try:
+            refuse_or_warn(self._kind, text, strict=is_strict(codec))
+        except DECODE_ERRORS as error:
+            raise PayloadError(f"task {self._kind!r}: {name}: {text}") from error
+
+    @functools.cached_property
+    def _rivals(self) -> dict[str, frozenset[type]]:
+        return {name: found for name, hint in self.hints.items() if (found := rival_records(hint))}
 
     @functools.cached_property
     def _models(self) -> dict[str, frozenset[type]]:
@@ -317,6 +341,19 @@ def _is_public(default: Any) -> bool:
         or type(value) in (bool, int)
         or (type(value) is float and math.isfinite(value))
     )
+
+
+def _item_types(value: Any) -> set[type]:
+    """The type of a value, or those of the items in its nested containers."""
+    types: set[type] = set()
+    pending, seen = [value], set()
+    for each in pending:
+        if not isinstance(each, dict | list | tuple | set | frozenset):
+            types.add(type(each))
+        elif id(each) not in seen:
+            seen.add(id(each))
+            pending += each.values() if isinstance(each, dict) else each
+    return types
 
 
 def _is_zero(default: Any) -> bool:

@@ -209,7 +209,7 @@ class TaskFunction(Generic[P, T]):
         if "return" not in self._arguments.hints:
             warn_if_untyped(self.function, value)
         try:
-            self._arguments.check_subclass("return", value, self._app.codec)
+            self._arguments.check_result(value, self._app.codec)
         except PayloadError as error:
             raise Permanent(str(error)) from error
         return value

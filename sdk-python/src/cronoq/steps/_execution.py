@@ -16,7 +16,7 @@ from typing import Any
 from cronoq import _forks
 from cronoq._codec.hints import NO_HINT, return_type, warn_if_untyped
 from cronoq._codec.payload import JSON_TYPE, require_decodable
-from cronoq._codec.readers import require_same_fields
+from cronoq._codec.records import require_same_fields
 from cronoq._codec.type_parts import record_types
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq.failures import FailureInfo

@@ -1,0 +1,153 @@
+"""Walks the dataclasses, structs and models in values, and checks that reading keeps them."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import typing
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from .pydantic import declared_class
+from .type_parts import is_model, is_record, is_union, mentions_model, parts_of, unwrap
+
+SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_NESTING_CHECKED = 3
+
+
+def model_parts(hints: list[Any]) -> Iterator[Any]:
+    """Like `parts_of`, but also enters models. It uses up the list."""
+    entered = set()
+    while hints:
+        # pydantic resolves names that `typing` cannot.
+        with contextlib.suppress(NameError, TypeError):
+            for part in parts_of(hints.pop()):
+                yield part
+                if is_model(part) and part not in entered:
+                    entered.add(part)
+                    hints += [field.annotation for field in part.model_fields.values()]
+
+
+@functools.lru_cache(maxsize=1024)
+def field_names(cls: Any) -> tuple[str, ...]:
+    """The fields of a record's class; none for any other."""
+    if dataclasses.is_dataclass(cls):
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if is_model(cls):
+        return tuple(cls.model_fields)
+    return tuple(getattr(cls, "__struct_fields__", ()))
+
+
+@functools.lru_cache(maxsize=1024)
+def class_defaults(cls: Any) -> tuple[tuple[str, Any], ...]:
+    """The defaults that msgspec leaves on the class when it decodes, and omits when it encodes."""
+    if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:  # type: ignore[union-attr]
+        return ()
+    return tuple(
+        (field.name, field.default)
+        for field in dataclasses.fields(cls)
+        if field.default is not dataclasses.MISSING
+        and getattr(cls, field.name, dataclasses.MISSING) is field.default
+    )
+
+
+def children_of(value: Any) -> Sequence[Any]:
+    """The items of a container, or the values of a record's fields."""
+    if isinstance(value, dict):
+        return list(value.values())
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(value)
+    return [getattr(value, name, None) for name in field_names(value.__class__)]
+
+
+def with_defaults(value: Any) -> Any:
+    """Copies the `class_defaults` into each record of a value."""
+    children = children_of(value)
+    if not SCALARS.issuperset(map(type, children)):
+        for child in children:
+            if type(child) not in SCALARS:
+                with_defaults(child)
+    for name, default in class_defaults(value.__class__):
+        value.__dict__.setdefault(name, default)
+    return value
+
+
+def first_record(value: Any) -> type | None:
+    """The class of a record that is a value, or the first member of its collections."""
+    for _ in range(_NESTING_CHECKED):
+        if not isinstance(value, dict | list | tuple):
+            break
+        value = next(iter(value.values() if isinstance(value, dict) else value), None)
+    return value.__class__ if field_names(value.__class__) else None
+
+
+def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -> None:
+    """Raises TypeError if decoding turned a record into one of a class that lacks its fields."""
+    was, now = original.__class__, decoded.__class__
+    if is_record(now):
+        names = field_names(now)
+        if was is not now:
+            lost = [name for name in field_names(was) if name not in names]
+            if is_model(now) and declared_class(was, frozenset([now])) is now:
+                lost += original.model_fields_set.intersection(names) - decoded.model_fields_set
+            if issubclass(was, now) and lost:
+                raise TypeError(
+                    f"{was.__name__} would be read as {now.__name__}, without {', '.join(lost)}"
+                )
+            if was in records and not issubclass(was, now):
+                raise TypeError(f"{was.__name__} would be read as {now.__name__}")
+        before = [getattr(original, name, None) for name in names]
+    elif isinstance(original, dict | list | tuple):
+        before = list(children_of(original))
+    else:
+        return
+    if not SCALARS.issuperset(map(type, before)):
+        for one, other in zip(before, children_of(decoded), strict=False):
+            require_same_fields(one, other, records)
+
+
+def rival_records(hint: Any) -> frozenset[type]:
+    """The records that share a union without a tag, of which pydantic takes the first that fits."""
+    rivals: set[type] = set()
+    for union in filter(is_union, model_parts([hint] if mentions_model(hint) else [])):
+        members = [*filter(is_record, map(unwrap, typing.get_args(union)))]
+        if len(members) > 1 and not _is_tagged(members):
+            rivals.update(members)
+    return frozenset(rivals)
+
+
+def _is_tagged(members: Sequence[Any]) -> bool:
+    if not all(map(is_model, members)):
+        return False
+    for name in members[0].model_fields:
+        hints = [getattr(each.model_fields.get(name), "annotation", None) for each in members]
+        if all(typing.get_origin(hint) is typing.Literal for hint in hints):
+            tags = [tag for hint in hints for tag in typing.get_args(hint)]
+            if len(set(tags)) == len(tags):
+                return True
+    return False
+
+
+def mistaken_record(original: Any, decoded: Any, rivals: frozenset[type]) -> str:
+    """Names a record that was read as a rival; empty if none was.
+
+    Classes are counted, not compared by position, since sets and validators reorder items.
+    """
+    before, after = _count(original, rivals), _count(decoded, rivals)
+    for was, now in zip(before - after, after - before, strict=False):
+        return f"{was.__name__} would be read as {now.__name__}; give each a Literal field as a tag"
+    return ""
+
+
+def _count(value: Any, classes: frozenset[type]) -> Counter[type]:
+    found: Counter[type] = Counter()
+    pending, seen = [value], set[int]()
+    for part in pending:
+        if (cls := part.__class__) in classes:
+            found[cls] += 1
+        if cls not in SCALARS and id(part) not in seen:
+            seen.add(id(part))
+            pending += children_of(part)
+    return found
