@@ -294,6 +294,20 @@ describe("a payload's schema", () => {
     }
   });
 
+  it("does not coerce the null that stands for undefined", async () => {
+    const slot = z.coerce.date().optional();
+    const cases: [z.ZodType, unknown][] = [
+      [slot, undefined],
+      [z.coerce.number().transform(String).optional(), undefined],
+      [slot.nullable(), null],
+      [z.object({ slots: z.array(slot) }), { slots: [new Date(5), undefined] }],
+    ];
+    for (const [result, value] of cases) {
+      const run = await runTask(defineTask("find", { result }), () => value, undefined);
+      assert.deepEqual(run.value(), value);
+    }
+  });
+
   it("takes every form of a task without arguments", async () => {
     for (const payload of [z.object({}), z.void(), z.null()]) {
       for (const none of [undefined, null, {}]) {

@@ -697,6 +697,7 @@ export class Client extends KindCalls implements AsyncDisposable {
       payload: encoded?.payload ?? NOTHING,
       contentType: signalType(options.contentType, encoded?.contentType ?? ""),
       id: id === "" ? newKey() : id, // With an id the call is safe to retry.
+      wait: undefined,
     };
     const response = await this.call(TasksService.signal, request, options, {
       shape: SIGNAL_OPTIONS,

@@ -3,7 +3,7 @@
  *
  * A fallback reports nothing, and replaces a valid time that has arrived as text. A Map reports a key
  * that has arrived as digits at the place of its value, or at none. A union of objects goes on to a member
- * that drops the field.
+ * that drops the field. A coercion takes the null that stands for `undefined` as a result or in an array.
  */
 
 import { types } from "node:util";
@@ -106,8 +106,11 @@ function survey(root: Declared): Survey {
   }
   return {
     parts: new Set(parents.keys()),
-    hiding: above(isHiding),
-    beyondJson: above((it) => BEYOND_JSON.has(it.takes ?? "") || typeof it.const === "bigint"),
+    hiding: above((it) => isHiding(it) || it.coercesNull === true),
+    beyondJson: above(
+      (it) =>
+        BEYOND_JSON.has(it.takes ?? "") || typeof it.const === "bigint" || it.coercesNull === true,
+    ),
   };
 }
 
@@ -126,6 +129,7 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
     declared: (Declared | boolean | undefined)[],
     path: string[],
     isBelow: boolean,
+    isField = false,
   ): unknown {
     const mayReach = (goal: ReadonlySet<unknown>): boolean =>
       declared.some((it) => it !== undefined && (goal.has(it) || !known.has(it)));
@@ -133,6 +137,9 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
       return given;
     }
     const layers = declared.flatMap((each) => layersOf(each, given));
+    if (given === null && !isField && layers.some((it) => it.coercesNull)) {
+      return layers.some((it) => it.takes === "nullable" || it.takes === "null") ? null : undefined;
+    }
     if (layers.length === 0 || layers.some((it) => OPAQUE.has(it.takes ?? ""))) {
       return given;
     }
@@ -157,7 +164,7 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
             it.additionalProperties ??
             (it.isLoose === true ? ANY : undefined)),
       );
-      return [key, restored(item, parts, [...path, key], isHidden)] as const;
+      return [key, restored(item, parts, [...path, key], isHidden, !Array.isArray(given))] as const;
     });
     const items = after.map(([, item]) => item);
     if (form === "map") {
