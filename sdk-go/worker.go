@@ -184,6 +184,12 @@ func (w *Worker) RunForever() error {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT)
 	defer signal.Stop(signals)
+	if !signal.Ignored(syscall.SIGPIPE) {
+		// Otherwise a log line into a closed pipe would end the process and all its attempts.
+		pipes := make(chan os.Signal, 1)
+		signal.Notify(pipes, syscall.SIGPIPE)
+		defer signal.Stop(pipes)
+	}
 	if err := w.Start(); err != nil {
 		return err
 	}

@@ -244,6 +244,24 @@ describe("a real server", () => {
     assert.equal((await client.bulk("cancel", { kinds: ["whose"] })).changed, 1);
   });
 
+  it("keeps a worker running whose log pipe is closed", async () => {
+    const program = `
+      import { Worker } from "cronoq";
+      const worker = new Worker({ endpoint: "${server.endpoint}" });
+      worker.handler("chatty", async () => {
+        await new Promise((written) => process.stderr.write("line", written));
+        void worker.stop();
+      });
+      await worker.runForever();`;
+    const worker = spawn(process.execPath, ["--input-type=module", "--eval", program], {
+      cwd: ROOT,
+    });
+    const ended = once(worker, "exit");
+    worker.stderr.destroy();
+    await client.submit("chatty");
+    assert.deepEqual(await ended, [0, null]);
+  });
+
   it("runs the examples", async () => {
     const worker = spawn(process.execPath, ["build/examples/hello-worker.js", server.endpoint], {
       cwd: ROOT,

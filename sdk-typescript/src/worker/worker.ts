@@ -258,11 +258,16 @@ export class Worker implements AsyncDisposable {
     };
     process.on("SIGTERM", onSignal);
     process.on("SIGINT", onSignal);
+    // Without a listener, a log line into a closed pipe would end the process and all its attempts.
+    const outputs = [process.stdout, process.stderr];
+    const ignore = (): void => undefined;
+    outputs.forEach((output) => output.on("error", ignore));
     try {
       await this.run();
     } finally {
       process.off("SIGTERM", onSignal);
       process.off("SIGINT", onSignal);
+      outputs.forEach((output) => output.off("error", ignore));
     }
   }
 
