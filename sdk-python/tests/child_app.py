@@ -20,6 +20,7 @@ from pathlib import Path
 
 from cronoq import App, Attempt, Cancel, Interrupted, LogHandler, Permanent, Snooze, Worker
 from cronoq.worker import ChildDeath, is_child, set_time_limits
+from cronoq.worker.processes import _pool
 
 FOREVER_S = 3600
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -42,6 +43,16 @@ def intercept(attempt: Attempt):
 
 app = App(interceptors=[intercept])
 task = app.task(retries=0)
+
+
+if Path("stall-hook").exists():
+    _pool.SLOW_START_S = 0.05
+
+
+@app.on_child_start
+def load_model():
+    if Path("stall-hook").is_fifo():
+        Path("stall-hook").read_text()
 
 
 @app.on_child_start

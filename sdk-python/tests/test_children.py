@@ -602,6 +602,21 @@ def test_a_worker_takes_no_tasks_while_no_child_can_start(site):
     second.result(timeout=PATIENCE_S)
 
 
+def test_a_worker_is_not_ready_while_its_only_child_hangs_at_its_start(site):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    (hook := site.folder / "stall-hook").touch()
+    site.worker(f"--processes 1 --health-addr {address}")
+    pid = site.submit("pid").result(timeout=PATIENCE_S)
+    hook.unlink()
+    os.mkfifo(hook)
+    os.kill(pid, signal.SIGKILL)
+    with httpx.Client(base_url=f"http://{address}", trust_env=False, timeout=PATIENCE_S) as http:
+        until(lambda: http.get("/readyz").status_code == 503)
+        hook.write_text("")
+        until(lambda: http.get("/readyz").status_code == 200)
+
+
 def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
     """Only a paused kind's task is left."""
     task = site.submit("pid")

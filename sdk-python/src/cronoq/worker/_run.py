@@ -135,8 +135,9 @@ class WorkerRun:
     @property
     def is_ready(self) -> bool:
         children = self._children
-        is_broken = children is not None and children.is_failing and not children.usable
-        return self.session.is_serving and not is_broken
+        if children is None or children.usable:
+            return self.session.is_serving
+        return self.session.is_serving and not (children.is_failing or children.is_stalled)
 
     @property
     def is_idle(self) -> bool:

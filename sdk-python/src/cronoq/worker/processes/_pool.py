@@ -124,11 +124,12 @@ class ChildPool:
     Attributes:
         failure: Set if the first children could not import the handlers.
         is_failing: Whether the latest start of a child has failed.
+        is_stalled: Whether a start has taken `SLOW_START_S` since a child last became usable.
     """
 
     def __init__(self, host: PoolHost, settings: PoolSettings, kinds: Sequence[str]) -> None:
         self.failure: ChildStartError | None = None
-        self.is_failing = False
+        self.is_failing = self.is_stalled = False
         self._host = host
         self._settings = settings
         self._start_child = settings.start
@@ -289,6 +290,7 @@ class ChildPool:
     def _warn_of_slow_start(self, child: _Child, waited_s: float) -> None:
         """Loading a model may take long, so the child is left alone; the intervals double."""
         if waited_s:
+            self.is_stalled = True
             logger.warning(
                 "child %d has been starting for %g s, and takes no task until its import and start "
                 "hooks have returned; to see where it waits, send it SIGABRT",
@@ -319,7 +321,7 @@ class ChildPool:
                 )
         child.state = _State.USABLE
         child.cancel_timer("start")
-        self._has_imported, self.is_failing = True, False
+        self._has_imported, self.is_failing, self.is_stalled = True, False, False
         self._failed_tries = 0
         self._idle.append(child)
         self._host.children_changed()
