@@ -109,7 +109,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await expect(owed).to_be_visible()
         await page.keyboard.press("Escape")
         deletion = page.locator("dialog[aria-label=Delete]")
-        await expect(deletion).to_contain_text("not been undone")
+        await expect(deletion).to_contain_text("not have been undone")
         await expect(deletion).to_contain_text("already pending or running is not stopped")
         shop.broken.remove("refund")
         await alarm.get_by_role("button", name="Redrive").click()
@@ -118,7 +118,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await expect(alarm).to_contain_text("succeeded")
         await expect(alarm).to_contain_text("1 compensation repaired")
         await expect(page.locator(".journal")).to_contain_text("refund repaired")
-        await expect(deletion).not_to_contain_text("not been undone")
+        await expect(deletion).not_to_contain_text("not have been undone")
         await expect(alarm).not_to_contain_text("may not have been undone")
         await rewind.click()
         await expect(page.get_by_role("button", name="Redrive now")).to_be_enabled()
@@ -134,7 +134,7 @@ async def test_compensations_are_repaired_or_skipped(visit, axe):
         await me.sees("forced", "release skipped")
         skipped = page.get_by_role("region", name="Skipped compensations")
         await expect(skipped).to_contain_text("release")
-        await expect(deletion).to_contain_text("not been undone")
+        await expect(deletion).to_contain_text("not have been undone")
         assert await tops.evaluate("(seen) => [...seen]") == ["H1"]
 
         await tab.open_task(await shop.abandoned_trip())
@@ -170,6 +170,34 @@ async def test_deleting_a_compensation_warns_until_it_has_succeeded(visit):
         await page.get_by_role("button", name="Redrive now").click()
         await expect(page.locator("h1 .badge")).to_have_text("succeeded")
         await expect(deletion).not_to_contain_text("Warning")
+
+
+async def test_a_cancel_of_selected_rows_spares_compensations(visit):
+    """The list has a task that compensates, its compensation, and one other task."""
+    tab = await visit()
+    page = tab.page
+    async with shop_of(tab.edge) as shop:
+        trip, other = int(await shop.stuck_trip()), await tab.edge.submit(kind="other")
+        await tab.go("tasks", "Tasks")
+        await page.get_by_label("Select all").check()
+        await page.get_by_role("button", name="Cancel 1", exact=True).click()
+        await page.get_by_role("button", name="Cancel 1 task").click()
+        assert (await shop.client.wait(other)).status.name == "CANCELLED"
+        assert (await shop.client.get(trip)).compensating
+
+
+async def test_a_compensation_in_a_hidden_pool_may_have_been_repaired(visit):
+    """Its task cannot be read, which must not break its starter's page or preview."""
+    tab = await visit()
+    page, refusal = tab.page, {"error": {"reason": "task_unknown", "message": "no such task"}}
+    async with shop_of(tab.edge) as shop:
+        trip = await shop.failed_trip()
+        others = re.compile(rf"/v1/tasks/(?!{trip}$)\d+$")
+        await page.route(others, lambda route: route.fulfill(status=404, json=refusal))
+        await tab.open_task(trip)
+        await expect(page.get_by_text("may have been repaired since")).to_be_visible()
+        await page.get_by_role("button", name="from the start").click()
+        await expect(page.get_by_role("button", name="Redrive now")).to_be_enabled()
 
 
 async def test_a_bulk_redrive_can_begin_at_the_start(visit):

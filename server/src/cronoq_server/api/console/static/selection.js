@@ -32,12 +32,14 @@ async function changeOne([task], action) {
   return { changed: response[action.flag] === false ? [] : [task], warnings: response.warnings };
 }
 
+const isUndoing = (task) => task.compensating || (task.starter && task.tags?.["cronoq.compensation"]);
+
 const ACTIONS = [
   { verb: "Run", when: " now", past: "rescheduled", kind: "", method: "POST", suffix: "/reschedule", flag: "changed", appliesTo: waitsForTime, batches: oldestFirst, effect: SKIPS_NOTHING },
   { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, batches: inRedriveOrder, stopsAtOutage: true,
     effect: "They run again. A task with steps continues where it stopped." },
-  { verb: "Cancel", past: "cancelled", kind: "danger", batches: byShard, change: cancelTogether, appliesTo: (task) => !ENDED.includes(task.status) && !task.compensating,
-    effect: "They end, after their compensations if they have any. Running handlers are told to stop." },
+  { verb: "Cancel", past: "cancelled", kind: "danger", batches: byShard, change: cancelTogether, appliesTo: (task) => !ENDED.includes(task.status) && !isUndoing(task),
+    effect: "They end, after their compensations if they have any. Running handlers are told to stop. Compensations are left to run; cancel one on its own page." },
   { verb: "Delete", past: "deleted", kind: "danger", method: "DELETE", suffix: "", flag: "deleted", appliesTo: (task) => ENDED.includes(task.status),
     effect: "They are deleted with their outputs, and any sequences that they hold are released. Any failed compensations, among them or of theirs, can no longer be redriven, so the effects that they should undo remain. This cannot be undone." },
 ];

@@ -75,7 +75,7 @@ function compensationWarning(task) {
 // The key closes the dialog if the task is redriven meanwhile.
 function Delete({ task, owesCompensation, hasSubtasks }) {
   const below = hasSubtasks ? " Its subtasks and their failed compensations cannot be redriven afterwards, so check them first." : "";
-  const warning = owesCompensation ? " Warning: an effect of this task has not been undone, and its failed or skipped compensations cannot be redriven afterwards. A compensation that is already pending or running is not stopped." : "";
+  const warning = owesCompensation ? " Warning: an effect of this task may not have been undone, and its failed or skipped compensations cannot be redriven afterwards. A compensation that is already pending or running is not stopped." : "";
   return html`<${Act} key=${outcomeKey(task)} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
     mayProceed=${() => requireSameOutcome(task).then(() => true)}
     done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}${below}${compensationWarning(task)}${warning}`}/>`;
