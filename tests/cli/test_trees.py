@@ -116,6 +116,8 @@ async def test_a_preview_shows_that_a_compensation_was_repaired(me, client):
         assert "refund (repaired)" in await me.type(*preview)
         assert "refund" not in me.errors
         assert "repaired" in await me.type("get", str(trip), "--detail")
+        await client.delete(refund)
+        assert "refund (failed, unless repaired)" in await me.type(*preview)
 
 
 async def test_the_refusal_of_a_forgotten_compensation_names_the_remedy(me, client):

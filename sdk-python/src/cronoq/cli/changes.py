@@ -44,6 +44,7 @@ TaskOrFilter = Annotated[str | None, typer.Argument(help="Id, or key:KEY; or giv
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what it would do.")]
 
+_REPAIRED = "repaired"
 _REPAIRS_CHECKED = 100
 _SHARD_IDS = 1 << 56
 _SILENT = "their worker does not answer, and may have started them; try again later"
@@ -230,7 +231,7 @@ def redrive(
         return
     named = target(task)
 
-    async def work(client: Client) -> tuple[RedriveOutcome | bool, set[int]]:
+    async def work(client: Client) -> tuple[RedriveOutcome | bool, dict[int, str]]:
         try:
             done = await client.redrive(
                 named,
@@ -242,25 +243,27 @@ def redrive(
         except UnsupportedError:
             if dry_run or not is_plain:
                 raise
-            return await client.retry(named), set()  # an older server
-        return done, set() if here.output.as_json else await repairs(client, done.forgotten)
+            return await client.retry(named), {}  # an older server
+        return done, {} if here.output.as_json else await repairs(client, done.forgotten)
 
     is_done = _show_redrive(here.output, task, *here.run(work), dry_run=dry_run)
     raise typer.Exit(0 if is_done else FAILED)
 
 
-async def repairs(client: Client, entries: Iterable[JournalEntry]) -> set[int]:
-    """The failed compensations that have succeeded since; entries keep their first outcome."""
+async def repairs(client: Client, entries: Iterable[JournalEntry]) -> dict[int, str]:
+    """What became of failed compensations, by task; entries keep their first outcome."""
     failed = [
         e.task_id
         for e in entries
         if e.task_id and e.kind == EntryKind.COMPENSATION and e.state == EntryState.FAILED
     ]
-    repaired = set()
+    repaired = dict.fromkeys(failed, "failed, unless repaired")
     for task_id in failed[:_REPAIRS_CHECKED]:
         try:
             if (await client.get(task_id)).status == TaskStatus.SUCCEEDED:
-                repaired.add(task_id)
+                repaired[task_id] = _REPAIRED
+            else:
+                del repaired[task_id]
         except (NotFoundError, PermissionDeniedError):
             continue
         except CronoqError:
@@ -269,7 +272,12 @@ async def repairs(client: Client, entries: Iterable[JournalEntry]) -> set[int]:
 
 
 def _show_redrive(
-    output: Output, task: str, done: RedriveOutcome | bool, repaired: set[int], *, dry_run: bool
+    output: Output,
+    task: str,
+    done: RedriveOutcome | bool,
+    repaired: dict[int, str],
+    *,
+    dry_run: bool,
 ) -> bool:
     """Prints the outcome; returns whether the task was redriven, or would be."""
     is_done = done if isinstance(done, bool) else done.redriven
@@ -289,8 +297,7 @@ def _show_redrive(
     if isinstance(done, bool):
         return is_done
     forgotten = [
-        f"{plain(e.kind)} {entry_name(e)} "
-        f"({'repaired' if e.task_id in repaired else plain(entry_outcome(e))})"
+        f"{plain(e.kind)} {entry_name(e)} ({repaired.get(e.task_id) or plain(entry_outcome(e))})"
         for e in done.forgotten
     ]
     if unlisted := done.forgotten_count - len(forgotten):
@@ -306,7 +313,7 @@ def _show_redrive(
         )
     )
     for entry in done.forgotten:
-        if entry.task_id in repaired:
+        if repaired.get(entry.task_id) == _REPAIRED:
             continue
         if entry.task_id and done.warnings:
             continue  # A server that sends warnings has one for this.

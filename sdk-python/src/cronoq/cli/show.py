@@ -10,7 +10,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -392,7 +392,7 @@ def _entry_state(entry: JournalEntry) -> str | EntryState:
     return entry_outcome(entry)
 
 
-def journal_row(entry: JournalEntry, repaired: Container[int] = ()) -> Sequence[Any]:
+def journal_row(entry: JournalEntry, repaired: Mapping[int, str] | None = None) -> Sequence[Any]:
     """A journal entry as a row of a table."""
     is_open = entry.state is EntryState.OPEN
     value = dumped(entry.content, entry.content_type) if entry.content else ""
@@ -409,7 +409,7 @@ def journal_row(entry: JournalEntry, repaired: Container[int] = ()) -> Sequence[
         value if len(value) <= CONTENT_MAX else f"{value[:CONTENT_MAX]}...",
     )
     shown = [one for one in details if one]
-    state = "repaired" if entry.task_id in repaired else _entry_state(entry)
+    state = (repaired or {}).get(entry.task_id) or _entry_state(entry)
     return entry.kind, entry_name(entry), state, entry.at, entry.attempt, shown
 
 

@@ -212,7 +212,7 @@ def get(
     here, named = session(context), target(task)
     if detail:
 
-        async def read(client: Client) -> tuple[TaskDetail, set[int]]:
+        async def read(client: Client) -> tuple[TaskDetail, dict[int, str]]:
             known = await client.detail(named)
             return known, await repairs(client, () if here.output.as_json else known.entries)
 
@@ -255,7 +255,7 @@ def _options(spec: TaskSpec) -> dict[str, object]:
     }
 
 
-def _detail(output: Output, known: TaskDetail, repaired: set[int]) -> None:
+def _detail(output: Output, known: TaskDetail, repaired: dict[int, str]) -> None:
     _about(output, known.task, _outlook(known))
     output.say(f"payload  {dumped(known.spec.payload, known.spec.content_type)}")
     if options := _options(known.spec):
