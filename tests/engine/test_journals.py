@@ -14,6 +14,7 @@ from cronoq_server.engine.model import (
     PoolSettings,
     ResourceSettings,
     RetryPolicy,
+    Rewind,
     ScheduleSpec,
     Status,
 )
@@ -516,3 +517,17 @@ def test_sleeping_occurrence_counts_for_overlap():
     world.advance(120 * SECOND)
 
     assert len(world.ledger.rows) == 1
+
+
+def test_redrive_names_the_finished_steps_of_a_failed_subtask_that_starts_anew():
+    """A plain redrive resumes the subtask, and repeats nothing."""
+    world = Journals().start(protocol=8)
+    world.suspend(subtask())
+    (booking,) = world.subtasks
+    with world.acting_as(booking):
+        world.record("charge")
+        world.give_up()
+    world.give_up(waits=["sub"])
+
+    assert world.redrive(dry_run=True).repeated_steps == ()
+    assert world.redrive(Rewind()).repeated_steps == (f"charge of task {booking}",)

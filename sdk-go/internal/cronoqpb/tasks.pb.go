@@ -3538,7 +3538,8 @@ type RedriveResponse struct {
 	Forgotten []*JournalEntry `protobuf:"bytes,2,rep,name=forgotten,proto3" json:"forgotten,omitempty"`
 	// How many entries are forgotten.
 	ForgottenCount uint32 `protobuf:"varint,3,opt,name=forgotten_count,json=forgottenCount,proto3" json:"forgotten_count,omitempty"`
-	// Names of the successful steps and subtasks among them, which will run again.
+	// Names of the successful steps and subtasks among them, which will run again. Then those within
+	// forgotten subtasks that ended without success, as `NAME of task ID`.
 	RepeatedSteps []string `protobuf:"bytes,4,rep,name=repeated_steps,json=repeatedSteps,proto3" json:"repeated_steps,omitempty"`
 	// Names of the received signals that are dropped; they must be sent again.
 	DroppedSignals []string `protobuf:"bytes,5,rep,name=dropped_signals,json=droppedSignals,proto3" json:"dropped_signals,omitempty"`

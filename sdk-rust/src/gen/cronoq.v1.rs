@@ -3899,7 +3899,8 @@ pub struct RedriveResponse {
     /// How many entries are forgotten.
     #[prost(uint32, tag="3")]
     pub forgotten_count: u32,
-    /// Names of the successful steps and subtasks among them, which will run again.
+    /// Names of the successful steps and subtasks among them, which will run again. Then those within
+    /// forgotten subtasks that ended without success, as `NAME of task ID`.
     #[prost(string, repeated, tag="4")]
     pub repeated_steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Names of the received signals that are dropped; they must be sent again.

@@ -2028,7 +2028,9 @@ class RedriveResponse(_message.Message):
 
     @_builtins.property
     def repeated_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Names of the successful steps and subtasks among them, which will run again."""
+        """Names of the successful steps and subtasks among them, which will run again. Then those within
+        forgotten subtasks that ended without success, as `NAME of task ID`.
+        """
 
     @_builtins.property
     def dropped_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

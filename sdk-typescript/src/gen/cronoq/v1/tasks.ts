@@ -827,7 +827,10 @@ export interface RedriveResponse {
   forgotten: JournalEntry[];
   /** How many entries are forgotten. */
   forgottenCount: number;
-  /** Names of the successful steps and subtasks among them, which will run again. */
+  /**
+   * Names of the successful steps and subtasks among them, which will run again. Then those within
+   * forgotten subtasks that ended without success, as `NAME of task ID`.
+   */
   repeatedSteps: string[];
   /** Names of the received signals that are dropped; they must be sent again. */
   droppedSignals: string[];

@@ -138,11 +138,11 @@ def plan_repair(
     )
 
 
-def repeated_steps(repair: Repair) -> tuple[str, ...]:
-    """The names of the successful steps and subtasks that will run again."""
+def finished_steps(entries: Iterable[JournalEntry]) -> tuple[str, ...]:
+    """The names of the successful steps and subtasks."""
     return tuple(
         _name_of(entry)
-        for entry in repair.forgotten
+        for entry in entries
         if entry.kind in (EntryKind.STEP, EntryKind.SUBTASK) and entry.state == EntryState.DONE
     )
 

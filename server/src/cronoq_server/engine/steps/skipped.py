@@ -1,4 +1,4 @@
-"""Finds the skipped or failed compensations and the holds of subtasks that a redrive leaves.
+"""Finds the finished steps, owed compensations and holds of subtasks that a redrive leaves.
 
 Those subtasks have lost a `first`, are forgotten, or keep their failure, so their effects remain.
 """
@@ -12,7 +12,7 @@ from cronoq_server.engine.model import FIRST_TERMINAL, EntryKind, EntryState, St
 from cronoq_server.engine.mutations import JournalEntry, StoredTask
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.registrations import listed
-from cronoq_server.engine.steps.repair import failed_compensations
+from cronoq_server.engine.steps.repair import Repair, failed_compensations, finished_steps
 
 
 def subtasks_of(entries: Iterable[JournalEntry]) -> list[int]:
@@ -46,6 +46,14 @@ def _walk(
         entries = fold(histories.journals.get(task_id, ()) if count else ())
         yield task_id, entries
         queue += subtasks_of(entries) if any_end else unsuccessful(entries)
+
+
+def repeated_below(repair: Repair, histories: Histories) -> Iterator[str]:
+    """Names the finished steps of unsuccessful subtasks that the handler will start anew."""
+    abandoned = set(repair.abandoned)
+    subtasks = [each for each in unsuccessful(repair.forgotten) if each in abandoned]
+    for task_id, entries in _walk(subtasks, histories):
+        yield from (f"{name} of task {task_id}" for name in finished_steps(entries))
 
 
 def hold_warning(subtasks: Iterable[int], histories: Histories, holds: Container[int]) -> str:

@@ -53,15 +53,16 @@ from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reo
 from cronoq_server.engine.steps.repair import (
     Repair,
     changed_meanwhile,
+    finished_steps,
     not_redrivable,
     plan_repair,
-    repeated_steps,
     to_abandon,
 )
 from cronoq_server.engine.steps.skipped import (
     hold_warning,
     left_behind_warnings,
     owed_compensations,
+    repeated_below,
     unrepaired_warning,
     unsuccessful,
 )
@@ -183,7 +184,7 @@ def redrive_stored(
     answer = Redriven(
         changed=True,
         forgotten=repair.forgotten,
-        repeated_steps=repeated_steps(repair),
+        repeated_steps=(*finished_steps(repair.forgotten), *repeated_below(repair, histories)),
         dropped_signals=tuple(signal.name for signal in repair.dropped),
         unread_signals=tuple(name for _, name, _ in journal.unread) if journal else (),
         redriven_subtasks=tuple(plan.stored.task_id for plan in plans[1:]),
