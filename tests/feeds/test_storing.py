@@ -1,17 +1,19 @@
 """Logs beside SQLite and in PostgreSQL."""
 
 import asyncio
+import contextlib
 import itertools
 import json
 import random
 
+import asyncpg
 import pytest
 
 from cronoq_server._proto import tasks_pb2
 from cronoq_server.api import calls
 from cronoq_server.feeds import archive, sqlite
 from cronoq_server.feeds.postgres import PostgresVolumes
-from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.base import StoreError, Unavailable
 from cronoq_server.stores.postgres.session import PostgresSettings
 from tests.api.conftest import serving
 from tests.feeds.writer import LIVE, LOG, Writer, block, read_all, running, texts
@@ -175,6 +177,25 @@ async def test_a_sweep_reads_one_page_of_a_volume_without_statistics(database):
     finally:
         await volumes.close()
     assert handled(json.loads(plan)[0]["Plan"]) < 10_000
+
+
+async def test_a_frozen_leader_keeps_no_volume_from_being_dropped(database):
+    """Its session holds the table's lock."""
+    volumes = PostgresVolumes(PostgresSettings(database, commit_timeout=1))
+    frozen = await asyncpg.connect(database, server_settings={"application_name": "cronoq logs"})
+    try:
+        await volumes.insert(1, [])
+        await frozen.execute(
+            f"BEGIN; DELETE FROM {PostgresSettings(database).schema}.cronoq_logs_1"
+        )
+        for _ in range(50):  # A session takes a moment to end.
+            with contextlib.suppress(StoreError):
+                await volumes.drop(1)
+                break
+        assert await volumes.sizes() == {}
+    finally:
+        frozen.terminate()
+        await volumes.close()
 
 
 @pytest.mark.parametrize("was_used", [False, True])

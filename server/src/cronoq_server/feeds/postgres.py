@@ -16,8 +16,10 @@ from cronoq_server.stores.postgres.session import (
     connect,
     prepared,
 )
+from cronoq_server.stores.postgres.stalled import end_stalled
 
 TABLE: Final = "cronoq_logs_"
+_APPLICATION: Final = "cronoq logs"
 
 _SIZES: Final = f"""
 SELECT c.relname, pg_total_relation_size(c.oid)
@@ -33,7 +35,7 @@ ON CONFLICT DO NOTHING
 
 async def _connect(settings: PostgresSettings) -> Connection:
     url = settings.lock_url or settings.url  # `url` may lead through a pooler
-    connection = await connect(settings, url, "cronoq logs")
+    connection = await connect(settings, url, _APPLICATION)
     async with prepared(connection):
         await connection.execute(PLANNING, timeout=settings.session_timeout / SECOND)
     return connection
@@ -44,6 +46,7 @@ class PostgresVolumes:
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._schema = settings.schema
+        self._stalled_after = settings.commit_timeout
         self._connection = ManagedConnection(lambda: _connect(settings))
         self._newest = 0
 
@@ -95,15 +98,20 @@ class PostgresVolumes:
 
     async def rename(self, volume: int, to: int) -> None:
         """See `Volumes.rename`; does not wait for a running `pg_dump`."""
-        rename = f"ALTER TABLE {TABLE}{volume} RENAME TO {TABLE}{to}"
-        sql = f"BEGIN; SET LOCAL lock_timeout = 100; {rename}; COMMIT"
         self._newest = 0
-        await self._connection.run(lambda connection: connection.execute(sql))
+        await self._alter(f"ALTER TABLE {TABLE}{volume} RENAME TO {TABLE}{to}")
 
     async def drop(self, volume: int) -> None:
         """See `Volumes.drop`; does not wait for a running `pg_dump`."""
-        sql = f"BEGIN; SET LOCAL lock_timeout = 100; DROP TABLE IF EXISTS {TABLE}{volume}; COMMIT"
-        await self._connection.run(lambda connection: connection.execute(sql))
+        await self._alter(f"DROP TABLE IF EXISTS {TABLE}{volume}")
+
+    async def _alter(self, statement: str) -> None:
+        async def work(connection: Connection) -> None:
+            # A former leader that froze in a statement would keep its table's lock forever.
+            await end_stalled(connection, _APPLICATION, self._stalled_after)
+            await connection.execute(f"BEGIN; SET LOCAL lock_timeout = 100; {statement}; COMMIT")
+
+        await self._connection.run(work)
 
     async def close(self) -> None:
         """See `Volumes.close`."""
