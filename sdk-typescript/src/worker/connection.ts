@@ -404,7 +404,14 @@ export class WorkerConnection {
     this.#beatIntervalMs = this.#session.beatIntervalMs;
     this.#heartbeatTimer = setTimeout(
       () => {
-        this.#onTick();
+        if (this.#session.nextExpiry > monotonicMs()) {
+          this.#onTick();
+        } else {
+          // Timers run before sockets are read, so a receipt that renews the lease may be waiting.
+          setImmediate(() => {
+            this.#onTick();
+          });
+        }
       },
       clamped(Math.ceil(this.#tickAt - now)),
     );
