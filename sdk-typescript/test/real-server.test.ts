@@ -244,6 +244,15 @@ describe("a real server", () => {
     assert.equal((await client.bulk("cancel", { kinds: ["whose"] })).changed, 1);
   });
 
+  it("takes null for an absent signal or timeout", async () => {
+    const none = null as never;
+    const task = await client.submit("unserved", 1, { signal: none });
+    const ended = client.wait(task.id, { signal: none, timeoutMs: none });
+    await client.pools({ signal: none });
+    assert.equal(await client.cancel(task.id, { signal: none }), true);
+    assert.equal((await ended).status, "cancelled");
+  });
+
   it("keeps a worker running whose log pipe is closed", async () => {
     const program = `
       import { Worker } from "cronoq";

@@ -471,3 +471,16 @@ it("MessagePack carries what JSON would", () => {
   assert.deepEqual(sent(spec, new MsgpackCodec()), sent(spec));
   assert.deepEqual(sent({ payload: new User() }, new MsgpackCodec()), { name: "ann" });
 });
+
+it("a program's toJSON of bigints rounds nothing, and is reported if it makes text", (test) => {
+  const warn = test.mock.method(process, "emitWarning", () => undefined);
+  test.after(() => Reflect.deleteProperty(BigInt.prototype, "toJSON"));
+  const texts = [Number, String].map((convert) => {
+    Reflect.set(BigInt.prototype, "toJSON", function (this: bigint) {
+      return convert(this);
+    });
+    return Buffer.from(new JsonCodec().encode([2n ** 53n + 1n]).payload).toString();
+  });
+  assert.deepEqual(texts, ["[9007199254740993]", '["9007199254740993"]']);
+  assert.equal(warn.mock.callCount(), 1);
+});

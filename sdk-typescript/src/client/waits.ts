@@ -550,7 +550,7 @@ export async function bounded<T>(
   work: (signal: AbortSignal | undefined) => Promise<T>,
 ): Promise<T> {
   checkFields(options, WAIT_OPTIONS);
-  const { signal, timeoutMs } = options;
+  const [signal, timeoutMs] = [options.signal ?? undefined, options.timeoutMs ?? undefined];
   signal?.throwIfAborted();
   if (timeoutMs === undefined) {
     return await work(signal);

@@ -9,6 +9,7 @@ import { types } from "node:util";
 import { decode as unpack, encode as pack, ExtData } from "@msgpack/msgpack";
 
 import { PayloadError } from "../errors.js";
+import { warnOnce } from "../util/fields.js";
 import { isView } from "../util/serializable.js";
 import { noteInteger } from "./float-runs.js";
 import { checkingTimestamps, extensionCodec, timestampKey } from "./instants.js";
@@ -115,6 +116,14 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
   }
   if (typeof value === "bigint") {
     return `${MARK}${asInteger(value)}`;
+  }
+  if ("toJSON" in BigInt.prototype && typeof this[key] === "bigint") {
+    if (typeof value === "number") {
+      return `${MARK}${asInteger(this[key])}`; // The same number, without its rounding.
+    }
+    warnOnce(
+      "BigInt.prototype.toJSON turns the bigints of payloads into text; remove it, or use MsgpackCodec",
+    );
   }
   if (typeof value === "number") {
     if (!Number.isFinite(value)) {

@@ -312,7 +312,8 @@ export class JournalCalls {
     this.#journal.checkName("signal", signal);
     return this.#journal.orFail(`receive '${signal}'`, () => {
       checkFields(options, RECEIVE);
-      const { as, name, timeoutMs } = options;
+      const { as, name } = options;
+      const timeoutMs = options.timeoutMs ?? undefined;
       const limitS = timeoutMs === undefined ? undefined : limitOf(timeoutMs);
       const what = { $case: "signal", value: signal } as const;
       return new LazyWait(

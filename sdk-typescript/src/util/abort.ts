@@ -12,7 +12,7 @@ const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
 
 /** Has `callback` called when the signal is aborted. */
 export function addAbortCallback(signal: AbortSignal | undefined, callback: () => void): void {
-  if (signal === undefined) {
+  if (!signal) {
     return;
   }
   const known = callbacks.get(signal);
@@ -30,7 +30,7 @@ export function addAbortCallback(signal: AbortSignal | undefined, callback: () =
 
 /** Undoes `addAbortCallback`. */
 export function removeAbortCallback(signal: AbortSignal | undefined, callback: () => void): void {
-  if (signal === undefined) {
+  if (!signal) {
     return;
   }
   const known = callbacks.get(signal);
