@@ -454,3 +454,28 @@ def test_a_compensation_is_cancelled_by_its_own_id_only():
     compensation = world.compensation()
 
     assert cancel_ids(world, compensation).cancelled_ids == (compensation,)
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+@pytest.mark.parametrize("status", [Status.READY, Status.RUNNING, Status.SCHEDULED])
+def test_tasks_that_a_page_unblocks_are_not_selected_by_the_next(status, fails_over):
+    """EN-240."""
+    world, wanted = World(), TaskFilter(statuses=frozenset({status}))
+    if status == Status.RUNNING:
+        world.join(slots=9)
+    fields = {"delay": 600 * SECOND} if status == Status.SCHEDULED else {}
+    heads = world.add(member(**fields), spec(**fields), spec(**fields))
+    behind = world.add(member(**fields), follower(heads[1], **fields))
+    selected = [each for each in (*heads, *behind) if world.status(each) == status]
+    cursor = page(world, page(world, 0, wanted), wanted)
+    if fails_over:
+        world.crash()
+    other_pages(world, cursor, wanted)
+
+    assert [
+        each for each in (*heads, *behind) if world.status(each) == Status.CANCELLED
+    ] == selected
+    assert behind[1] not in selected
+    if status == Status.RUNNING:
+        world.advance(60 * SECOND)  # for the cancelled handlers
+    assert world.status(behind[1]) != Status.BLOCKED

@@ -19,7 +19,7 @@ from cronoq_server.engine.schedules.redriven import occurrence_before
 from cronoq_server.engine.schedules.starts import book_again
 from cronoq_server.engine.sequences.nesting import let_tree_pass
 from cronoq_server.engine.tasks.fences import Fence
-from cronoq_server.engine.tasks.selection import fence_before
+from cronoq_server.engine.tasks.selection import fence_before, fence_sparing
 from cronoq_server.engine.trees.following import awaited_tree
 
 _BLOCKED = Status.BLOCKED
@@ -100,7 +100,7 @@ def take_turn(unit: UnitOfWork, task: Task) -> bool:
 def _fence_of(unit: UnitOfWork, task: Task) -> Fence | None:
     """The fence that keeps a task blocked, or blocks one that was just redriven."""
     if task.status == _BLOCKED:
-        return fence_before(unit.state, task)
+        return fence_before(unit.state, task) or fence_sparing(unit.state, task, unit.now.wall)
     for fence in unit.state.fences.by_id.values():
         if task.id in fence.kept:
             return fence

@@ -202,7 +202,9 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     else:
         _await_next_page(unit, fence)
         withhold_reserved(unit, fence, held_slots, claims)
-    return BulkResult(matched, matched - refused, following, refused=refused), later
+    # Without the fence, a further page would find the tasks that this cancel has unblocked.
+    cursor = 0 if is_last else following
+    return BulkResult(matched, matched - refused, cursor, refused=refused), later
 
 
 def _next_in_workers(unit: UnitOfWork, event: Bulk, following: int) -> Iterator[Task]:

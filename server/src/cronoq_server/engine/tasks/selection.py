@@ -10,7 +10,7 @@ from cronoq_server.engine.core.records import Session, Task, TimerKind
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.filters import passes
-from cronoq_server.engine.model import Status
+from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.mutations import RecoveredChunk, StoredFence
 from cronoq_server.engine.placement.resources import Needs
 from cronoq_server.engine.tasks.fences import FENCE_TTL, Fence
@@ -35,6 +35,24 @@ def fence_before(state: State, task: Task, status: Status = Status.BLOCKED) -> F
             and (not wanted.statuses or status in wanted.statuses)
             and (fence.stored.force or not is_exempt)
             and any(passes(each.spec, _listed_as(each), wanted, each.message) for each in line)
+        ):
+            return fence
+    return None
+
+
+def fence_sparing(state: State, task: Task, wall: Instant) -> Fence | None:
+    """The fence of a bulk cancel that would select a blocked task only once it is unblocked.
+
+    Otherwise a cancel of ready tasks would go through whole sequences, one page after another.
+    """
+    is_due = task.due_at is None or task.due_at <= wall
+    next_statuses = (Status.READY, Status.RUNNING) if is_due else (Status.SCHEDULED,)
+    for fence in state.fences.by_id.values():
+        wanted = fence.stored.filter
+        if (
+            task.id <= fence.last_id
+            and (fence.stored.force or not serves_compensation(state, task))
+            and any(passes(task.spec, status, wanted, task.message) for status in next_statuses)
         ):
             return fence
     return None
