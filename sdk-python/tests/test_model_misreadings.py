@@ -1,6 +1,7 @@
 """Types with pydantic models that do not read back what they write."""
 
-from typing import Annotated, Any
+from collections.abc import Iterable
+from typing import Annotated, Any, Literal
 
 import pydantic
 import pytest
@@ -124,19 +125,27 @@ class Confirm(pydantic.BaseModel):
     """Its fields also fit `Decline`."""
 
     visit: int
+    version: Literal[1] = 1
 
 
 class Decline(pydantic.BaseModel):
     """The first member of the union."""
 
     visit: int
+    version: Literal[1] = 1
     reason: str = ""
+
+
+class Attend(Confirm):
+    """A subclass of a member."""
+
+    guests: Iterable[str]
 
 
 class Replies(pydantic.BaseModel):
     """Has the union at some depth."""
 
-    each: list[Decline | Confirm]
+    each: list[Decline] | list[Confirm]
 
 
 @pytest.mark.parametrize("strict", [False, True])
@@ -154,4 +163,14 @@ async def test_a_model_that_would_arrive_as_another_member_is_reported(strict, c
     assert "Confirm would be read as Decline" in (outcome.failure if strict else caplog.text)
     if strict:
         with pytest.raises(PayloadError, match="replies: Confirm would be read as Decline"):
-            answer.spec(Replies(each=[Decline(visit=1), Confirm(visit=2)]))
+            answer.spec(Replies(each=[Attend(visit=2, guests=[])]))
+
+
+async def test_the_check_of_a_result_uses_up_no_iterator():
+    """The worker encodes the result afterwards."""
+
+    @App().task
+    def answer() -> Decline | Attend:
+        return Attend(visit=1, guests=["Ann"])
+
+    assert (await run_handler(answer, answer.spec())).value(dict)["guests"] == ["Ann"]

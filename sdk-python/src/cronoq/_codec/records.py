@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import itertools
 import typing
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -109,25 +110,37 @@ def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -
 
 
 def rival_records(hint: Any) -> frozenset[type]:
-    """The records that share a union without a tag, of which pydantic takes the first that fits."""
+    """The records that pydantic may confuse, since it takes the first union member that fits."""
     rivals: set[type] = set()
     for union in filter(is_union, model_parts([hint] if mentions_model(hint) else [])):
-        members = [*filter(is_record, map(unwrap, typing.get_args(union)))]
-        if len(members) > 1 and not _is_tagged(members):
-            rivals.update(members)
+        for these, those in itertools.permutations(map(_outer_records, typing.get_args(union)), 2):
+            rivals.update(*(pair for pair in itertools.product(these, those) if _may_read(*pair)))
     return frozenset(rivals)
 
 
-def _is_tagged(members: Sequence[Any]) -> bool:
-    if not all(map(is_model, members)):
-        return False
-    for name in members[0].model_fields:
-        hints = [getattr(each.model_fields.get(name), "annotation", None) for each in members]
-        if all(typing.get_origin(hint) is typing.Literal for hint in hints):
-            tags = [tag for hint in hints for tag in typing.get_args(hint)]
-            if len(set(tags)) == len(tags):
-                return True
-    return False
+def _outer_records(hint: Any) -> list[type]:
+    if is_record(inner := unwrap(hint)):
+        return [inner]
+    return [record for each in typing.get_args(hint) for record in _outer_records(each)]
+
+
+def _may_read(reader: Any, writer: Any) -> bool:
+    """False if a required field or a tag keeps a model from reading what another writes."""
+    if not (is_model(reader) and is_model(writer)):
+        return True
+    has_aliases = any(field.alias for field in writer.model_fields.values())
+    for name, field in reader.model_fields.items():
+        if (other := writer.model_fields.get(name)) is None:
+            if field.is_required() and not (field.alias or has_aliases):
+                return False
+        elif _tags(field) and _tags(other) and not _tags(field) & _tags(other):
+            return False
+    return True
+
+
+def _tags(field: Any) -> set[object]:
+    is_literal = typing.get_origin(field.annotation) is typing.Literal
+    return set(typing.get_args(field.annotation)) if is_literal else set()
 
 
 def mistaken_record(original: Any, decoded: Any, rivals: frozenset[type]) -> str:
@@ -141,13 +154,26 @@ def mistaken_record(original: Any, decoded: Any, rivals: frozenset[type]) -> str
     return ""
 
 
+def has_iterator(value: Any) -> bool:
+    """Whether encoding a value would use up a part of it."""
+    return any(issubclass(cls, Iterator) for cls in set(_classes_in(value)))
+
+
 def _count(value: Any, classes: frozenset[type]) -> Counter[type]:
     found: Counter[type] = Counter()
+    for cls, count in Counter(_classes_in(value)).items():
+        if declared := next((base for base in cls.__mro__ if base in classes), None):
+            found[declared] += count
+    return found
+
+
+def _classes_in(value: Any) -> Iterator[type]:
     pending, seen = [value], set[int]()
     for part in pending:
-        if (cls := part.__class__) in classes:
-            found[cls] += 1
-        if cls not in SCALARS and id(part) not in seen:
-            seen.add(id(part))
-            pending += children_of(part)
-    return found
+        if (cls := part.__class__) not in SCALARS:
+            yield cls
+            if id(part) not in seen:
+                seen.add(id(part))
+                pending += children_of(part)
+                if is_model(cls):
+                    pending += (part.__pydantic_extra__, part.__pydantic_private__)

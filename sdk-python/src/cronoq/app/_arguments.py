@@ -40,7 +40,7 @@ from cronoq._codec.payload import (
 )
 from cronoq._codec.pydantic import declared_class, models_in
 from cronoq._codec.readers import DECODE_ERRORS, read
-from cronoq._codec.records import mistaken_record, rival_records
+from cronoq._codec.records import has_iterator, mistaken_record, rival_records
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
 from cronoq._codec.text_bytes import check_text_kept, marks_text, refuse_or_warn
 from cronoq._codec.time_units import MILLISECONDS_MARK
@@ -215,7 +215,7 @@ class Arguments:
     def check_result(self, value: Any, codec: Codec) -> None:
         """Reports a result that its hint would misread."""
         self._check_subclass("return", value, codec)
-        if rivals := self._rivals.get("return"):
+        if (rivals := self._rivals.get("return")) and not has_iterator(value):
             plain = JsonCodec()  # The app's transforms may have effects, such as an upload.
             try:
                 decoded = plain.decode(*plain.encode(value), self.hints["return"])
