@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import functools
+import gc
 import importlib.util
 import inspect
 import itertools
@@ -17,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from scripted_server import PATIENCE_S, ScriptedServer, result
 
@@ -267,6 +270,31 @@ def test_an_iterator_may_be_collected_on_the_loop() -> None:
     thread.run(drop())
     assert closed.wait(PATIENCE_S)
     thread.close()
+
+
+async def test_a_dropped_client_closes_its_channel(server, monkeypatch):
+    """The channel is made without the wrapper of an instrumentation."""
+    _play(server)
+    closed, dial = threading.Event(), grpc.insecure_channel
+
+    def observed(*args, **kwargs):
+        channel = dial(*args, **kwargs)
+        close = channel.close
+        channel.close = lambda: (close(), closed.set())
+        return channel
+
+    def script():
+        client = blocking.Client(server.endpoint)
+        client.submit("echo", 1)
+        del client
+        for _ in range(200):
+            gc.collect()
+            if closed.wait(0.1):
+                break
+
+    monkeypatch.setattr(grpc, "insecure_channel", functools.wraps(observed)(lambda: None))
+    await asyncio.to_thread(script)
+    assert closed.is_set()
 
 
 async def test_a_dropped_client_ends_its_thread(server: ScriptedServer) -> None:

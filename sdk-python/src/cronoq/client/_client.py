@@ -248,8 +248,8 @@ class Client(FigureCalls, KindCalls):
         if shared is None or shared.pid != os.getpid():
             if self._is_closed:
                 raise ClosedError("the client is closed")
-            for gone in [other for other in self._shared if other.is_closed()]:
-                del self._shared[gone]
+            for gone in [other for other in self._shared.copy() if other.is_closed()]:
+                self._shared.pop(gone, None)  # Other threads do the same.
             shared = self._shared[loop] = _Shared(self._caller, loop)
         return shared
 

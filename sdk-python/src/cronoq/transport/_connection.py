@@ -12,13 +12,17 @@ a token travels in call metadata only; certificate files are read again when the
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import collections
 import contextlib
 import functools
+import inspect
+import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
@@ -142,16 +146,27 @@ class Dialer:
             *self._channel_options,
             ("grpc.enable_http_proxy", int(not endpoint.is_loopback)),
         ]
+        # OpenTelemetry and Sentry patch the factories, with calls that block or lack callbacks.
         if not endpoint.is_encrypted:
-            plain = grpc.insecure_channel(endpoint.target, options=options)
+            plain = inspect.unwrap(grpc.insecure_channel)(endpoint.target, options=options)
             return Channel(plain, token, str(endpoint))
         credentials = grpc.ssl_channel_credentials(*self.certificates.read())
-        secure = grpc.secure_channel(endpoint.target, credentials, options=options)
+        secure = inspect.unwrap(grpc.secure_channel)(endpoint.target, credentials, options=options)
         return Channel(secure, token, str(endpoint))
 
 
 def _ms(duration: Any) -> int:
     return max(1, round(min(seconds(duration) * 1000, 2**31 - 1)))
+
+
+def _close_dropped(channel: grpc.Channel, pid: int) -> None:
+    """With fork support, gRPC keeps a channel until it is closed.
+
+    The collector may run this under any lock, including those of gRPC and of `threading`.
+    """
+    if pid == os.getpid():
+        with contextlib.suppress(RuntimeError):  # The interpreter is shutting down.
+            _thread.start_new_thread(channel.close, ())
 
 
 class Channel:
@@ -166,6 +181,8 @@ class Channel:
         self.on_unreachable: Callable[[Channel], None] = lambda _: None
         self.on_reached: Callable[[Channel], None] = lambda _: None
         self._channel = channel
+        self._finalizer = weakref.finalize(self, _close_dropped, channel, os.getpid())
+        self._finalizer.atexit = False
         self._lock = threading.Lock()
         self._open_calls = 0
         self._is_over = False
@@ -372,6 +389,7 @@ class Channel:
     def close(self, *, for_good: bool = False) -> None:
         """Ends all calls and the connection; for good, if its calls shall not be made elsewhere."""
         self._is_over = for_good
+        self._finalizer.detach()
         if not for_good or sys.is_finalizing():
             self._channel.close()
             return
