@@ -296,15 +296,19 @@ describe("a payload's schema", () => {
 
   it("does not coerce the null that stands for undefined", async () => {
     const slot = z.coerce.date().optional();
-    const cases: [z.ZodType, unknown][] = [
+    const cases: [z.ZodType, unknown, unknown?][] = [
       [slot, undefined],
       [z.coerce.number().transform(String).optional(), undefined],
+      [z.coerce.date().readonly().or(z.undefined()), undefined],
       [slot.nullable(), null],
+      [z.literal(null).or(slot), null],
+      [z.coerce.boolean().default(true), null, false],
+      [z.coerce.number().optional().pipe(z.number()), null, 0],
       [z.object({ slots: z.array(slot) }), { slots: [new Date(5), undefined] }],
     ];
-    for (const [result, value] of cases) {
+    for (const [result, value, expected = value] of cases) {
       const run = await runTask(defineTask("find", { result }), () => value, undefined);
-      assert.deepEqual(run.value(), value);
+      assert.deepEqual(run.value(), expected);
     }
   });
 

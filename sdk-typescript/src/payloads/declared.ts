@@ -21,8 +21,8 @@ export interface Declared {
   readonly takes?: string;
   /** Whether it replaces what it refuses, as zod's `catch` does. */
   readonly hasFallback?: boolean;
-  /** Whether it takes `undefined`, but would coerce null into a value, such as a date of 1970. */
-  readonly coercesNull?: boolean;
+  /** Whether it converts any value, as zod's `coerce` does. */
+  readonly coerces?: boolean;
   /** Whether it is a union that tries its members in turn. */
   readonly isUntagged?: boolean;
   /** Whether it is an object that keeps unknown fields. */
@@ -65,13 +65,11 @@ function describe(schema: Fields): Declared {
     const type = def["coerce"] === true || isPreprocessed ? "any" : zodTypeOf(def);
     const takes = isBytes(bag?.["Class"]) ? "bytes" : type;
     const keys = later(def["keyType"]);
-    const coercesNull =
-      ["optional", "default", "prefault"].includes(type) && coerces(def["innerType"]);
     return {
       ...ofZod(def),
       takes,
       keys,
-      coercesNull,
+      coerces: def["coerce"] === true,
       hasFallback: type === "catch",
       isComplete: true,
     };
@@ -94,11 +92,6 @@ function describe(schema: Fields): Declared {
   } catch {
     return {}; // Its output still tells the defaults that no transform changes.
   }
-}
-
-function coerces(schema: unknown): boolean {
-  const def = definitionOf(schema);
-  return def["coerce"] === true || (def["in"] !== undefined && coerces(def["in"]));
 }
 
 export function isBytes(constructor: unknown): boolean {

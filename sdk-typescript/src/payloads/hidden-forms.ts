@@ -25,6 +25,14 @@ const ANY: Declared = { takes: "any" };
 // A lazy schema may make new parts without end.
 const PARTS_MAX = 10_000;
 const OPAQUE = new Set(["any", "custom", "transform", "unknown"]);
+const SEES_UNDEFINED = new Set([
+  "optional",
+  "undefined",
+  "nonoptional",
+  "pipe",
+  "pipeline",
+  "effects",
+]);
 const BEYOND_JSON = new Set(["bigint", "bytes", "date", "map", "set"]);
 
 /** The known parts of a schema, and those that lead to one that hides or to a type that JSON lacks. */
@@ -59,6 +67,26 @@ function isHiding(part: Declared): boolean {
   return part.isUntagged === true && part.hasFallback !== true
     ? layersOf(part, undefined).filter((it) => it.properties).length > 1
     : part.hasFallback === true || part.takes === "map" || isSetOfContainers(part);
+}
+
+function hidesUndefined(part: Declared): boolean {
+  return ["optional", "union"].includes(part.takes ?? "") && wantsUndefined(layersOf(part, null));
+}
+
+/** Whether they keep `undefined` as it is, but would coerce null, such as into a date of 1970. */
+function wantsUndefined(layers: readonly Declared[]): boolean {
+  const outermost = layers.find((it) => SEES_UNDEFINED.has(it.takes ?? ""))?.takes;
+  return (
+    (outermost === "optional" || outermost === "undefined") &&
+    layers.some((it) => it.coerces) &&
+    !layers.some(
+      (it) =>
+        it.makeDefault !== undefined ||
+        it.const === null ||
+        it.takes === "null" ||
+        it.takes === "nullable",
+    )
+  );
 }
 
 /** An issue inside a member of a Set does not tell which member it is. */
@@ -106,10 +134,9 @@ function survey(root: Declared): Survey {
   }
   return {
     parts: new Set(parents.keys()),
-    hiding: above((it) => isHiding(it) || it.coercesNull === true),
+    hiding: above((it) => isHiding(it) || hidesUndefined(it)),
     beyondJson: above(
-      (it) =>
-        BEYOND_JSON.has(it.takes ?? "") || typeof it.const === "bigint" || it.coercesNull === true,
+      (it) => BEYOND_JSON.has(it.takes ?? "") || typeof it.const === "bigint" || hidesUndefined(it),
     ),
   };
 }
@@ -137,8 +164,8 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
       return given;
     }
     const layers = declared.flatMap((each) => layersOf(each, given));
-    if (given === null && !isField && layers.some((it) => it.coercesNull)) {
-      return layers.some((it) => it.takes === "nullable" || it.takes === "null") ? null : undefined;
+    if (given === null && !isField && wantsUndefined(layers)) {
+      return undefined;
     }
     if (layers.length === 0 || layers.some((it) => OPAQUE.has(it.takes ?? ""))) {
       return given;
