@@ -1,5 +1,7 @@
 /** Reads a task's log or live output by long polling, from the position of the last entry. */
 
+import { setImmediate as nextTurn } from "node:timers/promises";
+
 import { BackoffSeries, type Caller, cronoqErrorOf } from "../client/calls.js";
 import {
   DeadlineError,
@@ -116,6 +118,9 @@ export async function* readChunks<T>(
   }
 }
 
+// A page is otherwise read in microtasks alone, and many readers would hold up a worker's heartbeats.
+const ENTRIES_PER_TURN = 16;
+
 function requestOf(target: Target, feed: Feed, options: LogsOptions): ReadFeedRequest {
   const found = /^(?:(\d{1,9})-(\d{1,19}))?$/.exec(options.after ?? "");
   if (found === null) {
@@ -164,6 +169,9 @@ async function* entries(
       const restarts =
         !part.continues && (part.attempt !== request.attempt || request.after === 0n);
       for (const [index, entry] of FeedEntries.decode(part.entries).entries.entries()) {
+        if (index % ENTRIES_PER_TURN === ENTRIES_PER_TURN - 1) {
+          await nextTurn();
+        }
         options.signal?.throwIfAborted();
         if (end !== undefined && hasRead(request, end)) {
           return;
