@@ -287,3 +287,18 @@ async def test_a_signal_for_an_answered_wait_does_not_reach_the_next(visit, is_o
         await manager.get_by_label("Payload (JSON").fill('"second"')
         await manager.get_by_role("button", name="Send signal").click()
         assert await task.result() == ["first", "second"]
+
+
+async def test_typing_that_outlasts_its_form_is_kept_and_opens_no_page(visit):
+    """`g` and `r` would open the resources."""
+    tab = await visit()
+    page = tab.page
+    async with shop_of(tab.edge) as shop:
+        contract = await shop.client.submit("contract", ["Ann"])
+        await tab.open_task(contract.id)
+        await page.get_by_label("Payload (JSON").fill("a protected ")
+        await page.evaluate("() => { const now = performance.now(); performance.now = () => now; }")
+        await shop.client.cancel(contract.id)
+        await expect(page.get_by_role("alert").filter(has_text="a protected")).to_be_visible()
+        await page.keyboard.type("group")
+        assert str(contract.id) in await page.evaluate("location.hash")

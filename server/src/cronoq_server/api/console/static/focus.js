@@ -2,6 +2,16 @@
 
 const isUsable = (element) => !element.disabled && element.checkVisibility();
 
+const TYPING_PAUSE_MS = 2000;
+let typedAt = -Infinity;
+
+// Whether a key continues the typing into a field that has gone, and so is no shortcut.
+export function isStrayKey() {
+  const isStray = performance.now() - typedAt < TYPING_PAUSE_MS;
+  if (isStray) typedAt = performance.now();
+  return isStray;
+}
+
 // The focus goes to the nearest remaining ancestor. On another button, a held key would act again.
 export function keepFocusIn(root) {
   let path = [];
@@ -11,6 +21,7 @@ export function keepFocusIn(root) {
     if (!focused || ![focused, document.body].includes(document.activeElement) || isUsable(focused)) return;
     const nearest = ancestors.find(isUsable);
     if (!nearest?.closest("main")) return;
+    if (focused.matches("textarea")) typedAt = performance.now();
     if (nearest.tabIndex < 0) nearest.tabIndex = -1;
     nearest.focus({ preventScroll: true });
   }).observe(root, { subtree: true, childList: true, attributeFilter: ["disabled", "open"] });

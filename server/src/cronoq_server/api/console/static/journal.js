@@ -159,7 +159,7 @@ async function sendSignal(task, wait, id, payloadJson) {
 function SignalForm({ task, wait, sent }) {
   const name = wait.signal;
   const [signalId] = useState(() => `console-${randomId()}`);
-  const tooLate = () => sent(name, new Error(`Signal ${name} was not sent${hasTried.current ? " again" : ""}, because the wait ${entryName(wait)} has ended. The journal shows how.`));
+  const tooLate = () => sent(name, new Error(`Signal ${name} was not sent${hasTried.current ? " again" : ""}, because the wait ${entryName(wait)} has ended. The journal shows how.${draft.current && ` You had typed: ${draft.current}`}`));
   const draft = useRef("");
   useEffect(() => () => draft.current && tooLate(), []);
   const hasTried = useRef(false);

@@ -3,7 +3,7 @@
 import { render, useEffect, useLayoutEffect, useState } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, session } from "./api.js";
-import { keepFocusIn } from "./focus.js";
+import { isStrayKey, keepFocusIn } from "./focus.js";
 import { RETRY_MS, usePoll } from "./hooks.js";
 import { Icon } from "./icons.js";
 import { Who } from "./roles.js";
@@ -138,7 +138,7 @@ function useKeys(pages) {
     let waiting = false;
     function pressed(event) {
       if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, select, textarea")) return;
-      if (document.querySelector("dialog[open]")) return;
+      if (document.querySelector("dialog[open]") || isStrayKey()) return;
       if (waiting) {
         waiting = false;
         const page = pages.find((one) => one.letter === event.key);

@@ -39,6 +39,7 @@ const ACTIONS = [
   { verb: "Redrive", past: "redriven", kind: "", send: redriveTask, flag: "redriven", appliesTo: isRedrivable, batches: inRedriveOrder, stopsAtOutage: true,
     effect: "They run again. A task with steps continues where it stopped." },
   { verb: "Cancel", past: "cancelled", kind: "danger", batches: byShard, change: cancelTogether, appliesTo: (task) => !ENDED.includes(task.status) && !isUndoing(task),
+    whyNot: (task) => (task.starter ? "It is part of a compensation, or its status has changed." : CHANGED),
     effect: "They end, after their compensations if they have any. Running handlers are told to stop. Compensations are left to run; cancel one on its own page." },
   { verb: "Delete", past: "deleted", kind: "danger", method: "DELETE", suffix: "", flag: "deleted", appliesTo: (task) => ENDED.includes(task.status),
     effect: "They are deleted with their outputs, and any sequences that they hold are released. Any failed compensations, among them or of theirs, can no longer be redriven, so the effects that they should undo remain. This cannot be undone." },
@@ -116,7 +117,7 @@ export function SelectionActions({ selection, done }) {
       try {
         const { changed, warnings = [] } = await change(batch, action);
         result.changed += changed.length;
-        for (const task of batch) if (!changed.includes(task)) result.problems.push([task, CHANGED]);
+        for (const task of batch) if (!changed.includes(task)) result.problems.push([task, action.whyNot?.(task) ?? CHANGED]);
         for (const text of warnings) result.warnings.push([batch[0], `${text}.`]);
       } catch (error) {
         for (const task of batch) result.problems.push([task, error.message]);
