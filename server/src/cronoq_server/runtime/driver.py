@@ -305,6 +305,7 @@ class Driver:
         self._note(step, now)
         self._own.clear()
         self.recovering.warn_of_orphans()
+        self.recovering.warn_of_clock(now.wall)
         return now
 
     async def _restore_in_thread(self, now: Now) -> Step:

@@ -16,10 +16,12 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
+from cronoq_server.engine import SECOND
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.events import EndsRead
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import RecoveredChunk
+from cronoq_server.engine.schedules.recurring import CLOCK_SKEW_MAX
 from cronoq_server.runtime.memory_watch import Gauge
 from cronoq_server.stores.base import Leadership, PayloadStore, Store, Unavailable, Unusable
 
@@ -58,6 +60,7 @@ class Recovering:
         self.live = 0
         self.ended = 0
         self.schedules = 0
+        self._processed_at = 0
         self._engine = engine
         self._store = store
         self._leadership = leadership
@@ -87,6 +90,8 @@ class Recovering:
             self.live += len(chunk.live)
             self._check_room()
             self.schedules += len(chunk.schedules)
+            for schedule in chunk.schedules:
+                self._processed_at = max(self._processed_at, schedule.processed_at)
             self.ended += len(chunk.parents) + len(chunk.finished)
             if may_wait and chunk.finished and self.ended >= ENDED_FIRST:
                 return
@@ -115,6 +120,16 @@ class Recovering:
                 cap,
                 _ADVICE,
                 extra={"action": "backlog_large", "tasks": self.live},
+            )
+
+    def warn_of_clock(self, wall: Instant) -> None:
+        """Logs that schedules go back to this leader's clock."""
+        if (behind := self._processed_at - wall) > CLOCK_SKEW_MAX:
+            log.warning(
+                "the clock is %d s behind the stored schedules, which go on from it; if it is "
+                "wrong, pause them until it is corrected, or earlier occurrences may run again",
+                behind // SECOND,
+                extra={"action": "clock_set_back"},
             )
 
     def warn_of_orphans(self) -> None:
