@@ -12,7 +12,7 @@ import contextlib
 import contextvars
 import logging
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
@@ -46,6 +46,7 @@ from cronoq_server.runtime.sessions import ShutdownNotice
 
 BEATS_PER_TTL: Final = 3
 WAIT_MAX: Final = round(sdk.WAIT_MAX_S * SECOND)
+EARLIER_TERM_WAIT_S: Final = 30.0
 STOP_GRACE_S: Final = 1.0
 """How long a cancelled handler may clean up before its attempt is reported without it."""
 
@@ -59,6 +60,7 @@ class _Job:
     run: sdk.RunningAttempt
     session: StreamSession
     arrived_at: int
+    excludes_others: bool
     task: asyncio.Task[None] | None = None
     is_cancellable: bool = False
 
@@ -107,14 +109,24 @@ class Executor:
 
     # --- the session -----------------------------------------------------------------------------
 
-    async def run(self, driver: Driver) -> None:
-        """Works for one leadership term.
+    def lacks_handler(self, pool: str, kind: str) -> bool:
+        """Whether it serves this pool, but not this kind."""
+        return pool == self._pool and self._handlers.find(kind) is None
+
+    def exclusive_handlers(self) -> list[asyncio.Task[None]]:
+        """The running handlers whose tasks have resources or a sequence."""
+        return [job.task for job in self._running if job.task and job.excludes_others]
+
+    async def run(self, driver: Driver, earlier: Collection[asyncio.Task[None]] = ()) -> None:
+        """Works for one leadership term, once the `earlier` handlers have ended or had their time.
 
         Raises:
             Refused: The engine rejects the registration.
         """
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
+        if earlier and self._threads is not None:  # The new term knows nothing of their permits.
+            await asyncio.wait(earlier, timeout=EARLIER_TERM_WAIT_S)
         while True:
             try:
                 self._session = session = driver.sessions.open(self._registration)
@@ -231,9 +243,10 @@ class Executor:
 
     def _accept(self, session: StreamSession, dispatch: Dispatch, ttl: int) -> None:
         arrived_at = self._clock.now().mono
+        limited = {one.lease for one in dispatch.leases if one.spec.resources or one.spec.sequence}
         for message in worker_frames.single_leases(dispatch.leases, ttl):
             run = sdk.RunningAttempt(cast(Any, message.lease), 0.0, ttl / SECOND)
-            job = _Job(run, session, arrived_at)
+            job = _Job(run, session, arrived_at, run.lease in limited)
             self._last_lease = max(self._last_lease, job.run.lease)
             self._leases[job.run.lease] = job
             self._backlog.append(job)

@@ -39,7 +39,13 @@ from cronoq_server.assembly import (
     store_settings,
 )
 from cronoq_server.embedded.calls import Calls
-from cronoq_server.embedded.errors import InvalidArgument, TaskFailed, refusals, scheduler_error
+from cronoq_server.embedded.errors import (
+    InvalidArgument,
+    SchedulerError,
+    TaskFailed,
+    refusals,
+    scheduler_error,
+)
 from cronoq_server.embedded.executor import STOP_GRACE_S, Executor
 from cronoq_server.embedded.forwarding import Forwarder, needing, socket_path
 from cronoq_server.embedded.handlers import Handlers
@@ -317,7 +323,8 @@ class Scheduler:
     @asynccontextmanager
     async def leading(self, driver: Driver) -> AsyncIterator[None]:
         """See `Stage.leading`."""
-        tasks = [asyncio.create_task(executor.run(driver)) for executor in self._executors]
+        earlier = [task for executor in self._executors for task in executor.exclusive_handlers()]
+        tasks = [asyncio.create_task(executor.run(driver, earlier)) for executor in self._executors]
         for task in tasks:
             task.add_done_callback(self._note_end)
         try:
@@ -686,6 +693,25 @@ class Scheduler:
         put = needing(self._calls, "put_schedule", needs.of_recurring_request(request))
         with refusals():
             await put(request.SerializeToString())
+        with contextlib.suppress(SchedulerError), refusals():  # The schedule is saved either way.
+            await self._warn_of_stranded(name)
+
+    async def _warn_of_stranded(self, schedule: str) -> None:
+        """After a rename, catching up creates an occurrence of the old kind before any put."""
+        wanted = TaskFilter(statuses=(Status.READY,), schedule=schedule)
+        for task in (await self._calls.page(wanted, 0)).tasks:
+            if any(
+                executor.lacks_handler(task.spec.pool, task.spec.kind)
+                for executor in self._executors
+            ):
+                log.warning(
+                    "schedule %r: no handler takes kind %r of its task %d, which can hold up its "
+                    "later occurrences; cancel that task",
+                    schedule,
+                    task.spec.kind,
+                    task.task_id,
+                )
+                return
 
     @on_own_loop
     async def remove_schedule(self, name: str) -> bool:
