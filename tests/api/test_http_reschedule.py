@@ -72,3 +72,16 @@ async def test_a_request_that_cannot_be_honoured_is_refused(web, body):
         )[0]
         == 400
     )
+
+
+@pytest.mark.parametrize(("path", "body"), [("reschedules", {}), ("bulk", {"action": "cancel"})])
+async def test_later_pages_spare_what_was_created_after_the_first(web, path, body):
+    """Such as the delayed subtask of a workflow that the first page has started."""
+    for _ in range(3):
+        await submit(web, delay_s=3600)
+    body, cursors = body | {"filter": {"statuses": ["scheduled"]}, "limit": 1}, []
+    for _ in range(3):
+        body["after"] = (await web.post(f"/v1/{path}", json=body)).json().get("next_after")
+        cursors.append(bool(int(body["after"] or 0)))
+        await submit(web, delay_s=3600)
+    assert cursors == [True, True, False]

@@ -46,7 +46,7 @@ def test_tasks_on_later_pages_do_not_start_but_others_do(fails_over):
     world.fail_over() if fails_over else world.step(events.SlotsSet(world.worker, 9))
 
     assert world.running() == [unselected]
-    assert world.view(selected[0]).waiting_for == ("a bulk cancel that selects it is under way",)
+    assert world.view(selected[0]).waiting_for == ("a bulk cancel that may select it is under way",)
     other_pages(world, cursor)
     assert [world.view(each).attempt for each in selected] == [0, 0, 0]
     assert (world.running(), world.ledger.trees) == ([unselected, last], {})
@@ -444,8 +444,8 @@ def test_a_cancel_by_id_reaches_only_the_callers_live_tasks():
     assert world.running() == [other]
 
 
-def test_a_compensation_is_cancelled_by_its_own_id_only():
-    """As with the cancel of a single task."""
+def test_a_compensation_outlasts_a_cancel_by_ids():
+    """Only the cancel of a single task ends it."""
     world = Trees()
     task = world.add(spec())
     world.registers(task)
@@ -453,16 +453,14 @@ def test_a_compensation_is_cancelled_by_its_own_id_only():
     assert cancel_ids(world, task).cancelled_ids == (task,)
     compensation = world.compensation()
 
-    assert cancel_ids(world, compensation).cancelled_ids == (compensation,)
+    assert cancel_ids(world, compensation).cancelled_ids == ()
 
 
 @pytest.mark.parametrize("fails_over", [False, True])
-@pytest.mark.parametrize("status", [Status.READY, Status.RUNNING, Status.SCHEDULED])
+@pytest.mark.parametrize("status", [Status.READY, Status.SCHEDULED])
 def test_tasks_that_a_page_unblocks_are_not_selected_by_the_next(status, fails_over):
     """EN-240."""
-    world, wanted = World(), TaskFilter(statuses=frozenset({status}))
-    if status == Status.RUNNING:
-        world.join(slots=9)
+    world, wanted = World(), TaskFilter(statuses=(status,))
     fields = {"delay": 600 * SECOND} if status == Status.SCHEDULED else {}
     heads = world.add(member(**fields), spec(**fields), spec(**fields))
     behind = world.add(member(**fields), follower(heads[1], **fields))
@@ -476,6 +474,48 @@ def test_tasks_that_a_page_unblocks_are_not_selected_by_the_next(status, fails_o
         each for each in (*heads, *behind) if world.status(each) == Status.CANCELLED
     ] == selected
     assert behind[1] not in selected
-    if status == Status.RUNNING:
-        world.advance(60 * SECOND)  # for the cancelled handlers
     assert world.status(behind[1]) != Status.BLOCKED
+
+
+def test_a_cancel_by_ids_spares_a_compensation_and_its_subtask():
+    """Only the compensation has a tag by which a caller could know."""
+    world = Trees()
+    world.registers(task := world.add(spec()))
+    world.end(task, failure="broken")
+    refund = world.compensation()
+    ids = refund, world.starts(refund)
+
+    assert cancel_ids(world, *ids).refused == 2
+    assert [world.status(each) for each in ids] == [Status.BLOCKED, Status.RUNNING]
+
+
+@pytest.mark.parametrize("has_limit", [False, True])
+def test_a_skipped_task_beyond_the_bound_holds_its_sequence(has_limit):
+    """It matches the filter, but the cancel does not select it."""
+    world = World()
+    funds = world.add(spec(tags=THEIRS))
+    january = world.add(member(tags=THEIRS, dependencies=after(funds), hold_on_failure=True))
+    february = world.add(member(tags=THEIRS))
+    bound = {"caller_limit": 1} if has_limit else {"last_id": funds}
+    world.ask(events.Bulk(world.call(), BY_TAG, BulkAction.CANCEL, 1, **bound))
+
+    assert (world.status(january), world.status(february)) == (Status.SKIPPED, Status.BLOCKED)
+
+
+def test_subtasks_that_end_with_an_earlier_page_are_counted_by_their_status():
+    """Two are blocked, and the innermost runs."""
+    world, wanted = Trees(), TaskFilter(statuses=(Status.BLOCKED,))
+    world.starts(world.starts(world.add(spec())))
+
+    assert world.ask(events.Bulk(world.call(), wanted, BulkAction.CANCEL, 1)).changed == 2
+
+
+def test_a_cancel_of_running_tasks_spares_the_next_in_a_sequence():
+    """The cancelled handler returns between two pages, and other slots are free."""
+    world, wanted = Trees(), TaskFilter(statuses=(Status.RUNNING,))
+    head, _, behind = world.add(member(), spec(), member())
+    cursor = page(world, 0, wanted)
+    world.end(head)
+    other_pages(world, cursor, wanted)
+
+    assert world.running() == [behind]

@@ -1063,7 +1063,8 @@ type BulkRequest struct {
 	// Whether a cancel skips compensations. Without it, running compensations are left alone.
 	Force bool `protobuf:"varint,7,opt,name=force,proto3" json:"force,omitempty"`
 	// Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
-	// be CANCEL, and the other fields empty. Absent: `filter` selects.
+	// be CANCEL, and the other fields empty. Compensations and their subtasks are refused. Absent:
+	// `filter` selects.
 	Selection     *TaskSelection `protobuf:"bytes,8,opt,name=selection,proto3" json:"selection,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

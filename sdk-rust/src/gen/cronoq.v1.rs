@@ -3303,7 +3303,8 @@ pub struct BulkRequest {
     #[prost(bool, tag="7")]
     pub force: bool,
     /// Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
-    /// be CANCEL, and the other fields empty. Absent: `filter` selects.
+    /// be CANCEL, and the other fields empty. Compensations and their subtasks are refused. Absent:
+    /// `filter` selects.
     #[prost(message, optional, tag="8")]
     pub selection: ::core::option::Option<TaskSelection>,
 }

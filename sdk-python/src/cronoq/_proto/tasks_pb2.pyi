@@ -614,7 +614,8 @@ class BulkRequest(_message.Message):
     @_builtins.property
     def selection(self) -> Global___TaskSelection:
         """Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
-        be CANCEL, and the other fields empty. Absent: `filter` selects.
+        be CANCEL, and the other fields empty. Compensations and their subtasks are refused. Absent:
+        `filter` selects.
         """
 
     def __init__(

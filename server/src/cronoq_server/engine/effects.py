@@ -190,7 +190,8 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     of its tasks that may be skipped; some are only in the store. `revived` answers `Bulk.revived`
     with the tasks that this page adds. `specs` has the tasks that the dry run of a deletion
     matched, by id. `last_end` is the latest end that a redrive or deletion with `last_id` found.
-    `cancelled_ids` answers `Bulk.ids` with the tasks that count as changed.
+    `cancelled_ids` answers `Bulk.ids` with the tasks that count as changed. `newest_id` is the
+    highest id that existed before the page of a cancel or reschedule.
     """
 
     matched: int
@@ -207,6 +208,7 @@ class BulkResult(msgspec.Struct, frozen=True, gc=False):
     specs: tuple[tuple[int, TaskSpec], ...] = ()
     last_end: Instant = 0
     cancelled_ids: tuple[int, ...] = ()
+    newest_id: int = 0
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):

@@ -282,7 +282,8 @@ export interface BulkRequest {
   force: boolean;
   /**
    * Cancel exactly these tasks, in one step, so that the end of one starts no other. `action` must
-   * be CANCEL, and the other fields empty. Absent: `filter` selects.
+   * be CANCEL, and the other fields empty. Compensations and their subtasks are refused. Absent:
+   * `filter` selects.
    */
   selection: TaskSelection | undefined;
 }

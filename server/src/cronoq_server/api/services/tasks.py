@@ -26,6 +26,7 @@ from cronoq_server.api.engine_client import WAIT_TIMEOUT, EngineClient
 from cronoq_server.api.messages import columns, journal, redrive, rescheduling, validators, write
 from cronoq_server.api.messages.read import SpecReader, is_search, read_selection
 from cronoq_server.api.services import Messages, previews, tenancy
+from cronoq_server.api.services.bulk_bounds import BulkBounds
 from cronoq_server.api.services.bulk_deletion import delete_page
 from cronoq_server.api.services.deletion_gate import DeletionGate
 from cronoq_server.api.services.redrive_runs import DryRedrives
@@ -85,6 +86,7 @@ class TaskCalls:
         self._outboxes = outboxes
         self._bytes_max = engine.limits.max_message_bytes
         self._dry_redrives = DryRedrives()
+        self._bounds = BulkBounds()
         self._deletions = DeletionGate(engine)
 
     # Single tasks
@@ -355,6 +357,9 @@ class TaskCalls:
         # Routing has left only this shard's.
         if (last_id := max(request.filter.last_ids, default=None)) is not None:
             how["last_id"] = last_id
+        paging = (run, action, force, dry_run, last_id)
+        if last_id is None:
+            last_id = self._bounds.take(paging, after, self._engine.wall())
         event = Bulk(
             0,
             wanted,
@@ -375,6 +380,9 @@ class TaskCalls:
                 done = await delete_page(self._engine, self._outboxes, event, record)
             else:
                 done = await self._engine.ask(BulkResult, lambda call: replace(event, call=call))
+        if done.newest_id and done.next_after:
+            bound = last_id or done.newest_id
+            self._bounds.keep(paging, done.next_after, bound, self._engine.wall())
         if revived is not None and done.next_after:
             revived.update(done.revived)
             self._dry_redrives.keep(run, done.next_after, revived)

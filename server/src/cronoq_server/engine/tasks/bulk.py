@@ -78,7 +78,9 @@ def _reschedule(unit: UnitOfWork, event: Bulk) -> None:
     tasks, following = candidates(unit.state, event)
     later = {task.id: task for task in tasks if must_come_back(unit, event, task)}
     now = [task for task in tasks if task.id not in later]
-    answer_after(unit, event, reschedule_page(unit, event, now, following), later.values())
+    newest_id = unit.state.ids.last
+    result = reschedule_page(unit, event, now, following)
+    answer_after(unit, event, replace(result, newest_id=newest_id), later.values())
 
 
 def _cancel_ids(unit: UnitOfWork, ids: tuple[int, ...], allowed: TaskFilter) -> BulkResult:
@@ -86,6 +88,7 @@ def _cancel_ids(unit: UnitOfWork, ids: tuple[int, ...], allowed: TaskFilter) -> 
     state = unit.state
     live = [state.tasks.live[task_id] for task_id in sorted({*ids}) if task_id in state.tasks.live]
     found = [task for task in live if passes(task.spec, task.status, allowed)]
+    matched, found = len(found), [task for task in found if not serves_compensation(state, task)]
     cancelled = tuple(task.id for task in found if not _is_failing(state, task))
     # Starters go first, or they would record a subtask's failure. So do children, or they would
     # be skipped.
@@ -93,8 +96,8 @@ def _cancel_ids(unit: UnitOfWork, ids: tuple[int, ...], allowed: TaskFilter) -> 
         if task.status < FIRST_TERMINAL:
             cancel_task(unit, task)
     cancel_abandoned(unit)
-    refused = len(found) - len(cancelled)
-    return BulkResult(len(found), len(cancelled), 0, refused=refused, cancelled_ids=cancelled)
+    refused = matched - len(cancelled)
+    return BulkResult(matched, len(cancelled), 0, refused=refused, cancelled_ids=cancelled)
 
 
 def _depth(state: State, task: Task) -> int:
@@ -112,7 +115,9 @@ def _cancel(unit: UnitOfWork, event: Bulk) -> None:
     """
     state, wanted = unit.state, within(event.filter, event.scope)
     earlier = {lease for aborts in unit.aborts.values() for lease, _ in aborts}
+    newest_id = state.ids.last
     result, later = _cancel_page(unit, event)
+    result = replace(result, newest_id=newest_id)
     if event.dry_run or not _spares_leased(wanted):
         answer_after(unit, event, result, later)
         return
@@ -161,6 +166,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
         below = owned_work(state, wanted, event.last_id) if event.force and not event.after else []
         others = sum(not (event.covers(t.id) and passes(t.spec, t.status, wanted)) for t in below)
         return BulkResult(len(found) + others, 0, following, refused=refused), []
+    bound = found[-1].id if 0 < event.caller_limit <= len(found) else event.last_id
     later: list[Task] = []
     if _spares_leased(wanted):
         later = [task for task in found if task.lease]
@@ -172,6 +178,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     if fence is None:
         fence = Fence(StoredFence(0, wanted, event.force), state.ids.last)
         state.fences.add(fence)
+    fence.bound = bound
     if not event.after:
         fence.cancelled_early.clear()
     found = [task for task in found if task.id not in fence.cancelled_early]
@@ -179,6 +186,7 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     held_slots, claims = state.placement.held_slots(), state.placement.claims()
     # Other events of this step may have ended tasks too.
     ended_before = {task.id for task in unit.changed.values() if task.status >= FIRST_TERMINAL}
+    was = _subtask_statuses(state, found) if following and wanted.statuses else {}
     for task in found:
         # An earlier one's end may have skipped this one.
         if task.status < FIRST_TERMINAL:
@@ -186,14 +194,14 @@ def _cancel_page(unit: UnitOfWork, event: Bulk) -> tuple[BulkResult, list[Task]]
     cancel_abandoned(unit)
     if following:
         counted = len(found) + len(later)
-        counted += _ended_ahead(unit, event, [*found, *later], following, ended_before)
+        counted += _ended_ahead(unit, event, [*found, *later], following, ended_before, was)
         room = max(0, event.caller_limit - counted) if event.caller_limit else None
         for task in islice(_next_in_workers(unit, event, following), room):
             cancel_task(unit, task, force=event.force)
             cancel_abandoned(unit)
             fence.cancelled_early.add(task.id)
             found.append(task)
-    matched = len(found) + _ended_ahead(unit, event, [*found, *later], following, ended_before)
+    matched = len(found) + _ended_ahead(unit, event, [*found, *later], following, ended_before, was)
     # Such a caller need not come back, and a fence would stall other tasks until it expires.
     has_reached_limit = 0 < event.caller_limit <= matched + len(later)
     is_last = not following or scan(state, wanted, following, 1, newest_first=False) == ([], 0)
@@ -235,24 +243,42 @@ def _next_in_workers(unit: UnitOfWork, event: Bulk, following: int) -> Iterator[
                     break
 
 
+def _subtask_statuses(state: State, tasks: list[Task]) -> dict[int, int]:
+    """The status of each subtask that these tasks await, at any depth."""
+    statuses: dict[int, int] = {}
+    starters = [task.id for task in tasks]
+    for starter in starters:
+        journal = state.steps.journals.get(starter)
+        for wait in journal.waits.values() if journal else ():
+            if wait.subtask not in statuses and (task := state.tasks.live.get(wait.subtask)):
+                statuses[task.id] = state.workers.shown_status(task)
+                starters.append(task.id)
+    return statuses
+
+
 def _ended_ahead(
-    unit: UnitOfWork, event: Bulk, page: list[Task], following: int, ended_before: Container[int]
+    unit: UnitOfWork,
+    event: Bulk,
+    page: list[Task],
+    following: int,
+    ended_before: Container[int],
+    was: dict[int, int],
 ) -> int:
     """Counts the selected children and subtasks that a page has ended: no later one finds them."""
     if not following:
         return 0
     wanted, counted = within(event.filter, event.scope), {task.id for task in page}
     count = sum(
-        passes(task.spec, Status.BLOCKED, wanted)
+        passes(task.spec, was.get(task.id, Status.BLOCKED), wanted)
         for task in unit.changed.values()
         if task.id > following
         and task.id not in counted
         and task.id not in ended_before
         and event.covers(task.id)
-        # A skipped task was blocked; the earlier status of a cancelled one is not known.
+        # A skipped task was blocked; the earlier status of a cancelled one may not be known.
         and (
             task.status == Status.SKIPPED
-            or (task.status == Status.CANCELLED and not wanted.statuses)
+            or (task.status == Status.CANCELLED and (task.id in was or not wanted.statuses))
         )
     )
     return min(count, max(0, event.caller_limit - len(page))) if event.caller_limit else count

@@ -40,6 +40,7 @@ class Fence(msgspec.Struct, gc=False, eq=False):
         cancelled_early: The tasks that it has cancelled and counted before their page.
         is_recovered: Whether an earlier leader has put it up.
         has_waited: Whether a page has waited for prefetched tasks to come back.
+        bound: The highest id that its latest page could select, by `last_ids` or the limit.
     """
 
     stored: StoredFence
@@ -55,6 +56,11 @@ class Fence(msgspec.Struct, gc=False, eq=False):
     cancelled_early: set[int] = set()
     is_recovered: bool = False
     has_waited: bool = False
+    bound: int | None = None
+
+    def covers(self, task: Task) -> bool:
+        """Whether a task is within `bound`."""
+        return self.bound is None or task.id <= self.bound
 
     def keep_blocked(self, task: Task) -> None:
         """Makes a task wait until the fence is lifted."""

@@ -34,7 +34,10 @@ def fence_before(state: State, task: Task, status: Status = Status.BLOCKED) -> F
             task.id <= fence.last_id
             and (not wanted.statuses or status in wanted.statuses)
             and (fence.stored.force or not is_exempt)
-            and any(passes(each.spec, _listed_as(each), wanted, each.message) for each in line)
+            and any(
+                passes(each.spec, _listed_as(each), wanted, each.message)
+                for each in filter(fence.covers, line)
+            )
         ):
             return fence
     return None
@@ -51,6 +54,7 @@ def fence_sparing(state: State, task: Task, wall: Instant) -> Fence | None:
         wanted = fence.stored.filter
         if (
             task.id <= fence.last_id
+            and fence.covers(task)
             and (fence.stored.force or not serves_compensation(state, task))
             and any(passes(task.spec, status, wanted, task.message) for status in next_statuses)
         ):

@@ -31,7 +31,7 @@ def waiting_for_trees(state: State, task: Task) -> tuple[str, ...]:
     if branch is not None:
         return (cancelled_work(branch),)
     if any(task.id in fence.waiting for fence in state.fences.by_id.values()):
-        return ("a bulk cancel that selects it is under way",)
+        return ("a bulk cancel that may select it is under way",)
     return ()
 
 

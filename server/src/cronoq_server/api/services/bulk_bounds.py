@@ -1,0 +1,33 @@
+"""Limits a bulk cancel or reschedule to the tasks that existed at its first page.
+
+Later pages would otherwise find what earlier ones have caused, such as a woken workflow's delayed
+subtask. As in `redrive_runs`, a cursor cannot carry the bound, and requests are known by hashes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final
+
+from cronoq_server.engine import SECOND, Instant
+
+RUNS_MAX: Final = 1024
+TTL: Final = 30 * SECOND
+
+
+class BulkBounds:
+    """The highest id that each unfinished call may change, by its next cursor."""
+
+    def __init__(self) -> None:
+        self._runs: dict[tuple[int, int], tuple[int, Instant]] = {}
+
+    def take(self, request: Hashable, after: int, now: Instant) -> int | None:
+        """Removes and returns the bound for a page; None if it begins a call, or comes too late."""
+        last_id, until = self._runs.pop((hash(request), after), (None, now))
+        return last_id if now < until else None
+
+    def keep(self, request: Hashable, after: int, last_id: int, now: Instant) -> None:
+        """Keeps a bound for the next page; the oldest call makes room."""
+        self._runs[hash(request), after] = last_id, now + TTL
+        if len(self._runs) > RUNS_MAX:
+            del self._runs[next(iter(self._runs))]
