@@ -16,7 +16,7 @@ from cronoq_server.outbox.database import Database
 from cronoq_server.stores.base import Fenced, Leadership, Store, Unavailable
 from cronoq_server.stores.forks import lineage_of
 from cronoq_server.stores.postgres import PostgresStore
-from cronoq_server.stores.postgres.session import quoted
+from cronoq_server.stores.postgres.session import PostgresSettings, connect, quoted, survey
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead
 from tests.e2e.features.process import install_outbox
@@ -93,12 +93,14 @@ async def test_a_former_leader_reports_what_a_new_server_could_not_know(
     # Another standby has counted more tasks, but saw the last ones less well.
     table = f"{quoted(place.settings.schema)}.cronoq_forks"
     await ask(replica, f"UPDATE {table} SET lost_tasks = 9, lost_id = {lost[0]}")
+    await ask(replica, f"UPDATE {table} SET is_dismissed = true")
     assert await acquire(first) is None
     while not fresh.forks[0].lost_commits:
         await again.check()
     (fork,) = fresh.forks
     assert (fork.lost_commits, fork.lost_tasks, fork.lost_id) == (3, 9, lost[-1])
     assert "timeline 1 to 2" in fork.loss
+    assert not fork.is_dismissed
 
     made.route_to(old)
     with pytest.raises(Unavailable, match="former primary"):
@@ -450,3 +452,26 @@ async def test_a_migration_behind_a_report_says_where_to_look(
     finally:
         await report.close()
     await lead(new)
+
+
+@pytest.mark.parametrize("is_full", [False, True], ids=["read-only", "full"])
+async def test_a_former_primary_does_not_stand_in_for_one_that_still_runs(made, is_full):
+    """Its commits would be lost as soon as the new primary recovers."""
+    await ask(made.primary, "CREATE ROLE plain LOGIN")
+    old, new = made.primary, await made.replica()
+    await made.promote(new)
+    url = url_of(new.port, old.port).replace("cronoq@", "plain@")
+    settings = PostgresSettings(url)
+    if is_full:
+        held = await connect(settings, url, "held")
+        await ask(new, "ALTER ROLE plain CONNECTION LIMIT 1")
+    else:
+        await ask(new, "ALTER ROLE plain SET default_transaction_read_only = on")
+    await survey(settings, url, 60)
+    with pytest.raises(Unavailable):
+        await connect(settings, url, "next")
+
+    if is_full:  # Once the new one is gone, an operator can go back.
+        await held.close()
+        await ask(new, "ALTER ROLE plain NOLOGIN")
+        await (await connect(settings, url, "back")).close()

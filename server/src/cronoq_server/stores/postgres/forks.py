@@ -198,11 +198,12 @@ class Witness:
         if fork != known[-1]:
             await db.execute(
                 "UPDATE cronoq_forks SET is_doubtful = is_doubtful AND $2, "
+                "is_dismissed = is_dismissed AND $6, "
                 "lost_commits = greatest(lost_commits, $3), lost_tasks = greatest(lost_tasks, $4), "
                 "lost_id = coalesce(greatest(nullif(lost_id, 0), nullif($5::bigint, 0)), 0) "
                 "WHERE position = $1",
                 *(fork.position, fork.is_doubtful, fork.lost_commits, fork.lost_tasks),
-                signed(fork.lost_id),
+                *(signed(fork.lost_id), fork.is_dismissed),
             )
         self._forget_lost(Lineage(forks=known), position)
         return (*known[:-1], fork)
@@ -223,6 +224,10 @@ class Witness:
         return replace(
             fork,
             is_doubtful=fork.is_doubtful and not can_tell,
+            # The operator has dealt only with the loss that was known.
+            is_dismissed=fork.is_dismissed
+            and commits <= fork.lost_commits
+            and highest <= fork.lost_id,
             lost_commits=max(commits, fork.lost_commits),
             lost_tasks=max(tasks, fork.lost_tasks),
             lost_id=max(highest, fork.lost_id),

@@ -7,6 +7,8 @@ Rules a change must keep:
    `HEAD_START_S`.
 3. Once a later timeline of a cluster was seen, the instance that was left behind is never used
    again, though it may still accept writes.
+4. Of several hosts, none is used while a later timeline is known to run, even if that is read-only
+   or takes no more connections. Its commits would be lost when the later one recovers.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ HEAD_START_S: Final = 1.0
 SURVEY_MIN_S: Final = 1.0
 """A survey's shortest timeout. One that is shorter than a login never finds a later primary."""
 
+_NOT_WRITABLE: Final = "PostgreSQL is read-only or a replica: the URL must name the primary"
 _STATE: Final = (
     "SELECT extract(epoch FROM pg_postmaster_start_time()), pg_is_in_recovery(), "
     "current_setting('transaction_read_only')"
@@ -58,6 +61,10 @@ class Instance(NamedTuple):
     timeline: int
     started: str
 
+    def precedes(self, other: Instance) -> bool:
+        """Whether the other is known to be on a later timeline of the same cluster."""
+        return self.system == other.system != "" and 0 < self.timeline < other.timeline
+
     def shares_history(self, other: Instance) -> bool:
         """Whether at most a restart lies between the two."""
         return (self.system, self.timeline) == (other.system, other.timeline)
@@ -65,6 +72,14 @@ class Instance(NamedTuple):
 
 class NotPrimary(Unavailable):
     """The host answers, but must not be used now."""
+
+
+class _Skipped(NotPrimary):
+    """A primary that is not used now. A survey still compares its timeline with the others."""
+
+    def __init__(self, instance: Instance, reason: str) -> None:
+        super().__init__(reason)
+        self.instance = instance
 
 
 class Reached(NamedTuple):
@@ -91,6 +106,7 @@ class Route:
         self.superseded: set[Instance] = set()
         self.rivals: frozenset[Instance] = frozenset()
         self.stores: WeakKeyDictionary[object, Instance] = WeakKeyDictionary()
+        self._connections: WeakKeyDictionary[Any, Instance] = WeakKeyDictionary()
         self._preferred = 0
         self._reported: set[str] = set()
         self._newest: dict[str, Instance] = {}
@@ -102,8 +118,8 @@ class Route:
             NotPrimary: A replica, a superseded primary, or a read-only one that the URL skips.
         """
         started, is_replica, is_read_only = await _row(connection, _STATE)
-        if is_replica == "t" or (is_read_only == "on" and target.skips_read_only):
-            raise NotPrimary("PostgreSQL is read-only or a replica: the URL must name the primary")
+        if is_replica == "t":
+            raise NotPrimary(_NOT_WRITABLE)
         known = (*self._newest.values(), *self.superseded)
         instance = next((one for one in known if one.started == started), None)
         if instance is None:
@@ -112,15 +128,28 @@ class Route:
                 await _value(connection, _TIMELINE),
             )
             instance = Instance(system, int(timeline or "0", 16), started)
-        self._note(instance)
+        if is_read_only == "on" and target.skips_read_only:
+            raise _Skipped(instance, _NOT_WRITABLE)
         self._refuse_superseded(instance)
+        if len(target.dsns) > 1:
+            self._refuse_earlier(instance)
+            self._connections[connection] = instance
+        self._note(instance)
         return instance
 
+    def _refuse_earlier(self, instance: Instance) -> None:
+        """Only for now, since the later one's connection may turn out to be dead."""
+        for connection, other in list(self._connections.items()):
+            if instance.precedes(other) and not connection.is_closed():
+                raise _Skipped(
+                    instance,
+                    f"a former primary, on timeline {instance.timeline}, is not used while the one "
+                    f"on timeline {other.timeline} runs",
+                )
+
     def _note(self, instance: Instance) -> None:
-        if instance in self.superseded:
-            return
         newest = self._newest.get(instance.system)
-        if newest is not None and instance.system and 0 < newest.timeline < instance.timeline:
+        if newest is not None and newest.precedes(instance):
             self.superseded.add(newest)
         self._newest[instance.system] = instance
 
@@ -184,8 +213,11 @@ class Route:
                 for future, host in running.items()
                 if future.done() and future.exception() is None
             ]
+            errors = [future.exception() for future in running if future.done()]
         finally:
             _abandon(running)
+        seen = [one for one, _ in found] + [e.instance for e in errors if isinstance(e, _Skipped)]
+        self.superseded.update(one for one in seen if any(map(one.precedes, seen)))
         if found:
             own = [pair for pair in found if pair[0].system == found[0][0].system]
             latest, host = max(own, key=lambda pair: pair[0].timeline)
