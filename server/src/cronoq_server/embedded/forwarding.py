@@ -28,6 +28,7 @@ from urllib.parse import quote
 import grpc
 from msgspec import msgpack
 
+from cronoq_server import plain_grpc
 from cronoq_server._proto.needs import Need
 from cronoq_server.api.errors import VERSION_SUFFIXES
 from cronoq_server.config import Config
@@ -212,7 +213,7 @@ class Forwarder:
         handler = grpc.method_handlers_generic_handler(_SERVICE, methods)
         # gRPC unlinks the name it bound when it stops, which must not hit a successor's socket.
         with tempfile.TemporaryDirectory(prefix="", dir=folder) as private:
-            server = grpc.aio.server(handlers=[handler], options=_OPTIONS)
+            server = plain_grpc.server(handlers=[handler], options=_OPTIONS)
             _grpc_pids.append(os.getpid())
             listeners.callback(_grpc_pids.remove, os.getpid())
             listeners.push_async_callback(server.stop, 1.0)
@@ -374,7 +375,7 @@ class Forwarder:
         if self._is_closed:
             return None
         if self._channel is None:
-            self._channel = grpc.aio.insecure_channel(f"unix:{quote(str(self._path))}", _OPTIONS)
+            self._channel = plain_grpc.insecure_channel(f"unix:{quote(str(self._path))}", _OPTIONS)
             _grpc_pids.append(os.getpid())
         state = self._channel.get_state(try_to_connect=True)
         return self._channel if state is grpc.ChannelConnectivity.READY else None

@@ -26,6 +26,7 @@ import msgspec
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from cronoq_server import plain_grpc
 from cronoq_server.config import read_pem
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.sharding.answers import is_unimplemented, is_unrouted, reason_of
@@ -97,12 +98,12 @@ def open_channel(shard: Shard, settings: PeerSettings) -> grpc.aio.Channel:
     # To a proxy, a loopback address is the proxy's own machine.
     options = [*_options(settings), ("grpc.enable_http_proxy", int(not shard.is_local))]
     if not shard.is_encrypted:
-        return grpc.aio.insecure_channel(f"{host}:{port}", options=options)
+        return plain_grpc.insecure_channel(f"{host}:{port}", options=options)
     key, cert = _content(settings.key), _content(settings.cert)
     if bool(key) != bool(cert):  # gRPC would abort the process
         raise OSError(f"{settings.cert if key else settings.key} contains no PEM data")
     credentials = grpc.ssl_channel_credentials(_content(settings.ca), key, cert)
-    return grpc.aio.secure_channel(f"{host}:{port}", credentials, options=options)
+    return plain_grpc.secure_channel(f"{host}:{port}", credentials, options=options)
 
 
 def _options(settings: PeerSettings) -> list[tuple[str, int]]:

@@ -22,6 +22,7 @@ from typing import Any
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
+from cronoq_server import plain_grpc
 from cronoq_server.api.addresses import AddressInUse, bind
 from cronoq_server.api.errors import abort
 from cronoq_server.api.grpc.reflection import reflection_handlers
@@ -161,7 +162,7 @@ class Listener:
             await _stop(old, old_arrivals, STEP_DOWN_GRACE_S)
 
     def _build(self, arrivals: _Arrivals, *, leading: bool) -> grpc.aio.Server:
-        server = grpc.aio.server(handlers=(arrivals,), options=self._options(leading=leading))
+        server = plain_grpc.server(handlers=(arrivals,), options=self._options(leading=leading))
         if leading:
             reflection = reflection_handlers((*self._services, health.SERVICE_NAME))
             server.add_generic_rpc_handlers((*self._handlers, *reflection))
