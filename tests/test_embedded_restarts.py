@@ -25,10 +25,11 @@ async def test_a_renamed_kind_and_a_late_clock_are_reported(tmp_path, caplog, ho
     assert warning in caplog.text if warning else not caplog.text
 
 
-async def test_a_thread_keeps_its_permit_into_the_next_term():
+@pytest.mark.parametrize("needs", [{"resources": {"printer": 1}}, {"sequence": "printer"}])
+async def test_a_thread_keeps_its_permit_or_turn_into_the_next_term(needs):
     """Also from the tasks of another pool."""
     began, release, disk = threading.Event(), threading.Event(), MemoryDisk()
-    store, needs = FaultyStore(MemoryStore(disk)), {"resources": {"printer": 1}}
+    store = FaultyStore(MemoryStore(disk))
     pools = [
         Pool("default", lambda: (began.set(), release.wait(60))),
         Pool("other", lambda: release.is_set()),
@@ -43,8 +44,7 @@ async def test_a_thread_keeps_its_permit_into_the_next_term():
         with pytest.raises(SchedulerError):
             await scheduler.submit(pool="other")
         await scheduler.leading_again()
-        await scheduler.submit(pool="other")
-        status = (await scheduler.get(second)).status
+        status = (await scheduler.get(await scheduler.submit(pool="other"))).status
         release.set()
         assert status == Status.READY
         assert await scheduler.result(second) is True

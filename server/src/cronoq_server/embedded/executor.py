@@ -114,7 +114,7 @@ class Executor:
         return pool == self._pool and self._handlers.find(kind) is None
 
     def exclusive_handlers(self) -> list[asyncio.Task[None]]:
-        """The running handlers whose tasks have resources or a sequence."""
+        """The running handlers whose tasks have resources, a sequence, or a starter that may."""
         return [job.task for job in self._running if job.task and job.excludes_others]
 
     async def run(self, driver: Driver, earlier: Collection[asyncio.Task[None]] = ()) -> None:
@@ -243,7 +243,11 @@ class Executor:
 
     def _accept(self, session: StreamSession, dispatch: Dispatch, ttl: int) -> None:
         arrived_at = self._clock.now().mono
-        limited = {one.lease for one in dispatch.leases if one.spec.resources or one.spec.sequence}
+        limited = {
+            one.lease
+            for one in dispatch.leases
+            if one.spec.resources or one.spec.sequence or one.spec.starter
+        }
         for message in worker_frames.single_leases(dispatch.leases, ttl):
             run = sdk.RunningAttempt(cast(Any, message.lease), 0.0, ttl / SECOND)
             job = _Job(run, session, arrived_at, run.lease in limited)
