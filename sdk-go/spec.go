@@ -278,7 +278,7 @@ type TaskFilter struct {
 	Text string
 	// EndedSince: ended at or after this instant.
 	EndedSince time.Time
-	// EndedBefore: ended before this instant.
+	// EndedBefore: ended before this instant. The zero time is no condition.
 	EndedBefore time.Time
 	// Signature: failed with this TaskDetail.Signature.
 	Signature string

@@ -6,6 +6,7 @@ import logging
 
 import pytest
 
+from cronoq_server.api.services.bulk_bounds import TTL, BulkBounds
 from tests.api.web import refused
 
 
@@ -85,3 +86,11 @@ async def test_later_pages_spare_what_was_created_after_the_first(web, path, bod
         cursors.append(bool(int(body["after"] or 0)))
         await submit(web, delay_s=3600)
     assert cursors == [True, True, False]
+
+
+def test_a_bound_outlasts_a_repeated_page_and_an_earlier_call():
+    """Callers with the same request cannot be told apart."""
+    bounds = BulkBounds()
+    bounds.keep("request", 4, last_id=15, now=0)
+    bounds.keep("request", 4, last_id=10, now=0)
+    assert [bounds.find("request", 4, now) for now in (0, 1, TTL)] == [15, 15, None]

@@ -21,13 +21,18 @@ class BulkBounds:
     def __init__(self) -> None:
         self._runs: dict[tuple[int, int], tuple[int, Instant]] = {}
 
-    def take(self, request: Hashable, after: int, now: Instant) -> int | None:
-        """Removes and returns the bound for a page; None if it begins a call, or comes too late."""
-        last_id, until = self._runs.pop((hash(request), after), (None, now))
+    def find(self, request: Hashable, after: int, now: Instant) -> int | None:
+        """Returns the bound for a page; None if it begins a call, or comes too late."""
+        last_id, until = self._runs.get((hash(request), after), (None, now))
         return last_id if now < until else None
 
     def keep(self, request: Hashable, after: int, last_id: int, now: Instant) -> None:
-        """Keeps a bound for the next page; the oldest call makes room."""
+        """Keeps a bound for the next page; the oldest makes room.
+
+        Of two equal calls at one cursor the later bound holds, or that call would miss tasks.
+        """
+        last_id = max(last_id, self.find(request, after, now) or 0)
+        self._runs.pop((hash(request), after), None)
         self._runs[hash(request), after] = last_id, now + TTL
         if len(self._runs) > RUNS_MAX:
             del self._runs[next(iter(self._runs))]

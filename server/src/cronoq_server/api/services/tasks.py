@@ -359,7 +359,7 @@ class TaskCalls:
             how["last_id"] = last_id
         paging = (run, action, force, dry_run, last_id)
         if last_id is None:
-            last_id = self._bounds.take(paging, after, self._engine.wall())
+            last_id = self._bounds.find(paging, after, self._engine.wall())
         event = Bulk(
             0,
             wanted,
