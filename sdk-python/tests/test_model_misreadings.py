@@ -1,13 +1,14 @@
 """Types with pydantic models that do not read back what they write."""
 
 from collections.abc import Iterable
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 import pydantic
 import pytest
 from typing_extensions import TypedDict
 
 from cronoq import App, JsonCodec, MsgpackCodec, PayloadError
+from cronoq._codec.records import rival_records
 from cronoq._codec.schemas import schema_of
 from cronoq.testing import run_handler
 
@@ -174,3 +175,37 @@ async def test_the_check_of_a_result_uses_up_no_iterator():
         return Attend(visit=1, guests=["Ann"])
 
     assert (await run_handler(answer, answer.spec())).value(dict)["guests"] == ["Ann"]
+
+
+def test_only_members_that_can_be_confused_cost_a_check():
+    """An alias can make them so."""
+    renamed = pydantic.create_model("Renamed", id=(int, pydantic.Field(validation_alias="visit")))
+    assert not rival_records(
+        Confirm | list[Confirm] | pydantic.create_model("Other", id=(int, ...))
+    )
+    assert rival_records(renamed | Confirm) == {renamed, Confirm}
+
+
+Reply = TypeVar("Reply", bound=Confirm)
+
+
+async def test_a_task_takes_a_bound_type_and_leaves_a_marker_to_its_decorator():
+    """A later argument still arrives."""
+
+    @App().task
+    @pydantic.validate_call
+    def answer(reply: Reply, seats: int = pydantic.Field(default=5), row: int = 0) -> list[int]:
+        return [reply.visit, seats, row]
+
+    outcome = await run_handler(answer, answer.spec(Confirm(visit=1), row=2))
+    assert outcome.value() == [1, 5, 2]
+
+
+async def test_an_argument_may_be_named_self():
+    """As in the links of a JSON API."""
+
+    @App().task
+    def follow(**links: str) -> str:
+        return links["self"]
+
+    assert (await run_handler(follow, follow.spec(self="/1"))).value() == "/1"

@@ -7,8 +7,8 @@ import dataclasses
 import functools
 import itertools
 import typing
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from .pydantic import declared_class
@@ -118,20 +118,29 @@ def rival_records(hint: Any) -> frozenset[type]:
     return frozenset(rivals)
 
 
-def _outer_records(hint: Any) -> list[type]:
+def _outer_records(hint: Any, outer: tuple[Any, ...] = ()) -> list[type]:
+    """`outer` ends the descent into a recursive alias."""
     if is_record(inner := unwrap(hint)):
         return [inner]
-    return [record for each in typing.get_args(hint) for record in _outer_records(each)]
+    return [
+        record
+        for each in typing.get_args(inner)
+        if each not in outer
+        for record in _outer_records(each, (*outer, hint))
+    ]
 
 
 def _may_read(reader: Any, writer: Any) -> bool:
     """False if a required field or a tag keeps a model from reading what another writes."""
-    if not (is_model(reader) and is_model(writer)):
-        return True
-    has_aliases = any(field.alias for field in writer.model_fields.values())
+    if reader is writer or not (is_model(reader) and is_model(writer)):
+        return reader is not writer
+    has_aliases = any(
+        field.serialization_alias or field.validation_alias
+        for field in writer.model_fields.values()
+    )
     for name, field in reader.model_fields.items():
         if (other := writer.model_fields.get(name)) is None:
-            if field.is_required() and not (field.alias or has_aliases):
+            if field.is_required() and not (field.validation_alias or has_aliases):
                 return False
         elif _tags(field) and _tags(other) and not _tags(field) & _tags(other):
             return False
@@ -155,25 +164,30 @@ def mistaken_record(original: Any, decoded: Any, rivals: frozenset[type]) -> str
 
 
 def has_iterator(value: Any) -> bool:
-    """Whether encoding a value would use up a part of it."""
-    return any(issubclass(cls, Iterator) for cls in set(_classes_in(value)))
+    """Whether encoding a value could use up a part of it."""
+    return any(issubclass(cls, Iterator) for cls in set(_classes_in(value, _all_parts)))
+
+
+def _all_parts(value: Any) -> Sequence[Any]:
+    if isinstance(value, deque | Mapping):
+        return [*(value.values() if isinstance(value, Mapping) else value)]
+    hidden = ("__pydantic_extra__", "__pydantic_private__") if is_model(value.__class__) else ()
+    return [*children_of(value), *(getattr(value, name, None) for name in hidden)]
 
 
 def _count(value: Any, classes: frozenset[type]) -> Counter[type]:
     found: Counter[type] = Counter()
-    for cls, count in Counter(_classes_in(value)).items():
+    for cls, count in Counter(_classes_in(value, children_of)).items():
         if declared := next((base for base in cls.__mro__ if base in classes), None):
             found[declared] += count
     return found
 
 
-def _classes_in(value: Any) -> Iterator[type]:
+def _classes_in(value: Any, parts: Callable[[Any], Sequence[Any]]) -> Iterator[type]:
     pending, seen = [value], set[int]()
     for part in pending:
         if (cls := part.__class__) not in SCALARS:
             yield cls
             if id(part) not in seen:
                 seen.add(id(part))
-                pending += children_of(part)
-                if is_model(cls):
-                    pending += (part.__pydantic_extra__, part.__pydantic_private__)
+                pending += parts(part)

@@ -321,7 +321,23 @@ class Arguments:
             ):
                 raise PayloadError(f"task {self._kind!r}: argument {name!r} is missing")
         bound.apply_defaults()
+        for name in self._injected:
+            if name not in values:
+                del bound.arguments[name]
         return bound
+
+    @functools.cached_property
+    def _injected(self) -> tuple[str, ...]:
+        """The parameters whose default only tells a decorator what to pass if it is omitted."""
+        parameters = self._whole.parameters.values()
+        has_rest = any(each.kind is each.VAR_POSITIONAL for each in parameters)
+        return tuple(
+            each.name
+            for each in parameters
+            if type(each.default).__module__ in ("dependency_injector.wiring", "pydantic.fields")
+            and (each.kind is each.KEYWORD_ONLY or (each.kind in _NAMED and not has_rest))
+            and each.name not in self.attempt_names
+        )
 
 
 @functools.lru_cache(maxsize=1024)

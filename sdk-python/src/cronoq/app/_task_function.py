@@ -98,7 +98,7 @@ class TaskFunction(Generic[P, T]):
     def __repr__(self) -> str:
         return f"TaskFunction({self.kind!r})"
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls the function directly, without submitting a task."""
         return self.function(*args, **kwargs)
 
@@ -133,7 +133,7 @@ class TaskFunction(Generic[P, T]):
         whole: dict[str, Any] = {**self._options, **options}
         return TaskFunction(self._app, self.function, self.kind, whole, self.schedule)
 
-    def spec(self, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:
+    def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:
         """Returns a call as a task spec, for batches, dependencies and blocking clients.
 
         Raises:
@@ -147,22 +147,24 @@ class TaskFunction(Generic[P, T]):
         return _spec(self.kind, self._options, payload, content_type)
 
     @overload
-    def call(self: TaskFunction[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]: ...
+    def call(
+        self: TaskFunction[P, Async[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> TaskCall[R]: ...
     @overload
-    def call(self: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]: ...
-    def call(self, *args: Any, **kwargs: Any) -> TaskCall[Any]:
+    def call(self: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]: ...
+    def call(self, /, *args: Any, **kwargs: Any) -> TaskCall[Any]:
         """`spec` with the type of the result, into which `Attempt.subtask` then decodes it."""
         return TaskCall(**msgspec.structs.asdict(self.spec(*args, **kwargs)), returns=self.returns)
 
     @overload
     async def submit(
-        self: TaskFunction[P, Async[R]], *args: P.args, **kwargs: P.kwargs
+        self: TaskFunction[P, Async[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> AppHandle[R]: ...
     @overload
     async def submit(
-        self: TaskFunction[P, R], *args: P.args, **kwargs: P.kwargs
+        self: TaskFunction[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AppHandle[R]: ...
-    async def submit(self, *args: Any, **kwargs: Any) -> AppHandle[Any]:
+    async def submit(self, /, *args: Any, **kwargs: Any) -> AppHandle[Any]:
         """Submits a call; see `App.submit`."""
         return await self._app.submit(self, *args, **kwargs)
 
