@@ -25,14 +25,6 @@ const ANY: Declared = { takes: "any" };
 // A lazy schema may make new parts without end.
 const PARTS_MAX = 10_000;
 const OPAQUE = new Set(["any", "custom", "transform", "unknown"]);
-const SEES_UNDEFINED = new Set([
-  "optional",
-  "undefined",
-  "nonoptional",
-  "pipe",
-  "pipeline",
-  "effects",
-]);
 const BEYOND_JSON = new Set(["bigint", "bytes", "date", "map", "set"]);
 
 /** The known parts of a schema, and those that lead to one that hides or to a type that JSON lacks. */
@@ -73,19 +65,14 @@ function hidesUndefined(part: Declared): boolean {
   return ["optional", "union"].includes(part.takes ?? "") && wantsUndefined(layersOf(part, null));
 }
 
-/** Whether they keep `undefined` as it is, but would coerce null, such as into a date of 1970. */
+/** Whether they allow `undefined`, and could only coerce null, such as into a date of 1970. */
 function wantsUndefined(layers: readonly Declared[]): boolean {
-  const outermost = layers.find((it) => SEES_UNDEFINED.has(it.takes ?? ""))?.takes;
+  const hasUseForNull = ({ const: literal, makeDefault, takes = "" }: Declared): boolean =>
+    makeDefault !== undefined || literal === null || takes.startsWith("null") || OPAQUE.has(takes);
   return (
-    (outermost === "optional" || outermost === "undefined") &&
     layers.some((it) => it.coerces) &&
-    !layers.some(
-      (it) =>
-        it.makeDefault !== undefined ||
-        it.const === null ||
-        it.takes === "null" ||
-        it.takes === "nullable",
-    )
+    layers.some((it) => it.takes === "optional" || it.takes === "undefined") &&
+    !layers.some((it) => it.coerces !== true && hasUseForNull(it))
   );
 }
 
