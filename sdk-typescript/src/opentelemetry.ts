@@ -48,7 +48,12 @@ export function submitting(options: TracingOptions = {}): OnSubmit {
     const settings = { attributes, kind: SpanKind.PRODUCER };
     const span = tracer.startSpan(submission.operation, settings, active);
     const carrier: Record<string, string> = {};
-    propagation.inject(trace.setSpan(active, span), carrier);
+    const inSpan = trace.setSpan(active, span);
+    // Sentry's propagator injects only the active context, and its context manager makes a copy.
+    context.with(inSpan, () => {
+      const isActive = trace.getActiveSpan() === span; // Not without a context manager.
+      propagation.inject(isActive ? context.active() : inSpan, carrier);
+    });
     submission.traceContext = carrier;
     return (error) => {
       describeSubmission(span, submission);
