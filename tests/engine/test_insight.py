@@ -361,6 +361,14 @@ def test_a_running_task_says_what_is_wrong_with_its_worker() -> None:
     assert problem()[1] == 0
 
 
+def test_unserved_tasks_beyond_the_listed_groups_are_counted() -> None:
+    """Each of these is a group."""
+    world = World(PoolSettings("default"))
+    world.join()
+    world.add(*(spec(labels=(("host", str(number)),)) for number in range(50)))
+    assert [one.count for one in load(world).unserved] == [1] * 20 + [30]
+
+
 def test_tasks_that_no_worker_fits_are_found_behind_a_backlog() -> None:
     """Until they end, or a worker for them joins."""
     world = World(PoolSettings("default"))

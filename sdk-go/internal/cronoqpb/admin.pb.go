@@ -3584,7 +3584,8 @@ type GetLoadResponse struct {
 	Kinds []string `protobuf:"bytes,3,rep,name=kinds,proto3" json:"kinds,omitempty"`
 	// Names of shards that are missing. Empty: none are.
 	UnavailableShards []string `protobuf:"bytes,4,rep,name=unavailable_shards,json=unavailableShards,proto3" json:"unavailable_shards,omitempty"`
-	// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers.
+	// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers,
+	// and one for the remaining tasks of each of their kinds.
 	Unserved []*UnservedTasks `protobuf:"bytes,5,rep,name=unserved,proto3" json:"unserved,omitempty"`
 	// The leaders of the caller's pools that refuse submits for lack of memory.
 	MemoryShortages []*MemoryShortage `protobuf:"bytes,6,rep,name=memory_shortages,json=memoryShortages,proto3" json:"memory_shortages,omitempty"`

@@ -2429,7 +2429,8 @@ pub struct GetLoadResponse {
     /// Names of shards that are missing. Empty: none are.
     #[prost(string, repeated, tag="4")]
     pub unavailable_shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers.
+    /// Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers,
+    /// and one for the remaining tasks of each of their kinds.
     #[prost(message, repeated, tag="5")]
     pub unserved: ::prost::alloc::vec::Vec<UnservedTasks>,
     /// The leaders of the caller's pools that refuse submits for lack of memory.

@@ -1986,7 +1986,9 @@ class GetLoadResponse(_message.Message):
 
     @_builtins.property
     def unserved(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnservedTasks]:
-        """Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers."""
+        """Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers,
+        and one for the remaining tasks of each of their kinds.
+        """
 
     @_builtins.property
     def memory_shortages(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemoryShortage]:

@@ -266,6 +266,8 @@ def _detail(output: Output, known: TaskDetail, repaired: dict[int, str]) -> None
     for parent in known.parents:
         how = parent.status.name.lower() if parent.status is not None else "no longer known"
         output.say(f"after {parent.target} ({parent.cond.name.lower()}): {how}")
+    if known.task.status.is_terminal and any(isinstance(one.target, str) for one in known.parents):
+        output.say("a key shows the task that has it now, which a redrive would wait for")
     if known.entries_omitted:
         output.say(f"{known.entries_omitted} earlier journal entries are left out")
     if known.entries:

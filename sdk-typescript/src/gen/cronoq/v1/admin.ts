@@ -798,7 +798,10 @@ export interface GetLoadResponse {
   kinds: string[];
   /** Names of shards that are missing. Empty: none are. */
   unavailableShards: string[];
-  /** Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers. */
+  /**
+   * Tasks that none of their pool's workers fits; at most 20 groups for each pool with workers,
+   * and one for the remaining tasks of each of their kinds.
+   */
   unserved: UnservedTasks[];
   /** The leaders of the caller's pools that refuse submits for lack of memory. */
   memoryShortages: MemoryShortage[];

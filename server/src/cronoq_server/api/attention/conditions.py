@@ -278,7 +278,8 @@ def _of_worker(worker: admin_pb2.WorkerInfo, *, is_pool_blocked: bool) -> Iterat
             Condition.HANDLERS_HUNG,
             f"Worker {worker.name or worker.id} has {counted(worker.hung, 'hung handler')}",
             f"Handlers that timed out or were cancelled keep {counted(worker.hung, 'slot')} of "
-            f"pool {worker.pool}, and their permits, until they return or the worker restarts.",
+            f"pool {worker.pool} until they return or the worker restarts. They also keep their "
+            "permits, unless the worker was silent for a lease TTL.",
             count=worker.hung,
             pool=worker.pool,
             name=worker.name,

@@ -119,7 +119,12 @@ def _unserved(state: State, pool: str) -> list[UnservedView]:
     for each, (kind, reasons) in groups.items():
         if reasons:
             counts[kind, reasons] += tasks[each]
-    return [UnservedView(pool, *group, count) for group, count in counts.most_common(UNSERVED_MAX)]
+    shown = Counter(dict(counts.most_common(UNSERVED_MAX)))
+    kinds = {kind for kind, _ in shown}
+    for (kind, _), count in (counts - shown).items():
+        if kind in kinds:  # An alert adds up the groups of its kind.
+            shown[kind, ("a worker for requirements that are not listed",)] += count
+    return [UnservedView(pool, *group, count) for group, count in shown.items()]
 
 
 def _served(state: State, pool: str, mono: Instant) -> ServedView:

@@ -230,5 +230,6 @@ function Graph({ task, parents, children }) {
     ${box(260, middle, task.id, task.status, `#/task/${task.id}`, true)}
     ${right.map((id, index) => box(520, y(index, right.length), id, "child", `#/task/${id}`))}
   </svg>
+  ${ENDED.includes(task.status) && parents.some((one) => one.key) && html`<p class="dim">A key shows the task that has it now, which a redrive would wait for.</p>`}
   ${parents.length + children.length > left.length + right.length && html`<p class="dim">${parents.length} parents and ${children.length}${children.length === 100 ? " or more" : ""} children in all.</p>`}`;
 }
