@@ -463,15 +463,10 @@ async def test_a_former_primary_does_not_stand_in_for_one_that_still_runs(made, 
     url = url_of(new.port, old.port).replace("cronoq@", "plain@")
     settings = PostgresSettings(url)
     if is_full:
-        held = await connect(settings, url, "held")
-        await ask(new, "ALTER ROLE plain CONNECTION LIMIT 1")
+        await (await connect(settings, url, "first")).close()
+        await ask(new, "ALTER ROLE plain CONNECTION LIMIT 0")
     else:
         await ask(new, "ALTER ROLE plain SET default_transaction_read_only = on")
     await survey(settings, url, 60)
     with pytest.raises(Unavailable):
         await connect(settings, url, "next")
-
-    if is_full:  # Once the new one is gone, an operator can go back.
-        await held.close()
-        await ask(new, "ALTER ROLE plain NOLOGIN")
-        await (await connect(settings, url, "back")).close()

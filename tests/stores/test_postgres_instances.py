@@ -33,10 +33,6 @@ class Primary:
         """As in asyncpg."""
         await output(f"{self._answers[query]}\n".encode())
 
-    def is_closed(self) -> bool:
-        """As in asyncpg."""
-        return False
-
     def terminate(self) -> None:
         """As in asyncpg."""
 

@@ -7,8 +7,8 @@ Rules a change must keep:
    `HEAD_START_S`.
 3. Once a later timeline of a cluster was seen, the instance that was left behind is never used
    again, though it may still accept writes.
-4. Of several hosts, none is used while a later timeline is known to run, even if that is read-only
-   or takes no more connections. Its commits would be lost when the later one recovers.
+4. With several hosts, that holds for its whole timeline, and a read-only successor counts. A former
+   primary that boots would otherwise stand in whenever the new one restarts or is full.
 """
 
 from __future__ import annotations
@@ -74,14 +74,6 @@ class NotPrimary(Unavailable):
     """The host answers, but must not be used now."""
 
 
-class _Skipped(NotPrimary):
-    """A primary that is not used now. A survey still compares its timeline with the others."""
-
-    def __init__(self, instance: Instance, reason: str) -> None:
-        super().__init__(reason)
-        self.instance = instance
-
-
 class Reached(NamedTuple):
     """An open `asyncpg.Connection`, and where it leads."""
 
@@ -106,7 +98,6 @@ class Route:
         self.superseded: set[Instance] = set()
         self.rivals: frozenset[Instance] = frozenset()
         self.stores: WeakKeyDictionary[object, Instance] = WeakKeyDictionary()
-        self._connections: WeakKeyDictionary[Any, Instance] = WeakKeyDictionary()
         self._preferred = 0
         self._reported: set[str] = set()
         self._newest: dict[str, Instance] = {}
@@ -118,7 +109,11 @@ class Route:
             NotPrimary: A replica, a superseded primary, or a read-only one that the URL skips.
         """
         started, is_replica, is_read_only = await _row(connection, _STATE)
-        if is_replica == "t":
+        is_skipped, is_alone = (
+            is_read_only == "on" and target.skips_read_only,
+            len(target.dsns) == 1,
+        )
+        if is_replica == "t" or (is_skipped and is_alone):
             raise NotPrimary(_NOT_WRITABLE)
         known = (*self._newest.values(), *self.superseded)
         instance = next((one for one in known if one.started == started), None)
@@ -128,37 +123,21 @@ class Route:
                 await _value(connection, _TIMELINE),
             )
             instance = Instance(system, int(timeline or "0", 16), started)
-        if is_read_only == "on" and target.skips_read_only:
-            raise _Skipped(instance, _NOT_WRITABLE)
-        self._refuse_superseded(instance)
-        if len(target.dsns) > 1:
-            self._refuse_earlier(instance)
-            self._connections[connection] = instance
-        self._note(instance)
-        return instance
-
-    def _refuse_earlier(self, instance: Instance) -> None:
-        """Only for now, since the later one's connection may turn out to be dead."""
-        for connection, other in list(self._connections.items()):
-            if instance.precedes(other) and not connection.is_closed():
-                raise _Skipped(
-                    instance,
-                    f"a former primary, on timeline {instance.timeline}, is not used while the one "
-                    f"on timeline {other.timeline} runs",
-                )
-
-    def _note(self, instance: Instance) -> None:
-        newest = self._newest.get(instance.system)
-        if newest is not None and newest.precedes(instance):
-            self.superseded.add(newest)
-        self._newest[instance.system] = instance
-
-    def _refuse_superseded(self, instance: Instance) -> None:
+        newest = self._newest.get(instance.system, instance)
+        if instance.precedes(newest) and not is_alone:
+            self.superseded.add(instance)
         if instance in self.superseded:
             raise NotPrimary(
                 f"the URL leads to a former primary, on timeline {instance.timeline}, which has "
-                "been replaced; to go back to it, restart it or this server"
+                f"been replaced; to go back to it, restart {'it or ' * is_alone}this server"
             )
+        if newest.precedes(instance):
+            self.superseded.add(newest)
+        if not is_skipped or newest is instance or newest.precedes(instance):
+            self._newest[instance.system] = instance
+        if is_skipped:
+            raise NotPrimary(_NOT_WRITABLE)
+        return instance
 
     def report_ignored(self, names: Iterable[str]) -> None:
         """Logs parameters without effect, each once."""
@@ -213,17 +192,14 @@ class Route:
                 for future, host in running.items()
                 if future.done() and future.exception() is None
             ]
-            errors = [future.exception() for future in running if future.done()]
         finally:
             _abandon(running)
-        seen = [one for one, _ in found] + [e.instance for e in errors if isinstance(e, _Skipped)]
-        self.superseded.update(one for one in seen if any(map(one.precedes, seen)))
         if found:
             own = [pair for pair in found if pair[0].system == found[0][0].system]
             latest, host = max(own, key=lambda pair: pair[0].timeline)
             tied = frozenset(one for one, _ in own if one.timeline == latest.timeline)
             self.rivals = tied if len(tied) > 1 else frozenset()
-            if latest not in self.superseded:
+            if latest not in self.superseded and not latest.precedes(self._newest[latest.system]):
                 self._preferred, self._newest[latest.system] = host, latest
                 self.superseded.update(one for one, _ in own if 0 < one.timeline < latest.timeline)
 
