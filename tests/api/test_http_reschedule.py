@@ -93,4 +93,6 @@ def test_a_bound_outlasts_a_repeated_page_and_an_earlier_call():
     bounds = BulkBounds()
     bounds.keep("request", 4, last_id=15, now=0)
     bounds.keep("request", 4, last_id=10, now=0)
+    for cursor in range(2000):
+        bounds.keep("a long call", cursor, last_id=2000, now=0)
     assert [bounds.find("request", 4, now) for now in (0, 1, TTL)] == [15, 15, None]

@@ -11,19 +11,20 @@ from typing import Final
 
 from cronoq_server.engine import SECOND, Instant
 
-RUNS_MAX: Final = 1024
+REQUESTS_MAX: Final = 1024
+CURSORS_MAX: Final = 16
 TTL: Final = 30 * SECOND
 
 
 class BulkBounds:
-    """The highest id that each unfinished call may change, by its next cursor."""
+    """The highest id that each unfinished call may change, by request and next cursor."""
 
     def __init__(self) -> None:
-        self._runs: dict[tuple[int, int], tuple[int, Instant]] = {}
+        self._requests: dict[int, dict[int, tuple[int, Instant]]] = {}
 
     def find(self, request: Hashable, after: int, now: Instant) -> int | None:
         """Returns the bound for a page; None if it begins a call, or comes too late."""
-        last_id, until = self._runs.get((hash(request), after), (None, now))
+        last_id, until = self._requests.get(hash(request), {}).get(after, (None, now))
         return last_id if now < until else None
 
     def keep(self, request: Hashable, after: int, last_id: int, now: Instant) -> None:
@@ -32,7 +33,10 @@ class BulkBounds:
         Of two equal calls at one cursor the later bound holds, or that call would miss tasks.
         """
         last_id = max(last_id, self.find(request, after, now) or 0)
-        self._runs.pop((hash(request), after), None)
-        self._runs[hash(request), after] = last_id, now + TTL
-        if len(self._runs) > RUNS_MAX:
-            del self._runs[next(iter(self._runs))]
+        cursors = self._requests[hash(request)] = self._requests.pop(hash(request), {})
+        cursors.pop(after, None)
+        cursors[after] = last_id, now + TTL
+        if len(cursors) > CURSORS_MAX:
+            del cursors[next(iter(cursors))]
+        if len(self._requests) > REQUESTS_MAX:
+            del self._requests[next(iter(self._requests))]
