@@ -11,7 +11,7 @@ import json
 import logging
 import sys
 import types
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, assert_type
 
 import pydantic
@@ -25,6 +25,7 @@ from cronoq import (
     Client,
     Cron,
     CronoqError,
+    Kind,
     PayloadError,
     Permanent,
     Priority,
@@ -417,3 +418,19 @@ def test_a_spec_keeps_the_options_that_it_was_made_with() -> None:
         earlier.append(key)
     assert [spec.tags for spec in specs] == [{"customer": "a"}, {"customer": "b"}]
     assert [spec.deps for spec in specs] == [[], ["a"]]
+
+
+def test_an_instant_replaces_the_duration_of_a_definition():
+    """A server refuses both together, which an outbox learns only after the commit."""
+    tonight = datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC)
+
+    @App().task(delay=30, deadline_in=60)
+    def cook() -> None: ...
+
+    kind = Kind("cook", delay=30, deadline_in=60)
+    for spec in (
+        cook.options(not_before=tonight).spec(),
+        kind.options(not_before=tonight).call(1),
+        kind.call(1, not_before=tonight),
+    ):
+        assert (spec.delay, spec.not_before, spec.deadline_in) == (None, tonight, 60)

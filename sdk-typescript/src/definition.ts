@@ -252,9 +252,21 @@ function checked(name: string, schema: Schema | undefined): Schema | undefined {
   return standardOf(schema);
 }
 
+// The two forms of an instant exclude each other, so either replaces both defaults.
+const SAME_INSTANT = [
+  ["delayMs", "notBefore"],
+  ["deadlineInMs", "deadlineAt"],
+  ["startInMs", "startAt"],
+];
+
 function merged(defaults: TaskDefaults, own: TaskOptions): TaskOptions {
   const given: TaskOptions = present(own, "options", (fields) => copyOptions(fields, defaults));
   const options = { ...defaults, ...given };
+  for (const pair of SAME_INSTANT.filter((names) => names.some((name) => name in given))) {
+    pair
+      .filter((name) => !(name in given))
+      .forEach((name) => Reflect.deleteProperty(options, name));
+  }
   for (const name of MERGED) {
     if (defaults[name] && own[name]) {
       const entries = present(own[name], name, name === "retry" ? copyRetry : undefined);

@@ -234,3 +234,9 @@ describe("a definition's schema as `as`", () => {
     assert.match(run.message, /must be synchronous/);
   });
 });
+
+it("replaces a definition's duration by a submit's instant", () => {
+  const notBefore = new Date(5);
+  const spec = defineTask("cook", { delayMs: 30, deadlineInMs: 60 }).spec(undefined, { notBefore });
+  assert.deepEqual([spec.delayMs, spec.notBefore, spec.deadlineInMs], [undefined, notBefore, 60]);
+});

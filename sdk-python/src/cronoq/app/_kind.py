@@ -21,6 +21,7 @@ from cronoq.worker._handlers import signature_of
 
 from ._blocking import BlockingApp
 from ._handles import AppHandle, BlockingHandle
+from ._merging import merged_options
 
 In = TypeVar("In")
 Out = TypeVar("Out")
@@ -98,13 +99,13 @@ class Kind(Generic[In, Out]):
     def options(self, **options: Unpack[TaskOptions]) -> Self:
         """Returns the same kind with further options for its tasks; they are not declared."""
         other = copy.copy(self)
-        other._options = self._options | repeatable_options(options)
+        other._options = merged_options(self._options, repeatable_options(options))
         return other
 
     def call(self, payload: In, **options: Unpack[TaskOptions]) -> TaskCall[Out]:
         """Returns a task, for a subtask, a compensation, a batch, a schedule or the outbox."""
         payload_type, result_type = self._types
-        whole: dict[str, Any] = {**self._options, **options}
+        whole = merged_options(self._options, options)
         whole.setdefault("skip_kind_defaults", self._declared is not None)
         return TaskCall(
             self.name,

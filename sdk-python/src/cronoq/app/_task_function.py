@@ -33,6 +33,7 @@ from cronoq.worker._handlers import is_async
 
 from ._arguments import Arguments
 from ._handles import AppHandle
+from ._merging import merged_options
 from ._schedules import Cron
 
 P = ParamSpec("P")
@@ -130,7 +131,7 @@ class TaskFunction(Generic[P, T]):
         Raises:
             TypeError: There is no such option.
         """
-        whole: dict[str, Any] = {**self._options, **options}
+        whole = merged_options(self._options, options)
         return TaskFunction(self._app, self.function, self.kind, whole, self.schedule)
 
     def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:
