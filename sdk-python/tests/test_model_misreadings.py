@@ -192,7 +192,7 @@ Reply = TypeVar("Reply", bound=Confirm)
 async def test_a_task_takes_a_bound_type_and_leaves_a_marker_to_its_decorator():
     """A later argument still arrives."""
 
-    @App().task
+    @App(send_defaults=True).task
     @pydantic.validate_call
     def answer(reply: Reply, seats: int = pydantic.Field(default=5), row: int = 0) -> list[int]:
         return [reply.visit, seats, row]

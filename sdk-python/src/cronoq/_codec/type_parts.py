@@ -15,7 +15,7 @@ from .pydantic import model_base
 
 
 def unwrap(hint: Any) -> Any:
-    """Looks through `Annotated`, `NewType`, `type` statements, and a model's `TypeVar`."""
+    """Looks through `Annotated`, `NewType` and `type` statements."""
     while True:
         if typing.get_origin(hint) is typing.Annotated:
             hint = hint.__origin__
@@ -23,8 +23,6 @@ def unwrap(hint: Any) -> Any:
             hint = hint.__supertype__
         elif type(hint).__name__ == "TypeAliasType":
             hint = hint.__value__
-        elif isinstance(hint, typing.TypeVar) and is_model(hint.__bound__):
-            hint = hint.__bound__
         else:
             return hint
 

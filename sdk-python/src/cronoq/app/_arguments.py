@@ -44,6 +44,7 @@ from cronoq._codec.records import has_iterator, mistaken_record, rival_records
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
 from cronoq._codec.text_bytes import check_text_kept, marks_text, refuse_or_warn
 from cronoq._codec.time_units import MILLISECONDS_MARK
+from cronoq._codec.type_parts import is_model
 from cronoq._codec.unapplied import unapplied_in_parameters
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
@@ -122,6 +123,8 @@ class Arguments:
         found = {}
         for name, parameter in self.signature.parameters.items():
             hint = self.hints.get(name, Any)
+            if isinstance(hint, typing.TypeVar) and is_model(hint.__bound__):
+                hint = hint.__bound__
             if parameter.kind is parameter.VAR_POSITIONAL:
                 hint = types.GenericAlias(list, (hint,))
             elif parameter.kind is parameter.VAR_KEYWORD:
@@ -169,7 +172,8 @@ class Arguments:
             raise TypeError(f"task {self._kind!r}: {error}") from None
         self._check_keywords(kwargs, TypeError)
         if with_defaults:
-            withheld = self._bound_keywords - bound.arguments.keys()  # They may be secret.
+            # Bound keywords may be secret.
+            withheld = {*self._bound_keywords, *self._injected} - bound.arguments.keys()
             bound.apply_defaults()
             for name in withheld:
                 bound.arguments.pop(name, None)
@@ -215,9 +219,11 @@ class Arguments:
     def check_result(self, value: Any, codec: Codec) -> None:
         """Reports a result that its hint would misread."""
         self._check_subclass("return", value, codec)
-        if (rivals := self._rivals.get("return")) and not has_iterator(value):
+        if rivals := self._rivals.get("return"):
             plain = JsonCodec()  # The app's transforms may have effects, such as an upload.
             try:
+                if has_iterator(value):
+                    return
                 decoded = plain.decode(*plain.encode(value), self.hints["return"])
             except Exception:  # noqa: BLE001 - a validator may raise anything; its reader reports it
                 return
