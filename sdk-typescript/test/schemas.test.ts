@@ -301,6 +301,8 @@ describe("a payload's schema", () => {
       [z.coerce.number().transform(String).optional(), undefined],
       [z.coerce.date().readonly().or(z.undefined()), undefined],
       [slot.transform((at) => at?.getTime()), undefined],
+      [z.coerce.date().or(z.instanceof(Date)).optional(), undefined],
+      [z.coerce.number().optional().pipe(z.coerce.string()), null, "0"],
       [slot.nullable(), null],
       [z.any().or(slot), null],
       [z.literal(null).or(slot), null],

@@ -23,6 +23,8 @@ export interface Declared {
   readonly hasFallback?: boolean;
   /** Whether it converts any value, as zod's `coerce` does. */
   readonly coerces?: boolean;
+  /** The schema that a pipe hands its value to. */
+  readonly piped?: Declared;
   /** Whether it is a union that tries its members in turn. */
   readonly isUntagged?: boolean;
   /** Whether it is an object that keeps unknown fields. */
@@ -70,6 +72,7 @@ function describe(schema: Fields): Declared {
       takes,
       keys,
       coerces: def["coerce"] === true,
+      piped: later(def["out"]),
       hasFallback: type === "catch",
       isComplete: true,
     };

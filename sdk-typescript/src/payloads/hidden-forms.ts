@@ -67,11 +67,17 @@ function hidesUndefined(part: Declared): boolean {
 
 /** Whether they allow `undefined`, and could only coerce null, such as into a date of 1970. */
 function wantsUndefined(layers: readonly Declared[]): boolean {
-  const hasUseForNull = ({ const: literal, makeDefault, takes = "" }: Declared): boolean =>
-    makeDefault !== undefined || literal === null || takes.startsWith("null") || OPAQUE.has(takes);
+  const hasUseForNull = ({ const: literal, inner, makeDefault, takes = "" }: Declared): boolean =>
+    makeDefault !== undefined ||
+    literal === null ||
+    takes.startsWith("null") ||
+    (["any", "unknown"].includes(takes) && inner === undefined);
+  const allowing = layers.findIndex((it) => it.takes === "optional" || it.takes === "undefined");
+  const piped = layers.slice(0, allowing).flatMap((it) => it.piped?.inner?.() ?? []);
   return (
+    allowing >= 0 &&
     layers.some((it) => it.coerces) &&
-    layers.some((it) => it.takes === "optional" || it.takes === "undefined") &&
+    piped.every((it) => it.takes === "optional" || it.takes === "transform") &&
     !layers.some((it) => it.coerces !== true && hasUseForNull(it))
   );
 }
