@@ -194,3 +194,27 @@ async def test_a_release_spares_a_redriven_task_or_says_that_it_cancelled_it(me,
             assert "is now cancelled" in await me.type(*release)
         finally:
             may_return.set()
+
+
+async def test_a_preview_warns_of_a_failed_subtask_that_is_gone(me, client):
+    """Until then it lists that subtask's finished steps."""
+    worker, ids = Worker(endpoint=str(me.edge.server.address)), []
+
+    @worker.handler("book")
+    async def book(attempt: Attempt):
+        ids.append(attempt.task_id)
+        await attempt.step("charge", str)
+        raise Permanent("sold out")
+
+    @worker.handler("trip")
+    async def trip(attempt: Attempt):
+        await attempt.subtask(TaskSpec("book"))
+
+    async with worker:
+        await client.wait(task := await client.submit("trip"))
+    preview = ("redrive", str(task.id), "--from-start", "--dry-run")
+    assert f"charge of task {ids[0]}" in await me.type(*preview)
+    assert "pruned" not in me.errors
+    await client.delete(ids[0])
+    await me.type(*preview)
+    assert "pruned" in me.errors

@@ -142,6 +142,7 @@ class Histories(msgspec.Struct, frozen=True):
         too_large: Tasks whose subtasks were not all read, since they would not fit in memory.
         unchecked: Tasks of which not all subtasks that stay behind were read.
         repaired: Compensations that the redrives forget as failed, but that have succeeded since.
+        gone: Forgotten subtasks that were pruned or deleted.
     """
 
     journals: dict[int, Sequence[JournalEntry]] = {}
@@ -151,6 +152,7 @@ class Histories(msgspec.Struct, frozen=True):
     too_large: set[int] = set()
     unchecked: set[int] = set()
     repaired: set[int] = set()
+    gone: set[int] = set()
 
 
 class Redrive(msgspec.Struct, frozen=True, gc=False):

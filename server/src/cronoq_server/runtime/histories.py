@@ -103,7 +103,10 @@ class HistoryLoader:
             if not wanted:  # these come last, since few of them hide a failure
                 wanted, succeeded = succeeded[:SUBTASKS_AT_ONCE], succeeded[SUBTASKS_AT_ONCE:]
             some, wanted = await self._next_part(wanted)
-            for task in await self._store.load_tasks(some):
+            tasks = await self._store.load_tasks(some)
+            missing = set(some).difference(task.task_id for task in tasks)
+            histories.gone.update(missing & self._abandoned)
+            for task in tasks:
                 if self._rows >= rows_max or self._bytes >= bytes_max:
                     histories.unchecked.add(root)
                     return

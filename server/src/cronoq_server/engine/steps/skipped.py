@@ -50,10 +50,24 @@ def _walk(
 
 def repeated_below(repair: Repair, histories: Histories) -> Iterator[str]:
     """Names the finished steps of unsuccessful subtasks that the handler will start anew."""
-    abandoned = set(repair.abandoned)
-    subtasks = [each for each in unsuccessful(repair.forgotten) if each in abandoned]
-    for task_id, entries in _walk(subtasks, histories):
+    for task_id, entries in _walk(_started_anew(repair), histories):
         yield from (f"{name} of task {task_id}" for name in finished_steps(entries))
+
+
+def gone_warning(repair: Repair, histories: Histories) -> str:
+    """Names the subtasks whose steps `repeated_below` cannot know."""
+    tree = _walk(_started_anew(repair), histories) if histories.gone else ()
+    if not (gone := [str(task_id) for task_id, _ in tree if task_id in histories.gone]):
+        return ""
+    return (
+        "forgotten subtasks were pruned or deleted, so any steps that they had finished are not "
+        f"listed, and run again with new idempotency keys: {listed(gone)}"
+    )
+
+
+def _started_anew(repair: Repair) -> list[int]:
+    abandoned = set(repair.abandoned)
+    return [each for each in unsuccessful(repair.forgotten) if each in abandoned]
 
 
 def hold_warning(subtasks: Iterable[int], histories: Histories, holds: Container[int]) -> str:

@@ -59,6 +59,7 @@ from cronoq_server.engine.steps.repair import (
     to_abandon,
 )
 from cronoq_server.engine.steps.skipped import (
+    gone_warning,
     hold_warning,
     left_behind_warnings,
     owed_compensations,
@@ -163,6 +164,8 @@ def redrive_stored(
     live = unit.state.tasks.live
     if unrepaired := unrepaired_warning(repair.abandoned, histories, live):
         left_behind.append(unrepaired)
+    if gone := gone_warning(repair, histories):
+        left_behind.append(gone)
     holds = unit.state.sequences.holds
     if holds and (held := hold_warning(_left_behind(plans), histories, holds)):
         left_behind.append(held)
