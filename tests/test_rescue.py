@@ -48,6 +48,7 @@ from cronoq_server.rescue.backlog import Backlog
 from cronoq_server.stores import migrations, open_store
 from cronoq_server.stores.base import LATEST, Batch, Unavailable
 from cronoq_server.stores.offline_term import leading
+from cronoq_server.stores.sqlite.file import SqliteSettings, connect
 from cronoq_server.stores.stopped import check_upgrade
 from cronoq_server.stores.stored_format import stored_format
 from cronoq_server.testing.builders import batch, inserted
@@ -522,6 +523,7 @@ def test_a_dry_run_neither_creates_nor_upgrades_a_store(offline: Offline, monkey
     if offline.settings.sqlite is not None:
         Path(offline.settings.sqlite.path).touch()
     assert "no initialized" in offline.run("cancel", "--all", "--dry-run", code=1)
+    assert "no initialized" in offline.run("cancel", "--all", code=1)
     assert asyncio.run(stored_format(offline.settings)) == 0
 
     offline.save(World(checks=False))
@@ -639,7 +641,7 @@ def test_a_pool_of_another_shard_is_named(tmp_path: Path, capsys: Any) -> None:
         text += f"[[pools]]\nname = '{name}'\n[[shards]]\nname = '{name}'\nnumber = {number}\n"
         text += f"pools = ['{name}']\nendpoint = 'http://127.0.0.1:{number}'\n"
     (file := tmp_path / "cronoq.toml").write_text(text)
-    (tmp_path / "cpu.db").touch()
+    connect(SqliteSettings(str(tmp_path / "cpu.db"), shard=1)).close()
     assert cli.main(["cancel", f"--config={file}", "--shard=cpu", "--pool=cpu", "--pool=gpu"]) == 0
     assert re.findall(r"pool (\w+) belongs", capsys.readouterr().err) == ["gpu"]
 
@@ -680,7 +682,7 @@ def test_an_unusable_store_gets_no_advice_to_retry(
     version: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The same command would fail again."""
-    (file := tmp_path / "queue.db").touch()
+    connect(SqliteSettings(str(file := tmp_path / "queue.db"))).close()
     command = ["cancel", "--all", f"--store=sqlite:{file}"]
     assert cli.main(command) == 0
     with closing(sqlite3.connect(file)) as db, db:

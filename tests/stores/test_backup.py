@@ -136,3 +136,23 @@ def test_a_backup_succeeds_although_nobody_reads_its_output(folder):
         done = subprocess.run(command, stdout=output, stderr=subprocess.PIPE, check=False)
     assert done.returncode == 0, done.stderr
     assert (folder / "copy.db").exists()
+
+
+def test_a_missing_disk_and_a_damaged_volume_of_the_logs_are_named(folder, capsys):
+    """The store itself is sound."""
+    (folder.parent / "queue.db-logs").symlink_to(disk := folder.parent / "disk")
+    assert back_up(folder) == 0
+    assert "has no logs" in capsys.readouterr().err
+    disk.mkdir()
+    (disk / "7.db").write_bytes(b"damaged" * 1000)
+    assert back_up(folder, "second.db") == 1
+    assert "7.db" in capsys.readouterr().err
+
+
+def test_a_dry_run_leaves_a_backup_as_it_is(folder, capsys):
+    """Without its mark, two restores would issue the same ids."""
+    assert back_up(folder) == 0
+    before = (copy := folder / "copy.db").read_bytes()
+    assert main(["cancel", "--all", "--dry-run", "--store", f"sqlite:{copy}"]) == 1
+    assert "is a backup" in capsys.readouterr().err
+    assert copy.read_bytes() == before

@@ -87,6 +87,15 @@ def _copy_store(source: Path, target: Path) -> None:
         mark_as_backup(db)
 
 
+def is_backup(file: Path) -> bool:
+    """Whether a store of the current format is a backup that has not been restored."""
+    try:
+        with closing(open_existing(file)) as db:
+            return db.execute("SELECT 1 FROM cronoq_leader WHERE is_backup").fetchone() is not None
+    except sqlite3.Error as error:
+        raise Unusable(f"{file}: {error}") from error
+
+
 def _copy_logs(source: Path, target: Path) -> bool:
     """Lists the volumes until all are copied: the server may drop one, or lower its number."""
     names = _volume_names(source)
@@ -101,10 +110,11 @@ def _copy_logs(source: Path, target: Path) -> bool:
         for name in names - copied:
             try:
                 _copy_file(source / name, target / name)
-            except (sqlite3.DatabaseError, Unusable):
+            except (sqlite3.DatabaseError, Unusable) as error:
                 # A renamed volume can seem damaged, since its writer no longer sees this reader.
                 if os.path.lexists(source / name):
-                    raise
+                    advice = "if it is damaged, you may delete it, and lose the logs in it"
+                    raise Unavailable(f"{source / name}: {error}; {advice}") from error
         copied = names
         names = {name for name in _volume_names(source) if int(Path(name).stem) <= newest}
     _sync_directory(target)

@@ -15,10 +15,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cronoq_server.assembly import pool_settings, store_settings
-from cronoq_server.backup import back_up
+from cronoq_server.backup import back_up, is_backup
 from cronoq_server.config import Config, localized
 from cronoq_server.engine.filters import with_resources
 from cronoq_server.engine.model import Status, TaskFilter
+from cronoq_server.feeds.sqlite import directory_of
 from cronoq_server.rescue.backlog import Backlog
 from cronoq_server.rescue.cancelling import Cancelling
 from cronoq_server.rescue.deleting import delete
@@ -66,6 +67,9 @@ def backup(config: Config, target: Path) -> bool:
     except KeyboardInterrupt:
         return _failed("no backup was made: interrupted")
     _say("\n".join(map(str, written)))
+    logs = directory_of(Path(localized(config).store.path or ""))
+    if logs.is_symlink() and not logs.exists():
+        print(f"cronoq-server: {logs} leads nowhere, so the backup has no logs", file=sys.stderr)
     return True
 
 
@@ -110,7 +114,7 @@ def rescue(config: Config, given: argparse.Namespace) -> bool:
     verb = f"would be {verb}" if given.dry_run else verb
     progress = _Progress()
     try:
-        if given.dry_run and (refusal := _why_no_dry_run(config)):
+        if refusal := _why_no_rescue(config, is_dry=given.dry_run):
             return _failed(refusal)
         backlog = asyncio.run(_rescue(config, given, lambda n: progress.note(verb, n, None)))
     except Unusable as error:
@@ -136,16 +140,23 @@ def rescue(config: Config, given: argparse.Namespace) -> bool:
     return True
 
 
-def _why_no_dry_run(config: Config) -> str:
-    """Opening a store migrates it, after which the release that wrote it refuses it."""
+def _why_no_rescue(config: Config, *, is_dry: bool) -> str:
+    """Opening a store creates or migrates it, and leading it makes a backup an ordinary store."""
     version = asyncio.run(stored_format(store_settings(config)))
     if not version:
         return "no initialized cronoq store was found"
+    if not is_dry:
+        return ""
     if steps := migrations.pending(config.store.kind, version):
         return (
             f"a dry run would upgrade this store from format {version} to {steps[-1].version}, "
             "which older releases cannot open; nothing was changed. To upgrade it, back it up and "
             "start a server of this release once"
+        )
+    if config.store.kind == "sqlite" and is_backup(Path(config.store.path or "")):
+        return (
+            "this file is a backup, which a dry run would change, so that two restores of it reuse "
+            "ids; nothing was changed. Restore it with raise-epoch first"
         )
     return ""
 
