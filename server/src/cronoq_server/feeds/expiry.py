@@ -95,7 +95,7 @@ class Expiry:
 
     async def keep_scrubbing(self) -> NoReturn:
         """Scrubs the archive after rows were erased."""
-        loop = asyncio.get_running_loop()
+        loop, backoff_s = asyncio.get_running_loop(), 0.0
         while True:
             await self._has_erased.wait()
             await asyncio.sleep(SCRUB_AFTER_S)
@@ -103,11 +103,13 @@ class Expiry:
             began = loop.time()
             try:
                 await self._archive.scrub()
-                pause_s = SCRUB_PAUSE_FACTOR * (loop.time() - began)
+                pause_s, backoff_s = SCRUB_PAUSE_FACTOR * (loop.time() - began), 0.0
             except StoreError as error:
                 _report(error)
                 self._has_erased.set()
-                pause_s = self._tasks.sweep_every_s
+                # A reader is soon gone, while a full disk lasts.
+                backoff_s = max(4 * backoff_s, RETRY_AFTER_S, loop.time() - began)
+                pause_s = backoff_s = min(backoff_s, self._tasks.sweep_every_s)
             await asyncio.sleep(pause_s)
 
     async def keep_sweeping(self) -> NoReturn:

@@ -191,6 +191,8 @@ class SqliteVolumes:
         if volume not in self._connections:
             self._directory.mkdir(mode=0o700, exist_ok=True)
             file = self._directory / f"{volume}.db"
+            if not file.exists():  # The directory may be a link to one that others can read.
+                file.touch(mode=0o600)
             connection = sqlite3.connect(file, isolation_level=None, cached_statements=8)
             try:
                 provide_scratch(connection)
