@@ -54,6 +54,10 @@ def failures(context: typer.Context, chosen: TaskFilter) -> None:
 
     here, head = session(context), ("kind", "first", "last", "tenants", "signature")
     _show(here.output, here.run(partial(count, chosen)), ("tasks", *head), row)
+    if TaskStatus.RETRYING in chosen.statuses and not here.output.as_json:
+        here.output.warn(
+            "snoozed tasks have not failed; `cronoq list --status retrying` has them too"
+        )
     if not (here.output.as_json or chosen.statuses or chosen.ended_before):
         ongoing = replace(chosen, statuses=[TaskStatus.RETRYING], ended_since=None)
         if retrying := here.run(partial(count, ongoing)):
