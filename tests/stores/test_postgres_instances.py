@@ -51,6 +51,20 @@ async def test_the_shortest_survey_waits_for_a_login_to_the_later_primary() -> N
     assert (await route.connect(target, attempt)).instance.timeline == 2
 
 
+async def test_a_refused_former_primary_is_named_beside_a_dead_successor() -> None:
+    """After a restore, only the refusal says what to do."""
+    target, route = parse_url("postgresql://new,old/db"), Route()
+    await route.identify(Primary(2), target)
+
+    async def attempt(dsn: str) -> Reached:
+        if dsn == target.dsns[0]:
+            raise ConnectionRefusedError("refused")
+        return Reached(None, await route.identify(Primary(1), target))
+
+    with pytest.raises(NotPrimary, match=r"refused.*restart this server"):
+        await route.connect(target, attempt)
+
+
 async def test_a_failover_that_one_user_has_seen_holds_for_the_others() -> None:
     """An outbox often has a role of its own in the store's database, and may connect late."""
     store, outbox = (parse_url(f"postgresql://{user}@db/db") for user in ("cronoq", "relay"))

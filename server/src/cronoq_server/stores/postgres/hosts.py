@@ -74,6 +74,10 @@ class NotPrimary(Unavailable):
     """The host answers, but must not be used now."""
 
 
+class FormerPrimary(NotPrimary):
+    """It was replaced, so going back to it needs an operator."""
+
+
 class Reached(NamedTuple):
     """An open `asyncpg.Connection`, and where it leads."""
 
@@ -127,7 +131,7 @@ class Route:
         if instance.precedes(newest) and not is_alone:
             self.superseded.add(instance)
         if instance in self.superseded:
-            raise NotPrimary(
+            raise FormerPrimary(
                 f"the URL leads to a former primary, on timeline {instance.timeline}, which has "
                 f"been replaced; to go back to it, restart {'it or ' * is_alone}this server"
             )
@@ -174,6 +178,12 @@ class Route:
                     errors.append(error)
         finally:
             _abandon(running)
+        former = [error for error in errors if isinstance(error, FormerPrimary)]
+        others = [error for error in errors if error not in former]
+        if former and others and all(map(_is_expected_in_a_failover, others)):
+            raise NotPrimary(
+                f"{str(others[0]) or 'one host is silent'}; on another host, {former[0]}"
+            )
         raise min(errors, key=_is_expected_in_a_failover)
 
     async def survey(self, target: Target, attempt: Attempt, timeout_s: float) -> None:
