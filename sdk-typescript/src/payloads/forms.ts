@@ -108,7 +108,13 @@ function* inOtherForms(
     let isChanged = false;
     for (const [key, path] of paths) {
       const original = valueAt(value, path);
-      const place = untried.get(key) ?? { path, original, forms: formsAt(original, path) };
+      // A pipe can refuse the `undefined` that its input allows.
+      const wasNull = original === undefined && valueAt(given, path) === null;
+      const place = untried.get(key) ?? {
+        path,
+        original,
+        forms: wasNull ? [null] : formsAt(original, path),
+      };
       untried.set(key, place);
       if (place.forms.length > 0) {
         value = withValueAt(value, path, place.forms.shift(), copies);
@@ -169,7 +175,7 @@ function* takenForRecords(
   const mistaken: Place[] = [];
   let open = places.filter(({ original, path }) => {
     const form = valueAt(value, path);
-    return typeof form === "object" && form !== original;
+    return typeof form === "object" && form !== null && form !== original;
   });
   // A place inside another one shows only in a later round.
   for (let round = 0; open.length > 0 && allows(round); round += 1) {

@@ -71,7 +71,7 @@ function wantsUndefined(layers: readonly Declared[]): boolean {
     makeDefault !== undefined ||
     literal === null ||
     takes.startsWith("null") ||
-    (["any", "unknown"].includes(takes) && inner === undefined);
+    (OPAQUE.has(takes) && inner === undefined);
   const allowing = layers.findIndex((it) => it.takes === "optional" || it.takes === "undefined");
   const piped = layers.slice(0, allowing).flatMap((it) => it.piped?.inner?.() ?? []);
   return (
