@@ -55,6 +55,7 @@ def fence_sparing(state: State, task: Task, wall: Instant) -> Fence | None:
         if (
             task.id <= fence.last_id
             and fence.covers(task)
+            and not passes(task.spec, Status.BLOCKED, wanted, task.message)
             and (fence.stored.force or not serves_compensation(state, task))
             and any(passes(task.spec, status, wanted, task.message) for status in next_statuses)
         ):
