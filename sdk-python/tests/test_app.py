@@ -11,7 +11,7 @@ import json
 import logging
 import sys
 import types
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any, assert_type
 
 import pydantic
