@@ -567,7 +567,7 @@ def test_bulk_cancel_meets_children_that_went_with_their_parents() -> None:
     parent = world.add(spec())
     child = world.add(spec(dependencies=after(parent)))
     answer = world.ask(_bulk(world, BulkAction.CANCEL))
-    assert answer == effects.BulkResult(2, 2, 0)
+    assert answer == effects.BulkResult(2, 2, 0, newest_id=child)
     assert world.status(parent) == Status.CANCELLED
     assert world.status(child) == Status.SKIPPED
     world.report(session, CancelledByWorker(max(world.leases)))

@@ -306,7 +306,12 @@ def test_a_page_counts_what_it_changes_and_what_it_cannot():
         wanted = TaskFilter(kinds=("work",))
         return world.ask(Bulk(world.call(), wanted, BulkAction.RESCHEDULE, 9, change=NOW, **fields))
 
-    left = {"refused": 1, "unchanged": 1, "refused_by_cause": (("dependency", 1),)}
+    left = {
+        "refused": 1,
+        "unchanged": 1,
+        "refused_by_cause": (("dependency", 1),),
+        "newest_id": other,
+    }
     assert page(dry_run=True) == BulkResult(3, 0, 0, **left)
     assert not world.taken[-1].step.mutations
     assert page() == BulkResult(3, 1, 0, **left)
