@@ -56,6 +56,20 @@ def test_tokens_rise_from_term_to_term_whatever_the_clocks_do() -> None:
     assert tokens[-1] < 1 << 63
 
 
+@pytest.mark.parametrize(("apart_s", "commits"), [(15, 0), (86_400, 10**8)])
+def test_tokens_rise_after_a_restore_that_undoes_many_forks(apart_s: int, commits: int) -> None:
+    """No server remembers them, and it comes a second after the last."""
+    forks, at, epoch, position = [], 56 * 365 * 86_400 * SECOND, 1, 5
+    for history in range(1, 30):
+        at += apart_s * SECOND
+        forks.append(Fork(history << 40, at, "", epoch, position, 0, 0))
+        epoch, position = epoch + FORK_TERMS + 1, (history << 40) + commits
+    lost = Lineage(forks=tuple(forks)).lease_floor(epoch + 1, forks[-1].position)
+
+    restored = Lineage(forks=(Fork(1 << 40, at + SECOND, "", 1, 5, 0, 0),))
+    assert restored.lease_floor(FORK_TERMS + 2, 1 << 40) > lost
+
+
 @pytest.mark.parametrize(("cause", "number"), [("", 1), ("wrote", 2), ("was taken over", 2)])
 def test_a_nack_keeps_the_number_only_if_nothing_was_written(cause: str, number: int) -> None:
     """EN-50: also through a failover, and at no cost to the budget."""

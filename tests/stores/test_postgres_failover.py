@@ -13,11 +13,11 @@ import pytest
 from cronoq_server.engine.model import MILLISECOND, SECOND
 from cronoq_server.outbox import database
 from cronoq_server.outbox.database import Database
-from cronoq_server.stores.base import Fenced, Leadership, Store, Unavailable
+from cronoq_server.stores.base import Fenced, Leadership, Store, TimeBase, Unavailable
 from cronoq_server.stores.forks import lineage_of
 from cronoq_server.stores.postgres import PostgresStore
 from cronoq_server.stores.postgres.session import PostgresSettings, connect, quoted, survey
-from cronoq_server.testing.builders import batch, inserted
+from cronoq_server.testing.builders import EPOCH_START, batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead
 from tests.e2e.features.process import install_outbox
 from tests.relay import Relay
@@ -105,6 +105,44 @@ async def test_a_former_leader_reports_what_a_new_server_could_not_know(
     made.route_to(old)
     with pytest.raises(Unavailable, match="former primary"):
         await acquire(quick(place, url))
+
+
+async def test_a_server_that_led_on_the_former_primary_ends_the_term_when_it_returns(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """Its fork is the later one, so its ids and tokens are above the real leader's."""
+    old, replica = made.primary, await made.replica()
+    first = place.open_with()
+    await first.release_leadership(await lead(first))
+    await made.fall_behind(replica)
+    await made.promote(replica)
+    real = quick(place, url_of(replica.port))
+    term = await lead(real)
+    kept = await submit(real, term, range(2))
+
+    on_old = postgres_kept(place, old)
+    await on_old.back_up()
+    await on_old.restore()  # forks, as a boot would
+    made.route_to(old)
+    stray, later = quick(place, url_of(made.address.port)), EPOCH_START + 600 * SECOND
+    beside = await stray.acquire_leadership("stray", later, TimeBase())
+    assert beside is not None
+    lost = await submit(stray, beside, range(3))
+    made.route_to(replica)
+    await until_fenced(beside)
+
+    assert await stray.acquire_leadership("back", later + SECOND, TimeBase()) is None
+    with pytest.raises(Fenced):
+        await submit(real, term, range(2, 3))
+    again = await lead(real)
+    assert await acquire(stray) is None
+    assert (await submit(real, again, range(1)))[0] > lost[-1]
+    assert ids(await real.load_tasks(kept + lost)) == kept
+    assert [(f.lost_commits, f.lost_tasks) for f in stray.forks] == [(0, 0), (3, 3)]
+    floors = [lineage_of(t).lease_floor(t.epoch, t.position) for t in (term, beside, again)]
+    assert floors == sorted(set(floors))
+    assert lineage_of(again).resumes(term.position + 2, again.position)
+    assert not lineage_of(again).resumes(beside.position + 2, again.position)
 
 
 async def test_a_loss_counts_again_if_a_restore_removes_its_record(

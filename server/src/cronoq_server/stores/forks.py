@@ -31,7 +31,6 @@ import time
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from hashlib import blake2b
-from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -65,7 +64,7 @@ forks in quick succession do not get ahead of it, where a later restore could no
 FORK_TERMS: Final = 100
 """Epochs skipped at a fork. Should one repeat, the holder's name still fences its commits."""
 
-LEASES_PER_TERM: Final = SECOND
+LEASES_PER_TERM: Final = SECOND // 20
 LEASES_PER_COMMIT: Final = 1 << 14
 """Room for lease ids after a fork, where each nanosecond until the fork counts as one."""
 
@@ -179,15 +178,18 @@ class Lineage(msgspec.Struct, frozen=True):
     def lease_floor(self, epoch: int, position: int) -> int:
         """An id above the leases of all earlier terms, also of lost ones; 0 before the first fork.
 
-        It is the time of the latest fork, plus room for each term and commit since the first. So it
-        rises from term to term whatever the clocks do. That room grows more slowly than time
-        passes, so the next fork is above it even if those terms are lost.
+        It is the time of the latest fork, plus room for each term and commit since. That room grows
+        more slowly than time passes, so the next fork is above it even if those terms are lost.
+        Where it is ahead of a fork's clock, it rises by half the time since the fork before, as in
+        `id_after_fork`.
         """
         if not self.forks:
             return 0
-        floor = self.forks[0].at + sum(max(0, b.at - a.at) for a, b in pairwise(self.forks))
+        floor, previous_at = 0, self.forks[0].at
         ends = [*((f.kept_epoch, f.kept_position) for f in self.forks[1:]), (epoch, position)]
         for fork, (last_epoch, last_position) in zip(self.forks, ends, strict=True):
+            floor = max(fork.at, floor + max(0, fork.at - previous_at) // 2)
+            previous_at = fork.at
             # A raise counts like any fork, since the next restore may go without one.
             terms = last_epoch - fork.kept_epoch - (0 if fork.keeps_cursors else TERMS - FORK_TERMS)
             floor += (max(0, terms) & ids.LEASE_EPOCH_MASK) * LEASES_PER_TERM

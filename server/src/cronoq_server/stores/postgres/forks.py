@@ -5,6 +5,12 @@ if every server was restarted. And each server remembers how far the store had c
 only that can prove a loss. The server that knows most need not be the next leader, so standbys add
 what they know to the fork's row. Where no server remembers, `arrival` tells whether a loss can be
 ruled out.
+
+A fork skips only what was issued before it. A server that has led on a former primary since then
+therefore adds another fork when it returns, which ends the current term:
+
+    new primary     fork ── term of B ───────────────── fork by A ── next term
+    former primary             fork ── term of A, lost ─┘
 """
 
 from __future__ import annotations
@@ -83,6 +89,7 @@ class SeenTerm(msgspec.Struct):
         since: With the epoch, identifies the term.
         position: A batch that was certainly acknowledged.
         top: The highest id seen.
+        fork: The position of the latest fork before it; 0 = none.
         is_own: Whether this server led, and so knows the term's last acknowledged batch.
         recorded_by: The positions of the forks that account for its loss.
     """
@@ -92,6 +99,7 @@ class SeenTerm(msgspec.Struct):
     first_id: int
     position: int
     top: int
+    fork: int
     is_own: bool = False
     recorded_by: tuple[int, ...] = ()
 
@@ -101,10 +109,12 @@ class Witness:
 
     Attributes:
         forks: The store's forks when they were last read.
+        needs_fork: Whether the last `observe` found a lost term that no fork has skipped.
     """
 
     def __init__(self) -> None:
         self.forks: tuple[Fork, ...] = ()
+        self.needs_fork = False
         self._terms: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)
         self._recorded: deque[SeenTerm] = deque(maxlen=_TERMS_REMEMBERED)  # lost terms
         self._settled: set[int] = set()  # positions of the forks that it has nothing to add to
@@ -113,7 +123,12 @@ class Witness:
         self._watched: Instance | None = None
 
     async def begin_term(
-        self, db: Connection, instance: Instance, shard: int | None, holder: str, now: Instant
+        self,
+        db: Connection,
+        instance: Instance,
+        shard: int | None,
+        holder: str | None,
+        now: Instant,
     ) -> tuple[SeenTerm, Lineage]:
         """Raises the epoch, after a fork if one is needed; call `lead` once that is committed."""
         row = leader_row.required(await db.fetchrow(f"{_ROW} FOR UPDATE"))
@@ -132,6 +147,8 @@ class Witness:
         cause, is_doubtful = _cause(
             row, here, arrival, watched=self._watched, lacks_commits=lacks_commits
         )
+        if self._is_ahead_of(known) and _began_on(row, instance):
+            cause = "the database was not the only one on which a server has led"
         if cause:
             seen, advance = self._highest_marks(), _advance(row, shard, now)
             marks = forks.forked(replace(kept, high_water=taken), seen, issued, advance)
@@ -150,7 +167,7 @@ class Witness:
             _origin_text(here, first_id, issued),
         )
         # Until its first commit, the term has acknowledged only what it inherited.
-        term = SeenTerm(marks.epoch + 1, now, first_id, kept.position, 0, True)
+        term = SeenTerm(marks.epoch + 1, now, first_id, kept.position, 0, _latest(known), True)
         return term, Lineage(first_id, known, fingerprint)
 
     def lead(self, term: SeenTerm, lineage: Lineage, position: int, instance: Instance) -> None:
@@ -169,6 +186,7 @@ class Witness:
 
     async def observe(self, db: Connection, *, instance: Instance, reads_forks: bool) -> None:
         """A standby's look at the store; records a loss that the leader did not know of."""
+        self.needs_fork = False
         row = await db.fetchrow(_ROW)
         if row is None:
             return
@@ -177,19 +195,35 @@ class Witness:
         marks, name = _marks(row), (row["epoch"], row["since"])
         term = next((one for one in reversed(self._terms) if (one.epoch, one.since) == name), None)
         if term is None or reads_forks:
-            self.learn(await self._testify(db, marks.position))
+            known = await read_forks(db)
+            if self._is_ahead_of(known):
+                # Otherwise the lock's holder is about to fork.
+                self.needs_fork = _began_on(row, instance)
+                return
+            self.learn(await self._testify(db, known, marks.position))
         # The last batch can be visible before a synchronous standby has it; the one before cannot.
         position = marks.position - 1
         if not Lineage(forks=self.forks).has_batch(position, marks.position):
             return
         if term is None:
             first_id = unsigned(row["first_id"] or 0)
-            self._terms.append(SeenTerm(*name, first_id, position, marks.high_water))
+            self._terms.append(
+                SeenTerm(*name, first_id, position, marks.high_water, _latest(self.forks))
+            )
         elif position > term.position:
             term.position, term.top = position, marks.high_water
 
-    async def _testify(self, db: Connection, position: int) -> tuple[Fork, ...]:
-        known = await read_forks(db)
+    def _is_ahead_of(self, known: tuple[Fork, ...]) -> bool:
+        """Whether it has seen a term after a lost fork, with ids above those that these skip."""
+        positions = {fork.position for fork in known}
+        return bool(known) and any(
+            term.fork and term.fork not in positions and term.first_id > known[-1].first_id
+            for term in self._terms
+        )
+
+    async def _testify(
+        self, db: Connection, known: tuple[Fork, ...], position: int
+    ) -> tuple[Fork, ...]:
         # After a restore, an earlier fork is the latest until the next term begins.
         if not known or known[-1].position in self._settled:
             return known
@@ -216,8 +250,11 @@ class Witness:
         for term in (*self._terms, *self._unrecorded(known)):
             if lineage.has_batch(term.position, position):
                 continue
-            is_comparable = history_of(term.position) == history_of(fork.kept_position)
-            commits = max(commits, term.position - fork.kept_position if is_comparable else 0, 1)
+            # Two copies can reach the same history by different forks.
+            is_fork_lost = term.fork and all(term.fork != one.position for one in known)
+            kept = term.fork if is_fork_lost else fork.kept_position
+            is_comparable = history_of(term.position) == history_of(kept)
+            commits = max(commits, term.position - kept if is_comparable else 0, 1)
             if (count := term.top - max(fork.kept_id, term.first_id - 1)) > 0:
                 tasks, highest = tasks + count, max(highest, term.top)
         can_tell = commits or any(t.is_own and t.epoch == fork.kept_epoch for t in self._terms)
@@ -257,7 +294,10 @@ class Witness:
         return min(max(0, ahead), 3600 * SECOND) // forks.LEASES_PER_TERM
 
     def _highest_marks(self) -> Marks:
-        seen = [self._highest, *(Marks(t.epoch, t.position, t.top) for t in self._terms)]
+        seen = [
+            self._highest,
+            *(Marks(t.epoch, t.position, max(t.top, t.first_id)) for t in self._terms),
+        ]
         return Marks(*map(max, zip(*map(msgspec.structs.astuple, seen), strict=True)))
 
     def learn(self, known: tuple[Fork, ...]) -> None:
@@ -376,6 +416,12 @@ def _noted_origin(row: Any) -> Origin | None:
         return msgspec.json.decode(row["origin"], type=Origin)
     except msgspec.DecodeError:
         return None
+
+
+def _began_on(row: Any, instance: Instance) -> bool:
+    """Whether a leader row's term began on this instance, and in this very table."""
+    noted = _noted_origin(row)
+    return noted is not None and (noted.instance, noted.table_id) == (instance, row["table_id"])
 
 
 def _origin_text(origin: Origin, first_id: int, issued: int) -> str:
