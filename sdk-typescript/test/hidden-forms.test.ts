@@ -56,6 +56,36 @@ it("restores the keys of a Map that are numbers", async () => {
   await assert.rejects(arrives(z.map(z.int(), z.int()), { "1": 1, "01": 2 }), PayloadError);
 });
 
+it("restores the keys of a Map that are members of an enum", async () => {
+  const phases = new Map([[1, AT]]);
+  await arrives(z.map(z.enum({ L1: 1, L2: 2 }), z.date()), phases);
+  await arrives(z.map(z.literal([1, 2]), z.date()), phases);
+  await arrives(v.map(v.picklist([1, 2]), v.date()), phases);
+  await arrives(z.map(z.literal([1, "1"]), z.int()), new Map([["1", 2]]));
+});
+
+it("warns of a Map whose order is lost", (t) => {
+  const warn = t.mock.method(process, "emitWarning", () => undefined);
+  const counts = [
+    [1, 2],
+    [2, 1],
+  ].map((keys) => {
+    new JsonCodec().encode(new Map(keys.map((key) => [key, 0])));
+    return warn.mock.callCount();
+  });
+  assert.deepEqual(counts, [0, 1]);
+});
+
+it("restores bytes that own their buffer", async () => {
+  const schema = z.object({ frame: z.instanceof(Uint8Array) });
+  for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
+    for (const frame of [Uint8Array.of(1, 2), Buffer.of(1, 2)]) {
+      const read = schema.parse(await decodeValidated(codec, codec.encode({ frame }), schema));
+      assert.deepEqual([...new Uint8Array(read.frame.buffer)], [1, 2]);
+    }
+  }
+});
+
 it("restores the keys of a Map that are booleans", async () => {
   const counts = z.map(z.boolean(), z.int());
   const both = new Map([

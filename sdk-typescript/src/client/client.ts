@@ -830,7 +830,7 @@ export class Client extends KindCalls implements AsyncDisposable {
 function writeBulkFilter(wanted: TaskFilter, logger: Logger): ReturnType<typeof writeFilter> {
   const filter = writeFilter(wanted);
   for (const name of ["pools", "statuses", "kinds", "keys", "tenants"] as const) {
-    if (wanted[name] && filter[name].length === 0) {
+    if (wanted[name] !== undefined && filter[name].length === 0) {
       logger.warn(`filter: ${name} is empty, so it does not narrow this bulk change`);
     }
   }

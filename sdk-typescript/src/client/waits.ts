@@ -28,11 +28,11 @@ import {
 } from "../errors.js";
 import { failureField, writeFailure } from "../failure-info.js";
 import { type TaskResults, TasksService } from "../gen/cronoq/v1/tasks.js";
-import { copyOf } from "../payloads/codecs.js";
 import { TEST_CLOCKS } from "../testing/clock.js";
 import { isUnavailable, type ServerStream } from "../transport/channel.js";
 import { readResult } from "../transport/convert.js";
 import { statusError } from "../transport/status.js";
+import { copyOf } from "../util/bytes.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { monotonicMs, startTimer } from "../util/clock.js";
 import { checkFields } from "../util/fields.js";

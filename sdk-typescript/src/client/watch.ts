@@ -2,10 +2,10 @@
 
 import { type CronoqError, UnsupportedError, WatchTooSlowError } from "../errors.js";
 import { TasksService, type WatchRequest } from "../gen/cronoq/v1/tasks.js";
-import { copyOf } from "../payloads/codecs.js";
 import { isUnavailable, type ServerStream } from "../transport/channel.js";
 import { readEvent } from "../transport/convert.js";
 import { SilenceWatchdog } from "../transport/silence.js";
+import { copyOf } from "../util/bytes.js";
 import { monotonicMs } from "../util/clock.js";
 import type { StatusEvent } from "../views.js";
 import { BackoffSeries, type Caller, cronoqErrorOf } from "./calls.js";

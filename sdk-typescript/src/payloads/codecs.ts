@@ -15,6 +15,7 @@ import { types } from "node:util";
 import { deflateSync, inflateSync } from "node:zlib";
 
 import { PayloadError } from "../errors.js";
+import { copyOf, unshared } from "../util/bytes.js";
 import { shared } from "../util/shared.js";
 import { textOf } from "../util/thrown.js";
 import { restoreFloats, writeWithFloats } from "./float-runs.js";
@@ -254,17 +255,6 @@ export function encodeOutput(codec: Codec, value: unknown): Encoded {
     return { payload: Buffer.from(payload), contentType };
   }
   return isBuiltIn(codec, "encode") ? encoded : { payload: copyOf(payload), contentType };
-}
-
-/** Copies bytes that are part of a message, since a transfer of their buffer would empty all of it. */
-export function unshared(bytes: Uint8Array): Uint8Array {
-  return bytes.length === bytes.buffer.byteLength ? bytes : copyOf(bytes);
-}
-
-/** Keeps the class, and stays out of the pool of `Buffer`. */
-export function copyOf(bytes: Uint8Array): Uint8Array {
-  const copy = new Uint8Array(bytes);
-  return Buffer.isBuffer(bytes) ? Buffer.from(copy.buffer) : copy;
 }
 
 function isBorrowed(payload: Uint8Array, value: unknown): boolean {

@@ -29,6 +29,8 @@ export interface Declared {
   readonly isUntagged?: boolean;
   /** Whether it is an object that keeps unknown fields. */
   readonly isLoose?: boolean;
+  /** The values of an enum, or of several literals. */
+  readonly choices?: readonly unknown[];
   /** The keys of a Map. */
   readonly keys?: Declared;
   /** The schema that this one wraps, which may be recursive. */
@@ -142,8 +144,11 @@ function ofZod(def: Fields): Declared {
       return { allOf: listOf([def["left"], def["right"]]) };
     case "literal": {
       const values = (def["values"] ?? [def["value"]]) as unknown[];
-      return values.length === 1 ? { const: values[0] } : {};
+      return values.length === 1 ? { const: values[0] } : { choices: values };
     }
+    case "enum":
+    case "nativeenum":
+      return { choices: Object.values(Object(def["entries"] ?? def["values"]) as Fields) };
     case "lazy":
       return lazily(def["getter"]);
     case "default":
@@ -177,6 +182,7 @@ function ofValibot(schema: Fields): Declared {
     ...(type === "object_with_rest" ? { additionalProperties: later(schema["rest"]) } : {}),
     ...(type === "record" || type === "map" ? { additionalProperties: later(value) } : {}),
     ...(type === "set" ? { items: later(value) } : {}),
+    ...(type === "enum" || type === "picklist" ? { choices: options as unknown[] } : {}),
     ...(type === "literal" ? { const: schema["literal"] } : {}),
     ...(["union", "variant", "intersect"].includes(String(type)) && { [members]: listOf(options) }),
     ...(wrapped === undefined ? {} : later(wrapped)),

@@ -10,6 +10,7 @@ import { types } from "node:util";
 
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
+import { unshared } from "../util/bytes.js";
 import { copyForValidator } from "./copies.js";
 import { hidesForms, withHiddenForms } from "./hidden-forms.js";
 import { checkDigits } from "./instants.js";
@@ -337,7 +338,7 @@ function formsOf(value: unknown, alphabet: Alphabet, texts: ReadonlySet<string>)
     const standard =
       alphabet === "either" ? value.replaceAll("-", "+").replaceAll("_", "/") : value;
     const isText = alphabet === "none" || texts.has(value);
-    return !isText && bytes.toString("base64") === standard ? [bytes] : [];
+    return !isText && bytes.toString("base64") === standard ? [unshared(bytes)] : [];
   }
   if (typeof value === "number") {
     return Number.isSafeInteger(value) ? [BigInt(value)] : [];
@@ -347,7 +348,7 @@ function formsOf(value: unknown, alphabet: Alphabet, texts: ReadonlySet<string>)
     return String(Number(value)) === String(value) ? [Number(value)] : [];
   }
   if (types.isUint8Array(value)) {
-    return Buffer.isBuffer(value) ? [] : [Buffer.from(value)];
+    return Buffer.isBuffer(value) ? [] : [unshared(Buffer.from(value))];
   }
   if (types.isDate(value)) {
     return [value.toJSON()];
@@ -357,14 +358,18 @@ function formsOf(value: unknown, alphabet: Alphabet, texts: ReadonlySet<string>)
     const members = value.map((item: unknown) =>
       typeof item === "object" ? item : (formsOf(item, alphabet, texts)[0] ?? item),
     );
-    return [...(value.every(isByte) ? [Buffer.from(value)] : []), new Set(value), new Set(members)];
+    return [
+      ...(value.every(isByte) ? [unshared(Buffer.from(value))] : []),
+      new Set(value),
+      new Set(members),
+    ];
   }
   if (!isRecord(value)) {
     return [];
   }
   const { data, type } = value;
   const isBuffer = type === "Buffer" && Array.isArray(data) && data.every(isByte);
-  return [isBuffer ? Buffer.from(data) : new Map(Object.entries(value))];
+  return [isBuffer ? unshared(Buffer.from(data)) : new Map(Object.entries(value))];
 }
 
 function isByte(item: unknown): item is number {

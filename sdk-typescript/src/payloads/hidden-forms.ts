@@ -189,7 +189,11 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
     const items = after.map(([, item]) => item);
     if (form === "map") {
       const keys = layers.flatMap((it) => (it.takes === "map" ? layersOf(it.keys, "") : []));
+      const choices = keys.every((it) => it.choices ?? it.inner)
+        ? keys.flatMap((it) => it.choices ?? [])
+        : [];
       const restoredKey = (key: string): unknown =>
+        (choices.includes(key) ? key : choices.find((it) => String(it) === key)) ??
         chosen(key, keys, () => [...numbersOf(key), ...booleansOf(key, given as object)]);
       return new Map(after.map(([key, item]) => [restoredKey(key), item]));
     }

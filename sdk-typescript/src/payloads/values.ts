@@ -412,8 +412,14 @@ function objectOfMap(map: ReadonlyMap<unknown, unknown>, key: string | number): 
     }
   }
   const object = Object.fromEntries(map as ReadonlyMap<string, unknown>);
-  if (Object.keys(object).length < map.size) {
+  const names = Object.keys(object);
+  if (names.length < map.size) {
     throw refusal("a Map whose keys are equal as strings", key);
+  }
+  if ([...map.keys()].some((name, index) => String(name) !== names[index])) {
+    warnOnce(
+      "a Map is sent with its integer keys first; to keep its order, send an array of pairs",
+    );
   }
   return object;
 }

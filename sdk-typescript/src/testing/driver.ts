@@ -12,7 +12,6 @@ import { failureField } from "../failure-info.js";
 import type { StepRecord } from "../gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "../options.js";
 import {
-  copyOf,
   decodeOutput,
   decodeResult,
   type Encoded,
@@ -23,6 +22,7 @@ import { decodeValidated } from "../payloads/schema.js";
 import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
 import { isValidOption } from "../transport/inherited.js";
+import { copyOf } from "../util/bytes.js";
 import { checkFields, copyFields, type Shape } from "../util/fields.js";
 import type { FailureInfo } from "../views.js";
 import type { HandlerFunction, TaskHandler } from "../worker/handlers.js";

@@ -7,7 +7,6 @@ import { Lease, type Output, type StepRecord } from "../gen/cronoq/v1/workers.js
 import { CONSOLE, type Logger } from "../logger.js";
 import {
   type Codec,
-  copyOf,
   decodeResult,
   decodeWith,
   type Encoded,
@@ -18,6 +17,7 @@ import {
 import type { Schema } from "../payloads/schema.js";
 import type { Instant, LogLevel, Priority, TaskStatus } from "../spec.js";
 import { checkedId, numberOf, unixNs, writeMap } from "../transport/convert.js";
+import { copyOf } from "../util/bytes.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import type { FailureInfo } from "../views.js";
 import type { Progress } from "../views.js";

@@ -1,11 +1,12 @@
 /** The state of one lease in this process: its message, its progress, its stop. */
 
 import { EntryKind, type JournalEntry } from "../gen/cronoq/v1/task.js";
-import { type Encoded, JSON_TYPE, unshared } from "../payloads/codecs.js";
+import { type Encoded, JSON_TYPE } from "../payloads/codecs.js";
 import type { Schema } from "../payloads/schema.js";
 import { isReplayable } from "../steps/entries.js";
 import type { GrantedLease } from "../transport/columns.js";
 import type { Progress } from "../views.js";
+import { unshared } from "../util/bytes.js";
 import type { Completed, Outcome } from "./outcome.js";
 
 /** Why a handler was asked to stop, as a report says it. */
