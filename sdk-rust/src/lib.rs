@@ -36,7 +36,7 @@
 //! | tests of handlers | `cronoq::testing`, feature `testing` |
 //! | traces | `cronoq::otel`, feature `otel` |
 //!
-//! Everything needs a tokio runtime with its timer on.
+//! Everything needs a tokio runtime with I/O and timers, as from `enable_all`.
 
 mod attempt;
 mod client;

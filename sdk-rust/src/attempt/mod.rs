@@ -176,7 +176,7 @@ impl Attempt {
     /// True once the handler should stop.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
-        self.cancellation_token().is_cancelled()
+        self.stop_token().is_cancelled()
     }
 
     /// Why the handler should stop, empty while it need not.
@@ -192,21 +192,25 @@ impl Attempt {
     /// lost, or the worker stops. A handler that ignores it keeps its slot until it ends.
     ///
     /// Inside a step's function it is also cancelled by [`Step::timeout`](crate::Step::timeout). The
-    /// other methods on cancellation use this token.
+    /// other methods on cancellation follow the same events. Cancelling it affects only its clones.
     #[must_use]
     pub fn cancellation_token(&self) -> CancellationToken {
+        self.stop_token().child_token()
+    }
+
+    fn stop_token(&self) -> CancellationToken {
         self.current_step().and_then(|step| step.stop).unwrap_or_else(|| self.run.cancelled.clone())
     }
 
     /// Waits until the handler should stop.
     pub async fn cancelled(&self) {
-        self.cancellation_token().cancelled().await;
+        self.stop_token().cancelled().await;
     }
 
     /// Runs `work` until it ends or the handler should stop, which drops it:
     /// `attempt.until_cancelled(work).await?`.
     pub async fn until_cancelled<F: Future>(&self, work: F) -> Result<F::Output, HandlerError> {
-        let cancelled = self.cancellation_token().run_until_cancelled(work).await;
+        let cancelled = self.stop_token().run_until_cancelled(work).await;
         cancelled.ok_or_else(HandlerError::stopped)
     }
 

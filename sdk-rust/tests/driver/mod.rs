@@ -604,3 +604,14 @@ async fn a_scripted_step_that_a_siblings_failure_cuts_off_counts_as_used() {
     assert_eq!(run_task(handler, script()).await.unwrap().status, TaskStatus::DeadLettered);
     assert!(run_task(handler, script().step("b", ())).await.is_err());
 }
+
+/// A cancelled attempt does not wait for its steps to be durable.
+#[tokio::test]
+async fn a_handler_that_cancels_its_token_does_not_stop_its_attempt() {
+    let handler = |attempt: Attempt, (): ()| async move {
+        drop(attempt.cancellation_token().drop_guard());
+        attempt.until_cancelled(tokio::task::yield_now()).await
+    };
+    let outcome = run_task(handler, TaskScript::default()).await.unwrap();
+    assert_eq!(outcome.status, TaskStatus::Succeeded);
+}
