@@ -13,7 +13,7 @@ import sys
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
@@ -1375,6 +1375,12 @@ def test_an_announcement_outlasts_its_key_and_beat_notices_its_loss():
 def test_a_project_that_names_another_scheduler_leaves_all_entries_to_beat():
     schedule = {"report": {"task": "x", "schedule": 60}}
     entries = Beat(other_app(beat_schedule=schedule, beat_scheduler="redbeat.RedBeatScheduler"))
+    assert (entries.server_entries(), entries.other_entries()) == ([], ["report"])
+
+
+def test_a_crontab_in_a_zone_without_a_name_is_left_to_beat():
+    schedule = {"report": {"task": "x", "schedule": schedules.crontab(0, 3)}}
+    entries = Beat(other_app(beat_schedule=schedule, timezone=timezone(timedelta(hours=8))))
     assert (entries.server_entries(), entries.other_entries()) == ([], ["report"])
 
 

@@ -11,6 +11,7 @@ import functools
 import hashlib
 import json
 import logging
+import re
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -58,6 +59,11 @@ def _call_digest(entry: Any) -> str:
 def _field(values: Iterable[int], count: int) -> str:
     ordered = sorted(values)
     return "*" if len(ordered) == count else ",".join(map(str, ordered))
+
+
+def _is_zone_name(zone: str) -> bool:
+    """The text of a fixed offset or of dateutil's zones, such as `UTC+08:00`, is none."""
+    return re.fullmatch(r"[A-Za-z][\w/+-]*", zone) is not None
 
 
 class _Publisher(beat.Scheduler):
@@ -119,12 +125,12 @@ class Beat:
     def _cron(self, name: str) -> Cron | None:
         """Subclasses may be due at any time, so only Celery's own two classes are converted."""
         schedule = self._entries[name].schedule
-        if not self.uses_server or schedule.nowfun is not None:
+        if not self.uses_server or getattr(schedule, "nowfun", None) is not None:
             return None
         if type(schedule) is schedules.schedule and not schedule.relative:
             return Cron(every=schedule.run_every) if 1 <= schedule.seconds <= _YEAR_S else None
         zone = getattr(self._app.timezone, "key", None) or str(self._app.timezone)
-        if type(schedule) is not schedules.crontab or not zone[0].isalpha():
+        if type(schedule) is not schedules.crontab or not _is_zone_name(zone):
             return None
         fields = (
             _field(schedule.minute, 60),
@@ -174,6 +180,8 @@ class Beat:
         for name, entry in self._entries.items():
             if (cron := self._cron(name)) is None:
                 continue
+            if self._app.conf.beat_schedule.get(name, {}).get("last_run_at"):
+                warn_once(f"the server ignores last_run_at of the entry {name}")
             expires = entry.options.get("expires")
             template = TaskSpec(
                 self.kind,
