@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shutil
+import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -61,3 +63,19 @@ async def test_a_damaged_volume_is_named(volumes: SqliteVolumes, tmp_path: Path)
         await volumes.sizes()
     damaged.unlink()
     assert list(await volumes.sizes()) == [1]
+
+
+async def test_a_scrub_that_a_reader_blocks_fails_and_can_be_repeated(
+    volumes: SqliteVolumes, tmp_path: Path
+) -> None:
+    """As during a backup."""
+    logs = tmp_path / "q.db-logs"
+    with closing(sqlite3.connect(logs / "1.db")) as reader:
+        reader.executescript("BEGIN; SELECT * FROM blocks")
+        await volumes.erase([1], [OLD[0]])
+        with pytest.raises(Unavailable):
+            await volumes.scrub(1)
+    await volumes.scrub(1)
+    for file in logs.iterdir():
+        assert b"line" not in file.read_bytes()
+        assert file.stat().st_mode & 0o077 == 0

@@ -183,7 +183,12 @@ class SqliteVolumes:
         self._drop(volume)
 
     def _empty_log(self, volume: int) -> None:
-        is_busy, _, _ = self._open(volume).execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        connection = self._open(volume)
+        connection.execute("PRAGMA busy_timeout = 250")  # all reads and writes wait meanwhile
+        try:
+            is_busy, _, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        finally:
+            connection.execute("PRAGMA busy_timeout = 5000")
         if is_busy:
             raise OSError(f"another process is reading volume {volume}")
 
