@@ -113,20 +113,20 @@ class Route:
             NotPrimary: A replica, a superseded primary, or a read-only one that the URL skips.
         """
         started, is_replica, is_read_only = await _row(connection, _STATE)
-        is_skipped, is_alone = (
-            is_read_only == "on" and target.skips_read_only,
-            len(target.dsns) == 1,
-        )
+        is_skipped = is_read_only == "on" and target.skips_read_only
+        is_alone = len(target.dsns) == 1
         if is_replica == "t" or (is_skipped and is_alone):
             raise NotPrimary(_NOT_WRITABLE)
         known = (*self._newest.values(), *self.superseded)
         instance = next((one for one in known if one.started == started), None)
-        if instance is None:
-            system, timeline = (
-                await _value(connection, _SYSTEM),
-                await _value(connection, _TIMELINE),
-            )
-            instance = Instance(system, int(timeline or "0", 16), started)
+        instance = instance or await _read_instance(connection, started)
+        self._place(instance, is_alone=is_alone, is_skipped=is_skipped)
+        if is_skipped:
+            raise NotPrimary(_NOT_WRITABLE)
+        return instance
+
+    def _place(self, instance: Instance, *, is_alone: bool, is_skipped: bool) -> None:
+        """Puts an instance in order with those seen before; raises `FormerPrimary` for one."""
         newest = self._newest.get(instance.system, instance)
         if instance.precedes(newest) and not is_alone:
             self.superseded.add(instance)
@@ -139,9 +139,6 @@ class Route:
             self.superseded.add(newest)
         if not is_skipped or newest is instance or newest.precedes(instance):
             self._newest[instance.system] = instance
-        if is_skipped:
-            raise NotPrimary(_NOT_WRITABLE)
-        return instance
 
     def report_ignored(self, names: Iterable[str]) -> None:
         """Logs parameters without effect, each once."""
@@ -250,6 +247,11 @@ def _abandon(attempts: Iterable[asyncio.Future[Reached]]) -> None:
         else:
             future.cancel()
             future.add_done_callback(close)
+
+
+async def _read_instance(connection: Any, started: str) -> Instance:
+    system, timeline = await _value(connection, _SYSTEM), await _value(connection, _TIMELINE)
+    return Instance(system, int(timeline or "0", 16), started)
 
 
 async def _value(connection: Any, query: str) -> str:
