@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from collections.abc import AsyncIterator
 from contextlib import closing
 
@@ -107,24 +108,28 @@ async def test_a_former_leader_reports_what_a_new_server_could_not_know(
         await acquire(quick(place, url))
 
 
+@pytest.mark.parametrize(("has_booted", "wins"), [(True, True), (True, False), (False, False)])
 async def test_a_server_that_led_on_the_former_primary_ends_the_term_when_it_returns(
-    made: Databases, place: PostgresPlace
+    made: Databases, place: PostgresPlace, has_booted: bool, wins: bool
 ) -> None:
-    """Its fork is the later one, so its ids and tokens are above the real leader's."""
+    """Its ids are above the real leader's. Each loss is reported once, by the fork past it."""
     old, replica = made.primary, await made.replica()
-    first = place.open_with()
-    await first.release_leadership(await lead(first))
+    stray = quick(place, url_of(made.address.port))
+    first = await lead(stray)
     await made.fall_behind(replica)
+    await submit(stray, first, range(5))
+    await stray.release_leadership(first)
     await made.promote(replica)
     real = quick(place, url_of(replica.port))
     term = await lead(real)
     kept = await submit(real, term, range(2))
 
-    on_old = postgres_kept(place, old)
-    await on_old.back_up()
-    await on_old.restore()  # forks, as a boot would
+    if has_booted:
+        on_old = postgres_kept(place, old)
+        await on_old.back_up()
+        await on_old.restore()  # forks, as a boot would
     made.route_to(old)
-    stray, later = quick(place, url_of(made.address.port)), EPOCH_START + 600 * SECOND
+    later = EPOCH_START + 7200 * SECOND
     beside = await stray.acquire_leadership("stray", later, TimeBase())
     assert beside is not None
     lost = await submit(stray, beside, range(3))
@@ -134,15 +139,28 @@ async def test_a_server_that_led_on_the_former_primary_ends_the_term_when_it_ret
     assert await stray.acquire_leadership("back", later + SECOND, TimeBase()) is None
     with pytest.raises(Fenced):
         await submit(real, term, range(2, 3))
-    again = await lead(real)
-    assert await acquire(stray) is None
-    assert (await submit(real, again, range(1)))[0] > lost[-1]
-    assert ids(await real.load_tasks(kept + lost)) == kept
-    assert [(f.lost_commits, f.lost_tasks) for f in stray.forks] == [(0, 0), (3, 3)]
+    winner, standby = (stray, real) if wins else (real, stray)
+    again = await lead(winner)
+    assert await acquire(standby) is None
+    assert (await submit(winner, again, range(1)))[0] > lost[-1]
+    assert ids(await winner.load_tasks(kept + lost)) == kept
+    assert [fork.lost_tasks for fork in real.forks] == [5, 3]
     floors = [lineage_of(t).lease_floor(t.epoch, t.position) for t in (term, beside, again)]
-    assert floors == sorted(set(floors))
+    assert floors[2] > max(floors[:2])
     assert lineage_of(again).resumes(term.position + 2, again.position)
     assert not lineage_of(again).resumes(beside.position + 2, again.position)
+
+
+async def test_the_first_term_after_an_upgrade_forks_if_the_database_has_restarted(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """A term of 0.5 names no instance, and this one may be a former primary that has booted."""
+    old, new = place.open_with(), place.open_with()
+    await old.release_leadership(await lead(old))
+    table = f"{quoted(place.settings.schema)}.cronoq_leader"
+    await ask(made.primary, f"UPDATE {table} SET origin = NULL, first_id = NULL")
+    assert await new.acquire_leadership("new", time.time_ns(), TimeBase())
+    assert [fork.loss for fork in new.forks] == [""]
 
 
 async def test_a_loss_counts_again_if_a_restore_removes_its_record(

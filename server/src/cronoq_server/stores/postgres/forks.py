@@ -31,11 +31,12 @@ from cronoq_server.stores.forks import Fork, Lineage, Marks
 from cronoq_server.stores.postgres import reads
 from cronoq_server.stores.postgres.arrival import FAILOVER_MAX_S, Arrival, read_arrival
 from cronoq_server.stores.postgres.hosts import Instance
-from cronoq_server.stores.postgres.session import Connection
+from cronoq_server.stores.postgres.session import Connection, transaction
 
 log = logging.getLogger(__name__)
 
 _TERMS_REMEMBERED: Final = 1000
+_RESTARTED: Final = "the database was restarted or replaced"
 
 _IS_SYNCHRONOUS: Final = "current_setting('synchronous_standby_names') <> ''"
 _ROW: Final = (
@@ -103,6 +104,15 @@ class SeenTerm(msgspec.Struct):
     is_own: bool = False
     recorded_by: tuple[int, ...] = ()
 
+    @property
+    def last_id(self) -> int:
+        """The highest id that it was seen to issue or skip."""
+        return max(self.top, self.first_id)
+
+    def has_lost_fork(self, known: tuple[Fork, ...]) -> bool:
+        """Whether it followed a fork that is not among these."""
+        return bool(self.fork) and all(fork.position != self.fork for fork in known)
+
 
 class Witness:
     """One server's memory of a store.
@@ -143,11 +153,14 @@ class Witness:
         if row["first_id"] is not None:  # the gap is for ids of other things than tasks
             gap_end = forks.clock_id(shard, unsigned(row["first_id"]), row["since"], now)
             first_id = max(first_id, min(gap_end, taken + forks.IDS_PER_S))
-        lacks_commits = bool(self._lost(Lineage(forks=known), kept.position))
+        lost = self._lost(Lineage(forks=known), kept.position)
+        lacks_commits = any(self._fork_past(term, known) is None for term in lost)
         cause, is_doubtful = _cause(
             row, here, arrival, watched=self._watched, lacks_commits=lacks_commits
         )
-        if self._is_ahead_of(known) and _began_on(row, instance):
+        if _is_old_term(row) and row["since"] < float(instance.started) * SECOND <= now:
+            cause = cause or _RESTARTED  # it may be a former primary
+        if self._is_ahead_of(known, kept.position) and _began_on(row, instance):
             cause = "the database was not the only one on which a server has led"
         if cause:
             seen, advance = self._highest_marks(), _advance(row, shard, now)
@@ -157,9 +170,10 @@ class Witness:
             fork = Fork(
                 marks.position, now, cause, kept.epoch, kept.position, kept.high_water, first_id
             )
-            fork = self._testimony((*known, replace(fork, is_doubtful=is_doubtful)), marks.position)
+            fork = replace(fork, is_doubtful=is_doubtful)
             await insert_fork(db, fork)
             known = (*known, fork)
+        known = await self._amend(db, known, marks.position)
         await db.execute(
             "UPDATE cronoq_leader SET epoch = $1, position = $2, holder = $3, since = $4, "
             "first_id = $5, origin = $6",
@@ -169,6 +183,14 @@ class Witness:
         # Until its first commit, the term has acknowledged only what it inherited.
         term = SeenTerm(marks.epoch + 1, now, first_id, kept.position, 0, _latest(known), True)
         return term, Lineage(first_id, known, fingerprint)
+
+    async def fork(
+        self, db: Connection, instance: Instance, shard: int | None, now: Instant
+    ) -> None:
+        """Begins a term without a holder. That fences the leader, which then gives up the lock."""
+        async with transaction(db):
+            term, lineage = await self.begin_term(db, instance, shard, None, now)
+        self.lead(term, lineage, max(term.position, term.fork), instance)
 
     def lead(self, term: SeenTerm, lineage: Lineage, position: int, instance: Instance) -> None:
         """Notes a term of this server, which begins at `position` and updates `term` itself."""
@@ -196,7 +218,7 @@ class Witness:
         term = next((one for one in reversed(self._terms) if (one.epoch, one.since) == name), None)
         if term is None or reads_forks:
             known = await read_forks(db)
-            if self._is_ahead_of(known):
+            if self._is_ahead_of(known, marks.position):
                 # Otherwise the lock's holder is about to fork.
                 self.needs_fork = _began_on(row, instance)
                 return
@@ -213,13 +235,17 @@ class Witness:
         elif position > term.position:
             term.position, term.top = position, marks.high_water
 
-    def _is_ahead_of(self, known: tuple[Fork, ...]) -> bool:
-        """Whether it has seen a term after a lost fork, with ids above those that these skip."""
-        positions = {fork.position for fork in known}
-        return bool(known) and any(
-            term.fork and term.fork not in positions and term.first_id > known[-1].first_id
-            for term in self._terms
-        )
+    def _is_ahead_of(self, known: tuple[Fork, ...], position: int) -> bool:
+        """Whether it has seen a lost term with ids above those that these forks skip."""
+        position = max(position, _latest(known))  # a fork may be newer than the row
+        lost = self._lost(Lineage(forks=known), position)
+        lost += [term for term in self._terms if term.has_lost_fork(known)]
+        return any(not known or term.last_id > known[-1].first_id for term in lost)
+
+    def _fork_past(self, term: SeenTerm, known: tuple[Fork, ...]) -> Fork | None:
+        """The first fork that skips the ids of a lost term, and so reports its loss."""
+        news = (fork for fork in known if fork.position not in self._settled)
+        return next((fork for fork in news if fork.first_id > term.last_id), None)
 
     async def _testify(
         self, db: Connection, known: tuple[Fork, ...], position: int
@@ -228,31 +254,34 @@ class Witness:
         if not known or known[-1].position in self._settled:
             return known
         position = max(position, known[-1].position)  # the fork may be newer than the row
-        fork = self._testimony(known, position)
-        if fork != known[-1]:
-            await db.execute(
-                "UPDATE cronoq_forks SET is_doubtful = is_doubtful AND $2, "
-                "is_dismissed = is_dismissed AND $6, "
-                "lost_commits = greatest(lost_commits, $3), lost_tasks = greatest(lost_tasks, $4), "
-                "lost_id = coalesce(greatest(nullif(lost_id, 0), nullif($5::bigint, 0)), 0) "
-                "WHERE position = $1",
-                *(fork.position, fork.is_doubtful, fork.lost_commits, fork.lost_tasks),
-                *(signed(fork.lost_id), fork.is_dismissed),
-            )
+        known = await self._amend(db, known, position)
         self._forget_lost(Lineage(forks=known), position)
-        return (*known[:-1], fork)
+        return known
 
-    def _testimony(self, known: tuple[Fork, ...], position: int) -> Fork:
-        """The latest fork, with what this server knows about it."""
-        fork = known[-1]
+    async def _amend(
+        self, db: Connection, known: tuple[Fork, ...], position: int
+    ) -> tuple[Fork, ...]:
+        """Adds what this server knows to the forks that are new to it."""
+        lineage, amended = Lineage(forks=known), list(known)
+        lost = [
+            (term, self._fork_past(term, known) or known[-1])
+            for term in (*self._terms, *self._unrecorded(known))
+            if known and not lineage.has_batch(term.position, position)
+        ]
+        for index, fork in enumerate(known):
+            if fork.position not in self._settled:
+                terms = [term for term, past in lost if past is fork]
+                amended[index] = self._testimony(fork, terms, known)
+                if amended[index] != fork:
+                    await _merge_fork(db, amended[index])
+        return tuple(amended)
+
+    def _testimony(self, fork: Fork, lost: list[SeenTerm], known: tuple[Fork, ...]) -> Fork:
+        """A fork, with what this server knows about it."""
         commits = tasks = highest = 0
-        lineage = Lineage(forks=known)
-        for term in (*self._terms, *self._unrecorded(known)):
-            if lineage.has_batch(term.position, position):
-                continue
+        for term in lost:
             # Two copies can reach the same history by different forks.
-            is_fork_lost = term.fork and all(term.fork != one.position for one in known)
-            kept = term.fork if is_fork_lost else fork.kept_position
+            kept = term.fork if term.has_lost_fork(known) else fork.kept_position
             is_comparable = history_of(term.position) == history_of(kept)
             commits = max(commits, term.position - kept if is_comparable else 0, 1)
             if (count := term.top - max(fork.kept_id, term.first_id - 1)) > 0:
@@ -296,7 +325,7 @@ class Witness:
     def _highest_marks(self) -> Marks:
         seen = [
             self._highest,
-            *(Marks(t.epoch, t.position, max(t.top, t.first_id)) for t in self._terms),
+            *(Marks(t.epoch, t.position, t.last_id) for t in self._terms),
         ]
         return Marks(*map(max, zip(*map(msgspec.structs.astuple, seen), strict=True)))
 
@@ -341,7 +370,7 @@ def _cause(
     was_led, was_watched = row["holder"] is not None, watched == before.instance
     if here.is_copy_of(before):
         return move, was_led
-    cause = move or "the database was restarted or replaced"
+    cause = move or _RESTARTED
     if not move and here.statistics_since and here.statistics_since == before.statistics_since:
         return cause, False
     may_lag = was_led and not before.is_synchronous
@@ -461,6 +490,19 @@ async def insert_fork(db: Connection, fork: Fork) -> None:
     row = fork.row()
     marks = ", ".join(f"${number + 1}" for number in range(len(row)))
     await db.execute(f"INSERT INTO cronoq_forks ({forks.COLUMNS}) VALUES ({marks})", *row)
+
+
+async def _merge_fork(db: Connection, fork: Fork) -> None:
+    """Other servers may have added to the row since it was read."""
+    await db.execute(
+        "UPDATE cronoq_forks SET is_doubtful = is_doubtful AND $2, "
+        "is_dismissed = is_dismissed AND $6, "
+        "lost_commits = greatest(lost_commits, $3), lost_tasks = greatest(lost_tasks, $4), "
+        "lost_id = coalesce(greatest(nullif(lost_id, 0), nullif($5::bigint, 0)), 0) "
+        "WHERE position = $1",
+        *(fork.position, fork.is_doubtful, fork.lost_commits, fork.lost_tasks),
+        *(signed(fork.lost_id), fork.is_dismissed),
+    )
 
 
 def _marks(row: Any) -> Marks:

@@ -316,7 +316,9 @@ class PostgresStore:
                         )
                     )
                     if self._witness.needs_fork:
-                        await session.run(partial(self._fork, now=now))
+                        await session.run(
+                            lambda db: self._witness.fork(db, session.instance, settings.shard, now)
+                        )
                     await self._recheck_failed_takeover()
             except Unusable as error:  # ends a running standby only when its turn comes
                 raise Misconfigured(str(error)) from error
@@ -334,13 +336,6 @@ class PostgresStore:
         self._segments = term.ledger.segments
         self._cache.clear()
         return term
-
-    async def _fork(self, db: Connection, now: Instant) -> None:
-        """Begins a term without a holder. That fences the leader, which then gives up the lock."""
-        async with transaction(db):
-            await self._witness.begin_term(
-                db, self._session.instance, self._settings.shard, None, now
-            )
 
     async def _recheck_failed_takeover(self) -> None:
         """Repeats its error until a server leads: the lock's holder may be stuck the same way."""
