@@ -188,8 +188,10 @@ async def test_standby_reports_whether_it_could_take_over(tmp_path) -> None:
         standby = Server(config.parse(ANY_PORT + text))
         assert b"cronoq_can_lead 0.0" in (await standby.metrics.render())[1]
         assert b"waiting for the store" in probe(standby._replica, "/healthz", "GET").body
+        assert probe(standby._replica, "/healthz", "GET", b"started").status_code == 503
         running = asyncio.create_task(standby.run(lambda _: None))
         await until(lambda: standby._replica.takeover_blocker is None)
+        assert probe(standby._replica, "/healthz", "GET", b"started").status_code == 200
         _, body = await standby.metrics.render()
         standby.stop()
         await running

@@ -167,8 +167,8 @@ def test_documents_of_other_kinds_have_fields_that_are_known() -> None:
 def test_readiness_asks_whether_the_process_lives(documents: list[dict[str, Any]]) -> None:
     """Never whether it leads: an update would wait for ever, and standbys would be killed."""
     for _, container in pods(documents):
-        for probe in ("readinessProbe", "livenessProbe"):
-            assert container[probe]["httpGet"] == {"path": "/healthz", "port": "metrics"}
+        for probe, path in (("readinessProbe", "/healthz?started"), ("livenessProbe", "/healthz")):
+            assert container[probe]["httpGet"] == {"path": path, "port": "metrics"}
     text = yaml.safe_dump_all(documents)
     assert "/readyz" not in text
 
@@ -483,6 +483,8 @@ def test_a_webhook_gets_its_secrets_as_the_guide_says(
         ),
         ([*BASE, "--set=shards[0].name=a,shards[0].number=300,shards[0].pools[0]=x"], "255"),
         ([*BASE, "--set=auth.tokens[0].value=short"], "16"),
+        ([*BASE, '--set-json=auth.tokens=[{"name":"a","pools":[]}]'], "pools"),
+        ([*BASE, "--set=shards[0].name=a-b,shards[0].number=1,shards[0].pools[0]=x"], "hyphen"),
         ([*BASE, "--set=terminationMarginSeconds=0"], "5"),
     ],
 )
@@ -491,6 +493,12 @@ def test_values_that_cannot_work_are_refused(arguments: list[str], message: str)
     with pytest.raises(subprocess.CalledProcessError) as failure:
         render(*arguments)
     assert any(part in failure.value.stderr for part in message.split("|")), failure.value.stderr
+
+
+def test_a_subchart_can_keep_a_draining_leader_in_its_service() -> None:
+    """Helm passes the condition of a dependency on as a value."""
+    documents = render(*BASE, "--set=enabled=true,service.publishNotReadyAddresses=true")
+    assert "publishNotReadyAddresses: true" in yaml.safe_dump_all(documents)
 
 
 def test_missing_go_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -85,6 +85,8 @@ serviceAccount:
 
 service:
   type: ClusterIP
+  # Lets new connections reach a leader that drains, but also pods that start or are unreachable.
+  publishNotReadyAddresses: false
   annotations: {}
 
 # Who may open connections: to everything if not enabled.

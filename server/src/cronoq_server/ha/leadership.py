@@ -48,6 +48,7 @@ class Candidate:
 
     Attributes:
         blocker: Why the last poll of the store failed; None if it succeeded.
+        has_reached_store: Whether any poll has succeeded.
     """
 
     def __init__(self, store: Store, clock: Clock) -> None:
@@ -55,6 +56,7 @@ class Candidate:
         self._clock = clock
         self._warned_at: Instant | None = None
         self.blocker: str | None = "the store has not answered yet"
+        self.has_reached_store = False
 
     @property
     def has_polled(self) -> bool:
@@ -77,6 +79,7 @@ class Candidate:
         if self._warned_at is not None:
             log.info("the store is available again", extra={"action": "store_recovered"})
         self.blocker = self._warned_at = None
+        self.has_reached_store = True
         return leadership
 
     def _note_blocker(self, cause: str) -> None:

@@ -137,6 +137,11 @@ class Replica:
         return self._candidate.has_polled
 
     @property
+    def has_reached_store(self) -> bool:
+        """Whether a poll of the store has ever succeeded."""
+        return self._candidate.has_reached_store
+
+    @property
     def stopping(self) -> bool:
         """Whether it was asked to stop."""
         return self._stopping.is_set()

@@ -20,6 +20,11 @@
 {{- if and $v.tls.requireClientCerts (not $v.tls.existingSecret) -}}
 {{- fail "tls.requireClientCerts: set tls.existingSecret" -}}
 {{- end -}}
+{{- range $v.shards -}}
+{{- if and (contains "-" .name) (eq $v.store.kind "postgres") (not $v.store.schema) (not (contains "schema" $v.config)) -}}
+{{- fail (printf "shards: %s becomes part of a schema's name, which takes no hyphen" .name) -}}
+{{- end -}}
+{{- end -}}
 {{- if and $v.shards (not $v.tls.existingSecret) (not $v.insecurePeerHttp) -}}
 {{- fail "shards pass callers' tokens on: set tls.existingSecret, or insecurePeerHttp to true" -}}
 {{- end -}}

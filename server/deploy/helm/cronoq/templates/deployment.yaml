@@ -71,10 +71,10 @@ spec:
             - {name: grpc, containerPort: 7070}
             - {name: http, containerPort: 7071}
             - {name: metrics, containerPort: 7072}
-          # Whether the process lives, not whether it leads: a standby is never "ready" in the sense
-          # of /readyz, and an update that waited for that would wait for ever.
+          # Whether it has reached its store, not whether it leads: a standby is never "ready" in the
+          # sense of /readyz, and an update that waited for that would wait for ever.
           readinessProbe:
-            httpGet: {path: /healthz, port: metrics}
+            httpGet: {path: "/healthz?started", port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3

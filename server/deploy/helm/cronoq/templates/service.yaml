@@ -15,6 +15,9 @@ metadata:
   {{- end }}
 spec:
   type: {{ $.Values.service.type }}
+  {{- if $.Values.service.publishNotReadyAddresses }}
+  publishNotReadyAddresses: true
+  {{- end }}
   selector:
     {{- include "cronoq.selector" $member | nindent 4 }}
   ports:

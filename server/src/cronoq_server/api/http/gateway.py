@@ -189,7 +189,7 @@ class Probes:
         """Serves one request."""
         path, method = scope["path"], scope["method"]
         if path in PROBES:
-            reply = probe(self._replica, path, method)
+            reply = probe(self._replica, path, method, scope["query_string"])
         elif path == METRICS and method in ("GET", "HEAD"):
             headers = by_name(scope["headers"])
             media, body = await self._metrics(headers.get("accept", ""), None)

@@ -102,7 +102,11 @@ class Middleware:
         """Serves one request."""
         path: str = scope["path"]
         if path in PROBES:
-            await answer(closing(probe(self._replica, path, scope["method"])), scope, send)
+            await answer(
+                closing(probe(self._replica, path, scope["method"], scope["query_string"])),
+                scope,
+                send,
+            )
             return
         if not self._replica.leading and path != METRICS:
             refusal = STOPPING if self._replica.stopping else NOT_LEADER
@@ -208,7 +212,7 @@ class Middleware:
             body.close()  # a refusal's traceback lives until the rest of the body is discarded
 
 
-def probe(replica: Replica, path: str, method: str) -> Reply:
+def probe(replica: Replica, path: str, method: str, query: bytes = b"") -> Reply:
     """The response to a health probe. Probes are public, so causes appear only in the log."""
     if replica.takeover_blocker is None:
         note = b""
@@ -219,7 +223,8 @@ def probe(replica: Replica, path: str, method: str) -> Reply:
     if method not in ("GET", "HEAD"):
         reply = Reply(b"only GET and HEAD\n", 405, [(b"allow", b"GET, HEAD")])
     elif path == "/healthz":
-        reply = Reply(b"alive\n" + note)
+        is_starting = query.partition(b"=")[0] == b"started" and not replica.has_reached_store
+        reply = Reply(b"alive\n" + note, 503 if is_starting else 200)
     elif replica.ready:
         reply = Reply(b"ready\n")
     else:
