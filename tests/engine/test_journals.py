@@ -412,6 +412,7 @@ def test_result_past_the_limit_fails_the_starter_and_cancels_the_other_subtasks(
 
     assert world.status(world.task) == Status.FAILED
     assert world.status(world.subtasks[1]) == Status.CANCELLED
+    assert world.redrive().has_full_journal
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,7 @@ from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.deferral import enter
+from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.steps.keys import restore_keys
 from cronoq_server.engine.steps.registrations import listed, skipped_warning, stale_refusal
 from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits, winners
@@ -171,6 +172,7 @@ def redrive_stored(
         left_behind.append(held)
     may_overlap = _may_overlap(unit.state, plans)
     may_lack_slot = any(_lacks_slot(unit, plan) for plan in plans)
+    full_journal = _full_journal_warning(unit.state, plans)
     kept_failure = _kept_failure_warning(plans)
     warnings = (
         "" if lineage is None else lineage.warning,
@@ -182,6 +184,7 @@ def redrive_stored(
         _OVERLAP_WARNING if may_overlap else "",
         _SLOT_WARNING if may_lack_slot else "",
         kept_failure,
+        full_journal,
         _sibling_warning(repair.possible_siblings),
     )
     answer = Redriven(
@@ -196,6 +199,7 @@ def redrive_stored(
         starter_waits=lineage is not None and lineage.role == Role.NONE,
         warnings=tuple(filter(None, warnings)),
         may_leave_work=bool(left_behind),
+        has_full_journal=bool(full_journal),
         may_overlap=may_overlap,
         may_lack_slot=may_lack_slot,
         may_repeat_failure=bool(kept_failure),
@@ -210,6 +214,19 @@ def redrive_stored(
         if may_overlap:  # `needs_turn` could not see its subtasks before they were live
             unit.give_turn(unit.state.tasks.live.get(stored.task_id))
     return answer
+
+
+def _full_journal_warning(state: State, plans: list[_Plan]) -> str:
+    for plan in plans:
+        if plan.end.journal is None or (plan.rewind is not None and not plan.rewind.entry):
+            continue
+        # The redrive's marker takes a row too.
+        if limit := Journal.restored(plan.end.journal).limit_passed(state.settings, 2, 0):
+            return (
+                f"the next step of task {plan.stored.task_id} runs, but then fails because "
+                f"{limit}; raise that limit first, or redrive from the start"
+            )
+    return ""
 
 
 def _sibling_warning(names: tuple[str, ...]) -> str:

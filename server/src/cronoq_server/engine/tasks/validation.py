@@ -168,8 +168,10 @@ def resources_refusal(state: State, spec: TaskSpec, *, is_new: bool = True) -> R
         name = asked if is_new else state.capacity.resources.account_name(asked)
         rules = state.capacity.resources.rules_of(name)
         if rules is None or rules.name in state.capacity.orphans:
+            needs_value = state.capacity.resources.account_name(name) == f"{name}:"
+            hint = f" without a value; name it as '{name}:VALUE'" if needs_value else ""
             return Refusal(
-                ErrorReason.RESOURCE_UNKNOWN, f"resources: there is no resource {name!r}"
+                ErrorReason.RESOURCE_UNKNOWN, f"resources: there is no resource {name!r}{hint}"
             )
         capacity = rules.burst if rules.permits is None else rules.permits
         if amount > capacity and amount > (capacity := state.capacity.largest_request(name, rules)):
