@@ -1380,7 +1380,7 @@ def test_a_project_that_names_another_scheduler_leaves_all_entries_to_beat():
 
 def test_a_crontab_in_a_zone_without_a_name_is_left_to_beat():
     schedule = {"report": {"task": "x", "schedule": schedules.crontab(0, 3)}}
-    entries = Beat(other_app(beat_schedule=schedule, timezone=timezone(timedelta(hours=8))))
+    entries = Beat(other_app(beat_schedule=schedule, timezone=timezone(timedelta(hours=9), "JST")))
     assert (entries.server_entries(), entries.other_entries()) == ([], ["report"])
 
 

@@ -32,6 +32,7 @@ from cronoq.spec import TaskCall, TaskSpec
 from cronoq.worker._handlers import is_async
 
 from ._arguments import Arguments
+from ._generated_defaults import warn_of_generated
 from ._handles import AppHandle
 from ._merging import merged_options
 from ._schedules import Cron
@@ -221,6 +222,8 @@ class TaskFunction(Generic[P, T]):
         """The arguments of an attempt. Those that cannot be read will be no better next time."""
         try:
             values = self._arguments.decode(attempt.payload, attempt.content_type, self._app.codec)
+            if attempt.number > 1:
+                warn_of_generated(values.values())
             return self._arguments.call_with(values, attempt)
         except PayloadError as error:
             raise Permanent(str(error)) from error

@@ -11,10 +11,10 @@ import functools
 import hashlib
 import json
 import logging
-import re
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from celery import beat, schedules
 from celery.app.defaults import DEFAULTS
@@ -63,7 +63,11 @@ def _field(values: Iterable[int], count: int) -> str:
 
 def _is_zone_name(zone: str) -> bool:
     """The text of a fixed offset or of dateutil's zones, such as `UTC+08:00`, is none."""
-    return re.fullmatch(r"[A-Za-z][\w/+-]*", zone) is not None
+    try:
+        ZoneInfo(zone)
+    except (KeyError, ValueError, OSError):
+        return False
+    return True
 
 
 class _Publisher(beat.Scheduler):
