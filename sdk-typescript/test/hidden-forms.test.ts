@@ -60,6 +60,7 @@ it("restores the keys of a Map that are members of an enum", async () => {
   const phases = new Map([[1, AT]]);
   await arrives(z.map(z.enum({ L1: 1, L2: 2 }), z.date()), phases);
   await arrives(z.map(z.literal([1, 2]), z.date()), phases);
+  await arrives(z.map(z.enum({ L1: 1 }).or(z.literal("all")), z.date()), phases);
   await arrives(v.map(v.picklist([1, 2]), v.date()), phases);
   await arrives(z.map(z.literal([1, "1"]), z.int()), new Map([["1", 2]]));
 });

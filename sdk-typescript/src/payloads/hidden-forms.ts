@@ -189,8 +189,8 @@ export function withHiddenForms(root: unknown, schema: object, formsAt: FormsAt)
     const items = after.map(([, item]) => item);
     if (form === "map") {
       const keys = layers.flatMap((it) => (it.takes === "map" ? layersOf(it.keys, "") : []));
-      const choices = keys.every((it) => it.choices ?? it.inner)
-        ? keys.flatMap((it) => it.choices ?? [])
+      const choices = keys.every((it) => it.choices ?? it.inner ?? it.anyOf ?? "const" in it)
+        ? keys.flatMap((it) => it.choices ?? ("const" in it ? [it.const] : []))
         : [];
       const restoredKey = (key: string): unknown =>
         (choices.includes(key) ? key : choices.find((it) => String(it) === key)) ??
