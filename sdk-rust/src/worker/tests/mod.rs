@@ -471,18 +471,8 @@ async fn a_delayed_retry_or_a_panic_after_a_drain_is_an_interruption() {
             }
         };
         worker.handler("echo", handler).unwrap();
-        worker.start().unwrap();
-        let mut stream = server.stream().await;
-        stream.accept();
-        stream.lease([lease_of(1)]);
-        soon(begun.notified()).await;
-        let serve = async {
-            assert!(matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(_))));
-            let report = stream.reports(1).await.remove(0);
-            assert!(matches!(report, Report::Fail(fail) if fail.interrupted));
-            stream.finish().await;
-        };
-        tokio::join!(soon(worker.stop_within(Duration::ZERO)), serve);
+        let report = report_at_stop(&mut server, &mut worker, &begun).await;
+        assert!(matches!(report, Report::Fail(fail) if fail.interrupted));
     }
 }
 
@@ -506,6 +496,17 @@ async fn handlers_that_do_not_end_are_reported_without_them() {
         }
     };
     worker.handler("echo", handler).unwrap();
+    let report = report_at_stop(&mut server, &mut worker, &begun).await;
+    assert!(matches!(report, Report::Fail(fail) if fail.message == "worker stopped"));
+    soon(token.cancelled()).await;
+}
+
+/// Starts a worker, and stops it without a grace period once its handler has `begun`.
+async fn report_at_stop(
+    server: &mut ScriptedServer,
+    worker: &mut Worker,
+    begun: &Notify,
+) -> Report {
     worker.start().unwrap();
     let mut stream = server.stream().await;
     stream.accept();
@@ -513,12 +514,11 @@ async fn handlers_that_do_not_end_are_reported_without_them() {
     soon(begun.notified()).await;
     let serve = async {
         assert!(matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(_))));
-        let Report::Fail(fail) = stream.reports(1).await.remove(0) else { panic!("no failure") };
-        assert_eq!(fail.message, "worker stopped");
+        let report = stream.reports(1).await.remove(0);
         stream.finish().await;
+        report
     };
-    tokio::join!(soon(worker.stop_within(Duration::ZERO)), serve);
-    soon(token.cancelled()).await;
+    tokio::join!(soon(worker.stop_within(Duration::ZERO)), serve).1
 }
 
 /// Signals when it is dropped.
