@@ -353,7 +353,11 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
         if one.skipped_unix_ns == at:
             detail = f"It was due {_ago(at, now)}: {one.skip_reason}."
         yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
-    elif one.chain_broken or (one.HasField("skipped_unix_ns") and one.skipped_unix_ns >= since):
+    elif one.chain_broken:
+        at, title = one.skipped_unix_ns, f"Schedule {one.name} has stopped"
+        detail = f"Further occurrences are skipped: {one.skip_reason}."
+        yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
+    elif one.HasField("skipped_unix_ns") and one.skipped_unix_ns >= since:
         at = one.skipped_unix_ns
         detail = f"Skipped {_ago(at, now)}: {one.skip_reason}."
         yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)

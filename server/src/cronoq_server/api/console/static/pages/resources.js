@@ -77,7 +77,7 @@ function Resize({ of, done }) {
   return html`
     <dialog ref=${box} aria-label=${`Resize ${of.name}`} ...${openWhile(busy)}><form onSubmit=${resize}>
       <h2>${of.name}</h2>
-      <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min="0" step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
+      <div class="row">${fields.map((field) => html`<label key=${field}>${field}<input name=${field} type="number" min=${field === "burst" ? 1 : 0} step=${field === "rate" ? "any" : 1} required defaultValue=${of[field]} onInput=${() => edited.add(field)}/></label>`)}
         ${of.isSum && html`<label>Only for this value (optional)<input name="value" onInput=${({ target }) => setIsValue(target.value.trim() !== "")}/></label>`}</div>
       <p class="dim">Fields that you do not edit stay as they are${of.isSum ? ", but a value that you name without an edit gets the size shown" : ""}. The new size survives restarts.</p>
       <${Trouble} error=${error}/>
