@@ -11,6 +11,7 @@ from contextlib import closing
 import asyncpg
 import pytest
 
+from cronoq_server.engine.ids import pack
 from cronoq_server.engine.model import MILLISECOND, SECOND
 from cronoq_server.outbox import database
 from cronoq_server.outbox.database import Database
@@ -161,6 +162,19 @@ async def test_the_first_term_after_an_upgrade_forks_if_the_database_has_restart
     await ask(made.primary, f"UPDATE {table} SET origin = NULL, first_id = NULL")
     assert await new.acquire_leadership("new", time.time_ns(), TimeBase())
     assert [fork.loss for fork in new.forks] == [""]
+
+
+async def test_ids_rise_past_lost_terms_of_an_old_release(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """Their ids carry their epochs, which the replica has not seen."""
+    replica, old = await made.replica(), place.open_with()
+    term = await lead(old)
+    await make_format_5(place)
+    await made.fall_behind(replica)
+    await made.promote(replica)
+    again = await lead(quick(place, url_of(replica.port)))
+    assert lineage_of(again).first_id > pack(None, term.epoch + 5, 0)
 
 
 async def test_a_loss_counts_again_if_a_restore_removes_its_record(

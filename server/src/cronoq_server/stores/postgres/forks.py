@@ -109,6 +109,11 @@ class SeenTerm(msgspec.Struct):
         """The highest id that it was seen to issue or skip."""
         return max(self.top, self.first_id)
 
+    def precedes(self, fork: Fork, known: tuple[Fork, ...]) -> bool:
+        """Whether one of the known forks skips both its task ids and its lease ids."""
+        has_later_leases = self.has_lost_fork(known) and self.since > fork.at
+        return self.last_id < fork.first_id and not has_later_leases
+
     def has_lost_fork(self, known: tuple[Fork, ...]) -> bool:
         """Whether it followed a fork that is not among these."""
         return bool(self.fork) and all(fork.position != self.fork for fork in known)
@@ -158,10 +163,14 @@ class Witness:
         cause, is_doubtful = _cause(
             row, here, arrival, watched=self._watched, lacks_commits=lacks_commits
         )
-        if _is_old_term(row) and row["since"] < float(instance.started) * SECOND <= now:
-            cause = cause or _RESTARTED  # it may be a former primary
-        if self._is_ahead_of(known, kept.position) and _began_on(row, instance):
-            cause = "the database was not the only one on which a server has led"
+        if not _is_old_term(row):
+            if self._is_ahead_of(known, kept.position) and _began_on(row, instance):
+                cause = "the database has missed a term that a server saw"
+        elif cause:
+            if row["first_id"] is None:  # each lost term of 0.5 took an epoch's range of ids
+                issued = _first_clock_id(row, shard, now, fingerprint, forks.FORK_TERMS)
+        elif row["since"] < float(instance.started) * SECOND <= now:
+            cause = _RESTARTED  # it may be a former primary
         if cause:
             seen, advance = self._highest_marks(), _advance(row, shard, now)
             marks = forks.forked(replace(kept, high_water=taken), seen, issued, advance)
@@ -236,16 +245,15 @@ class Witness:
             term.position, term.top = position, marks.high_water
 
     def _is_ahead_of(self, known: tuple[Fork, ...], position: int) -> bool:
-        """Whether it has seen a lost term with ids above those that these forks skip."""
+        """Whether it has seen a lost term that none of these forks skips."""
         position = max(position, _latest(known))  # a fork may be newer than the row
         lost = self._lost(Lineage(forks=known), position)
-        lost += [term for term in self._terms if term.has_lost_fork(known)]
-        return any(not known or term.last_id > known[-1].first_id for term in lost)
+        return any(not known or not term.precedes(known[-1], known) for term in lost)
 
     def _fork_past(self, term: SeenTerm, known: tuple[Fork, ...]) -> Fork | None:
         """The first fork that skips the ids of a lost term, and so reports its loss."""
         news = (fork for fork in known if fork.position not in self._settled)
-        return next((fork for fork in news if fork.first_id > term.last_id), None)
+        return next((fork for fork in news if term.precedes(fork, known)), None)
 
     async def _testify(
         self, db: Connection, known: tuple[Fork, ...], position: int
@@ -281,10 +289,11 @@ class Witness:
         commits = tasks = highest = 0
         for term in lost:
             # Two copies can reach the same history by different forks.
-            kept = term.fork if term.has_lost_fork(known) else fork.kept_position
+            is_apart = term.has_lost_fork(known)
+            kept, kept_id = (term.fork, 0) if is_apart else (fork.kept_position, fork.kept_id)
             is_comparable = history_of(term.position) == history_of(kept)
             commits = max(commits, term.position - kept if is_comparable else 0, 1)
-            if (count := term.top - max(fork.kept_id, term.first_id - 1)) > 0:
+            if (count := term.top - max(kept_id, term.first_id - 1)) > 0:
                 tasks, highest = tasks + count, max(highest, term.top)
         can_tell = commits or any(t.is_own and t.epoch == fork.kept_epoch for t in self._terms)
         return replace(
@@ -300,7 +309,11 @@ class Witness:
         )
 
     def _lost(self, lineage: Lineage, position: int) -> list[SeenTerm]:
-        return [term for term in self._terms if not lineage.has_batch(term.position, position)]
+        return [
+            term
+            for term in self._terms
+            if term.has_lost_fork(lineage.forks) or not lineage.has_batch(term.position, position)
+        ]
 
     def _unrecorded(self, known: tuple[Fork, ...]) -> list[SeenTerm]:
         """The lost terms whose record is gone, because the store went back beyond it."""
@@ -416,9 +429,11 @@ def issued_until(row: Any, shard: int | None, now: Instant) -> int:
     return forks.clock_id(shard, unsigned(row["first_id"]) - (ahead or 0), row["since"], now)
 
 
-def _first_clock_id(row: Any, shard: int | None, now: Instant, fingerprint: bytes) -> int:
+def _first_clock_id(
+    row: Any, shard: int | None, now: Instant, fingerprint: bytes, skipped: int = 0
+) -> int:
     """Where ids begin to follow the clock. It rises with time, since that term may be lost too."""
-    first_id = forks.epoch_first_id(shard, row["epoch"] + 1, fingerprint)
+    first_id = forks.epoch_first_id(shard, row["epoch"] + skipped + 1, fingerprint)
     return forks.clock_id(shard, first_id, row["since"] or now, now)
 
 
