@@ -81,7 +81,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         may_lack_slot: Whether one is about a fixed start that cannot be booked.
         may_repeat_failure: Whether one is about a kept failure that may end a task.
         may_repeat_sibling: Whether one is about steps that may have begun beside the named entry.
-        has_full_journal: Whether one is about a journal without room for another step.
+        has_full_journal: Whether one is about a journal that may lack room for another step.
     """
 
     changed: bool

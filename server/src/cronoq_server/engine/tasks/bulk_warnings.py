@@ -82,7 +82,7 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
     if event.rewind is None and done.dropped_signals:
         yield "some signals are dropped; if one had an id, send it again with a new one"
     if done.has_full_journal:
-        yield "some journals are full, so their next step runs but cannot be recorded"
+        yield "some journals are nearly full, so their next step may run without being recorded"
     if done.may_overlap:
         yield "some tasks may run beside others of their schedule, whatever its overlap"
     if done.may_lack_slot:

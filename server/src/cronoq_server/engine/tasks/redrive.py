@@ -47,7 +47,7 @@ from cronoq_server.engine.sequences.options import sequence_of
 from cronoq_server.engine.sequences.turns import take_turn
 from cronoq_server.engine.steps.compensation import is_compensating
 from cronoq_server.engine.steps.deferral import enter
-from cronoq_server.engine.steps.journal import Journal
+from cronoq_server.engine.steps.journal import WARN_PERCENT, Journal
 from cronoq_server.engine.steps.keys import restore_keys
 from cronoq_server.engine.steps.registrations import listed, skipped_warning, stale_refusal
 from cronoq_server.engine.steps.reopening import contenders, reopen_journal, reopen_waits, winners
@@ -220,10 +220,11 @@ def _full_journal_warning(state: State, plans: list[_Plan]) -> str:
     for plan in plans:
         if plan.end.journal is None or (plan.rewind is not None and not plan.rewind.entry):
             continue
-        # The redrive's marker takes a row too.
-        if limit := Journal.restored(plan.end.journal).limit_passed(state.settings, 2, 0):
+        # The redrive's marker takes a row too. The size of a result that did not fit is unknown.
+        size = state.settings.max_journal_bytes * (100 - WARN_PERCENT) // 100
+        if limit := Journal.restored(plan.end.journal).limit_passed(state.settings, 2, size):
             return (
-                f"the next step of task {plan.stored.task_id} runs, but then fails because "
+                f"the next step of task {plan.stored.task_id} runs, but may then fail because "
                 f"{limit}; raise that limit first, or redrive from the start"
             )
     return ""
