@@ -102,7 +102,8 @@ async def test_a_failure_waits_for_the_longest_delay_beside_it(first, longest, a
 def test_a_snooze_checks_its_delay_and_can_be_pickled():
     """A process pool hands it back to the handler."""
     with pytest.raises(ValueError, match="delay"):
-        Snooze(-1)
+        Snooze(float("nan"))
+    assert Snooze(-1).retry_after_s == 0
     copy = pickle.loads(pickle.dumps(Snooze(5, "429")))
     assert (copy.retry_after_s, copy.message) == (5, "429")
 

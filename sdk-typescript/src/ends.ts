@@ -52,14 +52,15 @@ export class Retryable extends Error {
 export class Snooze extends Retryable {
   /**
    * Runs the handler again after `delayMs`, or after 24 hours if that is sooner.
+   * A negative delay is none.
    *
-   * @throws {RangeError} The delay is negative or no number.
+   * @throws {RangeError} The delay is not finite.
    */
   constructor(delayMs: number, reason = "", options: ErrorOptions = {}) {
-    if (!(delayMs >= 0 && Number.isFinite(delayMs))) {
-      throw new RangeError(`delayMs: must be finite and not negative, got ${delayMs}`);
+    if (!Number.isFinite(delayMs)) {
+      throw new RangeError(`delayMs: must be finite, got ${delayMs}`);
     }
-    super(reason, { ...options, retryAfterMs: delayMs });
+    super(reason, { ...options, retryAfterMs: Math.max(0, delayMs) });
     this.name = "Snooze";
   }
 }

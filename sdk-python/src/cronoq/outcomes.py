@@ -58,10 +58,12 @@ class Snooze(Retryable):
     def __init__(self, delay: Seconds, reason: str = "") -> None:
         """Runs the handler again after `delay` seconds, or after 24 hours if that is sooner.
 
+        A negative delay is none.
+
         Raises:
-            ValueError: The delay is negative or not a number.
+            ValueError: The delay is not a number.
         """
-        super().__init__(reason, retry_after=checked_seconds("delay", delay, minimum=0))
+        super().__init__(reason, retry_after=max(0, checked_seconds("delay", delay)))
 
     def __reduce__(self) -> tuple[object, ...]:
         # Skips the constructor, whose parameters a subclass may change.
