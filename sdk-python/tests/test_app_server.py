@@ -30,6 +30,7 @@ from cronoq import (
     RetryPolicy,
     TaskFailedError,
     TaskStatus,
+    Worker,
     ZlibTransform,
 )
 from cronoq.errors import PermissionDeniedError
@@ -257,6 +258,41 @@ async def test_a_lifespan_without_worker_only_submits() -> None:
     async with web.router.lifespan_context(web):
         assert (await app.submit(app.tasks["square"], 1)).id > 0
         assert len(await app.client.workers()) == 0
+
+
+async def test_a_lifespan_drains_its_pools_together(cronoq_server: TestServer) -> None:
+    """One after another, the last would take tasks until the supervisor kills it."""
+    app, both, stop = App(cronoq_server.endpoint), asyncio.Barrier(2), Worker.stop
+    for pool in ("default", "mail"):
+        app.task(kind=pool, pool=pool)(lambda: None)
+    stopped = []
+
+    async def stop_with_the_other(worker):
+        await both.wait()
+        await stop(worker)
+        stopped.append(worker.options.pool)
+
+    with patch.object(Worker, "stop", stop_with_the_other):
+        async with app.worker_lifespan():
+            pass
+    assert sorted(stopped) == ["default", "mail"]
+
+
+async def test_a_web_application_starts_before_its_server_answers(
+    cronoq_server: TestServer,
+) -> None:
+    """Gunicorn stops all its processes if one fails to start."""
+    app, answers = App(cronoq_server.endpoint), asyncio.Event()
+    ping = app.task(kind="ping")(lambda: "pong")
+    with (
+        patch.object(App, "prepare_workers", answers.wait),
+        patch("cronoq.app._lifespan.STARTUP_MAX_S", 0),
+    ):
+        async with app.worker_lifespan():
+            handle = await app.submit(ping)
+            assert not await app.client.workers()
+            answers.set()
+            assert await handle.result() == "pong"
 
 
 async def test_an_app_can_be_pointed_at_a_server_for_a_while(cronoq_server: TestServer) -> None:

@@ -45,6 +45,7 @@ from cronoq.worker.processes._options import ChildHooks
 
 from ._blocking import BlockingApp
 from ._handles import AppHandle
+from ._lifespan import draining, starting
 from ._reused_arguments import ReuseCheck
 from ._schedules import Cron, as_cron, put_if_new
 from ._task_function import Async, TaskDecorator, TaskFunction, task_function
@@ -602,8 +603,11 @@ class App:
             async with self, contextlib.AsyncExitStack() as stack:
                 if worker:
                     await self.prepare_workers(pools)
-                    for pool in pools or self.pools():
-                        await _join_test_server(await stack.enter_async_context(self.worker(pool)))
+                    workers = [self.worker(pool) for pool in pools or self.pools()]
+                    await stack.enter_async_context(draining(workers))
+                    for each in workers:
+                        each.start()
+                        await _join_test_server(each)
                 yield self
         finally:
             self._endpoint = before
@@ -612,12 +616,18 @@ class App:
         """The client for the life of a web application: `FastAPI(lifespan=app.lifespan)`."""
         return _nothing_of(self.running())
 
-    def worker_lifespan(self, _web: object = None) -> AbstractAsyncContextManager[None]:
+    @contextlib.asynccontextmanager
+    async def worker_lifespan(self, _web: object = None) -> AsyncIterator[None]:
         """Client and workers for the life of a web application, on its event loop.
 
-        Run CPU-heavy functions in a separate process instead.
+        Run CPU-heavy functions in a separate process instead. If no server answers for 10 s, the
+        application starts, and the workers follow once the schedules are saved.
         """
-        return _nothing_of(self.running(worker=True))
+        workers = [self.worker(pool) for pool in self.pools()]
+        async with self, draining(workers), starting(self.prepare_workers, workers) as has_started:
+            for worker in workers if has_started else ():
+                await _join_test_server(worker)
+            yield
 
     async def run(self, *pools: str) -> None:
         """Runs workers until `stop` is called or the task is cancelled; drains in both cases.
