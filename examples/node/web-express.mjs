@@ -14,7 +14,8 @@ web.post("/counts", async (request, response) => {
 });
 web.get("/counts/:key", async (request, response) => {
   try {
-    const { id, status } = await client.get(request.params.key);
+    const { id, kind, status } = await client.get(request.params.key);
+    if (kind !== "count_words") return response.sendStatus(404);
     response.json({ status, words: status === "succeeded" ? await client.result(id) : null });
   } catch (error) {
     if (!(error instanceof TaskUnknownError || error instanceof InvalidRequestError)) throw error;

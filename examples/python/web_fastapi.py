@@ -19,5 +19,7 @@ async def show(key: str):
         task = await app.client.get(key)
     except (TaskUnknownError, InvalidRequestError):
         raise HTTPException(404) from None
+    if task.kind != count_words.kind:
+        raise HTTPException(404)
     words = await app.client.result(task) if task.status == "succeeded" else None
     return {"status": task.status.name.lower(), "words": words}

@@ -19,5 +19,7 @@ def show(key):
         task = app.blocking.client.get(key)
     except (TaskUnknownError, InvalidRequestError):
         abort(404)
+    if task.kind != count_words.kind:
+        abort(404)
     words = app.blocking.client.result(task) if task.status == "succeeded" else None
     return {"status": task.status.name.lower(), "words": words}

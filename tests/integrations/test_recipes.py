@@ -9,7 +9,7 @@ import asyncpg
 import httpx
 import pytest
 
-from cronoq import TaskFilter
+from cronoq import Client, TaskFilter
 from cronoq_server.outbox.schema import install_sql
 from tests.integrations.environments import ROOT, background, page_with, python_with, run
 from tests.ports import free_port
@@ -116,6 +116,9 @@ async def counts_words(*commands, cwd, env):
         async with web:
             assert (await page_with(web, "/counts/nobody")).status_code == 404
             assert (await web.get("/counts/" + "k" * 5000)).status_code == 404
+            async with Client(env["CRONOQ_ENDPOINT"]) as client:
+                await client.submit("invoice", key="invoice-7")
+            assert (await web.get("/counts/invoice-7")).status_code == 404
             posted = await web.post("/counts", params={"text": "one two three"})
             assert posted.status_code == 202
             assert (await page_with(web, posted.json()["url"], "succeeded")).json()["words"] == 3
