@@ -164,17 +164,22 @@ async def test_the_first_term_after_an_upgrade_forks_if_the_database_has_restart
     assert [fork.loss for fork in new.forks] == [""]
 
 
-async def test_ids_rise_past_lost_terms_of_an_old_release(
+async def test_the_gap_before_a_lost_term_of_an_old_release_is_not_counted(
     made: Databases, place: PostgresPlace
 ) -> None:
-    """Their ids carry their epochs, which the replica has not seen."""
-    replica, old = await made.replica(), place.open_with()
+    """Its ids carry its epoch."""
+    kept, old, new = postgres_kept(place, made.primary), place.open_with(), place.open_with()
+    await old.release_leadership(await lead(old))
+    await kept.back_up()
     term = await lead(old)
-    await make_format_5(place)
-    await made.fall_behind(replica)
-    await made.promote(replica)
-    again = await lead(quick(place, url_of(replica.port)))
-    assert lineage_of(again).first_id > pack(None, term.epoch + 5, 0)
+    for number in (1, 2, 3):
+        await old.commit(term, batch(number, inserted(pack(None, term.epoch, number))))
+    await place.execute("UPDATE cronoq_leader SET first_id = NULL")
+    assert await acquire(new) is None
+    await old.release_leadership(term)
+    await kept.restore()
+    await lead(new)
+    assert [fork.lost_tasks for fork in new.forks] == [3]
 
 
 async def test_a_loss_counts_again_if_a_restore_removes_its_record(

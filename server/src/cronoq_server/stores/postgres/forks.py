@@ -166,10 +166,7 @@ class Witness:
         if not _is_old_term(row):
             if self._is_ahead_of(known, kept.position) and _began_on(row, instance):
                 cause = "the database has missed a term that a server saw"
-        elif cause:
-            if row["first_id"] is None:  # each lost term of 0.5 took an epoch's range of ids
-                issued = _first_clock_id(row, shard, now, fingerprint, forks.FORK_TERMS)
-        elif row["since"] < float(instance.started) * SECOND <= now:
+        elif not cause and row["since"] < float(instance.started) * SECOND <= now:
             cause = _RESTARTED  # it may be a former primary
         if cause:
             seen, advance = self._highest_marks(), _advance(row, shard, now)
@@ -215,7 +212,9 @@ class Witness:
         self._watched = instance
         self.learn(lineage.forks)
 
-    async def observe(self, db: Connection, *, instance: Instance, reads_forks: bool) -> None:
+    async def observe(
+        self, db: Connection, *, instance: Instance, shard: int | None, reads_forks: bool
+    ) -> None:
         """A standby's look at the store; records a loss that the leader did not know of."""
         self.needs_fork = False
         row = await db.fetchrow(_ROW)
@@ -237,7 +236,7 @@ class Witness:
         if not Lineage(forks=self.forks).has_batch(position, marks.position):
             return
         if term is None:
-            first_id = unsigned(row["first_id"] or 0)
+            first_id = unsigned(row["first_id"] or 0) or ids.pack(shard, row["epoch"], 1)
             self._terms.append(
                 SeenTerm(*name, first_id, position, marks.high_water, _latest(self.forks))
             )
@@ -429,11 +428,9 @@ def issued_until(row: Any, shard: int | None, now: Instant) -> int:
     return forks.clock_id(shard, unsigned(row["first_id"]) - (ahead or 0), row["since"], now)
 
 
-def _first_clock_id(
-    row: Any, shard: int | None, now: Instant, fingerprint: bytes, skipped: int = 0
-) -> int:
+def _first_clock_id(row: Any, shard: int | None, now: Instant, fingerprint: bytes) -> int:
     """Where ids begin to follow the clock. It rises with time, since that term may be lost too."""
-    first_id = forks.epoch_first_id(shard, row["epoch"] + skipped + 1, fingerprint)
+    first_id = forks.epoch_first_id(shard, row["epoch"] + 1, fingerprint)
     return forks.clock_id(shard, first_id, row["since"] or now, now)
 
 

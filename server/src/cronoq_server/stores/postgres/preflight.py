@@ -50,7 +50,10 @@ async def check_privileges(db: Connection, schema: str) -> None:
     role, name = quoted(await db.fetchval("SELECT current_user")), quoted(schema)
     tables = await db.fetch(_TABLES, name, READ_WRITE)
     if absent := sorted(PRIVILEGES.keys() - {row[0] for row in tables}):
-        raise Misconfigured(f"schema {name} lacks {', '.join(absent)}: restore it from a backup")
+        raise Misconfigured(
+            f"schema {name} lacks {', '.join(absent)}: restore it from a backup, or, "
+            "if an older release's was restored, stop all servers and run raise-epoch"
+        )
     for privilege in ("USAGE", "CREATE"):
         ask = "SELECT has_schema_privilege(to_regnamespace($1)::oid, $2)"
         if not await db.fetchval(ask, name, privilege):

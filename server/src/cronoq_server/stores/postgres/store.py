@@ -312,7 +312,7 @@ class PostgresStore:
                         await session.run(partial(check_compatible, shard=settings.shard))
                     await session.run(
                         lambda db: self._witness.observe(
-                            db, instance=session.instance, reads_forks=is_due
+                            db, instance=session.instance, shard=settings.shard, reads_forks=is_due
                         )
                     )
                     if self._witness.needs_fork:
