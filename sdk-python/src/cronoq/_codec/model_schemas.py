@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import enum
 from typing import Any
 
-from pydantic import PydanticInvalidForJsonSchema
+from pydantic import BaseModel, PydanticInvalidForJsonSchema
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
 from .core_schemas import IS_SET, Node, definitions_of, nodes_in
@@ -102,6 +103,24 @@ class ResultSchema(PayloadSchema):
     Computed fields are optional, since a subclass or a serializer may leave them out.
     """
 
+    def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
+        """Notes the bytes outside all models, which msgspec writes."""
+        referenced = definitions_of(schema)
+        in_models: set[int] = set()
+        for node in nodes_in(schema, referenced):
+            if id(node) not in in_models and hasattr(node.get("cls"), "__pydantic_fields__"):
+                in_models.update(map(id, nodes_in(node, referenced)))
+        self._outer_bytes = {
+            id(node) for node in nodes_in(schema, referenced) if node.get("type") == "bytes"
+        } - in_models
+        return super().generate(schema, mode)
+
+    def bytes_schema(self, schema: Any) -> JsonSchemaValue:
+        """Only pydantic writes bytes as text."""
+        if id(schema) in self._outer_bytes:
+            return {"type": "string", "contentEncoding": "base64"}
+        return super().bytes_schema(schema)
+
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         """Gives no type to `SerializeAsAny`, or to models that a serializer hides from renaming."""
         described = super().generate_inner(schema)
@@ -165,13 +184,19 @@ class ResultSchema(PayloadSchema):
         )
 
     def model_schema(self, schema: Any) -> JsonSchemaValue:
-        """See the base class."""
+        """A bare `BaseModel` stands for any subclass."""
+        if schema["cls"] is BaseModel:
+            return {"type": "object"}
         described = super().model_schema(_by_written_keys(schema))
         return _as_serialized(self._with_computed(described, schema), schema)
 
     def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
-        """See the base class."""
+        """Pydantic omits a field that only `__post_init__` sets, but msgspec writes it."""
         described = super().dataclass_schema(_by_written_keys(schema))
+        if "properties" in described and not hasattr(schema["cls"], "__pydantic_fields__"):
+            for field in dataclasses.fields(schema["cls"]):
+                if not field.init and field.default is dataclasses.MISSING:
+                    described["properties"].setdefault(field.name, {})
         return _as_serialized(self._with_computed(described, schema), schema)
 
     def typed_dict_schema(self, schema: Any) -> JsonSchemaValue:
