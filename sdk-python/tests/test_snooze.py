@@ -103,7 +103,7 @@ def test_a_snooze_checks_its_delay_and_can_be_pickled():
     """A process pool hands it back to the handler."""
     with pytest.raises(ValueError, match="delay"):
         Snooze(float("nan"))
-    assert Snooze(-1).retry_after_s == 0
+    assert Snooze(-1).retry_after_s == Retryable(retry_after=-1).retry_after_s == 0
     copy = pickle.loads(pickle.dumps(Snooze(5, "429")))
     assert (copy.retry_after_s, copy.message) == (5, "429")
 

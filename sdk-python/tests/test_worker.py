@@ -702,7 +702,7 @@ async def test_a_reason_that_is_no_text_harms_no_other_report(
     assert sorted(map(str, kinds)) == ["cancelled", "complete", "nack"]
 
 
-@pytest.mark.parametrize("wait", [-1, float("nan"), float("inf")])
+@pytest.mark.parametrize("wait", [float("nan"), float("inf")])
 def test_a_retry_after_that_is_no_time_is_refused(wait: float) -> None:
     """Where it is said."""
     with pytest.raises(ValueError, match="retry_after"):

@@ -29,17 +29,17 @@ export class Retryable extends Error {
   readonly [END] = "retryable";
   readonly retryAfterMs: number | undefined;
 
-  /** @throws {RangeError} The wait is negative or no number. */
+  /** @throws {RangeError} The wait is not finite. A negative one is none. */
   constructor(message = "", options: RetryableOptions = {}) {
     const [failure, note] = encodeFailure(copyFields(options, FAILURE));
     super(textOf(message) + note, options);
     this.name = "Retryable";
     withFailure(this, failure);
     const wait = options.retryAfterMs;
-    if (wait !== undefined && !(wait >= 0 && Number.isFinite(wait))) {
-      throw new RangeError(`retryAfterMs: must be finite and not negative, got ${wait}`);
+    if (wait !== undefined && !Number.isFinite(wait)) {
+      throw new RangeError(`retryAfterMs: must be finite, got ${wait}`);
     }
-    this.retryAfterMs = wait;
+    this.retryAfterMs = wait && Math.max(0, wait);
   }
 }
 
@@ -60,7 +60,7 @@ export class Snooze extends Retryable {
     if (!Number.isFinite(delayMs)) {
       throw new RangeError(`delayMs: must be finite, got ${delayMs}`);
     }
-    super(reason, { ...options, retryAfterMs: Math.max(0, delayMs) });
+    super(reason, { ...options, retryAfterMs: delayMs });
     this.name = "Snooze";
   }
 }

@@ -210,10 +210,11 @@ describe("a handler without a server", () => {
     assert.equal((await soon(running)).failure, "aborted by the server");
   });
 
-  for (const wait of [-1, NaN, Infinity]) {
+  for (const wait of [NaN, Infinity]) {
     it(`refuses a wait of ${wait} where it is said`, () => {
       assert.throws(() => new Retryable("x", { retryAfterMs: wait }), RangeError);
     });
+    assert.equal(new Retryable("x", { retryAfterMs: -1 }).retryAfterMs, 0);
   }
 
   it("gives no bytes that a codec did not give", async () => {

@@ -32,19 +32,20 @@ class Retryable(Exception):
 
         Args:
             message: Human-readable reason.
-            retry_after: Wait before the next attempt, seconds; replaces the backoff.
+            retry_after: Wait before the next attempt, seconds; replaces the backoff. A negative
+                one is none.
             code: As for `Permanent`; kept if this failure ends the task or the step.
             details: Likewise.
 
         Raises:
-            ValueError: The wait is negative or not a number.
+            ValueError: The wait is not a finite number.
         """
         message = _give_failure(self, message, code, details)
         super().__init__(message)
         self.message = message
         self.retry_after = retry_after
-        self.retry_after_s = None if retry_after is None else seconds(retry_after)
-        if self.retry_after_s is not None and not 0 <= self.retry_after_s < math.inf:
+        self.retry_after_s = None if retry_after is None else max(seconds(retry_after), 0)
+        if self.retry_after_s is not None and not math.isfinite(self.retry_after_s):
             raise ValueError(f"retry_after: {retry_after!r} is not a valid delay")
 
 
