@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import sys
@@ -25,6 +26,7 @@ from cronoq import (
     Kind,
     MissPolicy,
     Overlap,
+    Permanent,
     PoolSpec,
     ResourceSpec,
     RetryPolicy,
@@ -281,11 +283,16 @@ async def test_a_lifespan_drains_its_pools_together(cronoq_server: TestServer) -
 async def test_a_web_application_starts_before_its_server_answers(
     cronoq_server: TestServer,
 ) -> None:
-    """Gunicorn stops all its processes if one fails to start."""
+    """Gunicorn stops all its processes if one fails to start. A late refusal stops no worker."""
     app, answers = App(cronoq_server.endpoint), asyncio.Event()
     ping = app.task(kind="ping")(lambda: "pong")
+
+    async def prepare(_):
+        await answers.wait()
+        raise PermissionDeniedError("no admin")
+
     with (
-        patch.object(App, "prepare_workers", answers.wait),
+        patch.object(App, "prepare_workers", prepare),
         patch("cronoq.app._lifespan.STARTUP_MAX_S", 0),
     ):
         async with app.worker_lifespan():
@@ -293,6 +300,21 @@ async def test_a_web_application_starts_before_its_server_answers(
             assert not await app.client.workers()
             answers.set()
             assert await handle.result() == "pong"
+
+
+async def test_a_failure_is_reported_though_logging_it_raises(cronoq_server: TestServer) -> None:
+    """As a filter does that reads the id of a request."""
+    app = App(cronoq_server.endpoint)
+
+    @app.task
+    def charge() -> None:
+        raise Permanent("declined")
+
+    filters = [lambda record: not record.exc_info or record.request_id]
+    with patch.object(logging.getLogger("cronoq.worker"), "filters", filters):
+        async with app.running(worker=True):
+            with pytest.raises(TaskFailedError, match="declined"):
+                await (await app.submit(charge)).result()
 
 
 async def test_an_app_can_be_pointed_at_a_server_for_a_while(cronoq_server: TestServer) -> None:

@@ -42,12 +42,12 @@ async def starting(
     async def start() -> None:
         try:
             await until_available(prepare)
-            for worker in workers:
-                worker.start()
         except Exception:
-            if is_late:
-                logger.exception("the workers cannot start")
-            raise
+            if not is_late:
+                raise
+            logger.exception("the workers start, but not all schedules are saved")
+        for worker in workers:
+            worker.start()
 
     is_late, task = False, asyncio.create_task(start())
     try:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import traceback
+from typing import Any
 
 from cronoq.attempt import Attempt
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended, failure_of
@@ -15,7 +17,16 @@ from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome, clean
 
 from ._log_handler import LogHandler
 
-logger = logging.getLogger("cronoq.worker")
+
+class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A filter that raises, or a closed stream, must not keep an outcome from being reported."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        with contextlib.suppress(Exception):
+            super().log(level, msg, *args, stacklevel=2, **kwargs)
+
+
+logger = _SafeLogger(logging.getLogger("cronoq.worker"))
 
 
 def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:

@@ -415,14 +415,25 @@ class WorkerRun:
             self.report(run, outcome)
 
     def _run_blocking(self, handler: Handler, attempt: Attempt, run: RunningAttempt) -> None:
-        outcome = handler.run_blocking(attempt, run)
+        outcome = self._outcome_in_thread(handler, attempt, run)
         # The thread keeps its slot for the next waiting lease, which saves two thread switches.
         while self.session.is_prefetching and (following := self._take_for_thread()) is not None:
             self.report(run, outcome)
             run, found = following, self._handlers.find(following.kind)
             assert found is not None
-            outcome = contextvars.Context().run(found.run_blocking, Attempt(run, self), run)
+            outcome = contextvars.Context().run(
+                self._outcome_in_thread, found, Attempt(run, self), run
+            )
         self.report(run, outcome)
+
+    def _outcome_in_thread(
+        self, handler: Handler, attempt: Attempt, run: RunningAttempt
+    ) -> Outcome:
+        try:
+            return handler.run_blocking(attempt, run)
+        except BaseException:
+            self.report(run, _INTERRUPTED)  # or heartbeats would keep its lease for ever
+            raise
 
     def _take_for_thread(self) -> RunningAttempt | None:
         """Takes the next waiting lease, unless only the event loop can start it."""
