@@ -214,8 +214,11 @@ describe("a handler without a server", () => {
     it(`refuses a wait of ${wait} where it is said`, () => {
       assert.throws(() => new Retryable("x", { retryAfterMs: wait }), RangeError);
     });
-    assert.equal(new Retryable("x", { retryAfterMs: -1 }).retryAfterMs, 0);
   }
+
+  it("takes a negative wait for none", () => {
+    assert.equal(new Retryable("x", { retryAfterMs: -1 }).retryAfterMs, 0);
+  });
 
   it("gives no bytes that a codec did not give", async () => {
     const broken: Codec = {
