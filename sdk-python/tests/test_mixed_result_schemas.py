@@ -31,6 +31,17 @@ def test_a_dataclass_around_a_model_is_described_as_it_is_written():
     assert "contentEncoding" not in meta["etag"]
 
 
-def test_a_bare_model_is_any_object():
+def test_a_dataclass_in_and_beside_a_model_has_two_forms():
+    """One definition would corrupt the bytes of the other use."""
+
+    class Folder(BaseModel):
+        file: File
+
+    schema = schema_of(tuple[File, Folder], is_result=True)
+    assert schema["prefixItems"][0]["properties"]["data"]["contentEncoding"] == "base64"
+    assert "contentEncoding" not in schema["$defs"]["File"]["properties"]["data"]
+
+
+def test_a_bare_model_is_any_value():
     """Generated types would drop all fields of the subclass."""
     assert "properties" not in str(schema_of(BaseModel, is_result=True))

@@ -104,26 +104,36 @@ class ResultSchema(PayloadSchema):
     """
 
     def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
-        """Notes the bytes outside all models, which msgspec writes."""
+        """Notes the nodes outside all models, which msgspec writes."""
         referenced = definitions_of(schema)
-        in_models: set[int] = set()
-        for node in nodes_in(schema, referenced):
-            if id(node) not in in_models and hasattr(node.get("cls"), "__pydantic_fields__"):
-                in_models.update(map(id, nodes_in(node, referenced)))
-        self._outer_bytes = {
-            id(node) for node in nodes_in(schema, referenced) if node.get("type") == "bytes"
-        } - in_models
+        nodes = {id(node): node for node in nodes_in(schema, referenced)}
+        inner: dict[int, Node] = {}
+        for key, node in nodes.items():
+            if key not in inner and node.get("type") == "model":
+                inner.update((id(part), part) for part in nodes_in(node, referenced))
+        self._outer = {key: node for key, node in nodes.items() if key not in inner}
+        self._inner_refs = {node["ref"] for node in inner.values() if "ref" in node}
         return super().generate(schema, mode)
+
+    def _unshared(self, node: Node) -> Node:
+        """Inlines the outer use of a type with bytes that a model uses too."""
+        is_shared = id(node) in self._outer and node.get("ref") in self._inner_refs
+        if is_shared and any(
+            one.get("type") == "bytes" for one in nodes_in(node, self._referenced)
+        ):
+            node = {key: part for key, part in node.items() if key != "ref"}
+            self._outer[id(node)] = node
+        return node
 
     def bytes_schema(self, schema: Any) -> JsonSchemaValue:
         """Only pydantic writes bytes as text."""
-        if id(schema) in self._outer_bytes:
+        if id(schema) in self._outer:
             return {"type": "string", "contentEncoding": "base64"}
         return super().bytes_schema(schema)
 
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         """Gives no type to `SerializeAsAny`, or to models that a serializer hides from renaming."""
-        described = super().generate_inner(schema)
+        described = super().generate_inner(self._unshared(schema))
         serializer = schema.get("serialization", {})
         function = serializer.get("function")
         module = str(getattr(getattr(function, "func", function), "__module__", ""))
@@ -186,7 +196,7 @@ class ResultSchema(PayloadSchema):
     def model_schema(self, schema: Any) -> JsonSchemaValue:
         """A bare `BaseModel` stands for any subclass."""
         if schema["cls"] is BaseModel:
-            return {"type": "object"}
+            return {}
         described = super().model_schema(_by_written_keys(schema))
         return _as_serialized(self._with_computed(described, schema), schema)
 
