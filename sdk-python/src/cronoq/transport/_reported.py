@@ -135,7 +135,7 @@ def clean_message(text: str) -> str:
     """Returns text that every store can hold: no NUL, no lone surrogates, of bounded length."""
     if text.isascii() and len(text) <= MESSAGE_BYTES_MAX and "\0" not in text:
         return text
-    raw = clean_utf8(text)
+    raw = clean_utf8(text[: MESSAGE_BYTES_MAX + 1])
     if len(raw) > MESSAGE_BYTES_MAX:
         room = MESSAGE_BYTES_MAX - len(_CUT_MARK.encode())
         return raw[:room].decode("utf-8", "ignore") + _CUT_MARK

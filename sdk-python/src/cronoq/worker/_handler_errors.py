@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import traceback
-from typing import Any
 
+from cronoq._safe_logger import logger
 from cronoq.attempt import Attempt
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended, failure_of
 from cronoq.steps._lease import Stop
@@ -16,17 +15,6 @@ from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome, clean_message
 
 from ._log_handler import LogHandler
-
-
-class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
-    """A filter that raises, or a closed stream, must not keep an outcome from being reported."""
-
-    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        with contextlib.suppress(Exception):
-            super().log(level, msg, *args, stacklevel=2, **kwargs)
-
-
-logger = _SafeLogger(logging.getLogger("cronoq.worker"))
 
 
 def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:
@@ -42,8 +30,7 @@ def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt
         return Cancelled() if run.stop is Stop.ABORTED else run.stop.failure
     try:
         outcome = _outcome(error, attempt, run)
-    # Formatting an exception runs its own code, which may raise.
-    except Exception:
+    except Exception:  # noqa: BLE001 - formatting runs the exception's own code
         logger.exception("an exception of task %d cannot be read", run.task_id)
         outcome = Failed(
             type(error).__name__,
