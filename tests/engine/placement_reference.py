@@ -304,7 +304,13 @@ class Reference:
                     mine = [task for task in mine if task.tenant == turn]
                 if mine:
                     heads.append(min(mine, key=lambda task: task.rank(now)))
-        return min(heads, key=lambda task: task.rank(now), default=None)
+        best = min(heads, key=lambda task: task.rank(now), default=None)
+        for head in reversed(heads):
+            if head.pool == best.pool and head.priority < best.priority:
+                peers = [t for t in in_line if (t.pool, t.priority) == (head.pool, head.priority)]
+                if any(task.rank(now) < best.rank(now) for task in peers):
+                    best = head
+        return best
 
     def _starved_tasks(self, now: int) -> list[RefTask]:
         starved_tasks = []

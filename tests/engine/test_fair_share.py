@@ -4,8 +4,9 @@ import itertools
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
-from cronoq_server.engine.model import SECOND, PoolSettings
+from cronoq_server.engine.model import SECOND, PoolSettings, Priority
 from tests.engine.harness import World, spec
 
 TICK = SECOND // 10
@@ -66,3 +67,23 @@ def test_only_the_ratio_of_weights_matters(unit: float) -> None:
         used[lease.spec.tenant] += 1
         world.complete(session, number)
     assert used == {"a": 10, "b": 30}
+
+
+@pytest.mark.parametrize("prefetch", [0, 10])
+@pytest.mark.parametrize(("newcomers", "overtakers_max"), [(1, 0), (300, 5)])
+def test_a_lower_class_does_not_hold_up_overdue_tasks(prefetch, newcomers, overtakers_max):
+    """The old backlog outranks the new tasks of the tenants whose turn comes first."""
+    world = World(PoolSettings("default", fair_share=True), checks=False)
+    world.add(*[spec(tenant="flood", priority=Priority.LOW)] * 40)
+    world.add(*[spec(tenant="late", deadline_in=SECOND)] * 3)
+    world.leap(100 * SECOND)
+    world.add(*[spec(tenant=f"new-{number}") for number in range(newcomers)])
+    joined = replace(world.registration(1, protocol=8), prefetch=prefetch)
+    world.step(joined)
+    used: Counter[str] = Counter()
+    while used["late"] < 3:
+        number, lease = next(iter(world.out[joined.session].items()))
+        used[lease.spec.tenant] += 1
+        world.complete(joined.session, number)
+    assert used["flood"] <= overtakers_max
+    assert used.total() - used["flood"] == newcomers + 3

@@ -44,6 +44,7 @@ def best_tasks(pools: list[PoolQueues], session: SessionSlots, now: int) -> Iter
         else:
             heads = [head for queue in queues if (head := queue.first(bits, now)) is not None]
             task = min(heads, key=lambda head: rank_of(head, now), default=None)
+            task = task and pool.fair_choice(task, bits, now)
         if task is None:
             return
         if old is not None and old is not task and _has_yielded_enough(pools, pool, old, now):

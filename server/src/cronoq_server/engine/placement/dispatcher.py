@@ -6,6 +6,9 @@ of the tenant whose turn it is. If the task's resources are available, it starts
 and *claims* what it is short of: no lower-ranked task takes any of that in this round. When a round
 started something and something is claimed, another round begins.
 
+A class of a fair pool overtakes a higher one only if it outranks all tenants there. Otherwise a new
+task of the tenant whose turn it is would hold up the overdue tasks of all others.
+
 Rules a change must keep:
 
 - Within a round gates only close, so the best task of a queue stays the best while its gate is
@@ -195,6 +198,12 @@ class Dispatcher:
                 continue
             pool = head.pool
             gates = pool.gates
+            if pool.fair_queues and len(heads := fair[pool.index]) > 1:
+                task = pool.fair_choice(task, gates.open_bits, now)
+                if task is not head.task:  # its class takes the top of the heap
+                    head = next(one for one in heads if one.queue is pool.queues[task.priority])
+                    heappush(heap, (negative_score - 1, since, task_id, task, head))
+                    negative_score, since, task_id = rank_of(task, now)
             demand = task.queued_as or task.demand
             changes, was_open = self._account_changes, gates.open_bits
             if (

@@ -21,16 +21,18 @@ Rules a change must keep:
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from operator import attrgetter
 
 from cronoq_server.engine.placement.fifo_queue import queue_order
 from cronoq_server.engine.placement.gates import Demand
 from cronoq_server.engine.placement.task_queue import TaskQueue
+from cronoq_server.engine.placement.urgency import Rank, rank_of
 from cronoq_server.engine.placement.waiting import WaitingTask
 
 BLOCK_MAX = 32
 IDLE_MAX = 2048  # idle tenants; then half of them are forgotten
+SEARCH_MIN = 64  # tenants that one `outranks` looks at
 COST_MIN = 1_000_000  # ns; nobody runs for free
 REFUND_MAX = 4  # in mean attempts of the tenant: a huge estimate must not turn into credit
 _FINENESS = 40  # bits of virtual time below a nanosecond
@@ -84,8 +86,8 @@ class _Block:
 class FairQueue:
     """The queues of one class of a pool that is shared fairly; stands in for a `TaskQueue`."""
 
-    __slots__ = ("_active", "_blocks", "_bounds", "_default_weight", "_idle", "_numbers", "_spare",
-                 "_time", "_weights", "live")  # fmt: skip
+    __slots__ = ("_active", "_blocks", "_bounds", "_cursor", "_default_weight", "_found", "_idle",
+                 "_numbers", "_spare", "_time", "_weights", "live")  # fmt: skip
 
     def __init__(self, weights: Mapping[str, int], default_weight: int) -> None:
         self._weights = weights
@@ -97,6 +99,8 @@ class FairQueue:
         self._spare: list[TaskQueue] = []  # empty queues: most tenants are active only briefly
         self._time = 0
         self._numbers = 0
+        self._cursor = 0  # the block that `outranks` searched last
+        self._found = ""  # the tenant that it found last
         self.live = 0
 
     def __len__(self) -> int:
@@ -169,6 +173,28 @@ class FairQueue:
                     return task
             block.unite()
         return None
+
+    def outranks(self, rank: Rank, open_bits: int, now: int) -> bool:
+        """Whether any tenant has a task that may run and has a better rank.
+
+        Among many tenants, the search is spread over successive calls.
+        """
+        for tenant in self._next_to_search():
+            task = tenant.queue.first(open_bits, now)
+            if task is not None and rank_of(task, now) < rank:
+                self._found = tenant.name
+                return True
+        return False
+
+    def _next_to_search(self) -> Iterator[_Tenant]:
+        if (found := self._active.get(self._found)) is not None:
+            yield found
+        left = min(SEARCH_MIN, len(self._active))
+        while left > 0:
+            self._cursor = (self._cursor + 1) % len(self._blocks)
+            tenants = self._blocks[self._cursor].tenants
+            left -= len(tenants)
+            yield from tenants
 
     def start(self, task: WaitingTask) -> None:
         """Takes out a task that starts, and advances the tag of its tenant."""

@@ -21,6 +21,7 @@ from cronoq_server.engine.placement.gates import Gates
 from cronoq_server.engine.placement.holds import Holds
 from cronoq_server.engine.placement.resources import Resources
 from cronoq_server.engine.placement.task_queue import TaskQueue
+from cronoq_server.engine.placement.urgency import rank_of
 from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, DeadlineWindow, WaitingTask
 from cronoq_server.engine.placement.worker_index import WorkerIndex
 
@@ -112,6 +113,14 @@ class PoolQueues:
     def room(self) -> int | None:
         """How many more slots `max` allows, which may be negative; None without a `max`."""
         return None if self.rules.max is None else self.rules.max - self.taken - self.holds.held
+
+    def fair_choice(self, best: WaitingTask, open_bits: int, now: int) -> WaitingTask:
+        """Returns `best`, or the next task of a higher fair class in which any task outranks it."""
+        for queue in reversed(self.fair_queues[1 : best.priority]):
+            head = queue.first(open_bits, now)
+            if head is not None and queue.outranks(rank_of(best, now), open_bits, now):
+                best = head
+        return best
 
     def add_taken(self, session: int, change: int) -> None:
         """Changes how many slots of `max` a session takes."""
