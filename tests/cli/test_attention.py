@@ -197,7 +197,8 @@ async def test_a_backfill_warns_of_skips(terminal: Terminal, overlap: str, warni
     assert "redrive" in terminal.errors if overlap == "queue_on_success" else not terminal.errors
 
 
-async def test_schedule_commands_warn_of_a_broken_chain(terminal: Terminal) -> None:
+@pytest.mark.parametrize("repair", [(), ("schedules", "resume", "s", "--repair-chain")])
+async def test_schedule_commands_warn_of_a_broken_chain(terminal: Terminal, repair) -> None:
     """Their answers would otherwise suggest that the schedule runs."""
     put = ("schedules", "put", "s", "0 0 29 2 *", "pay", "--overlap", "queue_on_success")
     await terminal.type(*put)
@@ -206,7 +207,7 @@ async def test_schedule_commands_warn_of_a_broken_chain(terminal: Terminal) -> N
         for command in "trigger s", "resume s", "next s", "list":
             await terminal.ask("schedules", *command.split())
             assert ("end as skipped" in terminal.errors) == is_broken, command
-        await terminal.type(*put)
+        await terminal.type(*(repair or put))
 
 
 async def test_lost_workers_name_a_leader_that_records_none(

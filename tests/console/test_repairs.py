@@ -337,6 +337,9 @@ async def test_run_now_says_that_a_broken_chain_skips_the_occurrence(visit):
     assert "skipped" in await dialog.inner_text()
     await dialog.get_by_role("button", name="Run now").click()
     await expect(page.get_by_role("link", name="was created")).to_have_class("note warn")
+    await page.get_by_role("button", name="Repair chain").click()
+    await dialog.get_by_role("button", name="Repair chain").click()
+    await expect(page.get_by_role("cell", name="chain broken")).to_be_hidden()
 
 
 async def test_gap_and_fold_are_shown_only_where_they_apply(visit):

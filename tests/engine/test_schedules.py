@@ -14,6 +14,7 @@ from cronoq_server.engine import effects
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.events import (
     BackfillSchedule,
+    Cancel,
     ClockSet,
     DispatchStopped,
     GetSchedule,
@@ -389,6 +390,24 @@ def test_success_of_a_redriven_task_does_not_repair_a_broken_chain(ends: bool) -
     world.advance(MINUTE)
     assert stored(world).chain_broken
     assert world.status(max(world.ledger.rows)) == Status.SKIPPED
+
+
+def test_a_repaired_chain_survives_a_restart_and_can_break_again() -> None:
+    """A repair of an intact chain changes nothing, and a plain resume repairs none."""
+    world = World()
+    put(world, overlap=Overlap.QUEUE_ON_SUCCESS)
+    name = stored(world).spec.name
+    for _ in range(2):
+        world.advance(MINUTE)
+        task = max(world.ledger.rows)
+        assert world.status(task) == Status.READY
+        world.ask(PauseSchedule(world.call(), name, False, repairs_chain=True))
+        world.ask(Cancel(world.call(), task))
+        world.ask(PauseSchedule(world.call(), name, False))
+        world.advance(MINUTE)
+        assert world.status(max(world.ledger.rows)) == Status.SKIPPED
+        world.ask(PauseSchedule(world.call(), name, False, repairs_chain=True))
+        world.crash()
 
 
 # --- late ----------------------------------------------------------------------------------------

@@ -1618,7 +1618,9 @@ type PauseRecurringRequest struct {
 	// True: pause. False: resume.
 	Paused bool `protobuf:"varint,2,opt,name=paused,proto3" json:"paused,omitempty"`
 	// Its pool. Absent: the name is enough.
-	Pool          *string `protobuf:"bytes,3,opt,name=pool,proto3,oneof" json:"pool,omitempty"`
+	Pool *string `protobuf:"bytes,3,opt,name=pool,proto3,oneof" json:"pool,omitempty"`
+	// Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped begins a new chain. False: it stays stopped.
+	RepairChain   bool `protobuf:"varint,4,opt,name=repair_chain,json=repairChain,proto3" json:"repair_chain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1672,6 +1674,13 @@ func (x *PauseRecurringRequest) GetPool() string {
 		return *x.Pool
 	}
 	return ""
+}
+
+func (x *PauseRecurringRequest) GetRepairChain() bool {
+	if x != nil {
+		return x.RepairChain
+	}
+	return false
 }
 
 // One schedule to trigger.
@@ -2718,7 +2727,7 @@ type RecurringInfo struct {
 	Warnings []string `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// Whether it was put as declared and still fires, although no connected worker declares it.
 	Undeclared bool `protobuf:"varint,18,opt,name=undeclared,proto3" json:"undeclared,omitempty"`
-	// Whether an occurrence without success has stopped it, under queue_on_success, until it is put again.
+	// Whether an occurrence without success has stopped it, under queue_on_success, until a repair or a put.
 	ChainBroken   bool `protobuf:"varint,19,opt,name=chain_broken,json=chainBroken,proto3" json:"chain_broken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4906,11 +4915,12 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\x04info\x18\x01 \x01(\v2\x18.cronoq.v1.RecurringInfoR\x04info\x12/\n" +
 	"\x04spec\x18\x02 \x01(\v2\x1b.cronoq.v1.RecurringRequestR\x04spec\x12\x18\n" +
 	"\askipped\x18\x03 \x01(\x04R\askipped\x12!\n" +
-	"\fchain_broken\x18\x04 \x01(\bR\vchainBroken\"e\n" +
+	"\fchain_broken\x18\x04 \x01(\bR\vchainBroken\"\x8e\x01\n" +
 	"\x15PauseRecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x17\n" +
-	"\x04pool\x18\x03 \x01(\tH\x00R\x04pool\x88\x01\x01B\a\n" +
+	"\x04pool\x18\x03 \x01(\tH\x00R\x04pool\x88\x01\x01\x12'\n" +
+	"\frepair_chain\x18\x04 \x01(\bB\x04\xa0\x9f\x19\bR\vrepairChainB\a\n" +
 	"\x05_pool\"O\n" +
 	"\x17TriggerRecurringRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x17\n" +

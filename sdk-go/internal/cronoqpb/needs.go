@@ -70,6 +70,17 @@ func (x *RecurringRequest) Need() (need Need) {
 }
 
 // Need returns the protocol version that the message needs.
+func (x *PauseRecurringRequest) Need() (need Need) {
+	if x == nil {
+		return need
+	}
+	if x.RepairChain {
+		need = need.Or(Need{8, "repair_chain"})
+	}
+	return need
+}
+
+// Need returns the protocol version that the message needs.
 func (x *PreviewRecurringRequest) Need() (need Need) {
 	if x == nil {
 		return need
@@ -379,6 +390,8 @@ func (x *SubmitColumnsRequest) Need() (need Need) {
 func RequestNeed(request any) Need {
 	switch x := request.(type) {
 	case *RecurringRequest:
+		return x.Need()
+	case *PauseRecurringRequest:
 		return x.Need()
 	case *PreviewRecurringRequest:
 		return x.Need()

@@ -698,11 +698,18 @@ class Client:
         )
 
     def resume_schedule(
-        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
+        self,
+        name: str,
+        *,
+        pool: str | None = None,
+        repair_chain: bool = False,
+        call_deadline: Seconds | None = None,
     ) -> None:
-        """Resumes a paused schedule."""
+        """Resumes a paused schedule; with `repair_chain`, also one that a failure has stopped."""
         return self._thread.run(
-            self._client.resume_schedule(name, pool=pool, call_deadline=call_deadline)
+            self._client.resume_schedule(
+                name, pool=pool, repair_chain=repair_chain, call_deadline=call_deadline
+            )
         )
 
     def trigger_schedule(

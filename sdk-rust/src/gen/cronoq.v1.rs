@@ -1976,6 +1976,9 @@ pub struct PauseRecurringRequest {
     /// Its pool. Absent: the name is enough.
     #[prost(string, optional, tag="3")]
     pub pool: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped begins a new chain. False: it stays stopped.
+    #[prost(bool, tag="4")]
+    pub repair_chain: bool,
 }
 /// One schedule to trigger.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2255,7 +2258,7 @@ pub struct RecurringInfo {
     /// Whether it was put as declared and still fires, although no connected worker declares it.
     #[prost(bool, tag="18")]
     pub undeclared: bool,
-    /// Whether an occurrence without success has stopped it, under queue_on_success, until it is put again.
+    /// Whether an occurrence without success has stopped it, under queue_on_success, until a repair or a put.
     #[prost(bool, tag="19")]
     pub chain_broken: bool,
 }

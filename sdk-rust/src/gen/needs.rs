@@ -51,6 +51,14 @@ impl RecurringRequest {
     }
 }
 
+impl PauseRecurringRequest {
+    pub fn need(&self) -> Need {
+        let mut need = Need::default();
+        if self.r#repair_chain != false { need = need.or(Need { version: 8, field: "repair_chain" }); }
+        need
+    }
+}
+
 impl PreviewRecurringRequest {
     pub fn need(&self) -> Need {
         let mut need = Need::default();
@@ -258,7 +266,7 @@ impl CallRequest for RecurringRequest { fn request_need(&self) -> Need { self.ne
 impl CallRequest for RemoveRecurringRequest {}
 impl CallRequest for PageRequest {}
 impl CallRequest for GetRecurringRequest {}
-impl CallRequest for PauseRecurringRequest {}
+impl CallRequest for PauseRecurringRequest { fn request_need(&self) -> Need { self.need() } }
 impl CallRequest for TriggerRecurringRequest {}
 impl CallRequest for BackfillRecurringRequest {}
 impl CallRequest for PreviewRecurringRequest { fn request_need(&self) -> Need { self.need() } }

@@ -280,13 +280,13 @@ export class AdminCalls {
 
   /** Pauses a schedule; idempotent. */
   async pauseSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
-    const request = { name, paused: true, pool: options.pool };
+    const request = { name, paused: true, pool: options.pool, repairChain: false };
     await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
   }
 
   /** Resumes a paused schedule. */
   async resumeSchedule(name: string, options: ScheduleCallOptions = {}): Promise<void> {
-    const request = { name, paused: false, pool: options.pool };
+    const request = { name, paused: false, pool: options.pool, repairChain: false };
     await this.call(AdminService.pauseRecurring, request, options, BY_NAME);
   }
 

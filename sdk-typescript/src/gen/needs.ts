@@ -45,6 +45,13 @@ export function needOfRecurringRequest(message: admin.RecurringRequest | undefin
   return need;
 }
 
+export function needOfPauseRecurringRequest(message: admin.PauseRecurringRequest | undefined): Need {
+  let need = NOTHING;
+  if (message === undefined) return need;
+  if (message.repairChain) need = higher(need, { version: 8, field: "repair_chain" });
+  return need;
+}
+
 export function needOfPreviewRecurringRequest(message: admin.PreviewRecurringRequest | undefined): Need {
   let need = NOTHING;
   if (message === undefined) return need;
@@ -228,6 +235,7 @@ export function needOfSubmitColumnsRequest(message: tasks.SubmitColumnsRequest |
 /** By path, the calls whose request can need `IN_PATH_SINCE` or later. */
 export const VERSIONED_CALLS = new Map<string, (request: never) => Need>([
   ["/cronoq.v1.Admin/SaveRecurring", needOfRecurringRequest],
+  ["/cronoq.v1.Admin/PauseRecurring", needOfPauseRecurringRequest],
   ["/cronoq.v1.Admin/PreviewRecurring", needOfPreviewRecurringRequest],
   ["/cronoq.v1.Admin/RetryOutbox", needOfRefusedRowsRequest],
   ["/cronoq.v1.Admin/DropOutbox", needOfRefusedRowsRequest],

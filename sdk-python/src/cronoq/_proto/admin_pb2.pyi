@@ -873,22 +873,26 @@ class PauseRecurringRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
+    REPAIR_CHAIN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name. Required."""
     paused: _builtins.bool
     """True: pause. False: resume."""
     pool: _builtins.str
     """Its pool. Absent: the name is enough."""
+    repair_chain: _builtins.bool
+    """Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped begins a new chain. False: it stays stopped."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         paused: _builtins.bool = ...,
         pool: _builtins.str | None = ...,
+        repair_chain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pool", b"_pool", "pool", b"pool"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pool", b"_pool", "name", b"name", "paused", b"paused", "pool", b"pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pool", b"_pool", "name", b"name", "paused", b"paused", "pool", b"pool", "repair_chain", b"repair_chain"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pool: _TypeAlias = _typing.Literal["pool"]  # noqa: Y015
     _WhichOneofArgType__pool: _TypeAlias = _typing.Literal["_pool", b"_pool"]  # noqa: Y015
@@ -1486,7 +1490,7 @@ class RecurringInfo(_message.Message):
     undeclared: _builtins.bool
     """Whether it was put as declared and still fires, although no connected worker declares it."""
     chain_broken: _builtins.bool
-    """Whether an occurrence without success has stopped it, under queue_on_success, until it is put again."""
+    """Whether an occurrence without success has stopped it, under queue_on_success, until a repair or a put."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in PutRecurringResponse."""

@@ -67,6 +67,13 @@ def of_recurring_request(message: admin_pb2.RecurringRequest) -> Need:
     return need
 
 
+def of_pause_recurring_request(message: admin_pb2.PauseRecurringRequest) -> Need:
+    need = NOTHING
+    if message.repair_chain and need.version < 8:
+        need = Need(8, "repair_chain")
+    return need
+
+
 def of_preview_recurring_request(message: admin_pb2.PreviewRecurringRequest) -> Need:
     need = NOTHING
     if message.HasField("spec"):
@@ -287,6 +294,7 @@ def of_submit_columns_request(message: tasks_pb2.SubmitColumnsRequest) -> Need:
 
 _VERSIONED: dict[type, Callable[[Any], Need]] = {
     admin_pb2.RecurringRequest: of_recurring_request,
+    admin_pb2.PauseRecurringRequest: of_pause_recurring_request,
     admin_pb2.PreviewRecurringRequest: of_preview_recurring_request,
     admin_pb2.RefusedRowsRequest: of_refused_rows_request,
     admin_pb2.ReleaseSequenceRequest: of_release_sequence_request,

@@ -54,7 +54,7 @@ InPool = Annotated[
 def _broken_chain_warning(name: str) -> str:
     return (
         f"`queue_on_success` has stopped schedule {name}, "
-        "so its occurrences end as skipped until it is put again"
+        "so its occurrences end as skipped until `schedules resume --repair-chain`"
     )
 
 
@@ -250,12 +250,19 @@ def pause_schedule(context: typer.Context, name: Name, pool: InPool = None) -> N
 
 
 @schedules.command("resume")
-def resume_schedule(context: typer.Context, name: Name, pool: InPool = None) -> None:
+def resume_schedule(
+    context: typer.Context,
+    name: Name,
+    pool: InPool = None,
+    repair_chain: Annotated[
+        bool, typer.Option("--repair-chain", help="Also if `queue_on_success` has stopped it.")
+    ] = False,
+) -> None:
     """Resume a paused schedule."""
     here = session(context)
 
     async def work(client: Client) -> None:
-        await client.resume_schedule(name, pool=pool)
+        await client.resume_schedule(name, pool=pool, repair_chain=repair_chain)
         with suppress(CronoqError):  # The change is made.
             await _warn_of_broken_chain(here, client, name, pool)
 

@@ -269,20 +269,29 @@ class Operations:
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
     ) -> None:
         """Pauses a schedule; idempotent."""
-        await self._set_paused(name, pool, True, call_deadline)
+        request = admin_pb2.PauseRecurringRequest(name=name, paused=True, pool=pool)
+        await self._set_paused(request, call_deadline)
 
     async def resume_schedule(
-        self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None
+        self,
+        name: str,
+        *,
+        pool: str | None = None,
+        repair_chain: bool = False,
+        call_deadline: Seconds | None = None,
     ) -> None:
-        """Resumes a paused schedule."""
-        await self._set_paused(name, pool, False, call_deadline)
+        """Resumes a paused schedule; with `repair_chain`, also one that a failure has stopped."""
+        request = admin_pb2.PauseRecurringRequest(name=name, pool=pool, repair_chain=repair_chain)
+        await self._set_paused(request, call_deadline)
 
     async def _set_paused(
-        self, name: str, pool: str | None, paused: bool, call_deadline: Seconds | None
+        self, request: admin_pb2.PauseRecurringRequest, call_deadline: Seconds | None
     ) -> None:
-        request = admin_pb2.PauseRecurringRequest(name=name, paused=paused, pool=pool)
-        ends_at = self._ends_at(call_deadline)
-        await self._caller.call(_admin.PAUSE_RECURRING, request, idempotent=True, ends_at=ends_at)
+        # A repeated repair could undo the stop after a later failure.
+        idempotent, ends_at = not request.repair_chain, self._ends_at(call_deadline)
+        await self._caller.call(
+            _admin.PAUSE_RECURRING, request, idempotent=idempotent, ends_at=ends_at
+        )
 
     async def trigger_schedule(
         self, name: str, *, pool: str | None = None, call_deadline: Seconds | None = None

@@ -328,12 +328,13 @@ class ListSchedules(msgspec.Struct, frozen=True, gc=False):
 
 
 class PauseSchedule(msgspec.Struct, frozen=True, gc=False):
-    """Pauses or resumes a schedule."""
+    """Pauses or resumes a schedule; `repairs_chain` also replaces a broken chain."""
 
     call: int
     name: str
     paused: bool
     scope: Scope = None
+    repairs_chain: bool = False
 
 
 class TriggerSchedule(msgspec.Struct, frozen=True, gc=False):

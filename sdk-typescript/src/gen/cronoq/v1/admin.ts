@@ -406,7 +406,11 @@ export interface PauseRecurringRequest {
   /** True: pause. False: resume. */
   paused: boolean;
   /** Its pool. Absent: the name is enough. */
-  pool?: string | undefined;
+  pool?:
+    | string
+    | undefined;
+  /** Whether a schedule that OVERLAP_QUEUE_ON_SUCCESS has stopped begins a new chain. False: it stays stopped. */
+  repairChain: boolean;
 }
 
 /** One schedule to trigger. */
@@ -644,7 +648,7 @@ export interface RecurringInfo {
   warnings: string[];
   /** Whether it was put as declared and still fires, although no connected worker declares it. */
   undeclared: boolean;
-  /** Whether an occurrence without success has stopped it, under queue_on_success, until it is put again. */
+  /** Whether an occurrence without success has stopped it, under queue_on_success, until a repair or a put. */
   chainBroken: boolean;
 }
 
@@ -3159,7 +3163,7 @@ export const RecurringDetail: MessageFns<RecurringDetail> = {
 };
 
 function createBasePauseRecurringRequest(): PauseRecurringRequest {
-  return { name: "", paused: false, pool: undefined };
+  return { name: "", paused: false, pool: undefined, repairChain: false };
 }
 
 export const PauseRecurringRequest: MessageFns<PauseRecurringRequest> = {
@@ -3172,6 +3176,9 @@ export const PauseRecurringRequest: MessageFns<PauseRecurringRequest> = {
     }
     if (message.pool !== undefined) {
       writer.uint32(26).string(message.pool);
+    }
+    if (message.repairChain !== false) {
+      writer.uint32(32).bool(message.repairChain);
     }
     return writer;
   },
@@ -3213,6 +3220,14 @@ export const PauseRecurringRequest: MessageFns<PauseRecurringRequest> = {
             message.pool = reader.string();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.repairChain = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3233,6 +3248,7 @@ export const PauseRecurringRequest: MessageFns<PauseRecurringRequest> = {
     message.name = object.name ?? "";
     message.paused = object.paused ?? false;
     message.pool = object.pool ?? undefined;
+    message.repairChain = object.repairChain ?? false;
     return message;
   },
 };

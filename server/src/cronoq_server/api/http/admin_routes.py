@@ -20,6 +20,7 @@ from cronoq_server.api.http.requests import (
     PageQuery,
     RefusedRows,
     ResourceSize,
+    ResumeQuery,
     SchedulePreview,
     ScheduleQuery,
 )
@@ -136,13 +137,15 @@ async def _pause_schedule(call: HttpCall) -> Response:
     return await _set_paused(call, paused=True)
 
 
-@_on_schedule(f"POST {_ONE}/resume", "Resume a schedule", calls.PAUSE_RECURRING)
+@_on_schedule(f"POST {_ONE}/resume", "Resume a schedule", calls.PAUSE_RECURRING, query=ResumeQuery)
 async def _resume_schedule(call: HttpCall) -> Response:
-    return await _set_paused(call, paused=False)
+    return await _set_paused(call, paused=False, repair_chain=call.query(ResumeQuery).repair_chain)
 
 
-async def _set_paused(call: HttpCall, *, paused: bool) -> Response:
-    request = admin_pb2.PauseRecurringRequest(**_schedule(call), paused=paused)
+async def _set_paused(call: HttpCall, *, paused: bool, repair_chain: bool = False) -> Response:
+    request = admin_pb2.PauseRecurringRequest(
+        **_schedule(call), paused=paused, repair_chain=repair_chain
+    )
     await call.backend[calls.PAUSE_RECURRING](request)
     return answers.nothing()
 

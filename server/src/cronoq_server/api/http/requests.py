@@ -433,6 +433,14 @@ class ScheduleQuery(Request, kw_only=True):
     pool: Annotated[str, Meta(description="The pool of its tasks.")] = ""
 
 
+class ResumeQuery(ScheduleQuery, kw_only=True):
+    """How to resume a schedule."""
+
+    repair_chain: Annotated[
+        bool, Meta(description="Also if `queue_on_success` has stopped it.")
+    ] = False
+
+
 class NextQuery(ScheduleQuery, kw_only=True):
     """How many occurrences to compute."""
 

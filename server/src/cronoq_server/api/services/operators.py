@@ -223,7 +223,7 @@ class OperatorCalls:
         if was_stopped and keeps:
             warnings.append(
                 "it stays stopped by `queue_on_success` after an unsuccessful occurrence; to "
-                "resume it, put it with a client or the command line"
+                "resume it, run `cronoq schedules resume --repair-chain`"
             )
         elif was_stopped:
             warnings.append(
@@ -277,11 +277,13 @@ class OperatorCalls:
     async def pause_schedule(self, request: admin_pb2.PauseRecurringRequest) -> task_pb2.Empty:
         """Pauses or resumes a schedule."""
         name, scope = _schedule(request)
+        how = {"repair_chain": True} if request.repair_chain else {}
         with audit.change(
-            caller(), Operation.PAUSE_SCHEDULE, schedule=name, paused=request.paused
+            caller(), Operation.PAUSE_SCHEDULE, schedule=name, paused=request.paused, **how
         ) as record:
             await self._engine.ask(
-                Done, lambda call: PauseSchedule(call, name, request.paused, scope)
+                Done,
+                lambda call: PauseSchedule(call, name, request.paused, scope, request.repair_chain),
             )
         record()
         return task_pb2.Empty()

@@ -11,7 +11,7 @@ Overlap is checked against every live task of the schedule, also across a failov
 - `allow`: they run concurrently.
 - `queue`: waits for the previous one, whatever its outcome.
 - `queue_on_success`: waits for the previous one to succeed; any other outcome breaks the chain, and
-  later occurrences are skipped until the schedule is put again.
+  later occurrences are skipped until the chain is repaired, which a put also does.
 
 A manual trigger is not skipped for overlap; under a chain it queues like any other. A backfill and
 `catch_up = all` create their occurrences as a chain, unless overlap is allowed.
@@ -305,9 +305,10 @@ def pause(unit: UnitOfWork, event: PauseSchedule) -> None:
     schedule = _find_intact(unit, event.call, event.name, event.scope)
     if schedule is None:
         return
-    stored = schedule.stored
-    if stored.paused != event.paused or stored.paused_by_put:
-        changed = replace(stored, paused=event.paused, paused_by_put=False)
+    changed = replace(schedule.stored, paused=event.paused, paused_by_put=False)
+    if event.repairs_chain and changed.chain_broken:
+        changed = replace(changed, chain_broken=False, broken_at=0, first_task=0)
+    if changed != schedule.stored:
         _save(unit, Schedule(changed, schedule.timetable))
     unit.reply(event.call, Done(True))
 
@@ -690,7 +691,7 @@ def _place(unit: UnitOfWork, task: Task, parent: int, behind: EdgeCondition | No
         if parent in state.tasks.live or parent in state.tasks.finished:
             state.graph.show_child(parent, task.id)
             save_link(unit, parent, task.id)
-        # Even if the previous one was redriven and succeeded: only a put repairs a chain.
+        # Even if the previous one was redriven and succeeded: a repair is explicit.
         _skip(unit, task, "the chain of its schedule is broken")
         return
     if not parent or behind is None:

@@ -79,11 +79,11 @@ def _overlap_warnings(stored: StoredSchedule, created: int) -> list[str]:
         if not created:
             return [
                 "`queue_on_success` has stopped this schedule, and a backfill does not repeat "
-                "occurrences that ended as skipped; put the schedule again, and redrive them"
+                "occurrences that ended as skipped; repair its chain, and redrive them"
             ]
         return [
             "`queue_on_success` has stopped this schedule, so backfilled occurrences end as "
-            "skipped and run only if redriven; put the schedule again before a backfill"
+            "skipped and run only if redriven; repair its chain before a backfill"
         ]
     is_active = stored.next_at is not None and not stored.paused
     if created and stored.spec.overlap == Overlap.SKIP and is_active:

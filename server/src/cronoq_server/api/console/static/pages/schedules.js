@@ -153,7 +153,7 @@ function clockChanges({ cron, every_s, tz, gap, fold }) {
 }
 
 function triggerEffect({ schedule, chain_broken }) {
-  if (chain_broken) return "The chain is broken, so the new occurrence will be skipped. Put the schedule again first.";
+  if (chain_broken) return "The chain is broken, so the new occurrence will be skipped. Repair the chain first.";
   if (schedule.overlap === "queue_on_success") return "One occurrence is created now. It waits for any unfinished one, and is skipped unless that succeeds.";
   if (schedule.overlap === "queue") return "One occurrence is created now. It waits for any unfinished one.";
   return "One occurrence is created now. It may run beside another.";
@@ -178,12 +178,14 @@ function Schedule({ name, pool, changed }) {
   return html`<section class="card">
     <h2>Next occurrences, in ${schedule.tz}</h2>
     ${schedule.paused && html`<p class="note warn">None of these runs while it is paused.</p>`}
-    ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run. Putting the schedule again repairs it.</p>`}
+    ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run.</p>`}
     <p class="dim">Occurrences passed over without a task: ${count(detail.skipped)}. ${clockChanges(schedule)}; missed ones: ${schedule.catch_up}.</p>
     <ol>${next?.map(({ at, offset }, index) => html`<li key=${at}>${local(at, offset)}
       ${index > 0 && offset !== next[index - 1].offset && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
     <div class="row">
       <${Act} label=${schedule.paused ? "Resume" : "Pause"} path=${`${path}/${schedule.paused ? "resume" : "pause"}${named}`} done=${done}/>
+      ${detail.chain_broken && html`<${Act} label="Repair chain" path=${`${path}/resume${query({ pool: schedule.pool, repair_chain: true })}`} done=${() => { setNote(null); done(); }}
+        ask=${`Later occurrences run again${schedule.paused ? ", and the pause ends" : ""}. Those that failed or ended as skipped run only if redriven.`}/>`}
       <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask=${triggerEffect(detail)}/>
       ${note && html`<a class=${detail.chain_broken ? "note warn" : "note good"} href=${`#/task/${note}`}>Task ${note} was created</a>`}
     </div>
