@@ -451,3 +451,15 @@ def test_backfill_drops_nothing_that_catching_up_would_create(
 
     assert sorted(world.created()) == [MIDNIGHT + day * DAY for day in range(5)]
     assert not world.stored().skipped
+
+
+@pytest.mark.parametrize("shift", [-HOUR, HOUR])
+def test_the_next_occurrence_follows_new_zone_data(shift: int) -> None:
+    """SC-18: the stored instant was computed with the earlier data."""
+    world = Schedules()
+    world.put(daily(catch_up=CatchUp.NONE))
+    world.ledger.schedules["s"] = replace(world.stored(), next_at=MIDNIGHT + shift)
+    world.crash()
+    assert world.ask(events.GetSchedule(world.call(), "s")).stored.next_at == MIDNIGHT
+    world.run_until(MIDNIGHT + 2 * HOUR)
+    assert world.created() == [MIDNIGHT]

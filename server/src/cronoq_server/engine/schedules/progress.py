@@ -98,6 +98,8 @@ def restored(stored: StoredSchedule, times: Timetable | None, wall: Instant) -> 
         if left_out is not None:
             processed = left_out if left_out < wall else stored.processed_at
             return continued(stored, times.advanced(processed), processed)
+    elif times is not None:  # the zone data may have changed
+        stored = replace(stored, next_at=times.next_after(stored.processed_at))
     return Schedule(stored, times)
 
 
