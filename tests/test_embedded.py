@@ -470,3 +470,15 @@ async def test_a_watch_warns_after_a_cancelled_read(caplog: pytest.LogCaptureFix
                 await anext(changes)
         assert await anext(changes, None) is None
     assert "cancelled" in caplog.text
+
+
+async def test_options_may_be_subclasses_of_plain_types(tmp_path) -> None:
+    """TOML and YAML libraries return such values."""
+    name, count = type("Name", (str,), {})("mail"), type("Count", (int,), {})(5)
+
+    async def echo(number: int) -> int:
+        return number
+
+    pool = Pool(name, echo, options={"retry": {"max_attempts": count}})
+    async with Scheduler(pools=[pool], store=SqliteStore(tmp_path / "queue.db")) as queue:
+        assert await queue.result(await queue.submit(1)) == 1

@@ -194,7 +194,7 @@ def _fitting(rule: Rule, given: object) -> Any:
         # A variable's name loses the case of the key.
         raise ValueError("a variable must set it whole, and a table as { key = value }")
     if not isinstance(given, Text):
-        return rule(given)
+        return rule(_plain(given))
     try:
         return rule(given.text)
     except ValueError as error:
@@ -203,6 +203,17 @@ def _fitting(rule: Rule, given: object) -> Any:
         except ValueError:
             raise error from None
         return rule(value)
+
+
+def _plain(value: object) -> object:
+    """Converts the subclasses that TOML and YAML libraries return, which msgspec cannot encode."""
+    if isinstance(value, dict):
+        return {_plain(key): _plain(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_plain(each) for each in value]
+    if isinstance(value, str):
+        return str.__str__(value)
+    return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
 
 
 def _tables(
