@@ -307,3 +307,12 @@ async def test_only_an_unrestricted_caller_gets_the_marks_of_starters() -> None:
             (subtask,) = [task.id async for task in small.list()]
             marks = [(await one.detail(subtask)).starter_marks for one in (admin, small)]
     assert marks == [mark("customer", "7"), b""]
+
+
+async def test_a_removed_resource_returns_with_another_kind_only_at_a_restart() -> None:
+    """Its tasks may still hold permits."""
+    semaphore = "[[resources]]\nname = 'api'\npermits = 1\n"
+    bucket = "[[resources]]\nname = 'api'\nkind = 'token_bucket'\nrate = 1\nburst = 1\n"
+    async with serving(semaphore) as edge:
+        for text, waiting in ("", ()), (bucket, ("resources",)), (semaphore, ()):
+            assert edge.server.reload(config.parse(ANY_PORT + text)) == waiting

@@ -302,7 +302,9 @@ class Server:
             ConfigError: It would remove all credentials; nothing has changed.
             OSError: A file is gone since it was checked; nothing has changed.
         """
-        config, taken, waiting = plan(self._config, read)
+        config, taken, waiting = plan(
+            self._config, read, keeps_resources=self._changes_a_kind(read)
+        )
         endpoints = endpoints_of(localized(config).pools)
         if self.certificates is not None:
             self.certificates.replace(config.server.tls)
@@ -473,6 +475,14 @@ class Server:
         self._current_engine = Engine(settings, SystemRandom())
         self._current_engine.tally.is_on = self._config.figures.enabled  # recovery ends attempts
         return self._current_engine
+
+    def _changes_a_kind(self, read: Config) -> bool:
+        """Only the leader knows the kinds of declared and of removed resources."""
+        try:
+            kind_of = self.leader().resource_kind
+        except Refused:
+            return False
+        return any(kind_of(r.name) not in (None, (r.kind, r.per_value)) for r in read.resources)
 
     def _reconfigure_engine(self) -> None:
         """Passes the current configuration to the engine; later engines start with it."""

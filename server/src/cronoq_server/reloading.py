@@ -43,12 +43,13 @@ class Plan(NamedTuple):
     waiting: tuple[str, ...]
 
 
-def plan(now: Config, read: Config) -> Plan:
+def plan(now: Config, read: Config, *, keeps_resources: bool = False) -> Plan:
     """Decides what to take of a configuration.
 
     Args:
         now: The configuration in effect.
         read: The new one.
+        keeps_resources: Whether a change of the resources has to wait for a restart.
 
     Raises:
         ConfigError: It would turn authentication off, as an empty or half-written file would.
@@ -61,7 +62,11 @@ def plan(now: Config, read: Config) -> Plan:
         raise ConfigError("reload", [Problem("auth", message)])
     read = within_store_limits(read, now.store.kind)
     grown = _with_webhooks(_with_new_pools(now, read), read)
-    waiting = tuple(path for path in _changes(grown, read, "") if not _is_live(path, now, read))
+    waiting = tuple(
+        path
+        for path in _changes(grown, read, "")
+        if not _is_live(path, now, read) or (keeps_resources and path == "resources")
+    )
     server = dataclasses.replace(
         now.server,
         tls=now.server.tls if _asks_clients_otherwise(now, read) else read.server.tls,

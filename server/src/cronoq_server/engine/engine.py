@@ -310,6 +310,13 @@ class Engine:
         """Whether a pool is configured or declared."""
         return self._state.capacity.has_pool(name)
 
+    def resource_kind(self, name: str) -> tuple[str, bool] | None:
+        """The `kind` and `per_value` that a resource keeps for the rest of the term."""
+        rules = self._state.capacity.rules_in_use(name)
+        if rules is None:
+            return None
+        return "token_bucket" if rules.permits is None else "semaphore", rules.per_value
+
     def memory(self) -> MemoryView:
         """What its tables take."""
         return upkeep.view(self._state)

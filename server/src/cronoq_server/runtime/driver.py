@@ -241,6 +241,10 @@ class Driver:
         """See `Engine.has_pool`."""
         return self._engine.has_pool(name)
 
+    def resource_kind(self, name: str) -> tuple[str, bool] | None:
+        """See `Engine.resource_kind`."""
+        return self._engine.resource_kind(name)
+
     def on_scaled(self, tell: Callable[[str, int], object]) -> None:
         """Registers `tell` to be called with a pool and its desired slots when they change."""
         self._delivery.on_scaled = tell

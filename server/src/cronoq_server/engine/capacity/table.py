@@ -98,6 +98,10 @@ class Capacity:
         pool = self._pools.get(name)
         return pool is not None and pool.configured
 
+    def rules_in_use(self, name: str) -> ResourceRules | None:
+        """Those of a resource that is configured, declared or removed since the term began."""
+        return None if name in self.placeholders else self.resources.configured(name)
+
     def add_pool(self, settings: PoolSettings) -> Pool:
         """Adds a pool that is not in the table."""
         pool = self._create(settings)
