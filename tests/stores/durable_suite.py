@@ -23,7 +23,14 @@ from cronoq_server.engine.mutations import (
     TaskInserted,
     TasksPruned,
 )
-from cronoq_server.stores.base import FinishedQuery, PayloadStore, Rejected, Store, Unusable
+from cronoq_server.stores.base import (
+    FinishedQuery,
+    Leadership,
+    PayloadStore,
+    Rejected,
+    Store,
+    Unusable,
+)
 from cronoq_server.stores.codec import UNREADABLE
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import EPOCH_START, batch, changed, inserted, output, task
@@ -64,6 +71,14 @@ class SqlPlace(Place, Protocol):
 
     async def remove(self, table: str, key: str, value: object) -> None:
         """Takes the row with this key away."""
+
+
+async def lead_soon(store: Store) -> Leadership:
+    """Leads as soon as the server has noticed that a session is gone."""
+    leadership = None
+    while leadership is None:
+        leadership = await acquire(store)
+    return leadership
 
 
 class TestUnfitValues:
@@ -158,7 +173,7 @@ class TestIdentity:
             await lead(await place.open_as(2))
         with pytest.raises(Unusable, match="shard 1"):
             await lead(await place.open())
-        await lead(await place.open_as(1))
+        await lead_soon(await place.open_as(1))
 
 
 class TestServers:

@@ -23,6 +23,7 @@ from cronoq_server.testing.builders import EPOCH_START, batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead
 from tests.e2e.features.process import install_outbox
 from tests.relay import Relay
+from tests.stores.durable_suite import lead_soon
 from tests.stores.pg_pair import Databases, ask, databases, until, url_of
 from tests.stores.pg_place import PostgresPlace
 from tests.stores.pgbouncer import pgbouncer
@@ -141,7 +142,7 @@ async def test_a_server_that_led_on_the_former_primary_ends_the_term_when_it_ret
     with pytest.raises(Fenced):
         await submit(real, term, range(2, 3))
     winner, standby = (stray, real) if wins else (real, stray)
-    again = await lead(winner)
+    again = await lead_soon(winner)
     assert await acquire(standby) is None
     assert (await submit(winner, again, range(1)))[0] > lost[-1]
     assert ids(await winner.load_tasks(kept + lost)) == kept

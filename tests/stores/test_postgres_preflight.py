@@ -19,8 +19,8 @@ from cronoq_server.stores.postgres.stalled import end_session
 from cronoq_server.stores.raise_epoch import raise_store
 from cronoq_server.testing.builders import batch, changed, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered, written
+from tests.stores.durable_suite import lead_soon
 from tests.stores.pg_place import PostgresPlace
-from tests.stores.test_postgres_sessions import lead_soon
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.api.conftest import serving
 from tests.relay import Link, Relay
+from tests.stores.durable_suite import lead_soon
 from tests.stores.pgbouncer import pgbouncer
-from tests.stores.test_postgres_sessions import lead_soon
 
 DROPPED = (
     "statement_timeout,idle_in_transaction_session_timeout,synchronous_commit,search_path,"

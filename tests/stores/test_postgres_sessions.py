@@ -14,8 +14,6 @@ import pytest
 from cronoq_server.engine.model import SECOND
 from cronoq_server.stores.base import (
     Fenced,
-    Leadership,
-    Store,
     TimeBase,
     Unavailable,
     Unusable,
@@ -41,6 +39,7 @@ from cronoq_server.testing.store_suite import (
     written,
 )
 from tests.relay import Relay
+from tests.stores.durable_suite import lead_soon
 from tests.stores.pg import Cluster, running_cluster
 from tests.stores.pg_place import PostgresPlace
 
@@ -52,14 +51,6 @@ def place(postgres: PostgresPlace) -> PostgresPlace:
 
 
 # --- the lock session ----------------------------------------------------------------------------
-
-
-async def lead_soon(store: Store) -> Leadership:
-    """Leads as soon as the server has noticed that a session is gone."""
-    leadership = None
-    while leadership is None:
-        leadership = await acquire(store)
-    return leadership
 
 
 @pytest.mark.regression("R1")

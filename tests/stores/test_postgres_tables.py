@@ -66,7 +66,9 @@ async def test_a_newer_schema_is_refused_on_opening_and_before_leading(
     for store in (standby, await place.open()):
         with pytest.raises(Unusable, match="version 1000"):
             await acquire(store)
-    assert await place.advisory_locks() == 0
+    async with asyncio.timeout(60):  # the database frees a closed session's lock a moment later
+        while await place.advisory_locks():
+            pass
 
 
 async def test_two_schemas_of_one_database_know_nothing_of_each_other(

@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 import asyncpg
@@ -370,7 +371,10 @@ async def test_an_emptied_leader_table_is_named_and_rebuilt(kept: Kept) -> None:
         await acquire(starting)
     with pytest.raises(Unavailable, match="raise-epoch"):
         await acquire(store)
-    before, _ = await raise_store(kept.settings)
+    before = None
+    while before is None:
+        with suppress(Unavailable):  # the database frees a closed session's lock a moment later
+            before, _ = await raise_store(kept.settings)
     assert (before.epoch, before.high_water) == (1, old)
     new = (await kept.lead_once())[2]
     assert ids((await recovered(store, await lead(store))).live) == [old, new]
