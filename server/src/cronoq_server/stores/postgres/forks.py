@@ -153,24 +153,11 @@ class Witness:
         here = _origin(instance, row, arrival)
         fingerprint = forks.fingerprint_of(await reads.created(db))
         issued = issued_until(row, shard, now) or _first_clock_id(row, shard, now, fingerprint)
-        taken = _taken(row)
-        first_id = max(issued, taken + 1)
-        if row["first_id"] is not None:  # the gap is for ids of other things than tasks
-            gap_end = forks.clock_id(shard, unsigned(row["first_id"]), row["since"], now)
-            first_id = max(first_id, min(gap_end, taken + forks.IDS_PER_S))
-        lost = self._lost(Lineage(forks=known), kept.position)
-        lacks_commits = any(self._fork_past(term, known) is None for term in lost)
-        cause, is_doubtful = _cause(
-            row, here, arrival, watched=self._watched, lacks_commits=lacks_commits
-        )
-        if not _is_old_term(row):
-            if self._is_ahead_of(known, kept.position) and _began_on(row, instance):
-                cause = "the database has missed a term that a server saw"
-        elif not cause and row["since"] < float(instance.started) * SECOND <= now:
-            cause = _RESTARTED  # it may be a former primary
+        first_id = _next_first_id(row, shard, now, issued)
+        cause, is_doubtful = self._fork_cause(row, here, arrival, known, now)
         if cause:
             seen, advance = self._highest_marks(), _advance(row, shard, now)
-            marks = forks.forked(replace(kept, high_water=taken), seen, issued, advance)
+            marks = forks.forked(replace(kept, high_water=_taken(row)), seen, issued, advance)
             marks = replace(marks, epoch=marks.epoch + self._terms_behind(now))
             first_id = marks.high_water + 1
             fork = Fork(
@@ -189,6 +176,22 @@ class Witness:
         # Until its first commit, the term has acknowledged only what it inherited.
         term = SeenTerm(marks.epoch + 1, now, first_id, kept.position, 0, _latest(known), True)
         return term, Lineage(first_id, known, fingerprint)
+
+    def _fork_cause(
+        self, row: Any, here: Origin, arrival: Arrival, known: tuple[Fork, ...], now: Instant
+    ) -> tuple[str, bool]:
+        """`_cause`, with what this server remembers."""
+        lost = self._lost(Lineage(forks=known), row["position"])
+        lacks_commits = any(self._fork_past(term, known) is None for term in lost)
+        cause, is_doubtful = _cause(
+            row, here, arrival, watched=self._watched, lacks_commits=lacks_commits
+        )
+        if not _is_old_term(row):
+            if self._is_ahead_of(known, row["position"]) and _began_on(row, here.instance):
+                cause = "the database has missed a term that a server saw"
+        elif not cause and row["since"] < float(here.instance.started) * SECOND <= now:
+            cause = _RESTARTED  # it may be a former primary
+        return cause, is_doubtful
 
     async def fork(
         self, db: Connection, instance: Instance, shard: int | None, now: Instant
@@ -432,6 +435,17 @@ def _first_clock_id(row: Any, shard: int | None, now: Instant, fingerprint: byte
     """Where ids begin to follow the clock. It rises with time, since that term may be lost too."""
     first_id = forks.epoch_first_id(shard, row["epoch"] + 1, fingerprint)
     return forks.clock_id(shard, first_id, row["since"] or now, now)
+
+
+def _next_first_id(row: Any, shard: int | None, now: Instant, issued: int) -> int:
+    """The first id of a term that follows a leader row's without a fork."""
+    taken = _taken(row)
+    first_id = max(issued, taken + 1)
+    if row["first_id"] is None:
+        return first_id
+    # The gap is for ids of other things than tasks.
+    gap_end = forks.clock_id(shard, unsigned(row["first_id"]), row["since"], now)
+    return max(first_id, min(gap_end, taken + forks.IDS_PER_S))
 
 
 def _advance(row: Any, shard: int | None, now: Instant) -> int:
