@@ -327,6 +327,20 @@ def test_other_waits_are_held_only_at_the_ceiling(wait: events.WaitSpec) -> None
     assert 40_000 < view.used < 55_000
 
 
+def test_sleepers_beyond_the_ceiling_hold_up_no_starter() -> None:
+    """Neither one that is held, nor a starter that sleeps after its subtask."""
+    world = World()
+    ids = world.add(*[spec()] * 4)
+    world.crash(max_memory_bytes=1000)
+    session = world.join(4, kinds=("work",), protocol=6)
+    waits = (sleep(),), (sleep(),), (subtask(), sleep()), (subtask(),)
+    for task, its_waits in zip(ids, waits, strict=True):
+        world.report(session, events.Suspended(world.lease_of(task).lease, its_waits))
+    assert [world.view(task).message == HELD for task in ids] == [False, True, False, True]
+    world.complete(world.join(kinds=("sub",), protocol=6))
+    assert world.status(ids[3]) == Status.RUNNING
+
+
 def test_a_bulk_cancel_of_wide_trees_takes_short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each starter takes its subtasks with it, in the same commit."""
     monkeypatch.setattr(guards, "PAGE_SUBTASKS", 40)

@@ -7,7 +7,8 @@ Holds are not stored: a new leader runs these tasks at once, and holds them agai
 Subtasks in memory may themselves be held, so holding alone could deadlock. Two rules prevent that:
 
 1. At each depth of the trees, one task may suspend beyond the limits. The deepest held task then
-   either gets that place, or waits for a task whose subtasks are not held.
+   either gets that place, or waits for a task whose subtasks are not held. Sleeps and waits for
+   signals may last for weeks, so they have another place.
 2. Subtasks may wait for a held task in other ways, such as a signal or a sequence. So when none of
    them is ready or running, one more task is let go each second, up to `limits.ceiling`.
 
@@ -91,9 +92,9 @@ def release(unit: UnitOfWork) -> None:
         held.check_at = unit.now.mono + SECOND
         may_exceed = _stands_still(state)
     left = _STEP_RELEASES_MAX
-    for depth in sorted(held.by_depth, reverse=True):
-        while left and depth in held.by_depth:
-            task = state.tasks.live[next(iter(held.by_depth[depth]))]
+    for line in sorted(held.by_line, reverse=True):
+        while left and line in held.by_line:
+            task = state.tasks.live[next(iter(held.by_line[line]))]
             need = held.tasks[task.id]
             if task.status != Status.RETRYING:  # it was cancelled, and compensates
                 held.remove(task.id)
@@ -155,16 +156,17 @@ def _depth(state: State, task: Task) -> int:
 
 
 def _take_overdraft(state: State, task_id: int, need: Need) -> bool:
-    """Gives a task the place beyond the limits at its depth, if that is free."""
+    """Gives a task the place beyond the limits in its line, if that is free."""
     held = state.memory.held
-    owner = held.overdrafts.get(need.depth, 0)
+    owner = held.overdrafts.get(need.line, 0)
     journal = state.steps.journals.get(owner)
-    if owner in held.promised or (journal is not None and journal.waits):
+    waits = () if journal is None else journal.waits.values()
+    if owner in held.promised or any(wait.subtask or not need.subtasks for wait in waits):
         return False
     if _expected(state) + need.size > state.memory.pressure.bound(LAST_PERCENT):
         return False
     if need.depth < _DEPTH_MAX:
-        held.overdrafts[need.depth] = task_id
+        held.overdrafts[need.line] = task_id
     return True
 
 

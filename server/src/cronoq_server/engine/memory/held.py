@@ -18,26 +18,31 @@ class Need(msgspec.Struct, frozen=True, gc=False):
     subtasks: int
     depth: int
 
+    @property
+    def line(self) -> int:
+        """Each depth has one for starters and one for other waits; the highest goes first."""
+        return 2 * self.depth + (not self.subtasks)
+
 
 class Held:
     """Held tasks, and the memory that is set aside for those that were let go.
 
     Attributes:
         tasks: The need of each held task, by id.
-        by_depth: Their ids for each depth, oldest first.
+        by_line: Their ids for each line, oldest first.
         promised: The need of each task that was let go and has not suspended since.
         promised_bytes: The sum of those.
-        overdrafts: For each depth, the one task that may suspend beyond the limits.
+        overdrafts: For each line, the one task that may suspend beyond the limits.
         granted_bytes: What the suspensions of this step have added.
         check_at: Mono instant of the next check for a standstill.
     """
 
     def __init__(self) -> None:
         self._tasks: dict[int, Need] = {}
-        self._by_depth: dict[int, OrderedDict[int, None]] = {}
+        self._by_line: dict[int, OrderedDict[int, None]] = {}
         self._promised: dict[int, Need] = {}
         self.tasks: Final[Mapping[int, Need]] = self._tasks
-        self.by_depth: Final[Mapping[int, Mapping[int, None]]] = self._by_depth
+        self.by_line: Final[Mapping[int, Mapping[int, None]]] = self._by_line
         self.promised: Final[Mapping[int, Need]] = self._promised
         self.promised_bytes = 0
         self.overdrafts: dict[int, int] = {}
@@ -45,9 +50,9 @@ class Held:
         self.check_at: Instant = 0
 
     def hold(self, task_id: int, need: Need) -> None:
-        """Adds a task behind the others of its depth."""
+        """Adds a task behind the others of its line."""
         self._tasks[task_id] = need
-        self._by_depth.setdefault(need.depth, OrderedDict())[task_id] = None
+        self._by_line.setdefault(need.line, OrderedDict())[task_id] = None
 
     def promise(self, task_id: int, need: Need) -> None:
         """Sets memory aside for a task that runs again."""
@@ -59,7 +64,7 @@ class Held:
         if (need := self._promised.pop(task_id, None)) is not None:
             self.promised_bytes -= need.size
         elif (need := self._tasks.pop(task_id, None)) is not None:
-            line = self._by_depth[need.depth]
+            line = self._by_line[need.line]
             del line[task_id]
             if not line:
-                del self._by_depth[need.depth]
+                del self._by_line[need.line]
