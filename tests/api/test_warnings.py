@@ -402,3 +402,13 @@ async def test_a_backfill_warns_of_another_tenants_key(client, caplog):
     start, end = (datetime(year, 1, 1, tzinfo=UTC) for year in (2020, 2021))
     await client.backfill_schedule("s", start, end)
     assert "another tenant" in caplog.text
+
+
+async def test_a_redrive_warns_of_an_expiry_that_has_passed(client):
+    """A one-time code, for example, must not be sent hours later by accident."""
+    expired, valid = [await client.submit(f"k{n}", expires_in=n or 0.001) for n in (0, 3600)]
+    await client.wait(expired.id)
+    await valid.cancel()
+    assert "expired" in await bulk_warnings(client, "k0")
+    assert "expired" in (await client.redrive(expired.id)).warnings[0]
+    assert not (await client.redrive(valid.id)).warnings

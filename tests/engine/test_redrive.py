@@ -106,7 +106,8 @@ def test_ended_task_runs_again_with_a_fresh_budget(status: Status, by_key: bool)
     """EN-110: same id, key and spec; numbers go on; it may dead-letter again."""
     world, task = ended(status)
     before = world.view(task)
-    assert redrive(world, "k" if by_key else task) == REDRIVEN
+    done = redrive(world, "k" if by_key else task)
+    assert (done.changed, bool(done.warnings)) == (True, status == Status.MISSED)
     view = world.view("k")
     assert (view.task_id, view.spec, view.status) == (task, before.spec, Status.READY)
     assert (view.attempt, view.attempts_max) == (before.attempt, before.attempt + 1)

@@ -100,6 +100,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     may_repeat_failure: bool = False
     may_repeat_sibling: bool = False
     has_full_journal: bool = False
+    has_expired: bool = False
 
 
 class TaskView(msgspec.Struct, frozen=True, gc=False):

@@ -81,6 +81,8 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         )
     if event.rewind is None and done.dropped_signals:
         yield "some signals are dropped; if one had an id, send it again with a new one"
+    if done.has_expired:
+        yield "some tasks have expired, and a redrive runs them all the same"
     if done.has_full_journal:
         yield "some journals are nearly full, so their next step may run without being recorded"
     if done.may_overlap:

@@ -10,6 +10,7 @@ from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import FailureInfo, Instant
+from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.tasks.ending import finish
 
 _MAY_HAVE_RUN = FailureInfo("may_have_run")
@@ -18,6 +19,12 @@ _MAY_HAVE_RUN = FailureInfo("may_have_run")
 def expire(unit: UnitOfWork, task: Task) -> None:
     """Ends a task that has no attempt at its expiry."""
     end_unstarted(unit, task, Cause.MISSED, "expired: it had not started in time")
+
+
+def is_expired(stored: StoredTask, wall: Instant) -> bool:
+    """Whether an ended task has never started, and is past its expiry."""
+    expires_in, has_run = stored.spec.expires_in, stored.change and stored.change.attempt
+    return expires_in is not None and not has_run and stored.created_at + expires_in <= wall
 
 
 def end_unstarted(unit: UnitOfWork, task: Task, cause: Cause, message: str) -> None:

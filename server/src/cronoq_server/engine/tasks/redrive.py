@@ -71,6 +71,7 @@ from cronoq_server.engine.steps.skipped import (
 from cronoq_server.engine.steps.suspension import suspend
 from cronoq_server.engine.tasks.admission import derive_instants, drop_past
 from cronoq_server.engine.tasks.ending import refuse_unknown
+from cronoq_server.engine.tasks.missing import is_expired
 from cronoq_server.engine.tasks.overrides import apply_overrides, keep_overrides
 from cronoq_server.engine.tasks.readiness import settle
 from cronoq_server.engine.tasks.tombstones import save_tombstone
@@ -174,7 +175,9 @@ def redrive_stored(
     may_lack_slot = any(_lacks_slot(unit, plan) for plan in plans)
     full_journal = _full_journal_warning(unit.state, plans)
     kept_failure = _kept_failure_warning(plans)
+    has_expired = is_expired(stored, unit.now.wall)
     warnings = (
+        "it has expired, and a redrive runs it all the same" if has_expired else "",
         "" if lineage is None else lineage.warning,
         "" if lineage is None else out_of_turn_warning(unit.state, stored, lineage),
         skipped_warning(repair.forgotten),
@@ -200,6 +203,7 @@ def redrive_stored(
         warnings=tuple(filter(None, warnings)),
         may_leave_work=bool(left_behind),
         has_full_journal=bool(full_journal),
+        has_expired=has_expired,
         may_overlap=may_overlap,
         may_lack_slot=may_lack_slot,
         may_repeat_failure=bool(kept_failure),
