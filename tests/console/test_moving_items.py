@@ -23,13 +23,13 @@ async def test_a_dialog_stays_modal_when_its_item_moves(visit):
         return [TaskSpec("sow", sequence=bed, hold_on_failure=True) for bed in beds]
 
     async with worker, Client(address) as client:
-        for head in (await client.submit_batch(specs("abca")))[:3]:
+        for head in (await client.submit_batch(specs("abcdefga")))[:7]:
             await client.wait(head.id)
         await tab.go("", "Overview")
         await page.get_by_role("button", name="Release sequence a").click()
-        await client.submit_batch(specs("bbcc"))
+        await client.submit_batch(specs("bcdefg" * 2))
         await page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
-        await page.locator("li:nth-child(3) dialog[open]").wait_for()
+        await page.locator("li:nth-child(6) dialog[open]").wait_for()
         assert await page.locator("dialog:modal").count() == 1
         await page.keyboard.press("Escape")
         await expect(page.get_by_role("dialog")).to_be_hidden()

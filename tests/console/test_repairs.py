@@ -29,7 +29,20 @@ async def test_selected_tasks_are_redriven_oldest_first(visit):
         await expect(page.get_by_role("group", name="Selected tasks")).to_be_hidden()
         statuses = [(await client.get(one.id)).status for one in (first, second, child)]
         assert statuses == [TaskStatus.READY, TaskStatus.BLOCKED, TaskStatus.BLOCKED]
-    assert not tab.complaints
+    assert all("409" in one for one in tab.complaints)  # a child's dry run
+
+
+async def test_a_redrive_of_selected_tasks_warns_before_it_begins(visit):
+    """Afterwards the task may have run."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit("send_code", expires_in=0.001)
+        await client.wait(task.id)
+        await tab.go("tasks", "Tasks")
+        await tab.page.get_by_label("Select all on this page").check()
+        await tab.page.get_by_role("button", name="Redrive 1").click()
+        await expect(tab.page.get_by_role("dialog")).to_contain_text("it has expired")
+        assert (await client.get(task.id)).status == TaskStatus.MISSED
 
 
 async def test_a_selected_parent_is_redriven_before_its_older_children(visit):
@@ -52,7 +65,7 @@ async def test_a_selected_parent_is_redriven_before_its_older_children(visit):
         await expect(page.get_by_role("group", name="Selected tasks")).to_be_hidden()
         statuses = [(await client.get(one.id)).status for one in tasks]
         assert statuses == [*[TaskStatus.BLOCKED] * 3, TaskStatus.READY]
-    assert not tab.complaints
+    assert all("409" in one for one in tab.complaints)  # a child's dry run
 
 
 async def test_the_picture_of_many_parents_shows_the_one_that_failed(visit):

@@ -1,5 +1,5 @@
 // What needs a person. The server finds it; this adds links and actions.
-import { useLayoutEffect } from "./lib/preact.js";
+import { useLayoutEffect, useRef } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { count, counted, millis } from "./format.js";
@@ -81,8 +81,13 @@ function Item({ item, look, changed }) {
 }
 
 function Items({ items, noun }) {
-  return html`<ul class="items">${items.slice(0, SHOWN)}</ul>
-    ${items.length > SHOWN && html`<details><summary>Show ${counted(items.length - SHOWN, `more ${noun}`)}</summary><ul class="items">${items.slice(SHOWN)}</ul></details>`}`;
+  // An item that changed lists would lose its open dialog.
+  const firstKeys = useRef(null);
+  if (!firstKeys.current || !document.querySelector("dialog[open]")) firstKeys.current = items.slice(0, SHOWN).map((item) => item.key);
+  const isFirst = (item) => firstKeys.current.includes(item.key);
+  const rest = items.filter((item) => !isFirst(item));
+  return html`<ul class="items">${items.filter(isFirst)}</ul>
+    ${rest.length > 0 && html`<details><summary>Show ${counted(rest.length, `more ${noun}`)}</summary><ul class="items">${rest}</ul></details>`}`;
 }
 
 // Counting many failures is costly, so it is done apart from the frequent poll, and only if that found many.

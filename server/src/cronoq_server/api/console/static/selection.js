@@ -4,6 +4,7 @@ import { html } from "./markup.js";
 import { call } from "./api.js";
 import { outcome } from "./bulk.js";
 import { counted } from "./format.js";
+import { useLoad } from "./hooks.js";
 import { ENDED, isRedrivable } from "./links.js";
 import { redriveTask } from "./redrive.js";
 import { parentsFirst } from "./redrive-order.js";
@@ -84,6 +85,23 @@ export function selectColumn({ page, tasks, set }) {
 
 const note = ([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`;
 
+// A refusal is left to the redrive itself, since that of an earlier task may resolve it.
+function RedriveWarnings({ tasks }) {
+  const [found] = useLoad("warnings", async (signal) => {
+    const all = [];
+    for (const task of tasks) {
+      if (signal.aborted) break;
+      const { warnings = [] } = await redriveTask(task.id, { isDryRun: true }).catch((error) => (isOutage(error) ? { warnings: ["it could not be checked"] } : {}));
+      all.push(...warnings.map((text) => [task, `${text}.`]));
+    }
+    return all;
+  });
+  return html`<div>
+    ${found?.length > 0 && tasks.length > 1 && html`<p class="dim">Each task was checked as if it were redriven alone.</p>`}
+    ${found?.map(note) ?? html`<p class="dim">Checking…</p>`}
+  </div>`;
+}
+
 export function SelectionActions({ selection, done }) {
   const [job, setJob] = useState(null);
   const box = useRef(null);
@@ -151,6 +169,7 @@ export function SelectionActions({ selection, done }) {
       <h2 id="selection-title">${job.action.verb} selected tasks${job.action.when}</h2>
       <p>${job.action.effect}</p>
       ${job.action.suffix === "/reschedule" && html`<${Outages} pools=${job.tasks.map((task) => task.pool)}/>`}
+      ${job.action.send === redriveTask && !hasBegun && html`<${RedriveWarnings} tasks=${job.tasks}/>`}
       <p role="status"><b>${hasBegun && outcome(job, job.tasks.length, job.action.past)}</b></p>
       ${job.problems?.map(note)}
       ${job.isInterrupted && html`<p class="note bad" role="alert">The later tasks were not ${job.action.past}, so that sequences keep their order.</p>`}
