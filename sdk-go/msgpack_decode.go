@@ -195,6 +195,9 @@ func jsonValueOf(value any, wholeFloat func(float64) any) any {
 	case map[any]any:
 		byName := make(map[string]any, len(value))
 		for key, item := range value {
+			if instant, isTime := key.(time.Time); isTime {
+				key = instant.UTC().Format(time.RFC3339Nano)
+			}
 			byName[fmt.Sprint(key)] = jsonValueOf(item, wholeFloat)
 		}
 		return byName

@@ -396,3 +396,12 @@ func TestMsgpackKeepsLargeFloatsInRawJSON(t *testing.T) {
 		}
 	}
 }
+
+func TestMsgpackTimeKeysAreRFC3339InRawJSON(t *testing.T) {
+	var raw []json.RawMessage
+	// A list with a map from the timestamp 1 to 2.
+	err := MsgpackCodec{}.Decode([]byte{0x91, 0x81, 0xd6, 0xff, 0, 0, 0, 1, 2}, "application/msgpack", &raw)
+	if err != nil || string(raw[0]) != `{"1970-01-01T00:00:01Z":2}` {
+		t.Errorf("got %s, %v", raw, err)
+	}
+}
