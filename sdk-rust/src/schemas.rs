@@ -50,6 +50,9 @@ impl Schemas {
             state_enum_maps(&mut written, read.as_value());
             written
         });
+        for schema in [&mut payload, &mut output] {
+            visit_pairs(schema, &Value::Null, &keep_base64_as_text);
+        }
         state_encoded_bytes::<T>(&mut payload);
         state_encoded_bytes::<T::Output>(&mut output);
         Self::new(Some(payload.to_string()), Some(output.to_string()))
@@ -106,6 +109,13 @@ fn sort_sets<'a>(value: &mut Value, mut schemas: Vec<&'a Value>, root: &'a Value
     options.retain(|one| one["type"] == "array" || lists(&one["type"], "array"));
     if !options.is_empty() && options.iter().all(|one| one["uniqueItems"] == true) {
         members.sort_by_cached_key(Value::to_string);
+    }
+}
+
+/// Generated callers would send such a string as bytes, which an adapter for base64 refuses.
+fn keep_base64_as_text(schema: &mut Value, _: &Value) {
+    if let Some(parts) = schema.as_object_mut() {
+        parts.remove("contentEncoding");
     }
 }
 
@@ -388,6 +398,25 @@ mod tests {
             let schema: Value = serde_json::from_str(&text.unwrap()).unwrap();
             assert!(schema["patternProperties"]["^x"].is_object());
             assert_eq!(schema.get("propertyNames"), None);
+        }
+    }
+
+    #[test]
+    fn base64_of_an_adapter_is_text_for_callers() {
+        #[derive(Deserialize, Serialize, JsonSchema)]
+        struct Ticket {
+            #[schemars(extend("contentEncoding" = "base64"))]
+            code: String,
+        }
+
+        impl Task for Ticket {
+            const KIND: &str = "ticket";
+            type Output = Self;
+        }
+
+        let schemas = Schemas::of::<Ticket>();
+        for text in [schemas.payload, schemas.output] {
+            assert!(text.unwrap().contains(r#""code":{"type":"string"}"#));
         }
     }
 }
