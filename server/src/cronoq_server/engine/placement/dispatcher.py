@@ -198,10 +198,10 @@ class Dispatcher:
                 continue
             pool = head.pool
             gates = pool.gates
-            if pool.fair_queues and len(heads := fair[pool.index]) > 1:
+            if pool.fair_queues and len(rivals := fair[pool.index]) > 1:
                 task = pool.fair_choice(task, gates.open_bits, now)
                 if task is not head.task:  # its class takes the top of the heap
-                    head = next(one for one in heads if one.queue is pool.queues[task.priority])
+                    head = next(one for one in rivals if one.queue is pool.queues[task.priority])
                     heappush(heap, (negative_score - 1, since, task_id, task, head))
                     negative_score, since, task_id = rank_of(task, now)
             demand = task.queued_as or task.demand
