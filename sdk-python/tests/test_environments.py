@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import logging.handlers
 import queue
 import random
@@ -375,6 +376,27 @@ async def test_reconnecting_leaves_the_global_generator_alone(server):
     running.cancel()
     await asyncio.wait([running])
     assert random.getstate() == before
+
+
+async def test_a_worker_reconnects_although_logging_fails(server, monkeypatch):
+    """A handler may have lost its folder."""
+    failed = []
+
+    class Broken(logging.Handler):
+        def emit(self, record):
+            failed.append(record.module)
+            raise FileNotFoundError
+
+    monkeypatch.setattr(logging.getLogger("cronoq.worker"), "handlers", [Broken()])
+    worker = make_worker(server.endpoint)
+    running = asyncio.create_task(worker.run())
+    (await server.stream()).cut()
+    await (await server.stream()).accept()
+    await worker.wait_ready()
+    running.cancel()
+    await asyncio.wait([running])
+    assert failed
+    assert "_safe_logger" not in failed
 
 
 def test_a_clients_backoff_leaves_the_global_generator_alone():

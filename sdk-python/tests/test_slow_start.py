@@ -33,7 +33,7 @@ async def test_a_hook_that_hangs_is_named(is_async, monkeypatch):
     async def load_model_async():
         await asyncio.to_thread(load_model)
 
-    monkeypatch.setattr(_slow_start.logger, "filters", [watch])
+    monkeypatch.setattr(_slow_start.logger.logger, "filters", [watch])
     worker = Worker(endpoint="127.0.0.1:1")
     worker.on_child_start(load_model_async if is_async else load_model)
     with pytest.raises(_WarnedError):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import sys
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
@@ -15,11 +14,12 @@ from dataclasses import dataclass
 from types import AsyncGeneratorType
 from typing import Any, Self, TypeVar, cast
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import ClosedError
 
 T = TypeVar("T")
 
-logger = logging.getLogger("cronoq.client")
+logger = SafeLogger("cronoq.client")
 
 _CLOSED = (
     "the iterator was closed because a read was cancelled; "

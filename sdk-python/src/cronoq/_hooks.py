@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
+
+from cronoq._safe_logger import SafeLogger
 
 # How long a closing client or a stopping worker waits for its async hooks, seconds.
 HOOKS_GRACE_S = 5.0
@@ -13,7 +14,7 @@ HOOKS_GRACE_S = 5.0
 class HookTasks:
     """The running async hooks of one event loop."""
 
-    def __init__(self, logger: logging.Logger) -> None:
+    def __init__(self, logger: SafeLogger) -> None:
         self._logger = logger
         self._running: dict[asyncio.Task[object], str] = {}
 

@@ -1,4 +1,4 @@
-"""The logger for code that decides how an attempt ends."""
+"""The SDK's loggers, which never raise."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import logging
 from typing import Any
 
 
-class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
-    """A filter that raises, or a closed stream, must not keep an outcome from being reported."""
+class SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A filter or handler that raises must not end a worker's thread, or change an outcome."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(logging.getLogger(name))
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        """Drops a record that cannot be written."""
+        kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
         with contextlib.suppress(Exception):
-            super().log(level, msg, *args, stacklevel=2, **kwargs)
-
-
-logger = _SafeLogger(logging.getLogger("cronoq.worker"))
+            self.logger.log(level, msg, *args, **kwargs)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from datetime import UTC, tzinfo
 from enum import Enum
 
+from cronoq._safe_logger import SafeLogger
+
 from .errors import InvalidFieldError
 
-logger = logging.getLogger("cronoq.client")
+logger = SafeLogger("cronoq.client")
 
 
 def zone_name(zone: str | tzinfo, field: str = "tz") -> str:

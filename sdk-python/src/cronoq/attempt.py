@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Protocol
 
+from cronoq._safe_logger import SafeLogger
+
 from ._context import ATTEMPT
 from ._proto import workers_pb2
 from .errors import OutputUnavailableError, PayloadError, TooLargeError
@@ -254,7 +256,7 @@ class Attempt(JournalCalls):
         if (feeds := self._feeds()) is not None:
             feeds.log(str(text), level)
         else:
-            logging.getLogger("cronoq.task").log(level, "task %d: %s", self.task_id, text)
+            SafeLogger("cronoq.task").log(level, "task %d: %s", self.task_id, text)
 
     async def emit(self, value: Any) -> None:
         """Adds a chunk to the live output that `Client.follow` reads.

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
-import logging
 
 import msgspec
+
+from cronoq._safe_logger import SafeLogger
 
 from .payload import BYTES_TYPE, JSON_TYPE, MSGPACK_TYPE, TRANSFORM_MARK, plain_type
 
@@ -43,7 +44,7 @@ def signal_type(value: object, given: str, written: str) -> str:
 
 @functools.cache
 def _warn_once_of_named_transforms() -> None:
-    logging.getLogger("cronoq").warning(
+    SafeLogger("cronoq").warning(
         "a signal's content type already names the client's transforms, but its bytes are still "
         "transformed; for plain bytes, leave those names out, and to forward transformed bytes, "
         "decode them first or use a client without transforms"

@@ -5,18 +5,19 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import logging
 import sys
 import types
 import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from cronoq._safe_logger import SafeLogger
+
 from .hint_cache import order_of
 from .readers import require_readable
 from .records import first_record
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 NO_HINT: Any = object()
 RESOLVED_MAX = 1024

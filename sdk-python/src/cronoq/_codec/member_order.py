@@ -7,13 +7,14 @@ other's texts.
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Callable
 from typing import Any
 
+from cronoq._safe_logger import SafeLogger
+
 from .core_schemas import Node, choices_of, definitions_of, nodes_in
 
-_logger = logging.getLogger("cronoq")
+_logger = SafeLogger("cronoq")
 
 
 def json_validator(adapter: Any, wanted: Any) -> Callable[..., Any]:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import base64
 import functools
 import itertools
-import logging
 import re
 import string
 from collections.abc import Iterable
 from typing import Any
 
 import msgspec
+
+from cronoq._safe_logger import SafeLogger
 
 from .leaves import leaves_of
 
@@ -28,7 +29,7 @@ _RUNS = re.compile(r";[ \t]*strings=([0-9]+(?:\+[0-9]+)*)[ \t]*(?:;|\Z)")
 _LETTERS = (string.ascii_letters + string.digits + "+/-_=").encode()
 
 _read_json = msgspec.json.Decoder(float_hook=float).decode  # Takes 1e999 too.
-_logger = logging.getLogger("cronoq")
+_logger = SafeLogger("cronoq")
 
 
 def doubtful_texts(texts: Iterable[str], data: Iterable[bytes], *, is_url_safe: bool) -> set[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 import types
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -13,7 +12,9 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-_logger = logging.getLogger("cronoq")
+from cronoq._safe_logger import SafeLogger
+
+_logger = SafeLogger("cronoq")
 
 # Through the base's own methods: a subclass may override `__str__`, or return itself from it.
 # `datetime` precedes `date`, its base.

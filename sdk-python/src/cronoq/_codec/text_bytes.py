@@ -14,13 +14,14 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-import logging
 import re
 import threading
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import msgspec
+
+from cronoq._safe_logger import SafeLogger
 
 from .core_schemas import core_schema_of, definitions_of
 from .string_runs import STRINGS_MARK, marked_texts, untyped
@@ -32,7 +33,7 @@ TEXT_MARK = ";text="
 ANY_FIELD = "*"
 ADVICE = 'set val_json_bytes="base64" in its model_config, or use pydantic.Base64Bytes'
 
-_logger = logging.getLogger("cronoq")
+_logger = SafeLogger("cronoq")
 # Parts of a core schema that describe no input.
 _SKIPPED = frozenset({"default", "metadata", "serialization", "computed_fields", "config"})
 _SCALARS = frozenset({str, int, float, bool, type(None)})

@@ -10,7 +10,6 @@ next month. Such fractions are cut before it sees them.
 from __future__ import annotations
 
 import contextlib
-import logging
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -19,6 +18,8 @@ from typing import Any
 
 import msgspec
 from msgspec import inspect as info
+
+from cronoq._safe_logger import SafeLogger
 
 from .core_schemas import core_schema_of
 from .leaves import by_class, leaves_as_bytes
@@ -67,7 +68,7 @@ _TIME_NODES = (
     info.TimeDeltaType,
 )
 
-_logger = logging.getLogger("cronoq")
+_logger = SafeLogger("cronoq")
 _warned: set[str] = set()
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -26,6 +25,7 @@ import msgspec
 from cronoq._codec.payload import Codec, JsonCodec, Transform, TransformingCodec
 from cronoq._iterators import repeatable
 from cronoq._proto import admin_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.client import Client, TaskOptions
 from cronoq.client._frozen_clock import FROZEN_CLOCKS
@@ -52,7 +52,7 @@ from ._task_function import Async, TaskDecorator, TaskFunction, task_function
 
 __all__ = ["App", "AppHandle", "BlockingApp", "Cron", "TaskFunction"]
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 _TEST_CONNECT_S = 30.0
 _NO_TASKS = "the app has no task function: is the module imported that has them?"

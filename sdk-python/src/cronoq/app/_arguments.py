@@ -16,7 +16,6 @@ import decimal
 import enum
 import functools
 import inspect
-import logging
 import math
 import numbers
 import re
@@ -46,6 +45,7 @@ from cronoq._codec.text_bytes import check_text_kept, marks_text, refuse_or_warn
 from cronoq._codec.time_units import MILLISECONDS_MARK
 from cronoq._codec.type_parts import is_model
 from cronoq._codec.unapplied import unapplied_in_parameters
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import Attempt
 from cronoq.errors import PayloadError
 from cronoq.steps._meaning import reason_of
@@ -60,7 +60,7 @@ _OMITTED_MAX = 128
 _OWN_TYPE_MAX = 206
 _SENT_AS_STRINGS = (decimal.Decimal, uuid.UUID, datetime.date, datetime.time, datetime.timedelta)
 
-_logger = logging.getLogger("cronoq")
+_logger = SafeLogger("cronoq")
 
 
 class Arguments:

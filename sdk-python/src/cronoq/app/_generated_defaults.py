@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Iterable
 from datetime import date
 from typing import Any
 from uuid import UUID
 
 from cronoq._codec.type_parts import is_model
+from cronoq._safe_logger import SafeLogger
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 _DEPTH_MAX = 8
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.worker import Worker
 from cronoq.worker._group import until_available
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 STARTUP_MAX_S = 10.0
 """Well below the 30 s after which gunicorn gives up on a process."""

@@ -7,7 +7,6 @@ That can look just like a loop that reuses one dict, so they are not copied.
 from __future__ import annotations
 
 import dataclasses
-import logging
 import operator
 from collections.abc import Mapping
 from typing import Any
@@ -15,8 +14,9 @@ from typing import Any
 import msgspec
 
 from cronoq._codec.type_parts import is_model
+from cronoq._safe_logger import SafeLogger
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 # By id, each container followed by its items. Holding the container keeps its id unique.
 Contents = dict[int, list[Any]]

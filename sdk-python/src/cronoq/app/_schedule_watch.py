@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import collections
-import logging
 from collections.abc import Callable, Sequence
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.client import Client
 from cronoq.errors import CronoqError, PermissionDeniedError
 from cronoq.spec import ScheduleSpec
 
 from ._schedules import says_the_same
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 _ROUND_S = 60.0
 _READS_PER_ROUND = 10  # Every worker reads, and a listing lacks the templates.

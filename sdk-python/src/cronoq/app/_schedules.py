@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ import msgspec
 
 from cronoq._codec.payload import Codec
 from cronoq._proto import task_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq._zones import warn_of_plain_fold, zone_name
 from cronoq.client import Client
 from cronoq.errors import PermissionDeniedError, ScheduleUnknownError, UnsupportedError
@@ -31,7 +31,7 @@ from cronoq.worker._group import until_available
 
 from ._reused_arguments import DeclaredArguments
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 _NAME_MAX = 64
 _SHARD_POLL_S = 2.0

@@ -16,6 +16,7 @@ from typing import Any
 from celery import beat
 from celery.exceptions import ImproperlyConfigured
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError, PermissionDeniedError
 from cronoq.operations import ScheduleInfo
 
@@ -26,7 +27,7 @@ from ._messages import warn_once
 from ._outages import OUTAGES
 from ._schedules import Beat
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 _RENEW_EVERY_S = 60.0
 _LOOK_EVERY_S = 1.0

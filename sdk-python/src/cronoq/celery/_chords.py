@@ -14,7 +14,6 @@ the count. The member's next attempt makes up for the steps that are missing:
 
 from __future__ import annotations
 
-import logging
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,6 +21,7 @@ from celery import exceptions, states
 from celery.result import allow_join_result
 
 from cronoq import TaskFilter
+from cronoq._safe_logger import SafeLogger
 from cronoq.blocking import Client
 
 from ._broker import broker_of
@@ -41,7 +41,7 @@ from ._revoking import revoke_ahead
 from ._settling import fail_chord, send_stored_body
 from ._unreached import chord_members
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 
 def counted_state(request: Any) -> str | None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import logging
 import sys
 from typing import Any
 from urllib.parse import urlsplit
@@ -18,6 +17,7 @@ from celery.worker import state
 from kombu.exceptions import OperationalError
 
 from cronoq import Attempt, Worker
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError
 
 from ._broker import SCHEMES, broker_of
@@ -28,7 +28,7 @@ from ._outages import on_behalf_of
 from ._reminders import REMINDER_KIND, renew_reminder
 from ._runner import Runner
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 _POLL_S = 0.05
 

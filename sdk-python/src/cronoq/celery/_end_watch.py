@@ -22,7 +22,6 @@ import atexit
 import collections
 import contextlib
 import itertools
-import logging
 import math
 import socket
 import sys
@@ -36,6 +35,7 @@ from urllib.parse import urlsplit
 from celery.backends.base import DisabledBackend
 
 from cronoq import TaskFilter
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import PermissionDeniedError
 
 from ._broker import broker_of
@@ -44,7 +44,7 @@ from ._ends import SERVER_ENDS, record_end
 from ._messages import ID_TAG, warn_once
 from ._outages import OUTAGES
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 ROUND_S = 2.0
 TURN_S = 20.0

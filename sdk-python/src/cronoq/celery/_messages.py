@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import functools
-import logging
 import secrets
 import zlib
 from collections.abc import Iterator, Mapping
@@ -19,8 +18,9 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
 from cronoq import PayloadError, Priority, TaskSpec
+from cronoq._safe_logger import SafeLogger
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 ID_TAG = "celery_id"
 REVOKED_EXPIRES = "2000-01-01T00:00:00+00:00"

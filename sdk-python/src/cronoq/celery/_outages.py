@@ -7,12 +7,12 @@ as the task's failure, even if the function has returned and only its successor 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from cronoq import Attempt
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import CURRENT
 from cronoq.errors import (
     DeadlineError,
@@ -22,7 +22,7 @@ from cronoq.errors import (
 )
 from cronoq.worker import Interrupted, is_child
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 T = TypeVar("T")
 

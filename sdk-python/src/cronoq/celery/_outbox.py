@@ -11,7 +11,6 @@ import contextlib
 import copy
 import functools
 import inspect
-import logging
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
@@ -24,6 +23,7 @@ from celery.backends.base import DisabledBackend
 from kombu.exceptions import EncodeError, OperationalError
 
 from cronoq import Attempt, Priority
+from cronoq._safe_logger import SafeLogger
 from cronoq.steps._lease import Stop
 from cronoq.worker import Interrupted
 
@@ -34,7 +34,7 @@ from ._outages import OUTAGES
 from ._outcomes import Outcome, Outcomes, outcomes_of
 from ._publishing import operational_errors, submit
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 OUTBOX = ContextVar["Outbox | None"]("cronoq.celery.outbox", default=None)
 _HELD = ContextVar[tuple[Any, list[Publish]] | None]("cronoq.celery.held", default=None)

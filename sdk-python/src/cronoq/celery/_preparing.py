@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Any
 
 from cronoq import Client, ScheduleSpec
+from cronoq._safe_logger import SafeLogger
 from cronoq.app._schedules import finish_sync, sync_schedules
 from cronoq.errors import PermissionDeniedError, PoolUnknownError, ScheduleUnknownError
 from cronoq.operations import ScheduleDetail, ScheduleInfo
@@ -17,7 +17,7 @@ from ._handover import RENAME
 from ._queues import named_queues
 from ._schedules import DEFAULT_QUEUE_TAG, TASK_TAG, Beat
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 
 async def prepare(app: Any, beat: Beat, served: set[str]) -> int:

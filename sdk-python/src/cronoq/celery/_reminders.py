@@ -10,7 +10,6 @@ one process share a reminder, which each of them replaces with one that has its 
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import time
 import uuid
@@ -34,13 +33,14 @@ from cronoq import (
     TaskStatus,
     new_key,
 )
+from cronoq._safe_logger import SafeLogger
 from cronoq.blocking import Client
 from cronoq.errors import CronoqError
 
 from ._marks import MARK_KIND, Holder, discard
 from ._outages import while_leased
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 REMINDER_KIND = "celery.revocation"
 _DAY_S = 86_400

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import functools
-import logging
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -17,6 +16,7 @@ from celery.backends.base import DisabledBackend
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from cronoq import Attempt, BulkAction, TaskFilter, TaskInfo, TaskStatus
+from cronoq._safe_logger import SafeLogger
 from cronoq.blocking import Client
 from cronoq.errors import CronoqError
 
@@ -33,7 +33,7 @@ from ._settling import settle, spare_published_chain
 from ._shards import shard_of, shards_of
 from ._unreached import chord_members
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 WAITING = (TaskStatus.SCHEDULED, TaskStatus.READY, TaskStatus.RETRYING)
 _LIVE = (*WAITING, TaskStatus.RUNNING)

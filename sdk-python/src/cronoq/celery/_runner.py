@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
@@ -13,6 +12,7 @@ from celery.app import trace
 from kombu.exceptions import OperationalError
 
 from cronoq import Attempt, Cancel, PayloadError, Permanent, Reject, Retryable, Snooze, _forks
+from cronoq._safe_logger import SafeLogger
 from cronoq._tracebacks import error_message
 from cronoq.outcomes import failure_of, with_failure
 from cronoq.views import AttemptRecord
@@ -35,7 +35,7 @@ from ._repeats import check_expiry, cut_off_attempt, is_at_most_once, state_reac
 from ._revoking import is_revoked, record_revoked
 from ._settling import settle, spare_published_chain
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 
 class _LoggedFailure(Permanent):

@@ -10,7 +10,6 @@ import contextlib
 import functools
 import hashlib
 import json
-import logging
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -21,6 +20,7 @@ from celery.app.defaults import DEFAULTS
 from kombu.exceptions import OperationalError
 
 from cronoq import Attempt, Cancel, Client, Permanent, Priority, Retryable, ScheduleSpec, TaskSpec
+from cronoq._safe_logger import SafeLogger
 from cronoq.app import Cron
 from cronoq.app._schedule_watch import ScheduleWatch
 from cronoq.app._schedules import schedule_name
@@ -37,7 +37,7 @@ from ._publishing import first_key
 from ._queues import named_queues
 from ._stored_entries import DISABLED, StoredEntry, stored_entries
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 _YEAR_S = 365 * 86_400
 # These tags of a schedule tell apps with one name apart.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 from celery import exceptions, states
 from kombu.exceptions import OperationalError
 
 from cronoq import Attempt, TaskFilter, TaskInfo
+from cronoq._safe_logger import SafeLogger
 from cronoq.blocking import Client
 from cronoq.errors import CronoqError
 
@@ -23,7 +23,7 @@ from ._outcomes import Outcome, outcomes_of
 from ._publishing import first_key, resending, submit_missing
 from ._repeats import has_successor
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 
 def settle(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import logging
 import multiprocessing
 import os
 import signal
@@ -20,6 +19,7 @@ from celery.app import trace
 from celery.utils.nodenames import default_nodename
 
 from cronoq import Attempt, Worker
+from cronoq._safe_logger import SafeLogger
 from cronoq.app._schedules import SyncPostponedError
 from cronoq.options import FOREVER_S
 from cronoq.transport._gevent import patched_by
@@ -39,7 +39,7 @@ from ._runner import Runner, SnoozingInfo
 from ._schedules import Beat
 from ._transport import publishing_muted
 
-logger = logging.getLogger("cronoq.celery")
+logger = SafeLogger("cronoq.celery")
 
 
 def _off_the_loop(send_signals: Callable[[], Any]) -> Awaitable[None] | None:

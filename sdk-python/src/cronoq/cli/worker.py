@@ -13,6 +13,7 @@ from typing import Annotated, cast
 
 import typer
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import ChildStartError, CronoqError
 from cronoq.worker import RunOptions, StartMethod, WorkerGroup, parse_pools
 from cronoq.worker._exits import watch_exit
@@ -23,7 +24,7 @@ from .durations import duration_option
 from .root import FAILED, app, session
 from .sources import load_source
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 # Set for the process that `--reload` restarts.
 _RELOADED = "CRONOQ_RELOADED"

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -23,6 +22,7 @@ from cronoq._codec.given_types import signal_type
 from cronoq._codec.payload import Codec
 from cronoq._hooks import HookTasks
 from cronoq._proto import tasks_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import (
     ClosedError,
     CronoqError,
@@ -159,7 +159,7 @@ class _Shared:
         self.pid = os.getpid()
         self.submits = SubmitCoalescer(caller, loop)
         self.waits = SharedWaits(caller, loop)
-        self.hooks = HookTasks(logging.getLogger("cronoq.client"))
+        self.hooks = HookTasks(SafeLogger("cronoq.client"))
 
     async def close(self) -> None:
         await self.submits.close()

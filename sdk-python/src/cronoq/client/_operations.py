@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from cronoq._proto import admin_pb2, attention_pb2, needs, task_pb2, tasks_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq._zones import warn_of_plain_fold, zone_name
 from cronoq.errors import (
     ClosedError,
@@ -57,7 +57,7 @@ from cronoq.transport._versions import lacks_call, too_old
 
 from . import _admin
 
-log = logging.getLogger("cronoq.client")
+log = SafeLogger("cronoq.client")
 
 
 class Operations:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 
 from cronoq._cancelled_reads import CancelledRead, GuardedGenerator, Requests
 from cronoq._proto import tasks_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError, UnsupportedError
 from cronoq.spec import TaskFilter
 from cronoq.transport._calls import (
@@ -23,7 +23,7 @@ from cronoq.transport._calls import (
 from cronoq.transport._convert import fill_filter, instant_of, is_search, read_info
 from cronoq.views import BulkOutcome, TaskInfo
 
-logger = logging.getLogger("cronoq.client")
+logger = SafeLogger("cronoq.client")
 
 _CANNOT_SEARCH = "this server cannot filter by text, time, signature or resource"
 _BULK_METHODS = {

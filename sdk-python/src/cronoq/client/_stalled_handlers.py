@@ -7,11 +7,11 @@ one of those, both wait for ever, and the server cannot see why.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Container, Coroutine, Sequence
 from typing import Any, NamedTuple
 
 from cronoq._proto import task_pb2, tasks_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError
 from cronoq.transport._calls import GET, Caller
 
@@ -78,7 +78,7 @@ class StalledHandlers:
                 continue  # The wait itself reports what is wrong with the server.
             if task.status in _HELD_UP:
                 self._warned.add(kind)
-                logging.getLogger("cronoq.worker").warning(
+                SafeLogger("cronoq.worker").warning(
                     "the handler of task %d waits for task %d, which has not started (%s). This is "
                     "a deadlock if that task needs the handler's slot, permits or sequence",
                     wait.own_id,

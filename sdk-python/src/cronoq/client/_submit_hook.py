@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from cronoq._hooks import HookTasks
+from cronoq._safe_logger import SafeLogger
 from cronoq.options import Submission
 
-logger = logging.getLogger("cronoq.client")
+logger = SafeLogger("cronoq.client")
 
 
 @contextlib.contextmanager

@@ -6,12 +6,12 @@ It waits in durable sleeps, which free the slot and use up no attempt.
 from __future__ import annotations
 
 import itertools
-import logging
 
 from cronoq import Attempt, TaskDetail
+from cronoq._safe_logger import SafeLogger
 from cronoq.steps._journal import JOURNALS_SINCE
 
-log = logging.getLogger("cronoq.worker")
+log = SafeLogger("cronoq.worker")
 
 _PREFIX = "waiting for a worker that can import it #"
 _PAUSE_MAX_S = 30

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import functools
 import itertools
-import logging
 import weakref
 from collections.abc import Callable, Collection
 from typing import Any
 
 from django.db import OperationalError, connections
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import DeadlineError, ExhaustedError, ShedNoneError, UnavailableError
 
-logger = logging.getLogger("cronoq.client")
+logger = SafeLogger("cronoq.client")
 
 _MANUAL: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections that report their manual commits."""

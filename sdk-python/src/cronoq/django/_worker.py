@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 import os
 import socket
 from collections.abc import Callable, Iterator
@@ -29,6 +28,7 @@ from cronoq import (
     _forks,
 )
 from cronoq._django_child import after_setup
+from cronoq._safe_logger import SafeLogger
 from cronoq._tracebacks import error_message
 from cronoq.app._schedule_watch import ScheduleWatch
 from cronoq.app._schedules import SyncPostponedError, finish_sync, sync_schedules
@@ -49,7 +49,7 @@ from ._backend import Backend
 from ._connections import clean_connections, close_before_fork, roll_back
 from ._tasks_api import base, normalize_json, signals, task_backends
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 _KEEP_APART = "give each project on this server its own queues and its own names in SCHEDULES"
 # Other errors may pass, such as that of a lazy sequence which reads the database.

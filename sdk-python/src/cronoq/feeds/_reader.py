@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, closing
@@ -14,6 +13,7 @@ import msgspec
 
 from cronoq._cancelled_reads import CancelledRead, Requests, or_cancelled
 from cronoq._proto import task_pb2, tasks_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError, DeadlineError, ErrorReason, InvalidFieldError
 from cronoq.options import FOREVER_S, seconds
 from cronoq.spec import Target
@@ -33,7 +33,7 @@ LEVELS = {1: "debug", 2: "info", 3: "warning", 4: "error"}
 
 _POSITION = re.compile(r"([0-9]{1,9})-([0-9]{1,19})")
 
-log = logging.getLogger("cronoq.client")
+log = SafeLogger("cronoq.client")
 
 
 class _Entry(msgspec.Struct, frozen=True):

@@ -13,7 +13,6 @@ import copyreg
 import functools
 import gc
 import io
-import logging
 import pickle
 import secrets
 import sys
@@ -23,6 +22,8 @@ import types
 import zlib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
+
+from cronoq._safe_logger import SafeLogger
 
 from ._transient import is_transient, transient_names
 
@@ -46,7 +47,7 @@ _ORM_MODULES = ("django.db.", "sqlalchemy.")
 _FRAMES = {types.GeneratorType: "gi_frame", types.AsyncGeneratorType: "ag_frame"}
 CODE = (type, types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType)
 
-_logger = logging.getLogger("cronoq")
+_logger = SafeLogger("cronoq")
 
 
 class IncomparableError(Exception):

@@ -5,14 +5,15 @@ The worker does not wait for such a thread: programs rely on a timeout to get pa
 
 from __future__ import annotations
 
-import logging
 import sys
 import traceback
 import types
 
+from cronoq._safe_logger import SafeLogger
+
 from ._lease import LeaseState
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 
 def warn_if_abandoned(run: LeaseState, cancellation: BaseException) -> None:

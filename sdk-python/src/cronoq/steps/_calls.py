@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime, timedelta
@@ -17,6 +16,7 @@ from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, overload
 from cronoq._codec.given_types import type_to_send
 from cronoq._codec.payload import Codec, require_decodable
 from cronoq._proto import needs, task_pb2, workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError
 from cronoq.options import Seconds, seconds
 from cronoq.outcomes import Suspended
@@ -635,7 +635,7 @@ class JournalCalls:
 
 @functools.lru_cache(maxsize=1024)
 def _warn_of_spec_as_payload(kind: str) -> None:
-    logging.getLogger("cronoq.worker").warning(
+    SafeLogger("cronoq.worker").warning(
         "the task of kind %r gets a TaskSpec as its payload; to run that spec, "
         "pass it instead of the kind, as in subtask(spec, name=...)",
         kind,
@@ -644,7 +644,7 @@ def _warn_of_spec_as_payload(kind: str) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def _warn_of_no_debounce(kind: str) -> None:
-    logging.getLogger("cronoq.worker").warning(
+    SafeLogger("cronoq.worker").warning(
         'supersede="waiting" has no effect on the subtask %r; to debounce it, submit it in a step',
         kind,
     )
@@ -652,14 +652,14 @@ def _warn_of_no_debounce(kind: str) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def _warn_of_immediate_restart(option: str, kind: str) -> None:
-    logging.getLogger("cronoq.worker").warning(
+    SafeLogger("cronoq.worker").warning(
         "%s has no effect on a restart of %r; to pause, call attempt.sleep before it", option, kind
     )
 
 
 @functools.lru_cache(maxsize=1024)
 def _warn_of_kept_option(option: str, kind: str) -> None:
-    logging.getLogger("cronoq.worker").warning(
+    SafeLogger("cronoq.worker").warning(
         "%s has no effect on a restart of %r; the task keeps its options", option, kind
     )
 

@@ -18,7 +18,7 @@ from cronoq._codec.payload import JSON_TYPE, require_decodable
 from cronoq._codec.records import require_same_fields
 from cronoq._codec.type_parts import record_types
 from cronoq._proto import task_pb2, workers_pb2
-from cronoq._safe_logger import logger
+from cronoq._safe_logger import SafeLogger
 from cronoq.failures import FailureInfo
 from cronoq.outcomes import (
     Cancel,
@@ -42,6 +42,8 @@ from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
+
+logger = SafeLogger("cronoq.worker")
 
 ERROR_TYPE_MAX = 128
 # What a call raises other than a cancellation.

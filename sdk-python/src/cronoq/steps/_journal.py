@@ -9,7 +9,6 @@ The theory of replay, with an example, is in the server's `engine/steps/__init__
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import weakref
 from collections.abc import Callable, Iterable
@@ -20,6 +19,7 @@ from msgspec.structs import replace
 
 from cronoq._codec.payload import TRANSFORM_MARK, Codec, transformed
 from cronoq._proto import task_pb2, workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import UnsupportedError
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended
 from cronoq.transport._reported import (
@@ -47,7 +47,7 @@ from ._result_order import ResultOrder
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 JOURNALS_SINCE = 5
 WORKFLOWS_SINCE = 6  # Step retries, `first`, compensation and restarts.

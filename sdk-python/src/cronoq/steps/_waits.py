@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from cronoq._proto import task_pb2, workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.outcomes import ReceiveTimeoutError, SubtaskFailedError, Suspended
 from cronoq.transport._convert import read_failure, read_status
 from cronoq.transport._reported import Suspension
@@ -16,7 +16,7 @@ from cronoq.transport._reported import Suspension
 from ._execution import CALL_ERRORS
 from ._journal import CONCURRENCY_HINT, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 T_co = TypeVar("T_co", covariant=True)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 
 from cronoq._codec.payload import Codec, JsonCodec
 from cronoq._proto import task_pb2, workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.app._task_function import TaskFunction
 from cronoq.attempt import Interceptor
 from cronoq.options import MESSAGE_ROOM, ClientOptions
@@ -39,7 +39,7 @@ from cronoq.views import ParentResult, Progress
 from cronoq.worker._handlers import AnyHandler, Handler
 from cronoq.worker._session import PROTOCOL_VERSION
 
-_logger = logging.getLogger("cronoq")
+_logger = SafeLogger("cronoq")
 
 
 def default_codec(handler: AnyHandler, payload: Any) -> Codec:

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
 
 from cronoq._durations import FOREVER_S
+from cronoq._safe_logger import SafeLogger
 from cronoq.options import ConnectOptions, seconds
 
 from ._connection import RESOLVE_AFTER_S, CallObserver, Channel, Dialer, client_closed
 from ._endpoint import Endpoint
 from ._reachability import Reachability
 
-_log = logging.getLogger("cronoq.client")
+_log = SafeLogger("cronoq.client")
 
 # A connection is this old, in seconds, before a client leaves it because nobody leads there: so it
 # makes at most ten in a second while nobody leads anywhere.

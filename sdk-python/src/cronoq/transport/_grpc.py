@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import functools
 import importlib
-import logging
 import os
 import sys
 import threading
 from types import ModuleType
 from typing import Any
+
+from cronoq._safe_logger import SafeLogger
 
 from ._gevent import is_patched
 
@@ -65,7 +66,7 @@ def _after_fork_in_parent() -> None:
 
 @functools.cache
 def _warn_of_subprocesses() -> None:
-    logging.getLogger("cronoq").warning(
+    SafeLogger("cronoq").warning(
         "a subprocess was started with preexec_fn or under uvloop, where gRPC's fork handlers "
         "delay it by a second, or hang it; set %s=0 unless forked children use cronoq",
         _FORK_SUPPORT,

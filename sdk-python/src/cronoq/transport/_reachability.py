@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import time
+
+from cronoq._safe_logger import SafeLogger
 
 # A failover or a dropped idle connection is over by then, and not worth a warning.
 GRACE_S = 1.0
@@ -22,7 +23,7 @@ class Reachability:
         outage: The endpoint and cause that were logged; empty if there is no outage.
     """
 
-    def __init__(self, logger: logging.Logger) -> None:
+    def __init__(self, logger: SafeLogger) -> None:
         self._logger = logger
         self._failing_since: float | None = None
         self.outage = ""

@@ -7,7 +7,6 @@ depends on the handlers' event loop, so a handler that blocks it starves no hear
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import queue
 import threading
@@ -20,6 +19,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import status_pb2
 
 from cronoq._proto import workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import ErrorReason, UnavailableError
 from cronoq.steps._lease import Stop
 from cronoq.steps._running import RunningAttempt
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 else:
     grpc = _grpc
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 WORK = Method("Workers", "Work", workers_pb2.ServerMessage)
 # How long the server gets to end a stream that this side has half-closed, seconds.

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import collections
-import logging
 import math
 
-logger = logging.getLogger("cronoq.worker")
+from cronoq._safe_logger import SafeLogger
+
+logger = SafeLogger("cronoq.worker")
 
 CUTS_BEFORE_WARNING = 3
 CUTS_WINDOW_S = 600.0

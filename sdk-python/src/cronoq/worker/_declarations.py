@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from cronoq._proto import admin_pb2, kinds_pb2, workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError
 from cronoq.kinds import KindSpec
 from cronoq.options import MESSAGE_ROOM
 from cronoq.transport._kinds import DECLARATIONS_SINCE, write_kind
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 DEFAULT_POOL = "default"
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import functools
-import logging
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import CURRENT
 from cronoq.steps._attempt_threads import future_ended, start_in_thread
 from cronoq.steps._lease import LeaseState
@@ -16,7 +16,7 @@ from cronoq.steps._lease import LeaseState
 P = ParamSpec("P")
 T = TypeVar("T")
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 OWN_EXECUTOR_WAIT_S = 30.0
 """Bounded, since programs rely on a timeout to get past a call that hangs in their own executor."""

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import logging
 import os
 import signal
 import threading
 import traceback
 from typing import Any
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import CURRENT
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 THREADS_GRACE_S = 15.0
 """Less than the default lease TTL, after which an abandoned handler's sequence goes on."""

@@ -7,12 +7,12 @@ import contextlib
 import dataclasses
 import functools
 import inspect
-import logging
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any, Protocol, Self, TypeVar
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.client import Client
 from cronoq.errors import DeadlineError, UnavailableError
 from cronoq.options import FOREVER_S, ConnectOptions, Seconds, WorkerOptions
@@ -33,7 +33,7 @@ from .processes._options import ChildHooks, ChildOptions
 from .processes._pool import PoolSettings
 from .processes._template import Template
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import traceback
 
-from cronoq._safe_logger import logger
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import Attempt
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended, failure_of
 from cronoq.steps._lease import Stop
@@ -15,6 +15,8 @@ from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Cancelled, Failed, Nacked, Outcome, clean_message
 
 from ._log_handler import LogHandler
+
+logger = SafeLogger("cronoq.worker")
 
 
 def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt) -> Outcome:
@@ -30,7 +32,7 @@ def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt
         return Cancelled() if run.stop is Stop.ABORTED else run.stop.failure
     try:
         outcome = _outcome(error, attempt, run)
-    except Exception:  # noqa: BLE001 - formatting runs the exception's own code
+    except Exception:
         logger.exception("an exception of task %d cannot be read", run.task_id)
         outcome = Failed(
             type(error).__name__,

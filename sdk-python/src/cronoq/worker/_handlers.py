@@ -24,7 +24,7 @@ from cronoq._codec.payload import Codec, is_strict
 from cronoq._codec.text_bytes import refuse_or_warn
 from cronoq._codec.unapplied import function_name, unapplied_in_parameters
 from cronoq._proto import admin_pb2
-from cronoq._safe_logger import logger
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import CURRENT, Attempt, Interceptor
 from cronoq.errors import PayloadError
 from cronoq.steps._anyio_threads import warn_if_abandoned
@@ -37,6 +37,8 @@ from ._declarations import Definition
 from ._executor import own_executor_calls_ended
 from ._handler_errors import outcome_of_error
 from ._shutdown import may_come_from_signal
+
+logger = SafeLogger("cronoq.worker")
 
 AnyHandler = Callable[..., Any]
 

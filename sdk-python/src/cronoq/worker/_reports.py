@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import logging
 from collections.abc import Iterator, Sequence
 from typing import Any, assert_never
 
 from cronoq._proto import workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.failures import FailureInfo
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._convert import fill_failure
@@ -26,7 +26,7 @@ from cronoq.transport._reported import (
     clean_message,
 )
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 REPORTS_PER_MESSAGE = 500
 REPORT_ROOM = 64  # Bytes around one report in its message.

@@ -14,7 +14,6 @@ import concurrent.futures
 import contextlib
 import contextvars
 import functools
-import logging
 import os
 import random
 import sys
@@ -24,6 +23,7 @@ from typing import Any
 
 from cronoq._hooks import HookTasks
 from cronoq._proto import workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq._version import __version__
 from cronoq.attempt import Attempt
 from cronoq.errors import ClosedError, CronoqError, GaveUpError
@@ -54,7 +54,7 @@ from ._session import (
 )
 from .processes._pool import ChildPool, PoolSettings
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 Hooks = dict[str, Callable[..., object] | None]
 

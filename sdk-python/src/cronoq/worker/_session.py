@@ -11,12 +11,12 @@ method takes the lock; none waits for anything else.
 from __future__ import annotations
 
 import collections
-import logging
 import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
 
 from cronoq._proto import needs, workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.feeds._writer import FeedSender
 from cronoq.options import MESSAGE_ROOM
 from cronoq.steps._journal import WORKFLOWS_SINCE, JournalLimits
@@ -55,7 +55,7 @@ from ._reports import (
 )
 from ._waiting import WaitingLeases
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 PROTOCOL_VERSION = 8
 RECEIPTS_SINCE = 4  # Older servers know no batches, receipts or resume.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import signal
 import sys
@@ -14,11 +13,13 @@ from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
+from cronoq._safe_logger import SafeLogger
+
 from ._descriptors import fill_standard_descriptors
 from ._executor import observe_executors
 from ._exits import contain_exits
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 SLOW_EXIT_S = 15.0
 BLOCKED_GRACE_S = 10.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import signal
 import sys
@@ -13,9 +12,11 @@ from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Iterator
 from types import FrameType
 
+from cronoq._safe_logger import SafeLogger
+
 from ._shutdown import ForkGuard
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 SLOW_START_S = 30.0
 STOP_GRACE_S = 10.0

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import collections
-import logging
 import math
 from collections.abc import Iterable, Iterator
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.steps._running import RunningAttempt
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 WAIT_MAX_S = 1.0
 

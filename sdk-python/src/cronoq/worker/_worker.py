@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
-import logging
 import os
 import pickle
 import socket
@@ -14,6 +13,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack, overload
 
 from cronoq._codec.payload import Codec
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.errors import ClosedError
 from cronoq.options import (
@@ -38,7 +38,7 @@ from .processes._loading import loader_of, stop_if_importing
 from .processes._options import ChildHooks, ChildOptions
 from .processes._pool import PoolSettings
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 F = TypeVar("F", bound=AnyHandler)
 

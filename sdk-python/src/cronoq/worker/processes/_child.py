@@ -10,7 +10,6 @@ import faulthandler
 import functools
 import inspect
 import io
-import logging
 import os
 import pickle
 import queue
@@ -21,6 +20,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import Attempt
 from cronoq.options import WorkerOptions
 from cronoq.transport._reported import Failed, Outcome
@@ -33,7 +33,7 @@ from . import _messages as messages
 from ._host import ChildHost, Link
 from ._options import ChildHooks, Interrupted
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 _index: int | None = None
 

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import ChildStartError
 from cronoq.options import Backoff, seconds
 from cronoq.steps._journal import Entry
@@ -31,7 +32,7 @@ from ._process import ChildProcess, Process, Reaper, StartChild, describe_exit, 
 from ._relay import PoolHost, Relay
 from ._template import TemplateGoneError
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 # What a child gets for its stop hooks and its exit, seconds.
 EXIT_S = 10.0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import logging
 import os
 import signal
 import socket
@@ -16,11 +15,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.transport._connection import post
 
 from ._messages import READ_BYTES, STOP_SIGNALS, Decoder, ToChild, ToParent, encode
 
-logger = logging.getLogger("cronoq.worker")
+logger = SafeLogger("cronoq.worker")
 
 _CHILD_PROGRAM = (
     "import sys; sys.path[:] = filter(None, sys.path); "  # `-c` puts the current folder first.
