@@ -178,12 +178,7 @@ impl Client {
 
     async fn set_paused(&self, schedule: ScheduleRef, paused: bool) -> Result<()> {
         let ScheduleRef { name, pool } = schedule;
-        let request = proto::PauseRecurringRequest {
-            name,
-            paused,
-            pool,
-            repair_chain: false,
-        };
+        let request = proto::PauseRecurringRequest { name, paused, pool, repair_chain: false };
         self.ask("pause_schedule", rpc!(admin, pause_recurring), request, true).await?;
         Ok(())
     }
