@@ -118,7 +118,7 @@ func execute(found handler, attempt *Attempt, interceptors []Interceptor, report
 			var cancellation error
 			if thrown := recover(); thrown != nil {
 				how = failed{message: fmt.Sprintf("panic: %v", thrown)}
-				if err, isError := thrown.(error); isError && errors.Is(pruned(err), context.Canceled) {
+				if err, isError := thrown.(error); isError && isCancellation(err) {
 					cancellation = context.Canceled
 				}
 				attempt.panicked(thrown)

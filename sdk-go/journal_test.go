@@ -234,6 +234,13 @@ func TestStep_ANilPointerAsErrorUsesATry(t *testing.T) {
 	}
 }
 
+func TestHandler_APanicWithANilPointerFailsTheAttempt(t *testing.T) {
+	result := tryBody(t, FakeAttempt{}, func(context.Context) error { panic((*fs.PathError)(nil)) })
+	if result.Failure != "panic: <nil>" || result.IsPermanent {
+		t.Error(result)
+	}
+}
+
 // Waits may run in the handler's other goroutines too.
 func TestWait_APanicOfItsResultFailsTheAttempt(t *testing.T) {
 	result := tryBody(t, FakeAttempt{Waits: map[string]any{"a": 1}}, func(ctx context.Context) error {

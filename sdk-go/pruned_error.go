@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"reflect"
@@ -18,6 +19,12 @@ func pruned(err error) error {
 		}
 	}
 	return err
+}
+
+// isCancellation reports whether an error wraps context.Canceled, and false if its methods panic.
+func isCancellation(err error) bool {
+	defer func() { _ = recover() }()
+	return errors.Is(pruned(err), context.Canceled)
 }
 
 // replacementOf returns a pruned copy of an error, or nil if it needs none.
