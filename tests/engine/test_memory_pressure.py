@@ -328,17 +328,16 @@ def test_other_waits_are_held_only_at_the_ceiling(wait: events.WaitSpec) -> None
 
 
 def test_sleepers_beyond_the_ceiling_hold_up_no_starter() -> None:
-    """Neither one that is held, nor a starter that sleeps after its subtask."""
+    """A sleep keeps its own place, also beside a subtask that has ended."""
     world = World()
-    ids = world.add(*[spec()] * 4)
+    ids = world.add(*[spec()] * 6)
     world.crash(max_memory_bytes=1000)
-    session = world.join(4, kinds=("work",), protocol=6)
-    waits = (sleep(),), (sleep(),), (subtask(), sleep()), (subtask(),)
-    for task, its_waits in zip(ids, waits, strict=True):
-        world.report(session, events.Suspended(world.lease_of(task).lease, its_waits))
-    assert [world.view(task).message == HELD for task in ids] == [False, True, False, True]
-    world.complete(world.join(kinds=("sub",), protocol=6))
-    assert world.status(ids[3]) == Status.RUNNING
+    session = world.join(6, kinds=("work",), protocol=6)
+    for task, waits in zip(ids, [(sleep(),), (subtask(), sleep()), (subtask(),)] * 2, strict=True):
+        world.report(session, events.Suspended(world.lease_of(task).lease, waits))
+    assert [task for task in ids if world.view(task).message == HELD] == ids[3:]
+    world.complete(world.join(2, kinds=("sub",), protocol=6))
+    assert [task for task in ids if world.view(task).message == HELD] == ids[3:5]
 
 
 def test_a_bulk_cancel_of_wide_trees_takes_short_pages(monkeypatch: pytest.MonkeyPatch) -> None:

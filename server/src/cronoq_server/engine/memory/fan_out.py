@@ -8,7 +8,7 @@ Subtasks in memory may themselves be held, so holding alone could deadlock. Two 
 
 1. At each depth of the trees, one task may suspend beyond the limits. The deepest held task then
    either gets that place, or waits for a task whose subtasks are not held. Sleeps and waits for
-   signals may last for weeks, so they have another place.
+   signals may last for weeks, so they have other places.
 2. Subtasks may wait for a held task in other ways, such as a signal or a sequence. So when none of
    them is ready or running, one more task is let go each second, up to `limits.ceiling`.
 
@@ -66,7 +66,7 @@ def hold_back(unit: UnitOfWork, session: Session, attempt: Attempt, report: Susp
     if is_promised or _fits(state, size, subtasks, held.granted_bytes):
         held.granted_bytes += size
         return False
-    need = Need(size, subtasks, _depth(state, task))
+    need = Need(size, subtasks, _depth(state, task), subtasks < len(report.waits))
     if _take_overdraft(state, task.id, need):
         held.granted_bytes += size
         return False
@@ -161,7 +161,7 @@ def _take_overdraft(state: State, task_id: int, need: Need) -> bool:
     owner = held.overdrafts.get(need.line, 0)
     journal = state.steps.journals.get(owner)
     waits = () if journal is None else journal.waits.values()
-    if owner in held.promised or any(wait.subtask or not need.subtasks for wait in waits):
+    if owner in held.promised or any(wait.subtask or need.has_other_waits for wait in waits):
         return False
     if _expected(state) + need.size > state.memory.pressure.bound(LAST_PERCENT):
         return False

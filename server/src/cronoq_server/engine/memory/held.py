@@ -17,11 +17,12 @@ class Need(msgspec.Struct, frozen=True, gc=False):
     size: int
     subtasks: int
     depth: int
+    has_other_waits: bool
 
     @property
     def line(self) -> int:
-        """Each depth has one for starters and one for other waits; the highest goes first."""
-        return 2 * self.depth + (not self.subtasks)
+        """Each depth has one for subtasks, one for other waits, one for both; highest first."""
+        return 3 * self.depth + self.has_other_waits + (not self.subtasks)
 
 
 class Held:
