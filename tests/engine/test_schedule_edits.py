@@ -463,3 +463,15 @@ def test_the_next_occurrence_follows_new_zone_data(shift: int) -> None:
     assert world.ask(events.GetSchedule(world.call(), "s")).stored.next_at == MIDNIGHT
     world.run_until(MIDNIGHT + 2 * HOUR)
     assert world.created() == [MIDNIGHT]
+
+
+@pytest.mark.parametrize("restart_after", [HOUR // 2, 5 * HOUR])
+def test_new_zone_data_repeats_no_occurrence(restart_after: int) -> None:
+    """Today's midnight has become an hour later."""
+    world = Schedules()
+    world.put(daily(zone="Etc/GMT"))
+    world.run_until(MIDNIGHT + restart_after)
+    world.ledger.schedules["s"] = replace(world.stored(), spec=daily(zone="Etc/GMT+1"))
+    world.crash()
+    world.run_until(MIDNIGHT + DAY + 2 * HOUR)
+    assert world.created() == [MIDNIGHT, MIDNIGHT + DAY + HOUR]

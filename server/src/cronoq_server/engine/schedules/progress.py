@@ -21,7 +21,7 @@ from collections.abc import Set
 
 from msgspec.structs import replace
 
-from cronoq_server.engine.model import Instant, Overlap, ScheduleSpec
+from cronoq_server.engine.model import SECOND, Instant, Overlap, ScheduleSpec
 from cronoq_server.engine.mutations import Anchor, Skip, StoredSchedule
 from cronoq_server.engine.schedules.cron import Calendar, CatchUp
 from cronoq_server.engine.schedules.skips import with_skip
@@ -37,6 +37,8 @@ PAST_ANCHORS_MAX = 4
 
 PAST_TENANTS_MAX = 4
 """How many replaced tenants a schedule remembers."""
+
+_OFFSET_CHANGES = (1800 * SECOND, 3600 * SECOND)
 
 _Owed = list[tuple[Instant, Instant]]
 
@@ -98,9 +100,20 @@ def restored(stored: StoredSchedule, times: Timetable | None, wall: Instant) -> 
         if left_out is not None:
             processed = left_out if left_out < wall else stored.processed_at
             return continued(stored, times.advanced(processed), processed)
-    elif times is not None:  # the zone data may have changed
-        stored = replace(stored, next_at=times.next_after(stored.processed_at))
+    elif times is not None:
+        stored = _with_current_zone_data(stored, times)
     return Schedule(stored, times)
+
+
+def _with_current_zone_data(stored: StoredSchedule, times: Timetable) -> StoredSchedule:
+    """Moves the next occurrence. The latest one may have moved too, and must not be repeated."""
+    coming, latest_at = times.next_after(stored.processed_at), stored.latest_at
+    if coming is not None and coming < (stored.next_at or 0) and stored.spec.zone != "UTC":
+        nominal = times.nominal_of(coming)
+        shift, gap = nominal - latest_at, (stored.next_at or 0) - coming
+        if shift in _OFFSET_CHANGES and shift < gap:
+            latest_at = nominal
+    return replace(stored, next_at=coming, latest_at=latest_at)
 
 
 def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
