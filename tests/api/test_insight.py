@@ -316,3 +316,14 @@ async def test_a_removed_resource_returns_with_another_kind_only_at_a_restart() 
     async with serving(semaphore) as edge:
         for text, waiting in ("", ()), (bucket, ("resources",)), (semaphore, ()):
             assert edge.server.reload(config.parse(ANY_PORT + text)) == waiting
+
+
+async def test_a_resize_survives_the_removal_and_return_of_its_resource() -> None:
+    """Only another configured size ends it."""
+    text = "[[resources]]\nname = 'api'\npermits = {}\n"
+    async with serving(text.format(4)) as edge, Client(str(edge.server.address)) as client:
+        await client.resize_resource("api", permits=0)
+        for configured, expected in (4, 0), (5, 5):
+            edge.server.reload(config.parse(ANY_PORT))
+            edge.server.reload(config.parse(ANY_PORT + text.format(configured)))
+            assert [one.capacity for one in await client.resources()] == [expected]

@@ -181,7 +181,7 @@ def apply_resources(unit: UnitOfWork, *, keeps_resizes: bool) -> None:
         elif not _is_same_kind(known, rules):
             continue
         elif before.get(name) != rules or name in capacity.orphans:
-            if resized is not None and keeps_resizes:
+            if resized is not None and (keeps_resizes or resized.configured == _size(rules)):
                 # Recovery keeps a resize only if it was stored with the current base.
                 resized = msgspec.structs.replace(resized, configured=_size(rules))
                 capacity.override(resized)
