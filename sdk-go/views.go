@@ -394,7 +394,7 @@ type ScheduleDetail struct {
 	Spec     ScheduleSpec
 	// Skipped counts occurrences that were left out.
 	Skipped uint64
-	// ChainBroken says whether a chain waits for the schedule to be put again.
+	// ChainBroken says whether a chain waits for a repair or a put.
 	ChainBroken bool
 	// Warnings are notes on an expression that probably does not do what was meant.
 	Warnings []string

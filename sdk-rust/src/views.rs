@@ -598,7 +598,7 @@ pub struct ScheduleDetail {
     pub options: ScheduleOptions,
     /// Occurrences that were left out.
     pub skipped: u64,
-    /// Whether a chain waits for the schedule to be put again.
+    /// Whether a chain waits for a repair or a put.
     pub chain_broken: bool,
 }
 

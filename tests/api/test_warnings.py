@@ -412,3 +412,15 @@ async def test_a_redrive_warns_of_an_expiry_that_has_passed(client):
     assert "expired" in await bulk_warnings(client, "k0")
     assert "expired" in (await client.redrive(expired.id)).warnings[0]
     assert not (await client.redrive(valid.id)).warnings
+
+
+async def test_a_redrive_warns_if_the_chain_has_gone_on(client):
+    """Its order is then no longer kept."""
+    chain = ScheduleSpec("s", "0 0 29 2 *", TaskSpec("k"), overlap=Overlap.QUEUE_ON_SUCCESS)
+    await client.put_schedule(chain)
+    await client.cancel(first := await client.trigger_schedule("s"))
+    assert not (await client.redrive(first, dry_run=True)).warnings
+    await client.resume_schedule("s", repair_chain=True)
+    await client.trigger_schedule("s")
+    assert "repaired" in await bulk_warnings(client, "k")
+    assert "repaired" in (await client.redrive(first)).warnings[0]

@@ -230,7 +230,7 @@ class ScheduleDetail(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         skipped: Occurrences that were left out.
-        chain_broken: Whether a chain waits for the schedule to be put again.
+        chain_broken: Whether a chain waits for a repair or a put.
     """
 
     schedule: ScheduleInfo

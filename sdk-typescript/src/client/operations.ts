@@ -172,7 +172,7 @@ export interface ScheduleDetail {
   readonly spec: ScheduleSpec & { readonly cron: string };
   /** Occurrences that were left out. */
   readonly skipped: number;
-  /** Whether a chain waits for the schedule to be put again. */
+  /** Whether a chain waits for a repair or a put. */
   readonly chainBroken: boolean;
 }
 

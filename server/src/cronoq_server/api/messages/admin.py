@@ -181,7 +181,8 @@ def fill_schedule(target: admin_pb2.RecurringInfo, stored: StoredSchedule) -> No
         target.chain_broken = True
         target.skipped_unix_ns = max(stored.processed_at, stored.broken_at)
         target.skip_reason = (
-            "an occurrence did not succeed, and overlap is queue_on_success; repair its chain"
+            "an occurrence did not succeed, and overlap is queue_on_success; "
+            "pause it, redrive its occurrences, and repair its chain"
         )
     if stored.last_task:
         target.last_task_id = stored.last_task

@@ -20,6 +20,14 @@ def forbids_overlap(state: State, name: str) -> bool:
     return bool(name) if schedule is None else schedule.stored.spec.overlap != Overlap.ALLOW
 
 
+def precedes_chain(state: State, name: str, task_id: int) -> bool:
+    """Whether `queue_on_success` has gone on without an occurrence, after a repair."""
+    if (schedule := state.schedules.by_name.get(name)) is None:
+        return False
+    stored = schedule.stored
+    return stored.spec.overlap == Overlap.QUEUE_ON_SUCCESS and task_id < stored.first_task
+
+
 def needs_turn(state: State, task: Task) -> bool:
     """Whether a task is a redriven occurrence that has yet to go on, and only on its turn.
 

@@ -79,7 +79,7 @@ def _overlap_warnings(stored: StoredSchedule, created: int) -> list[str]:
         if not created:
             return [
                 "`queue_on_success` has stopped this schedule, and a backfill does not repeat "
-                "occurrences that ended as skipped; repair its chain, and redrive them"
+                "occurrences that ended as skipped; pause it, redrive them, and repair its chain"
             ]
         return [
             "`queue_on_success` has stopped this schedule, so backfilled occurrences end as "

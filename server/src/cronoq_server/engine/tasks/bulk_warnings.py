@@ -9,8 +9,10 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.dependencies.restoring import unchecked_conditions
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Bulk
+from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.model import EdgeCondition, ErrorReason, Refusal, Status
 from cronoq_server.engine.mutations import StoredTask
+from cronoq_server.engine.schedules.redriven import precedes_chain
 from cronoq_server.engine.sequences.members import loses_place
 from cronoq_server.engine.steps.registrations import skipped_warning
 from cronoq_server.engine.steps.repair import failed_compensations
@@ -60,6 +62,8 @@ def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[s
         yield "some parents are not found, and count as satisfied however they ended"
     elif unchecked:
         yield "some parents are not found, so their outcomes cannot be read"
+    if precedes_chain(state, dict(stored.spec.tags).get(SCHEDULE_TAG, ""), stored.task_id):
+        yield "some chains were repaired, so later occurrences may have run, and go on regardless"
     if loses_place(state, stored):
         yield "some tasks run after any newer task of their sequence, and may overwrite its work"
 

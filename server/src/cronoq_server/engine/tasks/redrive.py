@@ -39,7 +39,7 @@ from cronoq_server.engine.mutations import (
     StatusChanged,
     StoredTask,
 )
-from cronoq_server.engine.schedules.redriven import forbids_overlap, uses_sequence
+from cronoq_server.engine.schedules.redriven import forbids_overlap, precedes_chain, uses_sequence
 from cronoq_server.engine.schedules.starts import is_fully_booked, start_of
 from cronoq_server.engine.sequences.cycles import redrive_cycle
 from cronoq_server.engine.sequences.members import loses_place
@@ -82,6 +82,7 @@ from cronoq_server.engine.trees.table import Role
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
 """Statuses from which a task can be redriven."""
 
+_CHAIN_WARNING = "its chain was repaired, so later occurrences may have run, and go on if it fails"
 _SLOT_WARNING = (
     "the pool is fully booked around its or a subtask's fixed start, so no slot is reserved; "
     "on_miss still applies"
@@ -175,6 +176,8 @@ def redrive_stored(
     may_lack_slot = any(_lacks_slot(unit, plan) for plan in plans)
     full_journal = _full_journal_warning(unit.state, plans)
     kept_failure = _kept_failure_warning(plans)
+    schedule = dict(stored.spec.tags).get(SCHEDULE_TAG, "")
+    is_overtaken = precedes_chain(unit.state, schedule, stored.task_id)
     has_expired = is_expired(stored, unit.now.wall)
     warnings = (
         "it has expired, and a redrive runs it all the same" if has_expired else "",
@@ -185,6 +188,7 @@ def redrive_stored(
         *left_behind,
         _overwrite_warning(unit.state, stored),
         _OVERLAP_WARNING if may_overlap else "",
+        _CHAIN_WARNING if is_overtaken else "",
         _SLOT_WARNING if may_lack_slot else "",
         kept_failure,
         full_journal,

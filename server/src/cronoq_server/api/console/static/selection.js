@@ -86,7 +86,7 @@ export function selectColumn({ page, tasks, set }) {
 const note = ([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`;
 
 // A refusal is left to the redrive itself, since that of an earlier task may resolve it.
-function RedriveWarnings({ tasks }) {
+function RedriveWarnings({ tasks, checked }) {
   const [found] = useLoad("warnings", async (signal) => {
     const all = [];
     for (const task of tasks) {
@@ -96,6 +96,7 @@ function RedriveWarnings({ tasks }) {
     }
     return all;
   });
+  useEffect(() => { if (found) checked(tasks); }, [found]);
   return html`<div>
     ${found?.length > 0 && tasks.length > 1 && html`<p class="dim">Each task was checked as if it were redriven alone.</p>`}
     ${found?.map(note) ?? html`<p class="dim">Checking…</p>`}
@@ -104,6 +105,7 @@ function RedriveWarnings({ tasks }) {
 
 export function SelectionActions({ selection, done }) {
   const [job, setJob] = useState(null);
+  const [checked, setChecked] = useState(null);
   const box = useRef(null);
   // Identifies the open dialog, so that a later one does not resume a stopped action.
   const openTasks = useRef(null);
@@ -169,7 +171,7 @@ export function SelectionActions({ selection, done }) {
       <h2 id="selection-title">${job.action.verb} selected tasks${job.action.when}</h2>
       <p>${job.action.effect}</p>
       ${job.action.suffix === "/reschedule" && html`<${Outages} pools=${job.tasks.map((task) => task.pool)}/>`}
-      ${job.action.send === redriveTask && !hasBegun && html`<${RedriveWarnings} tasks=${job.tasks}/>`}
+      ${job.action.send === redriveTask && !hasBegun && html`<${RedriveWarnings} tasks=${job.tasks} checked=${setChecked}/>`}
       <p role="status"><b>${hasBegun && outcome(job, job.tasks.length, job.action.past)}</b></p>
       ${job.problems?.map(note)}
       ${job.isInterrupted && html`<p class="note bad" role="alert">The later tasks were not ${job.action.past}, so that sequences keep their order.</p>`}
@@ -177,7 +179,7 @@ export function SelectionActions({ selection, done }) {
         The tasks were ${job.action.past} one by one, so a later one may have resolved a warning below.</p>`}
       ${job.warnings?.map(note)}
       <div class="row">
-        ${!hasBegun && html`<button key="go" class=${job.action.kind || "main"} onClick=${run}>${job.action.verb} ${counted(job.tasks.length, "task")}${job.action.when}</button>`}
+        ${!hasBegun && html`<button key="go" class=${job.action.kind || "main"} disabled=${job.action.send === redriveTask && checked !== job.tasks} onClick=${run}>${job.action.verb} ${counted(job.tasks.length, "task")}${job.action.when}</button>`}
         <button key="close" autofocus onClick=${job.isBusy ? stop : () => box.current.close()}>${job.isBusy ? "Stop" : "Close"}</button>
       </div>
     </dialog>`}`;

@@ -185,7 +185,7 @@ function Schedule({ name, pool, changed }) {
     <div class="row">
       <${Act} label=${schedule.paused ? "Resume" : "Pause"} path=${`${path}/${schedule.paused ? "resume" : "pause"}${named}`} done=${done}/>
       ${detail.chain_broken && html`<${Act} label="Repair chain" path=${`${path}/resume${query({ pool: schedule.pool, repair_chain: true })}`} done=${() => { setNote(null); done(); }}
-        ask=${`Later occurrences run again${schedule.paused ? ", and the pause ends" : ""}. Those that failed or ended as skipped run only if redriven.`}/>`}
+        ask=${`Later occurrences run again${schedule.paused ? ", and the pause ends" : ""}. Those that failed or ended as skipped run only if redriven. To keep their order, pause the schedule and redrive them first.`}/>`}
       <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask=${triggerEffect(detail)}/>
       ${note && html`<a class=${detail.chain_broken ? "note warn" : "note good"} href=${`#/task/${note}`}>Task ${note} was created</a>`}
     </div>
