@@ -47,7 +47,9 @@ def start_in_thread(run: LeaseState, call: Callable[[], T]) -> concurrent.future
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
     with FIRST_USE:
         if (pool := _POOLS.get(loop)) is None:
-            pool = _POOLS[loop] = HandlerThreads(THREADS_MAX)
+            # asyncio has no getter for what `set_default_executor` has set.
+            wanted = getattr(getattr(loop, "_default_executor", None), "_max_workers", 0)
+            pool = _POOLS[loop] = HandlerThreads(max(THREADS_MAX, wanted))
             weakref.finalize(loop, pool.close)
     track_thread(run, future)
     pool.submit(functools.partial(fulfil, future, call))

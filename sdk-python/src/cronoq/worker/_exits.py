@@ -35,14 +35,15 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
         try:
             run_once()
         except SystemExit as error:
-            if _comes_from_signal(error) or not _reaches_handler(error, loop):
+            if comes_from_signal(error) or not _reaches_handler(error, loop):
                 raise
             logger.warning("sys.exit ended a task that a handler awaits; the worker goes on")
 
     loop._run_once = contained  # type: ignore[attr-defined]
 
 
-def _comes_from_signal(error: SystemExit) -> bool:
+def comes_from_signal(error: SystemExit) -> bool:
+    """Whether a signal handler has raised it."""
     handlers = map(signal.getsignal, signal.valid_signals())
     codes = {getattr(getattr(each, "func", each), "__code__", None) for each in handlers}
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))

@@ -35,6 +35,7 @@ from cronoq.transport._reported import Completed, Failed, Outcome
 
 from ._declarations import Definition
 from ._executor import own_executor_calls_ended
+from ._exits import comes_from_signal
 from ._handler_errors import outcome_of_error
 from ._shutdown import may_come_from_signal
 
@@ -195,6 +196,8 @@ def _must_propagate(error: BaseException) -> bool:
     """Whether an error ends the program, coroutine or test around a handler, and is no failure."""
     if isinstance(error, KeyboardInterrupt):
         return may_come_from_signal(error)
+    if isinstance(error, SystemExit):
+        return comes_from_signal(error)
     if isinstance(error, GeneratorExit):
         # Closing a coroutine raises a new one in each frame; the handler's own has passed several.
         return error.__traceback__ is None or error.__traceback__.tb_next is None
