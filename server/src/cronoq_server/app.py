@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import os
 import select
@@ -88,6 +87,7 @@ from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.scaler import import_http_client
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import open_store
 from cronoq_server.stores.base import FileStore, Leadership, Store, StoreError
 from cronoq_server.stores.forks import lineage_of, warn_of_unsigned_ids
@@ -103,7 +103,7 @@ OK: Final = 0
 FAILED: Final = 1
 SECOND_SIGNAL: Final = 130
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Server:

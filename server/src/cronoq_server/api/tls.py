@@ -7,7 +7,6 @@ and loaded all or none, so that a certificate is never paired with the wrong key
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import ssl
 from time import time
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import grpc
 
 from cronoq_server.config import TlsConfig, read_pem, server_context, tls_file_problems
+from cronoq_server.safe_logger import SafeLogger
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
@@ -34,7 +34,7 @@ _NAMED_CURVE = bytes.fromhex("06072a8648ce3d0201 06")
 
 _KEY_ADVICE = "use RSA (not RSA-PSS), or the named curve P-256 or P-384"
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Material(NamedTuple):

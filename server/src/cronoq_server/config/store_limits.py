@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 from typing import Any, Final
 
 from cronoq_server.config.sections import MIB, Config
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 STORE_LIMITS: Final[dict[str, dict[str, int]]] = {
     "postgres": {

@@ -10,7 +10,7 @@ import asyncio
 import collections
 import contextlib
 import contextvars
-import logging
+import decimal
 import operator
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
@@ -43,6 +43,7 @@ from cronoq_server.engine import (
 from cronoq_server.runtime import Clock, Driver, Refused, StreamSession, after
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.sessions import ShutdownNotice
+from cronoq_server.safe_logger import SafeLogger
 
 BEATS_PER_TTL: Final = 3
 WAIT_MAX: Final = round(sdk.WAIT_MAX_S * SECOND)
@@ -50,7 +51,7 @@ EARLIER_TERM_WAIT_S: Final = 30.0
 STOP_GRACE_S: Final = 1.0
 """How long a cancelled handler may clean up before its attempt is reported without it."""
 
-log = logging.getLogger("cronoq.worker")
+log = SafeLogger("cronoq.worker")
 
 
 @dataclass(slots=True, eq=False)
@@ -302,6 +303,7 @@ class Executor:
 
     async def _execute(self, job: _Job) -> None:
         outcome: sdk.Outcome = sdk.Failed("the handler was interrupted")
+        decimal.setcontext(decimal.getcontext().copy())  # copies of a context share this object
         try:
             outcome = await self._call(job)
         finally:

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import functools
 import hashlib
-import logging
 import os
 import re
 import stat
@@ -37,6 +36,7 @@ from cronoq_server.engine import SECOND, ErrorReason, Refusal, StatusEvent
 from cronoq_server.ha import Replica
 from cronoq_server.runtime import Refused, WatchFilter
 from cronoq_server.runtime.refusals import STOPPING
+from cronoq_server.safe_logger import SafeLogger
 
 LEADER_WAIT_S = 60.0
 """How long a call waits for a reachable leader."""
@@ -71,7 +71,7 @@ _FORKED: Final = (
     "fork before entering a Scheduler, or use the start method spawn"
 )
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 _grpc_pids: Final[list[int]] = []
 """The process that opened it, for each open listener and channel."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
@@ -12,8 +11,9 @@ from typing import Any, TypeAlias
 
 import cronoq
 from cronoq._embedding import Handler, Stop, signature_of
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 Function: TypeAlias = Callable[..., Any]
 

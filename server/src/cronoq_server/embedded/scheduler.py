@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import os
 import uuid
@@ -94,6 +93,7 @@ from cronoq_server.runtime import (
 )
 from cronoq_server.runtime.clock import after, cancel_and_wait, within
 from cronoq_server.runtime.manual_clock import ManualClock
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import open_store
 from cronoq_server.stores.base import Leadership, Store
 from cronoq_server.stores.forks import warn_of_unsigned_ids
@@ -107,7 +107,7 @@ READY_POLL_S: Final = 0.05
 STALLED_CLOCK_S = 5.0
 """Real seconds that a wait for a retry tolerates a manual clock that nobody advances."""
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 _open_files: Final[WeakKeyDictionary[Scheduler, str]] = WeakKeyDictionary()
 """The SQLite file of each entered scheduler, including those inherited through a fork."""
@@ -209,6 +209,7 @@ class Scheduler:
         self._pid = os.getpid()
         self._register_file()
         self._running = running = asyncio.create_task(self._replica.run(), name="scheduler")
+        running.add_done_callback(self._log_abrupt_end)
         started = asyncio.create_task(self._started.wait())
         try:
             await asyncio.wait((running, started), return_when=asyncio.FIRST_COMPLETED)
@@ -233,6 +234,16 @@ class Scheduler:
         await self._close()
         if error is None:
             self._raise_failure(self._running.result())
+
+    def _log_abrupt_end(self, running: asyncio.Task[Outcome]) -> None:
+        """The application may not leave the context for a long time."""
+        if running.cancelled():
+            log.warning(
+                "the scheduler was cancelled, so running tasks lose an attempt; "
+                "leave its context before the main coroutine ends"
+            )
+        elif (error := running.exception()) and self._started.is_set():
+            log.error("the scheduler has stopped", exc_info=error)
 
     def _runs_here(self) -> bool:
         """Whether this process entered it, or took over its loop after a fork, as daemons do."""

@@ -9,7 +9,6 @@ a whole too. Servers before 0.5.1 counted volumes from 1.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import time
 from collections import Counter
@@ -19,6 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from cronoq_server.config import FeedsConfig
 from cronoq_server.feeds.blocks import Block, Extent, Key, Position, joined
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import StoreError, Unavailable
 from cronoq_server.stores.deletion_budget import count_within_budget
 
@@ -63,7 +63,7 @@ _ERASE_LATER: Final = "DELETE FROM {table} WHERE task = $1 AND attempt > $2"
 _RECORD: Final[Key] = (0, "")
 """No task has this id and sweeps begin after it, so servers of all versions pass over its row."""
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 def stored_id(task_id: int) -> int:

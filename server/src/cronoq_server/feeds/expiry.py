@@ -7,12 +7,12 @@ leader failed between deleting them and their logs.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable
 from typing import Final, NoReturn
 
 from cronoq_server.feeds.archive import Archive
 from cronoq_server.runtime.named import finished_parts
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Store, StoreError
 
 TASKS_PER_STEP: Final = 500
@@ -27,7 +27,7 @@ SCRUB_AFTER_S = 1.0
 SCRUB_PAUSE_FACTOR: Final = 50
 """A scrub rewrites whole volumes, so a pause this many times as long follows it."""
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class KnownTasks:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from time import perf_counter
@@ -18,6 +17,7 @@ from cronoq_server.feeds.service import Feeds
 from cronoq_server.feeds.throttle import Throttle, slices
 from cronoq_server.runtime.allocation import OUT_OF_MEMORY, has_memory_to_parse
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
 Written: TypeAlias = set[tuple[int, int]]
 """Task ids with attempt numbers."""
@@ -34,7 +34,7 @@ still lack, also of attempts that have ended."""
 
 _FIELDS: Final = attrgetter("feed", "task_id", "attempt", "first", "count", "entries", "continues")
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Intake:

@@ -12,7 +12,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -32,6 +31,7 @@ from cronoq_server.feeds.readers import Readers
 from cronoq_server.feeds.throttle import Budget
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import unreachable
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import StoreError
 
 STORE_EVERY_S = 1.0
@@ -49,7 +49,7 @@ ROW_BYTES: Final = 64 * 1024
 BATCH_ROWS: Final = 500
 BATCH_BYTES: Final = 256 * 1024
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Feeds:

@@ -10,7 +10,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import cache
@@ -29,6 +28,7 @@ from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.forgotten import forgotten_by
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import StoreError
 
 COLLECT_EVERY_S: Final = 0.5
@@ -41,7 +41,7 @@ LAST_WRITE_WITHIN_S: Final = 3.0
 OUTCOME_LIMITS: Final = (10_000, 100_000)
 """The most groups and tenants among the unwritten outcomes of one minute."""
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Recorder:

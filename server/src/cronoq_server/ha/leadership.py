@@ -12,7 +12,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 import uuid
 from typing import NoReturn
 
@@ -21,9 +20,10 @@ import msgspec
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
 from cronoq_server.runtime.clock import Clock, after, within
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Leadership, Store, TimeBase, Unavailable
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 WARNING_INTERVAL: Duration = 60 * SECOND
 """How often a standby repeats that it cannot take over."""

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
@@ -33,6 +32,7 @@ from cronoq_server.runtime.clock import Clock, after, cancel_and_wait, within
 from cronoq_server.runtime.driver import LAST_COMMIT, Driver, DriverSettings, Ending
 from cronoq_server.runtime.pruner import Pruner, PruneSettings
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import (
     Fenced,
     Leadership,
@@ -43,7 +43,7 @@ from cronoq_server.stores.base import (
     Unusable,
 )
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 REJECTIONS_APART: Final[Duration] = 60 * SECOND
 """Two batches refused permanently within this time end the process."""

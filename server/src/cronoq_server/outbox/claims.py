@@ -15,7 +15,6 @@ and a claim of the same store, as after a failover, is no obstacle.
 
 from __future__ import annotations
 
-import logging
 import os
 import secrets
 import socket
@@ -29,6 +28,7 @@ import asyncpg
 
 from cronoq_server.outbox.errors import InUse
 from cronoq_server.outbox.pins import Pin
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.postgres.hosts import WITHHELD, route_to
 from cronoq_server.stores.postgres.session import Connection
@@ -74,7 +74,7 @@ BEGIN
 END $$
 """
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 def claimant_of(store: StoreSettings, shard: int | None) -> int:

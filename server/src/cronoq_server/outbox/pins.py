@@ -7,10 +7,10 @@ survives a restore, `copy-store` and a change of address.
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from cronoq_server.outbox.errors import InUse
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.postgres.session import Connection
 
 _MAY_PIN: Final = """
@@ -20,7 +20,7 @@ FROM to_regclass('cronoq_outbox.pins') pins
 _STORES: Final = "SELECT store FROM cronoq_outbox.pins WHERE shard IN (0, $1) OR $1 = 0"
 _PIN: Final = "INSERT INTO cronoq_outbox.pins VALUES ($1, $2) ON CONFLICT DO NOTHING"
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Pin:

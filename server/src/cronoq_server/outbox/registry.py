@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -15,10 +14,11 @@ from cronoq_server.outbox.database import Database, Entry
 from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.outbox.pins import Pin
 from cronoq_server.outbox.relay import Admission, Relay
+from cronoq_server.safe_logger import SafeLogger
 
 LOOKUP_TIMEOUT_S: Final = 2.0
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 @dataclass(slots=True)

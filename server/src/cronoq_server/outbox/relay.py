@@ -30,6 +30,7 @@ from cronoq_server.outbox.gaps import Gaps, may_hold
 from cronoq_server.outbox.sequences import Listing, Name, count_until_repeat, sequences_of
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
 BATCH_MAX: Final = 1000
 BATCH_MIN: Final = 16
@@ -58,7 +59,7 @@ _UNKNOWN: Final = (
 FINAL_REASONS: Final = frozenset(ErrorReason).difference(_FULL, _UNKNOWN)
 """A row that is rejected for one of these is not retried."""
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Rejection(NamedTuple):

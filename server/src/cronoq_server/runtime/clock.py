@@ -13,15 +13,15 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 SET_BACK_MAX: Duration = 3600 * SECOND
 """A wall clock set back by more than this is accepted instead of slewed."""

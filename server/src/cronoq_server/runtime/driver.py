@@ -18,7 +18,6 @@ All scheduling decisions belong to the engine.
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
@@ -53,10 +52,11 @@ from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, STORE_LATE, Ref
 from cronoq_server.runtime.sessions import Sessions
 from cronoq_server.runtime.watchers import Watchers
 from cronoq_server.runtime.writer import Writer
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Batch, Fenced, Leadership, Rejected, Store, StoreError
 from cronoq_server.stores.forks import lineage_of
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 RESTORED_INLINE = 10_000
 """With more recovered tasks than this the engine is rebuilt in a thread of its own."""

@@ -7,7 +7,6 @@ Delivery never blocks.
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -39,9 +38,10 @@ from cronoq_server.engine.effects import (
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.sessions import Sessions
 from cronoq_server.runtime.watchers import Watchers
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
-audit_log = logging.getLogger("cronoq_server.api.audit")
+log = SafeLogger(__name__)
+audit_log = SafeLogger("cronoq_server.api.audit")
 
 
 class EffectDelivery:

@@ -21,7 +21,6 @@ longer wait for their keys (SC-32).
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -60,9 +59,10 @@ from cronoq_server.runtime.linked_children import ends_with_children
 from cronoq_server.runtime.named import by_name, find_outlines, split_for_loading
 from cronoq_server.runtime.redrive_pages import PAYLOADS_AT_ONCE, RedrivePage, parents_of
 from cronoq_server.runtime.writer import BACKOFF_MAX, BACKOFF_MIN
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import FinishedQuery, Store, Unavailable
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 T = TypeVar("T")
 Found: TypeAlias = dict[TaskRef, StoredTask]

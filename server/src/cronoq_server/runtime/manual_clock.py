@@ -10,12 +10,12 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from cronoq_server.engine.model import SECOND, Duration, Instant, Now
 from cronoq_server.runtime.clock import Clock, SteadyWall, after
+from cronoq_server.safe_logger import SafeLogger
 
 MANUAL_START: Final[Instant] = 1_700_000_000_000_000_000
 """The wall instant (Unix nanoseconds) at which a manual clock stands by default."""
@@ -26,7 +26,7 @@ SETTLE_TURNS = 30
 BUSY_MAX_S = 20.0
 """Real time for which one stop waits for work; some tasks never come to rest."""
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 async def settle(turns: int = SETTLE_TURNS) -> None:

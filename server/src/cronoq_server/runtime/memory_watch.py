@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from cronoq_server.engine.events import MemoryRead
 from cronoq_server.engine.memory.pressure import HIGH_PERCENT
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 Gauge: TypeAlias = Callable[[], tuple[int, int, int] | None]
 """Returns the bytes that the process takes, that it may take, and that its cgroup charges to

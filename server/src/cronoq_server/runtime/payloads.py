@@ -8,7 +8,6 @@ still have time for a heartbeat.
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
@@ -19,8 +18,9 @@ from cronoq_server.engine.model import MILLISECOND, Instant, Now
 from cronoq_server.runtime.clock import Alarm, Clock, after
 from cronoq_server.runtime.loading import Loader
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 READ_BYTES: Final = 2 * 1024 * 1024
 """A read is full with this many bytes."""

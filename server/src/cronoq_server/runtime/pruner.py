@@ -6,7 +6,6 @@ step is durable before the next one begins, so that other work comes between the
 
 from __future__ import annotations
 
-import logging
 from typing import NoReturn
 
 import msgspec
@@ -16,9 +15,10 @@ from cronoq_server.engine.model import SECOND, Duration, Instant, TaskFilter
 from cronoq_server.runtime.clock import Clock
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import FinishedQuery, PruneProgress, Store, StoreError
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 LOOK: int = 100
 """How many of the oldest ids are looked at to guess whether there is more to prune."""

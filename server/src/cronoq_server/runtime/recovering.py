@@ -13,7 +13,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from cronoq_server.engine import SECOND
@@ -23,9 +22,10 @@ from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import RecoveredChunk
 from cronoq_server.engine.schedules.recurring import CLOCK_SKEW_MAX
 from cronoq_server.runtime.memory_watch import Gauge
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Leadership, PayloadStore, Store, Unavailable, Unusable
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 ENDED_FIRST = 2000
 """Ended tasks that are waited for before serving, from a store that answers look-ups."""

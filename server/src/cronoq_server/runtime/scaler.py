@@ -11,7 +11,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -27,6 +26,7 @@ from cronoq_server.engine.model import SECOND, Duration
 from cronoq_server.runtime.clock import Clock, after
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
 if TYPE_CHECKING:
     import httpx
@@ -36,7 +36,7 @@ CANCEL_AGAIN_S = 1.0
 PAUSE_MIN: Duration = SECOND
 PAUSE_MAX: Duration = 60 * SECOND
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Webhook(msgspec.Struct, frozen=True):

@@ -20,7 +20,6 @@ The transport handles the wire format and detects broken streams.
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
@@ -54,8 +53,9 @@ from cronoq_server.engine.model import Instant, Refusal
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.payloads import PayloadReader
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 TOKEN_BYTES = 16
 

@@ -12,16 +12,16 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
 from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.runtime.clock import Clock, after
 from cronoq_server.runtime.evicted_histories import complete_batch
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Batch, Leadership, Store, StoreError, Unavailable
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 BACKOFF_MIN: Duration = 100 * MILLISECOND
 BACKOFF_MAX: Duration = 2 * SECOND

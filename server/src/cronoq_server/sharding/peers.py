@@ -29,6 +29,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from cronoq_server import plain_grpc
 from cronoq_server.config import read_pem
 from cronoq_server.engine.model import ErrorReason
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.sharding.answers import is_unimplemented, is_unrouted, reason_of
 from cronoq_server.sharding.topology import Shard
 
@@ -49,7 +50,7 @@ REPLICA_KEY: Final = "cronoq-replica"
 
 Metadata = tuple[tuple[str, str], ...]
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Leader(msgspec.Struct, frozen=True):

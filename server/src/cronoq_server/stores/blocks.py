@@ -6,16 +6,16 @@ which follows once a transaction is known to have been committed.
 
 from __future__ import annotations
 
-import logging
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.codec import signed
 from cronoq_server.stores.groups import Group
 from cronoq_server.stores.recovery import QUARANTINED
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 _BITS = 10
 BLOCK = 1 << _BITS

@@ -5,15 +5,15 @@ A blob ends with its CRC-32. Settings that are damaged but still decode would ot
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Iterable
 
 import msgspec
 
 from cronoq_server.engine.mutations import DeclarationRow
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 _CHECKSUM_BYTES = 4
 

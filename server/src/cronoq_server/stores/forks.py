@@ -25,7 +25,6 @@ time of the latest fork instead; see `Lineage.lease_floor`.
 
 from __future__ import annotations
 
-import logging
 import secrets
 import time
 from collections.abc import Iterable
@@ -37,10 +36,11 @@ import msgspec
 
 from cronoq_server.engine import ids
 from cronoq_server.engine.model import SECOND, EngineSettings, Instant
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import HISTORY_BITS, Leadership, Unusable, history_of
 from cronoq_server.stores.codec import signed, unsigned
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 TERMS: Final = 4096
 """Terms that may have begun since a backup: one every two minutes for five days."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
@@ -17,12 +16,13 @@ from cronoq_server.engine.mutations import (
     RecoveredChunk,
     StoredTask,
 )
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import FinishedQuery
 from cronoq_server.stores.codec import PAYLOAD_BYTES_MAX, decode_resized, read_schedule, unsigned
 from cronoq_server.stores.declaration_rows import read_declarations
 from cronoq_server.stores.tree_rows import read_tree_rows
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 QUARANTINED = {"action": "row_quarantined"}
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
 import msgspec
 
 from cronoq_server.engine.mutations import StoredBranch, TreeRow
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.codec import signed, unsigned
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(TreeRow).decode

@@ -19,6 +19,7 @@ import msgspec
 from cronoq_server.api.access.auth import Operation, Principal
 from cronoq_server.engine import ErrorReason, Status, TaskFilter
 from cronoq_server.runtime.refusals import STORE_LATE, Refused
+from cronoq_server.safe_logger import SafeLogger
 
 origin: ContextVar[str] = ContextVar("origin", default="")
 """The origin of the current call, set by the transport."""
@@ -26,7 +27,7 @@ origin: ContextVar[str] = ContextVar("origin", default="")
 forwarded_for: ContextVar[str] = ContextVar("forwarded_for", default="")
 """The caller's address according to the shard that forwarded the call; it is not verified."""
 
-log = logging.getLogger("cronoq_server.api.audit")  # operators filter by this name
+log = SafeLogger("cronoq_server.api.audit")  # operators filter by this name
 
 
 def record(who: Principal, operation: Operation, **facts: Any) -> None:

@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
-import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
@@ -28,10 +27,11 @@ import msgspec
 from cronoq_server.config import AuthConfig, CertConfig, TokenConfig, token_digest
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
 SCHEME: Final = "bearer"
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Role(StrEnum):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, NoReturn
@@ -44,12 +43,13 @@ from cronoq_server.engine import (
 from cronoq_server.figures.intervals import OTHER
 from cronoq_server.figures.recorder import Recorder
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import StoreError
 
 EVERY_S: Final = 10.0
 FAILURES_MAX: Final = 1000
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class Alerter:

@@ -8,7 +8,6 @@ started on the way: their leases would otherwise expire before a worker had read
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable
 from time import monotonic
@@ -24,8 +23,9 @@ from cronoq_server.api.messages import validators
 from cronoq_server.engine import SECOND, YEAR, SnapshotQuery
 from cronoq_server.runtime.driver import Driver
 from cronoq_server.runtime.manual_clock import ManualClock, settle
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 ROUNDS = 2
 """Engine round trips after which all due work, and its consequences, is done."""

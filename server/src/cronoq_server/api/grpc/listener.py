@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import socket
 from collections.abc import Sequence
 from typing import Any
@@ -30,6 +29,7 @@ from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.api.tls import Certificates
 from cronoq_server.config import Address, LimitsConfig
 from cronoq_server.runtime.refusals import NOT_LEADER
+from cronoq_server.safe_logger import SafeLogger
 
 UINT31_MAX = 2**31 - 1
 PENDING_CALLS_MIN = 3000
@@ -54,7 +54,7 @@ TESTING = "cronoq.v1.Testing"
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 def hold(address: Address) -> list[socket.socket]:

@@ -14,7 +14,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
 
@@ -56,6 +55,7 @@ from cronoq_server.runtime.allocation import OUT_OF_MEMORY
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.runtime.sessions import Outbound, ShutdownNotice, StreamSession, leases_of
+from cronoq_server.safe_logger import SafeLogger
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
@@ -68,7 +68,7 @@ REFUSALS_MAX = 100
 BREAK_NOTICE_S = 0.05
 """A stream that breaks reads like a half-close at first; the call is cancelled just after."""
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class WorkApi:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import logging
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
@@ -46,6 +45,7 @@ from cronoq_server.config import Address, Config, LimitsConfig
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.ha import Replica
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
 Render = Callable[[str, frozenset[str] | None], Awaitable[tuple[str, bytes]]]
 """Makes a scrape from the `Accept` header and the caller's pools: the media type and the body."""
@@ -54,7 +54,7 @@ Endpoint = Callable[[Request], Coroutine[Any, Any, Response]]
 
 OPENAPI: Final = "/openapi.json"
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 class _Direct(StarletteRoute):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
@@ -52,8 +51,9 @@ from cronoq_server.engine import (
     stored_timetable,
 )
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.safe_logger import SafeLogger
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 PREVIEW_MAX = 100
 PREVIEW_DEFAULT = 10

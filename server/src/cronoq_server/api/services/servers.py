@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import dataclasses
 import hashlib
-import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -29,9 +28,10 @@ from cronoq_server.config import (
     token_digest,
 )
 from cronoq_server.engine import SECOND
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.forks import Fork, recent_losses
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 EVERY_S: Final = 10.0
 SILENT_AFTER_S: Final = 35.0

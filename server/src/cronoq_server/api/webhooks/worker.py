@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
@@ -48,6 +47,7 @@ from cronoq_server.engine import (
 from cronoq_server.runtime import Driver, Refused, StreamSession, after
 from cronoq_server.runtime.clock import Alarm, Clock
 from cronoq_server.runtime.sessions import ShutdownNotice
+from cronoq_server.safe_logger import SafeLogger
 
 SDK: Final = "webhook"
 """What listings of workers show in the place of an SDK."""
@@ -77,7 +77,7 @@ _TRANSIENT: Final = frozenset(
     }
 )
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

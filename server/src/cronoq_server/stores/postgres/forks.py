@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from cronoq_server.engine import ids
 from cronoq_server.engine.model import SECOND, Instant
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import forks, leader_row
 from cronoq_server.stores.base import history_of
 from cronoq_server.stores.codec import signed, unsigned
@@ -33,7 +34,7 @@ from cronoq_server.stores.postgres.arrival import FAILOVER_MAX_S, Arrival, read_
 from cronoq_server.stores.postgres.hosts import Instance
 from cronoq_server.stores.postgres.session import Connection, transaction
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 _TERMS_REMEMBERED: Final = 1000
 _RESTARTED: Final = "the database was restarted or replaced"

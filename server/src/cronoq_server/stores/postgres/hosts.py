@@ -14,7 +14,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -22,10 +21,11 @@ from weakref import WeakKeyDictionary
 
 import asyncpg
 
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.postgres.url import Target
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 HEAD_START_S: Final = 1.0
 

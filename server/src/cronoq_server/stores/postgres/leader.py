@@ -16,7 +16,6 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -25,6 +24,7 @@ from functools import cache
 from typing import TypeVar
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Instant
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import Fenced, Misconfigured, StoreError
 from cronoq_server.stores.migrations import INDEXES, MIGRATING, pending
@@ -45,7 +45,7 @@ from cronoq_server.stores.postgres.session import (
 )
 from cronoq_server.stores.postgres.stalled import end_session
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 T = TypeVar("T")
 

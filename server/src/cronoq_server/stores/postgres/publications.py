@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.postgres.session import Connection
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 _PUBLICATIONS = """
 SELECT DISTINCT pubname FROM pg_publication_tables

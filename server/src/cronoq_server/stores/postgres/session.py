@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 import os
 import secrets
 import socket
@@ -30,6 +29,7 @@ import asyncpg
 import msgspec
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unavailable, Unusable
 from cronoq_server.stores.postgres import policies, proxies
 from cronoq_server.stores.postgres.hosts import Instance, Reached, Route, route_to
@@ -55,7 +55,7 @@ A timeout is an OSError; the internal error comes from the first call after the 
 connection.
 """
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 VERSION_MIN = 14
 """The first PostgreSQL whose `pg_terminate_backend` waits for the session to end."""

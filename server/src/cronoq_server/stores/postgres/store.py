@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -40,6 +39,7 @@ from cronoq_server.engine.mutations import (
     TasksPruned,
     Tombstone,
 )
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import (
     Batch,
@@ -134,7 +134,7 @@ from cronoq_server.stores.recovery import (
     read_overlapped,
 )
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 T = TypeVar("T")
 

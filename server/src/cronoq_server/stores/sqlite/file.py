@@ -6,7 +6,6 @@ Everything here blocks; it runs on a store's own threads.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import sqlite3
 import stat
@@ -19,12 +18,13 @@ from pathlib import Path
 import msgspec
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Unavailable, Unusable
 from cronoq_server.stores.migrations import INDEXES, MIGRATING, Step, pending
 from cronoq_server.stores.sqlite.new_keys import Connection, NewKeys
 from cronoq_server.stores.sqlite.scratch import provide_scratch
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 NETWORK_FILE_SYSTEMS = frozenset(
     {

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 
 from cronoq_server.engine.model import SECOND, Instant
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import forks
 from cronoq_server.stores.codec import signed, unsigned
 from cronoq_server.stores.forks import Fork, Lineage, Marks
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 
 def mark_as_backup(db: sqlite3.Connection) -> None:

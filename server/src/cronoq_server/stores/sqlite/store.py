@@ -17,7 +17,6 @@ What may take a lease, how rows look, how a file is opened: `lease`, `rows`, `li
 from __future__ import annotations
 
 import asyncio
-import logging
 import sqlite3
 import sys
 import time
@@ -37,6 +36,7 @@ from cronoq_server.engine.mutations import (
     TasksPruned,
     Tombstone,
 )
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import (
     Batch,
@@ -86,7 +86,7 @@ from cronoq_server.stores.sqlite.sql import SALVAGED
 from cronoq_server.stores.sqlite.thread import DbThread, Work, transaction
 from cronoq_server.stores.sqlite.vacuum import vacuum
 
-log = logging.getLogger(__name__)
+log = SafeLogger(__name__)
 
 TRUNCATE_RETRY_S = 0.1
 

@@ -1,0 +1,78 @@
+"""An embedded scheduler shares logging, signals and the event loop with its application."""
+
+import asyncio
+import decimal
+import logging
+import signal
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from cronoq_server import Attempt, Pool, Scheduler
+
+
+def test_a_record_factory_may_set_the_servers_fields(caplog, monkeypatch):
+    """A broken handler does no harm either."""
+
+    def factory(*args, **kwargs):
+        record = logging.LogRecord(*args, **kwargs)
+        record.action = "checkout"
+        return record
+
+    async def main():
+        async with Scheduler(pools=[Pool("default", lambda number: number)]) as queue:
+            return await queue.result(await queue.submit(1))
+
+    caplog.set_level(logging.INFO)
+    monkeypatch.setattr(logging, "_logRecordFactory", factory)
+    handlers = [caplog.handler, logging.Handler()]  # the base class raises
+    monkeypatch.setattr(logging.getLogger("cronoq_server"), "handlers", handlers)
+    assert asyncio.run(main()) == 1
+    assert "replica" in {record.module for record in caplog.records}
+
+
+async def test_attempts_do_not_share_a_decimal_context():
+    """Each begins with the application's."""
+    precision = decimal.getcontext().prec
+
+    async def narrow(_: None) -> int:
+        decimal.getcontext().prec -= 1
+        return decimal.getcontext().prec
+
+    async with Scheduler(pools=[Pool("default", narrow)]) as queue:
+        for _ in range(2):
+            assert await queue.result(await queue.submit(None)) == precision - 1
+
+
+async def test_steps_get_as_many_threads_as_the_default_executor():
+    """All of them have to run at once to pass the barrier."""
+    barrier = threading.Barrier(40, timeout=60)
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(40))
+
+    async def meet(_: None, attempt: Attempt) -> int:
+        return await attempt.step("meet", asyncio.to_thread, barrier.wait)
+
+    async with Scheduler(pools=[Pool("default", meet, slots=40)]) as queue:
+        ids = [await queue.submit(None) for _ in range(40)]
+        assert {await queue.result(one) for one in ids} == set(range(40))
+
+
+def test_a_signal_handlers_exit_ends_the_program(caplog):
+    """Also if it interrupts a handler. `asyncio.run` then cancels the scheduler, which says so."""
+
+    async def interrupted(_: None) -> None:
+        signal.raise_signal(signal.SIGUSR1)
+
+    async def main():
+        async with Scheduler(pools=[Pool("default", interrupted)]) as queue:
+            await queue.result(await queue.submit(None, retry={"max_attempts": 1}))
+
+    before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(3))
+    try:
+        with pytest.raises(SystemExit, match="3"):
+            asyncio.run(main())
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert "scheduler was cancelled" in caplog.text
