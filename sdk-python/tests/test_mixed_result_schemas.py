@@ -40,8 +40,10 @@ def test_a_dataclass_in_and_beside_a_model_has_two_forms():
     schema = schema_of(tuple[File, Folder], is_result=True)
     assert schema["prefixItems"][0]["properties"]["data"]["contentEncoding"] == "base64"
     assert "contentEncoding" not in schema["$defs"]["File"]["properties"]["data"]
+    repeated = schema_of(tuple[File, File, Folder], is_result=True)
+    assert repeated["prefixItems"] == [{}, {}, {"$ref": "#/$defs/Folder"}]
 
 
 def test_a_bare_model_is_any_value():
     """Generated types would drop all fields of the subclass."""
-    assert "properties" not in str(schema_of(BaseModel, is_result=True))
+    assert schema_of(BaseModel, is_result=True) is None

@@ -116,7 +116,16 @@ class ResultSchema(PayloadSchema):
         return super().generate(schema, mode)
 
     def _unshared(self, node: Node) -> Node:
-        """Inlines the outer use of a type with bytes that a model uses too."""
+        """Inlines the outer use of a type with bytes that a model uses too.
+
+        One that is used repeatedly or is recursive has a single definition, and gets no type.
+        """
+        if id(node) in self._outer and node.get("schema_ref") in self._inner_refs:
+            parts = [*nodes_in(node, self._referenced)]
+            models = (one for one in parts if one.get("type") == "model")
+            inner = {id(one) for model in models for one in nodes_in(model, self._referenced)}
+            if any(one.get("type") == "bytes" and id(one) not in inner for one in parts):
+                return {"type": "any"}
         is_shared = id(node) in self._outer and node.get("ref") in self._inner_refs
         if is_shared and any(
             one.get("type") == "bytes" for one in nodes_in(node, self._referenced)
