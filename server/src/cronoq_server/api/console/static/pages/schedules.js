@@ -5,7 +5,7 @@ import { html } from "../markup.js";
 import { call, query } from "../api.js";
 import { count, millis, nanos, words } from "../format.js";
 import { useListing, useLoad, usePoll, useTasks, useTitle } from "../hooks.js";
-import { Named, to } from "../links.js";
+import { FAILURES, Named, to } from "../links.js";
 import { Act, Find, Missing, Pager, Status, Time, Trouble } from "../parts.js";
 import { Table, TaskTable } from "../tables.js";
 import { mayChange, seesAll, useWho } from "../roles.js";
@@ -110,7 +110,8 @@ function Recent({ filter, last }) {
   const [page, error, again] = useTasks({ ...filter, newest_first: true }, 5, 5000, !filter.pool);
   // Finding rare occurrences is a long search, which is seldom repeated; a new one must not wait for that.
   useEffect(() => { if (page?.pages > 1 && !page.searching) again(); }, [last]);
-  return html`<section class="card"><div class="head"><h2>Latest occurrences</h2><a href=${to.tasks(filter)}>All its tasks</a></div>
+  return html`<section class="card"><div class="head"><h2>Latest occurrences</h2><span>
+    <a href=${to.tasks({ ...filter, status: [...FAILURES, "cancelled", "skipped"] })}>Those without success</a> · <a href=${to.tasks(filter)}>All its tasks</a></span></div>
     <${Trouble} error=${error}/><${TaskTable} page=${page} error=${error}/></section>`;
 }
 
