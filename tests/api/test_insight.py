@@ -322,7 +322,7 @@ async def test_a_resize_survives_the_removal_and_return_of_its_resource() -> Non
     """Only another configured size ends it."""
     text = "[[resources]]\nname = 'api'\npermits = {}\n"
     async with serving(text.format(4)) as edge, Client(str(edge.server.address)) as client:
-        await client.resize_resource("api", permits=0)
+        await client.set_resource("api", permits=0)
         for configured, expected in (4, 0), (5, 5):
             edge.server.reload(config.parse(ANY_PORT))
             edge.server.reload(config.parse(ANY_PORT + text.format(configured)))

@@ -416,7 +416,9 @@ async def test_a_redrive_warns_of_an_expiry_that_has_passed(client):
 
 async def test_a_redrive_warns_if_the_chain_has_gone_on(client):
     """Its order is then no longer kept."""
-    chain = ScheduleSpec("s", "0 0 29 2 *", TaskSpec("k"), overlap=Overlap.QUEUE_ON_SUCCESS)
+    chain = ScheduleSpec(
+        name="s", cron="0 0 29 2 *", template=TaskSpec("k"), overlap=Overlap.QUEUE_ON_SUCCESS
+    )
     await client.put_schedule(chain)
     await client.cancel(first := await client.trigger_schedule("s"))
     assert not (await client.redrive(first, dry_run=True)).warnings
