@@ -228,6 +228,26 @@ async def test_only_changed_arguments_resume_a_stopped_schedule(cronoq_server: T
         await cronoq_server.advance(1)  # The next trigger gets another key.
 
 
+async def test_a_rollout_does_not_resume_a_stopped_schedule(cronoq_server: TestServer) -> None:
+    """A worker of release 0.5 puts the same declaration without the kind's defaults."""
+    app = App(cronoq_server.endpoint)
+
+    @app.task(schedule=Cron(cron="@yearly", overlap=Overlap.QUEUE_ON_SUCCESS))
+    def bill() -> None: ...
+
+    async with app:
+        client, replace = app.client, msgspec.structs.replace
+        await app.put_schedules()
+        await client._mark_declared("bill", (), is_saved=True)
+        await client.cancel(await client.trigger_schedule("bill"))
+        new = (await client.schedule("bill")).spec
+        old = replace(new, template=replace(new.template, skip_kind_defaults=True))
+        await client.put_schedule(old)
+        await app.put_schedules()
+        found = await client.schedule("bill")
+        assert (found.chain_broken, found.spec) == (True, new)
+
+
 async def test_a_web_application_submits_and_works_during_its_life(
     cronoq_server: TestServer,
 ) -> None:

@@ -210,12 +210,15 @@ async def put_if_new(
     if not (
         says_the_same(spec, there, codec, in_any_order=is_chain)
         and await _has_same_pool(client, spec, there)
-        and await _gets_same_defaults(client, spec.template, there.template)
+        and (is_chain or await _gets_same_defaults(client, spec.template, there.template))
     ):
         await client._put_schedule(spec, client._ends_at(None), is_from_worker=is_from_worker)
-    elif is_chain and not says_the_same(spec, there, codec):
-        # A restart alone reorders a set and encrypts anew, which must not resume a stopped chain.
-        # The payload is still saved, since a list's order or the key may really have changed.
+    elif is_chain and not (
+        says_the_same(spec, there, codec)
+        and await _gets_same_defaults(client, spec.template, there.template)
+    ):
+        # A restart reorders a set and encrypts anew, and an upgrade adds the kind's defaults.
+        # That must not resume a stopped chain. It is still saved, since it may be a real change.
         await client._refresh_schedule(spec)
     elif _unsets_jitter(spec.template, there.template) and await _has_kinds(client, there.template):
         # An upgrade can look like this edit, so a stopped chain stays stopped. Older servers may

@@ -34,6 +34,7 @@ from cronoq_server.engine import (
     RemoveSchedule,
     ResizeResource,
     ResourceView,
+    ScheduleSpec,
     ScheduleView,
     SetPoolPaused,
     SnapshotQuery,
@@ -197,10 +198,11 @@ class OperatorCalls:
         spec, calendar = admin.read_schedule(request, self._reader, key_max)
         require_pools(who, spec.template.pool)
         named, was_stopped = admin_pb2.GetRecurringRequest(name=spec.name), False
+        keeps = request.keep_broken_chain
         if spec.overlap == Overlap.QUEUE_ON_SUCCESS:
             with suppress(Refused):  # it may be new
-                was_stopped = (await self._stored(named)).chain_broken
-        keeps = request.keep_broken_chain
+                old = await self._stored(named)
+                was_stopped, keeps = old.chain_broken, keeps or _is_older_form(spec, old.spec)
         with audit.change(
             who, Operation.PUT_SCHEDULE, schedule=spec.name, pool=spec.template.pool
         ) as record:
@@ -399,3 +401,11 @@ def _denies_effects(refusal: Refusal) -> bool:
     """Whether it tells the caller that nothing was executed."""
     is_turned_away = refusal.reason in (ErrorReason.NOT_LEADER, ErrorReason.STOPPING)
     return is_turned_away or ("executed", "false") in refusal.details
+
+
+def _is_older_form(spec: ScheduleSpec, declared: ScheduleSpec) -> bool:
+    """Whether a worker before protocol 8 puts this when it starts with the same declaration."""
+    older = replace(
+        declared, kind_defaults=False, lacks_priority=False, is_declared=False, paused_in_code=None
+    )
+    return declared.lacks_priority and declared.paused_in_code is not None and spec == older
