@@ -326,4 +326,4 @@ async def test_a_resize_survives_the_removal_and_return_of_its_resource() -> Non
         for configured, expected in (4, 0), (5, 5):
             edge.server.reload(config.parse(ANY_PORT))
             edge.server.reload(config.parse(ANY_PORT + text.format(configured)))
-            assert [one.capacity for one in await client.resources()] == [expected]
+            assert [one.permits for one in await client.resources()] == [expected]
