@@ -2,6 +2,7 @@
 
 import asyncio
 import decimal
+import functools
 import logging
 import signal
 import sys
@@ -10,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cronoq_server import Attempt, Pool, Scheduler
+from cronoq_server import Attempt, Pool, Scheduler, TaskFailed
 
 
 def test_a_record_factory_may_set_the_servers_fields(caplog, monkeypatch):
@@ -63,16 +64,38 @@ def test_a_signal_handlers_exit_ends_the_program(caplog):
     """Also if it interrupts a handler. `asyncio.run` then cancels the scheduler, which says so."""
 
     async def interrupted(_: None) -> None:
-        signal.raise_signal(signal.SIGUSR1)
+        signal.raise_signal(signal.SIGTERM)
 
     async def main():
         async with Scheduler(pools=[Pool("default", interrupted)]) as queue:
             await queue.result(await queue.submit(None, retry={"max_attempts": 1}))
 
-    before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(3))
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
     try:
         with pytest.raises(SystemExit, match="3"):
             asyncio.run(main())
     finally:
-        signal.signal(signal.SIGUSR1, before)
+        signal.signal(signal.SIGTERM, before)
     assert "scheduler was cancelled" in caplog.text
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGVTALRM])
+def test_a_handlers_own_exit_only_fails_its_task(number):
+    """Also from its timer, or through a decorator that the handler of SIGTERM has too."""
+
+    def traced(function):
+        return functools.wraps(function)(lambda *args: function(*args[:1]))
+
+    async def leave(_: None) -> None:
+        traced(sys.exit if number == signal.SIGTERM else signal.raise_signal)(number)
+
+    async def main():
+        async with Scheduler(pools=[Pool("default", leave)]) as queue:
+            await queue.result(await queue.submit(None, retry={"max_attempts": 1}))
+
+    before = signal.signal(number, traced(lambda _: sys.exit(3)))
+    try:
+        with pytest.raises(TaskFailed, match="SystemExit"):
+            asyncio.run(main())
+    finally:
+        signal.signal(number, before)

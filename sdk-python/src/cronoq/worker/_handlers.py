@@ -13,6 +13,7 @@ import contextlib
 import functools
 import inspect
 import operator
+import signal
 import sys
 import typing
 from collections.abc import Callable, Sequence
@@ -197,7 +198,7 @@ def _must_propagate(error: BaseException) -> bool:
     if isinstance(error, KeyboardInterrupt):
         return may_come_from_signal(error)
     if isinstance(error, SystemExit):
-        return comes_from_signal(error)
+        return comes_from_signal(error, (signal.SIGTERM, signal.SIGINT))
     if isinstance(error, GeneratorExit):
         # Closing a coroutine raises a new one in each frame; the handler's own has passed several.
         return error.__traceback__ is None or error.__traceback__.tb_next is None
