@@ -25,6 +25,9 @@ def load(world: World, **asked):
     ("message", "expected"),
     [
         ("no invoice 17 after 1.5 s\nmore", "no invoice # after # s"),
+        ("Client error '404 Not Found' for url 'a'", "Client error '404 Not Found' for url '#'"),
+        ("ClientResponseError: 503, message='a'", "ClientResponseError: 503, message='#'"),
+        (f"failed for url '{'a/' * 200}'", "failed for url '#'"),
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
         ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),

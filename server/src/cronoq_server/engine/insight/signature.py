@@ -13,6 +13,8 @@ _VARIABLE = re.compile(
     r"""
       (?P<kept>  # status codes and exception classes distinguish causes
         \b(?:http|smtp|status|code|errno|error)[ :=]{1,3}\d{1,3}\b | ^[\w.]+(?:error|exception)\b
+        | (?<=\berror\ ')[45]\d\d(?=\ )  # httpx
+        | (?<=:\ )[45]\d\d(?=,\ message=)  # aiohttp
       )
     | \b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b
     | (?<![\w.+-])[\w.+-]+@[\w.-]+
@@ -21,11 +23,14 @@ _VARIABLE = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 _QUOTED = re.compile(r"""(?<![\w'"`])(?:(['"`]).*?\1|\u201c.*?\u201d|\u2018.*?\u2019)(?![\w'"`])""")
+_CUT_URL = re.compile(r"(?<=\burl[ =]')[^']*$")  # `headline` has dropped its closing quote
 _JSON = re.compile(r"""\{\s*['"]""")
 _CLASS = re.compile(r"[\w.]+: ")
 _ABOUT_CODE = re.compile(r"(?:Attribute|Import|ModuleNotFound|Name|Reference|Type)Error\b")
 """These errors quote names in the program, which tell causes apart."""
-_BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool) $")
+_BEFORE_NAME = re.compile(
+    r"\b(?:step|subtask|compensation|wait|signal|kind|pool|(?:Client|Server) error) $"
+)
 """So does a quotation that follows one of these words."""
 _BEFORE_ENTRY, _AFTER_ENTRY = ("the signal for ", "the result of "), " is not decodable: "
 """The SDKs name a journal entry between these. Either half alone may be about a user's data."""
@@ -84,6 +89,8 @@ def _without_values(line: str) -> str:
     `no product 'lamp'` becomes `no product '#'`, `KeyError: 'email'` stays, and
     `KeyError: "no product 'lamp'"` becomes `KeyError: "no product '#'"`.
     """
+    if "url" in line:
+        line = _CUT_URL.sub("#'", line)
     first = _QUOTED.search(line)
     if first is None or _ABOUT_CODE.match(line):
         return line
