@@ -40,7 +40,8 @@ OF_SCHEDULES: Final = frozenset(
         Condition.SCHEDULE_UNDECLARED,
     }
 )
-_MARKUP: Final = re.compile(r"[<>\u202a-\u202e\u2066-\u2069]|@(?=\w)|\](?=\()")
+_DIRECTIONS: Final = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
+_MARKUP: Final = re.compile(r"[<>]|@(?=[\w*])|\](?=\()")
 _HARMLESS: Final = {"<": "\u2039", ">": "\u203a", "@": "@\u200b", "]": "] "}
 
 
@@ -294,7 +295,7 @@ def task_of(change: Change, config: AlertsConfig, pool: str, shard: str, now: In
         "at": _iso(now),
     }
     # Error messages are users' text: they must not mention people, become links or reverse a line.
-    text = _MARKUP.sub(lambda found: _HARMLESS.get(found[0], ""), text)
+    text = _MARKUP.sub(lambda found: _HARMLESS[found[0]], _DIRECTIONS.sub("", text))
     body: dict[str, object] = {"text": f"{config.prefix} {text}".lstrip()}
     if not config.text_only:
         body["alert"] = facts
