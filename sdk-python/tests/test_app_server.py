@@ -232,8 +232,8 @@ async def test_a_rollout_does_not_resume_a_stopped_schedule(cronoq_server: TestS
     """A worker of release 0.5 puts the same declaration without the kind's defaults."""
     app = App(cronoq_server.endpoint)
 
-    @app.task(schedule=Cron(cron="@yearly", overlap=Overlap.QUEUE_ON_SUCCESS))
-    def bill() -> None: ...
+    @app.task(schedule=Cron(cron="@yearly", args=(b"a",), overlap=Overlap.QUEUE_ON_SUCCESS))
+    def bill(seal: bytes) -> None: ...
 
     async with app:
         client, replace = app.client, msgspec.structs.replace
@@ -241,8 +241,8 @@ async def test_a_rollout_does_not_resume_a_stopped_schedule(cronoq_server: TestS
         await client._mark_declared("bill", (), is_saved=True)
         await client.cancel(await client.trigger_schedule("bill"))
         new = (await client.schedule("bill")).spec
-        old = replace(new, template=replace(new.template, skip_kind_defaults=True))
-        await client.put_schedule(old)
+        old = replace(new.template, skip_kind_defaults=True, content_type="application/json")
+        await client.put_schedule(replace(new, template=old))
         await app.put_schedules()
         found = await client.schedule("bill")
         assert (found.chain_broken, found.spec) == (True, new)

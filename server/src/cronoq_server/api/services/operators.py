@@ -408,4 +408,8 @@ def _is_older_form(spec: ScheduleSpec, declared: ScheduleSpec) -> bool:
     older = replace(
         declared, kind_defaults=False, lacks_priority=False, is_declared=False, paused_in_code=None
     )
-    return declared.lacks_priority and declared.paused_in_code is not None and spec == older
+    media_type = older.template.content_type.partition(";")[0]
+    plain = replace(older, template=replace(older.template, content_type=media_type))
+    return (
+        declared.lacks_priority and declared.paused_in_code is not None and spec in (older, plain)
+    )
