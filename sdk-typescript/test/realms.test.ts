@@ -17,5 +17,6 @@ it("recognizes bytes of another realm", () => {
   }
   assert.equal(BYTES.parse(bytes), bytes);
   assert.equal(JSON.stringify({ bytes }, jsonReplacer), '{"bytes":"YQ=="}');
+  assert.equal(JSON.stringify(new Map([[1n, new Set([bytes])]]), jsonReplacer), '{"1":["YQ=="]}');
   assert.equal(JSON.stringify(serializable({ bytes })), '{"bytes":"YQ=="}');
 });

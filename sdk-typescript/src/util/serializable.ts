@@ -32,6 +32,12 @@ export function jsonReplacer(this: unknown, key: string, value: unknown): unknow
   if (types.isUint8Array(original)) {
     return jsonOf(original);
   }
+  if (types.isMap(value)) {
+    return Object.fromEntries(value);
+  }
+  if (types.isSet(value)) {
+    return [...value];
+  }
   return typeof value === "bigint" ? String(value) : value;
 }
 
