@@ -189,7 +189,8 @@ export class ThreadHost implements Host {
 
   noteProgress({ progress }: RunningAttempt): void {
     if (progress !== undefined) {
-      this.#post?.({ type: "progress", progress });
+      const data = new Uint8Array(progress.data); // without its pool, as in `emit`
+      this.#post?.({ type: "progress", progress: { ...progress, data } });
     }
   }
 
