@@ -28,6 +28,8 @@ def load(world: World, **asked):
         ("Client error '404 Not Found' for url 'a'", "Client error '404 Not Found' for url '#'"),
         ("ClientResponseError: 503, message='a'", "ClientResponseError: 503, message='#'"),
         (f"failed for url '{'a/' * 200}'", "failed for url '#'"),
+        ("bad query 'url=' refused", "bad query '#' refused"),
+        ("Server error 'no user bob'", "Server error '#'"),
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),
         ('Traceback (most recent call last):\n  File "a", line 1\nKeyError: x', "KeyError: x"),

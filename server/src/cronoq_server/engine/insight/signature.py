@@ -23,14 +23,12 @@ _VARIABLE = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 _QUOTED = re.compile(r"""(?<![\w'"`])(?:(['"`]).*?\1|\u201c.*?\u201d|\u2018.*?\u2019)(?![\w'"`])""")
-_CUT_URL = re.compile(r"(?<=\burl[ =]')[^']*$")  # `headline` has dropped its closing quote
+_CUT_URL = re.compile(r"(?<=\burl[ =]')[^'\s]+$")  # `headline` has dropped its closing quote
 _JSON = re.compile(r"""\{\s*['"]""")
 _CLASS = re.compile(r"[\w.]+: ")
 _ABOUT_CODE = re.compile(r"(?:Attribute|Import|ModuleNotFound|Name|Reference|Type)Error\b")
 """These errors quote names in the program, which tell causes apart."""
-_BEFORE_NAME = re.compile(
-    r"\b(?:step|subtask|compensation|wait|signal|kind|pool|(?:Client|Server) error) $"
-)
+_BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool) $")
 """So does a quotation that follows one of these words."""
 _BEFORE_ENTRY, _AFTER_ENTRY = ("the signal for ", "the result of "), " is not decodable: "
 """The SDKs name a journal entry between these. Either half alone may be about a user's data."""
@@ -107,4 +105,5 @@ def _emptied(quoted: re.Match[str]) -> str:
     is_entry = before.endswith(_BEFORE_ENTRY) and after.startswith(_AFTER_ENTRY)
     is_kind = before.endswith("task ") and after.startswith(_AFTER_KIND)
     is_name = is_entry or is_kind or before.endswith(_BEFORE_FIELD) or _BEFORE_NAME.search(before)
-    return quoted[0] if is_name else f"{quoted[0][0]}#{quoted[0][-1]}"
+    is_status = before.endswith(" error ") and quoted[0][1:4].isdecimal()  # kept by `_VARIABLE`
+    return quoted[0] if is_name or is_status else f"{quoted[0][0]}#{quoted[0][-1]}"
