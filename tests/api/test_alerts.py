@@ -213,10 +213,11 @@ async def test_failed_alerts_cause_no_alert_and_errors_stay_text() -> None:
     async with serving(POOLS + PATIENT, clock=clock) as edge:
         watch = Watch(edge, clock, "after_s = 0\nclear_after_s = 0")
         await edge.submit(kind="mail", tenant="acme")
-        await fail(edge, "default", "<!channel> @here [see](there) \u202ex")
+        message = "<!channel> @here [see](there) @\u202ehere [a]\u202c(b) @**all**"
+        await fail(edge, "default", message)
         (fired,) = await watch.after(1)
-        assert fired["alert"]["detail"] == "1 task: <!channel> @here [see](there) \u202ex"
-        assert not any(markup in fired["text"] for markup in ("<", "@here", "](", "\u202e"))
+        assert fired["alert"]["detail"] == f"1 task: {message}"
+        assert not any(markup in fired["text"] for markup in ("<", "@here", "@*", "](", "\u202e"))
         assert "acme" not in json.dumps(fired)
         await fail(edge, "alerts", "the chat is down")
         assert await watch.states(800) == ["firing"]
