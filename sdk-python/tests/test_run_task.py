@@ -15,6 +15,7 @@ from cronoq import (
     Attempt,
     Permanent,
     Priority,
+    Progress,
     Retryable,
     RetryPolicy,
     Step,
@@ -570,3 +571,16 @@ async def test_forced_replays_repeat_no_output():
 
     run = await run_task(handler)
     assert (run.log, run.chunks) == (list("abcdefg"), list("abcdefg"))
+
+
+async def test_attempts_get_parents_progress_and_a_deadline():
+    """Each is given in the form in which the handler reads it."""
+    deadline, before, seen = datetime(2030, 1, 1, tzinfo=UTC), Progress(b"a"), []
+
+    async def join(_: None, attempt: Attempt) -> None:
+        seen.extend([await attempt.output(9), attempt.deadline, attempt.last_progress])
+        attempt.progress(b"b")
+
+    given = {"outputs": {9: 1}, "deadline": deadline, "last_progress": before}
+    await run_task(join, on_progress=seen.append, **given)
+    assert seen == [1, deadline, before, Progress(b"b")]

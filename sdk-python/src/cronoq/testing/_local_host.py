@@ -33,6 +33,7 @@ from cronoq.transport._convert import (
     fill_spec,
     given_payload,
     read_spec,
+    unix_ns,
 )
 from cronoq.transport._reported import StepRecord, Suspension
 from cronoq.views import ParentResult, Progress
@@ -115,6 +116,10 @@ def prepare(
     given = {"attempt" if name == "number" else name: value for name, value in fields.items()}
     if given.pop("is_last", False):
         lease.last_attempt.SetInParent()
+    if isinstance(progress := given.get("last_progress"), Progress):
+        given["last_progress"] = {"data": progress.data, "fraction": progress.fraction}
+    if (deadline := given.pop("deadline", None)) is not None:
+        given["deadline_unix_ns"] = unix_ns(deadline)
     lease.MergeFrom(workers_pb2.Lease(**given))
     lease.lease = lease.attempt  # the fencing token
     try:

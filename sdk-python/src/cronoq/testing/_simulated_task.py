@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from typing import Any
+
 from msgspec.structs import replace
 
 from cronoq._codec.payload import Codec
@@ -12,6 +15,7 @@ from cronoq.steps._lease import Stop
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._convert import fill_failure, read_spec
 from cronoq.transport._reported import Failed, StepRecord
+from cronoq.views import Progress
 
 from ._local_host import LocalHost
 from ._subtask_options import subtask_problem
@@ -35,8 +39,15 @@ class SimulatedTask(LocalHost):
         steps: Names of the steps, once for each record.
     """
 
-    def __init__(self, codec: Codec, lease: workers_pb2.Lease, max_attempts: int) -> None:
-        super().__init__(codec, {}, None, {})
+    def __init__(
+        self,
+        codec: Codec,
+        lease: workers_pb2.Lease,
+        max_attempts: int,
+        outputs: Mapping[int, Any],
+        on_progress: Callable[[Progress], object] | None,
+    ) -> None:
+        super().__init__(codec, outputs, on_progress, {})
         self.entries: dict[tuple[str, str, str], Entry] = {}
         self.compensations: dict[str, TaskSpec] = {}
         self.steps: list[str] = []
@@ -55,6 +66,7 @@ class SimulatedTask(LocalHost):
         self._progress: task_pb2.Progress | None = None
 
     def note_progress(self) -> None:
+        super().note_progress()
         if self._run.progress:
             data, fraction = self._run.progress
             self._progress = task_pb2.Progress(data=data, fraction=fraction)

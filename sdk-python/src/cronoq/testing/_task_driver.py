@@ -170,10 +170,12 @@ class _Driver:
         self, handler: AnyHandler, payload: Any, max_attempts: int | None, fields: Mapping[str, Any]
     ) -> TaskRun:
         payload = with_kind_defaults(handler, payload)
+        fields = dict(fields)
+        outputs, on_progress = fields.pop("outputs", None) or {}, fields.pop("on_progress", None)
         prepared, lease = prepare(handler, payload, self._codec, fields, self._script.interceptors)
         retry = payload.retry if isinstance(payload, TaskSpec) else None
         budget = max_attempts or (retry.max_attempts if retry else 0) or DEFAULT_MAX_ATTEMPTS
-        task = self._task = SimulatedTask(self._codec, lease, budget)
+        task = self._task = SimulatedTask(self._codec, lease, budget, outputs, on_progress)
         result = self._result
         while result.status is TaskStatus.RUNNING:
             known = {(what, first or name) for what, first, name in task.entries}
@@ -402,7 +404,7 @@ async def run_task(
         max_attempts: When None, that of the spec or the one that its kind declares, or 3.
         max_restarts: Stops an endless task after so many.
         interceptors: Entered around each attempt; those of an app apply only if given here.
-        fields: Attributes of the attempts, as for `run_handler`.
+        fields: Attributes of the attempts, `outputs` and `on_progress`, as for `run_handler`.
 
     Raises:
         AssertionError: Something scripted was never used, or a replay took another path.
