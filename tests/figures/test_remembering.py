@@ -373,7 +373,7 @@ async def test_a_damaged_file_pauses_only_the_storing(file_store, tmp_path, monk
         pass
     file.write_bytes(b"not a database" * 100)
     caplog.set_level(logging.INFO, recorder.log.name)
-    monkeypatch.setattr(recorder.log, "filters", [note])
+    monkeypatch.setattr(recorder.log.logger, "filters", [note])
     async with scene(file_store) as now:
         await now.fail("broken")
         assert await actions.get() == "figures_paused"
