@@ -32,7 +32,7 @@ def outcome_of_error(error: BaseException, attempt: Attempt, run: RunningAttempt
         return Cancelled() if run.stop is Stop.ABORTED else run.stop.failure
     try:
         outcome = _outcome(error, attempt, run)
-    except Exception:
+    except Exception:  # formatting runs the exception's own code
         logger.exception("an exception of task %d cannot be read", run.task_id)
         outcome = Failed(
             type(error).__name__,
