@@ -1475,6 +1475,32 @@ def test_celerys_worker_exits_and_names_the_command():
     assert "run `cronoq worker" in done.stderr
 
 
+@pytest.mark.parametrize("how", ["exit", "reject"])
+def test_a_late_task_is_redelivered(how):
+    assert get(app.send_task("comes back", [how])) == 2
+
+
+def test_limits_that_are_set_after_a_task_was_bound_apply():
+    other = other_app()
+    task = other.task(shared=False, lazy=False, soft_time_limit=1)(_publish_and_exit)
+    other.conf.update(task_time_limit=3, task_soft_time_limit=2)
+    request = SimpleNamespace(task=task, time_limits=(None, None))
+    assert Runner(other, "celery@test")._limits(request) == (3, 1)
+
+
+def test_another_apps_occurrence_is_passed_to_its_default_queue_once():
+    tags = {"celery_default_queue": "mail"}
+    sent = client.submit("celery.beat:shop", "digest", pool="celery", tags=tags)
+    assert client.wait(sent, timeout=60).status == TaskStatus.SUCCEEDED
+    (passed,) = [
+        one
+        for one in client.list(TaskFilter(tags=tags))
+        if one.kind == "celery.beat:shop" and one.id != sent.id
+    ]
+    assert (passed.pool, client.detail(passed).spec.payload) == ("mail", b'"digest"')
+    assert "entry of another app" in client.wait(passed, timeout=60).message
+
+
 def test_ignored_settings_are_listed():
     class Probe(bootsteps.StartStopStep):
         pass

@@ -1,10 +1,11 @@
-"""Chord members that kill their process at a given point after their function has returned."""
+"""Tasks whose first run is cut off, chord members at a given point after their function."""
 
 import os
 import signal
 
 from celery import current_task, signals
 from celery.backends.redis import RedisBackend
+from celery.exceptions import Reject
 from proj.celery import app
 
 
@@ -35,3 +36,11 @@ def _count_or_die(*arguments, **options):
 RedisBackend.on_chord_part_return = _count_or_die
 signals.before_task_publish.connect(lambda **_: _die_once_at("counted"), weak=False)
 signals.after_task_publish.connect(lambda **_: _die_once_at("published"), weak=False)
+
+
+@app.task(name="comes back", bind=True, shared=False, acks_late=True, reject_on_worker_lost=True)
+def _come_back(self, how):
+    runs = app.backend.client.incr(f"runs:{self.request.id}")
+    if not self.request.delivery_info["redelivered"]:
+        raise SystemExit(1) if how == "exit" else Reject("busy", requeue=True)
+    return runs

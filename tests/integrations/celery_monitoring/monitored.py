@@ -1,6 +1,7 @@
 """A Celery project that records its worker's signals, and reports to Sentry."""
 
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -54,6 +55,14 @@ for each in (
     signals.worker_shutdown,
 ):
     each.connect(record)
+
+
+@signals.worker_ready.connect
+def start_reporter(**_):
+    """Starts a thread that holds up the exit until `worker_shutdown`."""
+    stopped = threading.Event()
+    signals.worker_shutdown.connect(lambda **_: stopped.set(), weak=False)
+    threading.Thread(target=stopped.wait, daemon=False).start()
 
 
 @app.task

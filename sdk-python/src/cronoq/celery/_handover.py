@@ -27,6 +27,7 @@ from ._marks import LOOKUP_S, MARK_KIND, Holder, is_key_taken, leave_marks
 from ._queues import named_queues
 
 _PERIOD_S = 300
+OCCURRENCE_PREFIX = "celery.beat:"
 RENAME = "give each app its own name, as in Celery('name')"
 
 
@@ -50,7 +51,7 @@ class Handover:
         # For each pool, the id of the latest mark, and that up to which occurrences are checked.
         self._marks: dict[str, int] = {}
         self._looked_to: dict[str, int] = {}
-        self.kind = f"celery.beat:{app.main}"
+        self.kind = f"{OCCURRENCE_PREFIX}{app.main}"
         self.name = schedule_name(f"{app.main}:left-to-celery-beat")
 
     @property

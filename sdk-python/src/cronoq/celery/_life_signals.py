@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
+import os
 import signal
 import threading
 from typing import Any
@@ -21,13 +21,15 @@ class LifeSignals:
         self._connections = 0
         self._has_connected = self._has_had_sigint = False
         self._heartbeat: threading.Thread | None = None
+        self._announcements: list[threading.Thread] = []
 
     def connected(self, _endpoint: str) -> None:
         """Notes that the server has accepted the worker of a pool."""
         self._connections += 1
         if not self._has_connected:
             self._has_connected = True
-            atexit.register(signals.worker_shutdown.send, sender=self._sender)
+            # `atexit` would first wait for the threads that a receiver is to stop.
+            threading._register_atexit(self._shut_down, os.getpid())  # type: ignore[attr-defined]
             _send(signals.worker_ready, sender=self._sender)
             self._beat()
 
@@ -48,9 +50,18 @@ class LifeSignals:
         how = "Cold" if is_sigint and self._has_had_sigint else "Warm"
         self._has_had_sigint |= is_sigint
         options = {"sig": number.name, "how": how, "exitcode": 0}
-        # The interpreter waits for this thread, before it sends `worker_shutdown`.
-        _send(signals.worker_shutting_down, daemon=False, sender=self._sender.hostname, **options)
+        self._announcements.append(
+            _send(
+                signals.worker_shutting_down, daemon=False, sender=self._sender.hostname, **options
+            )
+        )
         return how == "Warm"
+
+    def _shut_down(self, pid: int) -> None:
+        if os.getpid() == pid:  # A process that a task has forked inherits the hook.
+            for thread in self._announcements:
+                thread.join()
+            signals.worker_shutdown.send(sender=self._sender)
 
 
 def _send(sent: Any, *, daemon: bool = True, **arguments: Any) -> threading.Thread:

@@ -15,11 +15,12 @@ from ._prefetch import AT_MOST_ONCE, at_most_once_tasks, multiplier_of
 _ALWAYS_LATE = "a task with acks_late always runs again if its process dies"
 _CONSOLE = "use the console or `cronoq top`"
 _RATE_LIMIT = "limit the pool's `max`, or submit the task natively with a token bucket"
+_STAYS_FAILED = "a failed task stays failed until it is redriven"
 _TLS = "use a cronoqs:// URL and the transport option `tls`"
 _IGNORED = {
     "broker_read_url": "workers connect to broker_url",
     "broker_use_ssl": _TLS,
-    "task_acks_on_failure_or_timeout": "a failed task stays failed until it is redriven",
+    "task_acks_on_failure_or_timeout": _STAYS_FAILED,
     "task_publish_retry": "a publish is retried for the transport option `timeout`",
     "task_publish_retry_policy": "a publish is retried for the transport option `timeout`",
     "task_reject_on_worker_lost": _ALWAYS_LATE,
@@ -28,6 +29,8 @@ _IGNORED = {
     "worker_autoscaler": "scale the number of workers by the pool's `desired` metric",
     "worker_consumer": "use the signals worker_init and worker_process_init",
     "worker_direct": "give the worker a pool of its own",
+    "worker_logfile": "redirect the worker's output, or add a handler in after_setup_logger",
+    "worker_pidfile": "let the supervisor track the process",
     "worker_pool": "use --processes, or --slots for threads",
     "worker_proc_alive_timeout": "a child may take any time to start; the log names a slow one",
     "worker_redirect_stdouts_level": "`print` writes to the worker's output; use a logger",
@@ -40,7 +43,7 @@ _IGNORED = {
 def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
     """Yields a line for each."""
     for name, replacement in _IGNORED.items():
-        if name in DEFAULTS and app.conf.get(name) != DEFAULTS[name]:
+        if app.conf.get(name) != DEFAULTS.get(name):
             yield f"{name} is ignored: {replacement}"
     if multiplier_of(app) != 1 and at_most_once_tasks(app):
         yield f"worker_prefetch_multiplier is ignored: {AT_MOST_ONCE}"
@@ -62,6 +65,10 @@ def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
         if (task.Request, task.Strategy) != (Task.Request, Task.Strategy)
     ]:
         yield f"Request and Strategy are ignored ({', '.join(names)}): use Task.on_failure"
+    if names := [
+        name for name, task in tasks if task.acks_late and task.acks_on_failure_or_timeout is False
+    ]:
+        yield f"acks_on_failure_or_timeout is ignored ({', '.join(names)}): {_STAYS_FAILED}"
     if not has_processes and any(task.time_limit or task.soft_time_limit for _, task in tasks):
         yield "time limits are not enforced with --slots: use --processes"
 

@@ -37,6 +37,8 @@ from ._settling import settle, spare_published_chain
 
 logger = SafeLogger("cronoq.celery")
 
+REQUEUE_DELAY_S = 1.0
+
 
 class _LoggedFailure(Permanent):
     is_logged = True  # by Celery's tracer; error trackers must not see it twice
@@ -71,6 +73,8 @@ class Runner:
         self._app = app
         self._hostname = hostname
         self._broker = broker_of(app)
+        self._time_limit = app.conf.task_time_limit
+        self._soft_time_limit = app.conf.task_soft_time_limit
         self._accept: set[str] | None = None  # Read once, as by Celery's worker.
 
     def run(self, attempt: Attempt, waited_s: float = 0.0) -> dict[str, str]:
@@ -110,6 +114,9 @@ class Runner:
                 raise
             if outcome := settle(request, attempt, attempt.number):
                 return {"state": outcome.state, "reason": f"then the task raised {error!r}"}
+            task = request.task
+            if may_repeat and task.acks_late and task.reject_on_worker_lost and not attempt.is_last:
+                raise Retryable(error_message(error)) from error
             self._fail(attempt, request, exceptions.WorkerLostError(f"the task raised {error!r}"))
             raise Permanent(error_message(error)) from error
         if traced.info is None:
@@ -141,7 +148,7 @@ class Runner:
         if outcome is None:
             return None
         if may_call_hooks and outcome.state == states.SUCCESS and not outcome.is_complete:
-            _set_limits(request, attempt)
+            self._set_limits(request, attempt)
             try:
                 _call_success_hooks(request, outcome.result)
             finally:
@@ -160,7 +167,9 @@ class Runner:
         self, attempt: Attempt, request: Any, error: Any, *, may_repeat: bool
     ) -> Exception:
         if error.requeue and may_repeat:
-            return Reject(str(error.reason))
+            reason = str(error.reason)
+            # A snooze uses no attempt, but would lift the expiry.
+            return Reject(reason) if request.expires else Snooze(REQUEUE_DELAY_S, reason)
         self._fail(attempt, request, error)
         return Permanent(error_message(error))
 
@@ -238,7 +247,7 @@ class Runner:
     def _trace(self, request: Any, attempt: Attempt) -> Any:
         task = request.task
         fields = {**request.request_dict, "is_eager": False, **(request._payload[2] or {})}
-        has_limits = _set_limits(request, attempt)
+        has_limits = self._set_limits(request, attempt)
         _let_snooze_pass(task)
         if task.__trace__ is None:
             task.__trace__ = trace.build_tracer(
@@ -260,6 +269,23 @@ class Runner:
         outbox.finish(has_failed=traced.info is not None and not _is_handed_on(traced.info))
         return traced
 
+    def _limits(self, request: Any) -> tuple[float | None, float | None]:
+        """The hard and the soft one. A start-up signal may set the app's after tasks were bound."""
+        task, (hard, soft) = request.task, request.time_limits
+        return (
+            hard or task.time_limit or self._time_limit,
+            soft or task.soft_time_limit or self._soft_time_limit,
+        )
+
+    def _set_limits(self, request: Any, attempt: Attempt) -> bool:
+        """Returns whether the task has a time limit."""
+        hard, soft = self._limits(request)
+        if (hard or soft) and not set_time_limits(
+            attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
+        ):
+            warn_once("time limits are not enforced without --processes")
+        return bool(hard or soft)
+
     def record_death(self, attempt: Attempt, death: ChildDeath) -> None:
         """Tells the result backend, chords and errbacks that a task has died with its child."""
         if not death.is_final:
@@ -268,7 +294,7 @@ class Runner:
         if settle(request, attempt, attempt.number) is None:
             spare_published_chain(self._broker.client, request, attempt.task_id)
             if death.cause == "time_limit":
-                limit = request.time_limits[0] or request.task.time_limit
+                limit, _ = self._limits(request)
                 error = exceptions.TimeLimitExceeded(limit)
                 record_failure(request, error)
                 _call_after_return(request, error)
@@ -288,17 +314,6 @@ def _drop_sent_callbacks(request: Any, attempt: Attempt) -> None:
 
 def _is_handed_on(info: Any) -> bool:
     return isinstance(info.retval, exceptions.Retry | exceptions.Ignore)
-
-
-def _set_limits(request: Any, attempt: Attempt) -> bool:
-    """Returns whether the task has a time limit."""
-    task, (hard, soft) = request.task, request.time_limits
-    hard, soft = hard or task.time_limit, soft or task.soft_time_limit
-    if (hard or soft) and not set_time_limits(
-        attempt, soft=soft, hard=hard, soft_error=exceptions.SoftTimeLimitExceeded
-    ):
-        warn_once("time limits are not enforced without --processes")
-    return bool(hard or soft)
 
 
 def _call_success_hooks(request: Any, result: Any) -> None:

@@ -235,8 +235,7 @@ class Beat:
                 warn_once(notice)
             if stored.hindrance:
                 raise Cancel(f"the entry {stored.hindrance} in {stored.scheduler}")
-        # The same id in each attempt, in case one has published and was lost before its report.
-        task_id = str(uuid.uuid5(uuid.NAMESPACE_OID, f"{attempt.key}/{attempt.task_id}"))
+        task_id = _occurrence_id(attempt)
         client = self._broker.client
         if attempt.number > 1 and while_leased(lambda: is_key_taken(client, first_key(task_id))):
             return task_id
@@ -250,6 +249,28 @@ class Beat:
             may_pass = isinstance(error.__context__, OperationalError)
             raise (Retryable if may_pass else Permanent)(str(error)) from error
         return getattr(publisher.result, "id", None)
+
+    def return_occurrence(self, attempt: Attempt) -> str:
+        """Passes another app's occurrence to that app's default queue; only it can publish that."""
+        queue = attempt.tags.get(DEFAULT_QUEUE_TAG, attempt.pool)
+        if queue == attempt.pool:
+            raise Permanent(
+                f"{self._app.main} cannot publish an entry of another app: give that app a default "
+                "queue of its own, or the transport option `schedules: False` and `celery beat`"
+            )
+        entry = hashlib.sha256(attempt.kind.encode() + attempt.payload).hexdigest()[:16]
+        spec = TaskSpec(
+            attempt.kind,
+            attempt._host.codec.decode(attempt.payload, "", str),
+            pool=queue,
+            key=f"celery.returned:{_occurrence_id(attempt)}",
+            priority=Priority.CRITICAL,
+            skip_kind_defaults=True,
+            tags=dict(attempt.tags),
+            sequence=f"celery.returned:{entry}",
+            supersede="waiting",  # While that app is down, one occurrence waits.
+        )
+        return f"passed on as task {while_leased(lambda: self._broker.client.submit(spec)).id}"
 
     def _warn_of_lost_runs(self, name: str, attempt: Attempt) -> None:
         if not self.has_same_call(name, attempt.tags):
@@ -297,6 +318,11 @@ class Beat:
                 logger.warning("%s", self.handover.notice)
             return True
         return self.handover.is_announced() or self.handover.is_recorded()
+
+
+def _occurrence_id(attempt: Attempt) -> str:
+    """The same in each attempt, in case one has published and was lost before its report."""
+    return str(uuid.uuid5(uuid.NAMESPACE_OID, f"{attempt.key}/{attempt.task_id}"))
 
 
 def _needs_no_cleanup(app: Any) -> bool:

@@ -27,6 +27,7 @@ from cronoq.worker import ChildDeath, RunOptions, child_index, is_child
 
 from ._broker import broker_of, close_clients
 from ._end_watch import EndWatch
+from ._handover import OCCURRENCE_PREFIX
 from ._inspecting import make_inspectable, worker_name
 from ._life_signals import LifeSignals
 from ._marks import MARK_KIND
@@ -80,7 +81,9 @@ class CeleryWorkers:
             signals.celeryd_init.send(sender=self.hostname, instance=self, conf=conf, options={})
             app.log.setup(log_level, hostname=self.hostname)
             signals.worker_init.send(sender=self)
+            declared = set(self.pools())
             signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)
+        self._added_queues = set(self.pools()) - declared
         self._runner = Runner(app, self.hostname)
         self._beat = Beat(app)
         self._served: set[str] = set()
@@ -123,6 +126,11 @@ class CeleryWorkers:
             )
         for line in ignored_settings(self.app, has_processes=given.has_processes):
             logger.warning("%s", line)
+        if given.pools and (left_out := sorted(self._added_queues - given.pools.keys())):
+            logger.warning(
+                "--pool leaves out queues that celeryd_after_setup has added: %s",
+                ", ".join(left_out),
+            )
         if notice := repeat_notice(self.app):
             logger.warning("%s", notice)
         if names := self._beat.other_entries():
@@ -177,10 +185,13 @@ class CeleryWorkers:
                 return renew_reminder(self.broker.client, attempt)
             if attempt.kind == self._beat.kind:
                 return self._beat.run_occurrence(attempt)
+            if attempt.kind.startswith(OCCURRENCE_PREFIX):
+                return self._beat.return_occurrence(attempt)
             return self._runner.run(attempt, time.monotonic() - attempt._run.arrived_at)
 
     def _record_death(self, attempt: Attempt, death: ChildDeath) -> None:
-        if attempt.kind not in (self._beat.kind, MARK_KIND, REMINDER_KIND):
+        is_occurrence = attempt.kind.startswith(OCCURRENCE_PREFIX)
+        if not is_occurrence and attempt.kind not in (MARK_KIND, REMINDER_KIND):
             with on_behalf_of(attempt):
                 self._runner.record_death(attempt, death)
 
