@@ -55,14 +55,20 @@ async def test_rows_of_a_replaced_file_do_not_count_as_erased(
     assert await volumes.query([1], "SELECT * FROM {table}") == []
 
 
-async def test_a_damaged_volume_is_named(volumes: SqliteVolumes, tmp_path: Path) -> None:
-    """The operator can then delete that file alone."""
-    damaged = tmp_path / "q.db-logs/7.db"
-    damaged.write_bytes(b"x" * 4096)
-    with pytest.raises(Unavailable, match=r"7\.db"):
-        await volumes.sizes()
-    damaged.unlink()
+@pytest.mark.parametrize("offset", [0, 4096], ids=["header", "rows"])
+async def test_a_damaged_volume_is_dropped_and_named(volumes, tmp_path, caplog, offset):
+    """Damaged rows show only when they are read."""
+    await volumes.insert(7, [NEW])
+    await volumes.insert(1, [])  # closes the other
+    with (tmp_path / "q.db-logs/7.db").open("r+b") as file:
+        file.seek(offset)
+        file.write(b"x" * 4096)
+    if offset:
+        with pytest.raises(Unavailable):
+            await volumes.query([1, 7], "SELECT * FROM {table}")
     assert list(await volumes.sizes()) == [1]
+    assert await volumes.query([1], "SELECT * FROM {table}") == [OLD]
+    assert "7.db" in caplog.text
 
 
 async def test_a_scrub_that_a_reader_blocks_fails_and_can_be_repeated(

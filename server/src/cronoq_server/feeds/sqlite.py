@@ -8,10 +8,12 @@ import shutil
 import sqlite3
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from cronoq_server.feeds.archive import COLUMNS, Row, stored_id
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.sqlite.file import journal_paths
 from cronoq_server.stores.sqlite.guard import inode_of
@@ -30,6 +32,8 @@ _SETUP: Final = (
     "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON;"
     f"CREATE TABLE IF NOT EXISTS blocks {COLUMNS.format(bytes='blob')}"
 )
+
+log = SafeLogger(__name__)
 
 
 def directory_of(store_path: str | Path) -> Path:
@@ -50,6 +54,21 @@ def volume_files(directory: Path) -> list[Path]:
     return [file for file in files if file.suffix == ".db" and file.stem.isdecimal()]
 
 
+def _shows_damage(error: BaseException) -> bool:
+    code = getattr(error.__cause__ or error, "sqlite_errorcode", 0)
+    return code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+def _is_damaged(file: Path) -> bool:
+    try:
+        with closing(sqlite3.connect(file)) as connection:
+            return bool(connection.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",))
+    except sqlite3.Error as error:
+        if _shows_damage(error):
+            return True
+        raise
+
+
 class SqliteVolumes:
     """See `Volumes`."""
 
@@ -61,6 +80,7 @@ class SqliteVolumes:
         self._connections: dict[int, sqlite3.Connection] = {}
         self._inodes: dict[int, dict[Path, tuple[int, int] | None]] = {}  # when last opened
         self._scrubbed: set[int] = set()  # of the others, an earlier leader may have deleted rows
+        self._suspects_damage = False
         self._is_used = False
         self._is_closed = False
 
@@ -71,6 +91,11 @@ class SqliteVolumes:
 
     async def sizes(self) -> dict[int, int]:
         """See `Volumes.sizes`."""
+        try:
+            return await self._run(self._sizes)
+        except Unavailable:
+            if not self._suspects_damage:
+                raise
         return await self._run(self._sizes)
 
     async def insert(self, volume: int, rows: Sequence[Row]) -> int:
@@ -103,9 +128,9 @@ class SqliteVolumes:
         """See `Volumes.close`."""
         self._is_closed = True
         if self._is_used:
-            closing = self._thread.submit(self._disconnect)
+            closed = self._thread.submit(self._disconnect)
             self._thread.shutdown(wait=False)
-            await asyncio.shield(asyncio.wrap_future(closing))
+            await asyncio.shield(asyncio.wrap_future(closed))
 
     async def _run(self, work: Callable[[], T]) -> T:
         if self._is_closed:  # a read may have waited for its turn while the leadership ended
@@ -114,12 +139,15 @@ class SqliteVolumes:
         try:
             return await asyncio.wrap_future(self._thread.submit(work))
         except (OSError, sqlite3.Error) as error:
+            self._suspects_damage |= _shows_damage(error)
             raise Unavailable(f"{self._directory}: {error}") from error
 
     # In the thread
 
     def _sizes(self) -> dict[int, int]:
         self._disconnect()
+        if self._suspects_damage:
+            self._drop_damaged()
         volumes = [int(file.stem) for file in volume_files(self._directory)]
         if self._stale_above is not None:
             # A store that was deleted or restored from a backup gives out old ids again.
@@ -128,6 +156,14 @@ class SqliteVolumes:
                 self._open(volume).execute("DELETE FROM blocks WHERE task > ?", (bound,))
             self._stale_above = None
         return {volume: self._size(volume) for volume in volumes}
+
+    def _drop_damaged(self) -> None:
+        """Every read needs all volumes, and a file that was set aside would escape erasure."""
+        for file in filter(_is_damaged, volume_files(self._directory)):
+            self._drop(int(file.stem))
+            extra = {"action": "feed_volume_damaged"}
+            log.error("%s was damaged, and is deleted with its task logs", file, extra=extra)
+        self._suspects_damage = False
 
     def _size(self, volume: int) -> int:
         sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
