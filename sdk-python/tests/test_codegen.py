@@ -371,3 +371,10 @@ def test_a_usize_is_unsigned():
     """Its maximum often stands for no limit."""
     schema = {"type": "array", "items": {"type": "integer", "format": "uint", "minimum": 0}}
     assert "[]uint64" in generate([KindSchemas("p", "job", "", schema)], "go").source
+
+
+def test_typescript_keeps_boolean_tags():
+    """`result.ok ? result.price : result.why` compiles only with them."""
+    members = [record(ok={"const": True}, price=STRING), record(ok={"const": False}, why=STRING)]
+    source = generate([KindSchemas("p", "job", "", {"oneOf": members})], "typescript").source
+    assert re.findall(r"ok: (\w+);", source) == ["true", "false"]

@@ -47,6 +47,8 @@ _SCALARS = {
     Scalar.ANY: "any",
     Scalar.NULL: "*struct{}",
     Scalar.BOOLEAN: "bool",
+    Scalar.TRUE: "bool",
+    Scalar.FALSE: "bool",
     Scalar.STRING: "string",
     Scalar.NUMBER: "float64",
     Scalar.TIME: "time.Time",

@@ -26,6 +26,8 @@ class Scalar(enum.Enum):
     ANY = enum.auto()
     NULL = enum.auto()
     BOOLEAN = enum.auto()
+    TRUE = enum.auto()
+    FALSE = enum.auto()
     STRING = enum.auto()
     NUMBER = enum.auto()
     TIME = enum.auto()

@@ -33,6 +33,8 @@ _SCALARS = {
     Scalar.ANY: "Any",
     Scalar.NULL: "None",
     Scalar.BOOLEAN: "bool",
+    Scalar.TRUE: "bool",
+    Scalar.FALSE: "bool",
     Scalar.STRING: "str",
     Scalar.NUMBER: "float",
     Scalar.TIME: "datetime",

@@ -49,6 +49,8 @@ _SCALARS = {
     Scalar.ANY: "serde_json::Value",
     Scalar.NULL: "()",
     Scalar.BOOLEAN: "bool",
+    Scalar.TRUE: "bool",
+    Scalar.FALSE: "bool",
     Scalar.STRING: "String",
     Scalar.NUMBER: "f64",
     Scalar.TIME: "chrono::DateTime<chrono::Utc>",

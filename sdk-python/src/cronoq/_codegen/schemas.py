@@ -281,7 +281,7 @@ class _Reader:
         if kinds == {str} or (kinds == {int} and all(abs(value) < _SAFE for value in given)):
             found = Enumeration(*self._naming(schema, at), list(dict.fromkeys(given)))
         elif kinds == {bool}:
-            found = Scalar.BOOLEAN
+            found = Scalar.TRUE if all(given) else Scalar.BOOLEAN if any(given) else Scalar.FALSE
         elif kinds == {int}:
             found = Integer()
         elif kinds and kinds <= {int, float}:
@@ -306,6 +306,8 @@ class _Reader:
         for _, member in sorted(by_index.items()):
             if isinstance(member, Nullable):
                 has_null, member = True, member.item
+            if member in (Scalar.TRUE, Scalar.FALSE):  # Most languages have one type for both.
+                member = Scalar.BOOLEAN
             has_null |= member is Scalar.NULL
             members += member.members if isinstance(member, Union) and others[1:] else [member]
         members = [member for member in dict.fromkeys(members) if member is not Scalar.NULL]

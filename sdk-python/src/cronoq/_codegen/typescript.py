@@ -32,6 +32,8 @@ _SCALARS = {
     Scalar.ANY: ("unknown", "z.unknown()"),
     Scalar.NULL: ("null", "z.null()"),
     Scalar.BOOLEAN: ("boolean", "z.boolean()"),
+    Scalar.TRUE: ("true", "z.literal(true)"),
+    Scalar.FALSE: ("false", "z.literal(false)"),
     Scalar.STRING: ("string", "z.string()"),
     Scalar.NUMBER: ("number", "z.number()"),
     Scalar.TIME: ("Date", "z.date()"),
