@@ -231,6 +231,11 @@ func payloadError(err error) error {
 	return made
 }
 
+// isSealed reports whether a payload has a transform that the codec cannot undo, as without its key.
+func isSealed(codec Codec, payload []byte, contentType string) bool {
+	return strings.Contains(contentType, transformMark) && codec.Decode(payload, contentType, new([]byte)) != nil
+}
+
 func encodeAs(encode func(any) ([]byte, string, error), value any) ([]byte, string, error) {
 	payload, media, err := encode(value)
 	if err != nil {

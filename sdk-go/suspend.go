@@ -275,6 +275,10 @@ func (j *journal) decodeWait(wait settledWait) (err error) {
 	if err == nil {
 		return nil
 	}
+	if kind == EntryReceive && isSealed(j.attempt.host.codec(), wait.entry.GetContent(), wait.entry.GetContentType()) {
+		return j.decide(Permanent("the signal for '%s' cannot be unwrapped: %w; "+
+			"a redrive keeps it, unless it goes back to this wait", wait.key.name, err))
+	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if kind == EntrySubtask {

@@ -34,6 +34,7 @@
           expected: {unhandled_waits: {unordered: [go, ship]}}
         - {n: 9, calls: [{op: first, name: race, calls: [*late]}], expected: {unhandled_waits: [race]}}
         - {n: 10, calls: [{op: receive, signal: count, integer: true}], expected: {undecodable_signal: count}}
+        - {n: 11, calls: [{op: receive, signal: sealed}], expected: {permanent: true, undecodable_signal: ""}}
       steps:
         - script: "{n}"
           calls: "{calls}"
@@ -42,6 +43,7 @@
             - {name: ship, kind: subtask, state: failed, status: failed, task_id: 9}
             - {name: go, kind: receive, state: timed_out, first: race}
             - {name: count, kind: receive, content: '"seven"'}
+            - {name: sealed, kind: receive, content: x, content_type: "application/json;transform=new-key"}
           reports: [{fail: "{expected}"}]
 
 - name: order-of-records

@@ -303,6 +303,12 @@ impl Attempt {
         payload::decode(self.host.codec(), &entry.content, &entry.content_type).map_err(|error| {
             let (journal, name) = (self.run.journal(), &entry.name);
             let what = if entry.kind() == EntryKind::Receive {
+                if payload::is_sealed(self.host.codec(), &entry.content, &entry.content_type) {
+                    return journal.fail(format!(
+                        "the signal for '{name}' cannot be unwrapped: {error}; \
+                         a redrive keeps it, unless it goes back to this wait"
+                    ));
+                }
                 journal.ledger().note_undecodable_signal(call_name(entry));
                 // WP-54: servers below version 6 recognize this wording.
                 format!("the signal for '{name}'")

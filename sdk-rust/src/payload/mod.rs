@@ -283,6 +283,12 @@ impl Transform for ZlibTransform {
     }
 }
 
+/// Whether a payload has a transform that this codec cannot undo, as without its key.
+pub(crate) fn is_sealed(codec: &dyn Codec, payload: &[u8], content_type: &str) -> bool {
+    content_type.contains(TRANSFORM_MARK)
+        && codec.decode(payload, content_type, Slot::Bytes(&mut Vec::new())).is_err()
+}
+
 fn not_configured(transform: &str) -> Error {
     payload_error(format!("payload needs transform {transform:?}, which is not configured"))
 }

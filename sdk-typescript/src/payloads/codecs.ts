@@ -328,6 +328,19 @@ export function decodeOutput(
   }
 }
 
+/** Whether a payload has a transform that this codec cannot undo, as without its key. */
+export function isSealed(codec: Codec, payload: Uint8Array, contentType: string): boolean {
+  if (!contentType.includes(TRANSFORM_MARK)) {
+    return false;
+  }
+  try {
+    decodeWith(codec, payload, contentType, BYTES);
+    return false;
+  } catch {
+    return true;
+  }
+}
+
 function notConfigured(transform: string): PayloadError {
   return new PayloadError(`payload needs transform '${transform}', which is not configured`);
 }

@@ -26,7 +26,7 @@ import {
   Suspend,
 } from "../gen/cronoq/v1/workers.js";
 import type { Need } from "../gen/needs.js";
-import { type Codec, decodeResult, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
+import { type Codec, decodeResult, isSealed, NO_PAYLOAD, type Parser } from "../payloads/codecs.js";
 import { decodeValidated, type Schema } from "../payloads/schema.js";
 import { needOfWaits, tooOld } from "../transport/versions.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
@@ -439,11 +439,17 @@ export class Journal implements DeliveryListener {
     }
   }
 
-  /** Decodes the signal that a receive took, or fails the task so that a redrive drops it. */
+  /** Decodes the signal that a receive took, or fails the task (WP-54). */
   decodeSignal(entry: JournalEntry, as: Parser<unknown> | undefined): unknown {
     try {
       return decodeResult(this.host.codec, entry.content, entry.contentType, as);
     } catch (error) {
+      if (isSealed(this.host.codec, entry.content, entry.contentType)) {
+        this.fail(
+          `the signal for '${entry.name}' cannot be unwrapped: ${textOf(error)}; ` +
+            "a redrive keeps it, unless it goes back to this wait",
+        );
+      }
       if (this.#verdict === undefined) {
         this.failures.undecodableSignal = entry.first || entry.name;
       }

@@ -210,6 +210,17 @@ def is_from_unwrap(error: Exception) -> bool:
     return _unwrap.__code__ in codes
 
 
+def is_sealed(codec: Codec, payload: bytes, content_type: str) -> bool:
+    """Whether a payload has a transform that this codec cannot undo, as without its key."""
+    if TRANSFORM_MARK not in content_type:
+        return False
+    try:
+        codec.decode(payload, content_type, bytes)
+    except Exception:  # noqa: BLE001 - a transform may raise anything
+        return True
+    return False
+
+
 class ZlibTransform:
     """Compresses payloads that are long enough to gain from it."""
 

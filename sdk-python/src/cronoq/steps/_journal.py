@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from cronoq._codec.payload import TRANSFORM_MARK, Codec, is_from_unwrap, transformed
+from cronoq._codec.payload import TRANSFORM_MARK, Codec, is_from_unwrap, is_sealed, transformed
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq._safe_logger import SafeLogger
 from cronoq.errors import UnsupportedError
@@ -283,6 +283,13 @@ class Journal:
                     Retryable(f"{what} cannot be unwrapped: {reason_of(error)}")
                 ) from error
             if entry.kind == task_pb2.ENTRY_KIND_RECEIVE and self.verdict is None:
+                if is_from_unwrap(error) or is_sealed(
+                    self.codec, entry.content, entry.content_type
+                ):
+                    raise self.fail(
+                        f"the signal for '{entry.name}' cannot be unwrapped: {reason_of(error)}; "
+                        "a redrive keeps it, unless it goes back to this wait"
+                    ) from error
                 # WP-54: servers below version 6 recognize this wording.
                 what, self._undecodable_signal = f"the signal for '{entry.name}'", key[1]
             raise self.fail(f"{what} is not decodable: {reason_of(error)}") from error
