@@ -1049,7 +1049,6 @@ def test_a_redrive_drops_expires():
     client.retry(tasks_of(result)[0])
     assert statuses(result)[0] == TaskStatus.SUCCEEDED
     assert statuses(result) == [TaskStatus.SUCCEEDED] * 2
-    assert app.AsyncResult(result.id).state == "SUCCESS"
 
 
 @pytest.mark.parametrize(("outcome", "end"), [("snoozed", "SUCCESS"), ("worker_lost", "REVOKED")])

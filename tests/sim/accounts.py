@@ -13,7 +13,7 @@ from cronoq_server.engine.core.records import Attempt, Session, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.effects import Dispatch, Lease, Reply
 from cronoq_server.engine.memory.limits import is_overdrawn
-from cronoq_server.engine.model import PENDING, ErrorReason, Now, Refusal, Status
+from cronoq_server.engine.model import FIRST_TERMINAL, PENDING, ErrorReason, Now, Refusal, Status
 from cronoq_server.engine.mutations import ScheduleSaved, StatusChanged, TaskInserted
 from cronoq_server.engine.placement.fair_queue import COST_MIN
 from cronoq_server.engine.placement.resources import NANO
@@ -111,8 +111,14 @@ class Accounts:
         history, state = self._known.history, self._state
         if history.epoch > state.settings.epoch:
             return  # a later leader has written while this one read; it will be fenced
+        # The recovery may end more tasks than the cache of finished ones holds.
+        ended = {
+            row.task_id
+            for row in step.mutations
+            if type(row) is StatusChanged and row.status >= FIRST_TERMINAL
+        }
         for task_id in history.live:
-            if task_id not in state.tasks.live and task_id not in state.tasks.finished:
+            if task_id not in state.tasks.live and task_id not in ended:
                 self._broken("an acknowledged call survives", f"{task_id} was not recovered")
         for task_id in state.tasks.live:
             if task_id not in history.live:
@@ -128,7 +134,6 @@ class Accounts:
             self._estimates.update(
                 {n: (a, a.task.fair_share_cost) for n, a in session.leases.items()}
             )
-        del step
 
     def stepped(self, step: Step, now: Now) -> None:
         """A step was taken."""
