@@ -1489,7 +1489,7 @@ def test_limits_that_are_set_after_a_task_was_bound_apply():
 
 def test_another_apps_occurrence_is_passed_to_its_default_queue_once():
     tags = {"celery_default_queue": "mail"}
-    sent = client.submit("celery.beat:shop", "digest", pool="celery", tags=tags)
+    sent = client.submit("celery.beat:shop", "digest", pool="celery", tags=tags, expires_in=600)
     assert client.wait(sent, timeout=60).status == TaskStatus.SUCCEEDED
     (passed,) = [
         one
@@ -1497,6 +1497,7 @@ def test_another_apps_occurrence_is_passed_to_its_default_queue_once():
         if one.kind == "celery.beat:shop" and one.id != sent.id
     ]
     assert (passed.pool, client.detail(passed).spec.payload) == ("mail", b'"digest"')
+    assert client.detail(passed).spec.expires_in == 600
     assert "entry of another app" in client.wait(passed, timeout=60).message
 
 

@@ -229,7 +229,10 @@ class Beat:
             )
             raise Cancel("`celery beat` runs this entry")
         if name not in self._entries:
-            raise Permanent(f"the worker's beat_schedule has no entry {name!r}")
+            raise Permanent(
+                f"the worker's beat_schedule has no entry {name!r}; if it is gone for good, "
+                f"run `cronoq schedules remove {self.schedule_name(name)}`"
+            )
         for stored in stored_entries(self._app, name):
             if notice := self._notice(stored):
                 warn_once(notice)
@@ -258,6 +261,7 @@ class Beat:
                 f"{self._app.main} cannot publish an entry of another app: give that app a default "
                 "queue of its own, or the transport option `schedules: False` and `celery beat`"
             )
+        own = while_leased(lambda: self._broker.client.detail(attempt.task_id)).spec
         entry = hashlib.sha256(attempt.kind.encode() + attempt.payload).hexdigest()[:16]
         spec = TaskSpec(
             attempt.kind,
@@ -267,6 +271,7 @@ class Beat:
             priority=Priority.CRITICAL,
             skip_kind_defaults=True,
             tags=dict(attempt.tags),
+            expires_in=own.expires_in,
             sequence=f"celery.returned:{entry}",
             supersede="waiting",  # While that app is down, one occurrence waits.
         )
