@@ -71,6 +71,14 @@ async def test_a_damaged_volume_is_dropped_and_named(volumes, tmp_path, caplog, 
     assert "7.db" in caplog.text
 
 
+async def test_a_volume_whose_schema_is_no_text_is_dropped(volumes, tmp_path):
+    """The driver fails to decode SQLite's message."""
+    await volumes.insert(7, [NEW])
+    file = tmp_path / "q.db-logs/1.db"
+    file.write_bytes(file.read_bytes().replace(b"CREATE TABLE", b"CREATE T\xffBLE"))
+    assert list(await volumes.sizes()) == [7]
+
+
 async def test_a_scrub_that_a_reader_blocks_fails_and_can_be_repeated(
     volumes: SqliteVolumes, tmp_path: Path
 ) -> None:

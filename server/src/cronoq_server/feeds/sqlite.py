@@ -55,7 +55,10 @@ def volume_files(directory: Path) -> list[Path]:
 
 
 def _shows_damage(error: BaseException) -> bool:
-    code = getattr(error.__cause__ or error, "sqlite_errorcode", 0)
+    cause = error.__cause__ or error
+    if isinstance(cause, UnicodeDecodeError):  # SQLite's message quotes a damaged schema
+        return True
+    code = getattr(cause, "sqlite_errorcode", 0)
     return code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
@@ -63,7 +66,7 @@ def _is_damaged(file: Path) -> bool:
     try:
         with closing(sqlite3.connect(file)) as connection:
             return bool(connection.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",))
-    except sqlite3.Error as error:
+    except (sqlite3.Error, UnicodeDecodeError) as error:
         if _shows_damage(error):
             return True
         raise
@@ -138,7 +141,7 @@ class SqliteVolumes:
         self._is_used = True
         try:
             return await asyncio.wrap_future(self._thread.submit(work))
-        except (OSError, sqlite3.Error) as error:
+        except (OSError, sqlite3.Error, UnicodeDecodeError) as error:
             self._suspects_damage |= _shows_damage(error)
             raise Unavailable(f"{self._directory}: {error}") from error
 
@@ -239,7 +242,7 @@ class SqliteVolumes:
                 provide_scratch(connection)
                 connection.executescript(_SETUP)
                 self._inodes[volume] = {one: inode_of(one) for one in (file, *journal_paths(file))}
-            except sqlite3.Error as error:
+            except (sqlite3.Error, UnicodeDecodeError) as error:
                 connection.close()
                 raise OSError(f"{file.name}: {error}") from error
             except BaseException:
