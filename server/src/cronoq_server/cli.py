@@ -22,6 +22,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -191,10 +192,23 @@ def _fill_standard_descriptors() -> None:
         os.close(descriptor)
 
 
+def _raise_file_limit() -> None:
+    """Each connection needs a file, and a shell's soft limit is often 256 or 1024."""
+    if sys.platform != "win32":
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = 65_536 if hard == resource.RLIM_INFINITY else min(hard, 65_536)
+        if 0 <= soft < wanted:
+            with suppress(OSError, ValueError):  # macOS has a further limit
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
 def _serve(
     config: Config, reread: Callable[[], Config], overrides: list[str], *, test_clock: bool
 ) -> int:
     _fill_standard_descriptors()
+    _raise_file_limit()
     fit_address_space()
     reuse_large_buffers()
     if (path := localized(config).store.path) is not None:

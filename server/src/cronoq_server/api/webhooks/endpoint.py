@@ -466,7 +466,7 @@ def _cause(error: BaseException) -> str:
     if isinstance(error, httpx.ProxyError):
         return "the proxy refused it"
     if isinstance(error, httpx.ProtocolError):
-        return "it closed the connection, or does not speak HTTP/1.1"
+        return "it closed the connection, sent an invalid header, or does not speak HTTP/1.1"
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ssl.SSLCertVerificationError):
