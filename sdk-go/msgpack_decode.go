@@ -105,6 +105,9 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return r.read(into.Elem())
 	case into.Type() == timeType && code != msgpcode.Nil: // A timestamp, or text as Rust writes.
 		instant, err := r.DecodeTime()
+		if instant.Year() > 9999 { // East of UTC, the usual "never" would have no JSON form.
+			instant = instant.UTC()
+		}
 		into.Set(reflect.ValueOf(instant))
 		return err
 	case isBase64(r.bytesForm) && info.hasOnlyLayout && isMsgpackMap(code): // The library would keep the letters.

@@ -1,0 +1,18 @@
+package cronoq
+
+import (
+	"testing"
+	"time"
+)
+
+// Setting time.Local would race with other tests, so this instant is past 9999 in every zone.
+func TestMsgpack_ReadsALocalYearPast9999InUTC(t *testing.T) {
+	sent, read := time.Date(10000, 1, 2, 0, 0, 0, 0, time.UTC), time.Time{}
+	payload, contentType, err := MsgpackCodec{}.Encode(sent)
+	if err == nil {
+		err = MsgpackCodec{}.Decode(payload, contentType, &read)
+	}
+	if err != nil || !read.Equal(sent) || read.Location() != time.UTC {
+		t.Error(read, err)
+	}
+}
