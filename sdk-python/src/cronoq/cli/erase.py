@@ -157,6 +157,7 @@ class Erasure:
         self._client = client
         self._customer = customer
         self._counts = Counter(tasks=0, live=0, schedules=0, outbox_rows=0)
+        self._own_buckets: set[str] = set()
         self._left: dict[str, str] = {}  # of the current round, by what is left
         self._gone: set[int] = set()  # the customer's starters that were deleted or have expired
         self._outboxes: list[str] = []  # those that have answered in this round
@@ -572,12 +573,15 @@ class Erasure:
 
     async def _remove_buckets(self) -> None:
         if own := [name for name in await self._stored_buckets() if await self._is_own(name)]:
+            self._own_buckets.update(own)
             with suppress(CronoqError):  # `_name_buckets` reports what stays
                 await self._client.scrub(rewrite=False, erased_buckets=own)
 
     async def _name_buckets(self) -> None:
         why = "it may limit other tasks too, so its name is stored until it is full again"
-        self._left.update({f"resource {name}": why for name in await self._stored_buckets()})
+        unremoved = "its server is too old or did not answer, so it stays until it is full again"
+        for name in await self._stored_buckets():
+            self._left[f"resource {name}"] = unremoved if name in self._own_buckets else why
 
     async def _replace_keys(self, keys: Mapping[int, str]) -> None:
         """Removes these keys from the dependencies of other owners' tasks."""
