@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -240,6 +241,8 @@ class App:
     @property
     def client(self) -> Client:
         """The underlying client, created on first use."""
+        if FROZEN_CLOCKS and self._client is not None:
+            self._set_aside_for_test("_client", self._client)
         if self._client is None:
             self._client = Client(**self.client_options())
             if cleanups := self._test_cleanups(self._client):
@@ -249,11 +252,21 @@ class App:
     @property
     def blocking(self) -> BlockingApp:
         """The calls of this app for programs without an event loop; close it when done."""
+        if FROZEN_CLOCKS and self._blocking is not None:
+            self._set_aside_for_test("_blocking", self._blocking.client._client)
         if self._blocking is None or self._blocking.is_closed:
             self._blocking = BlockingApp(self)
             if cleanups := self._test_cleanups(self._blocking.client._client):
                 cleanups.push_async_callback(asyncio.to_thread, self._blocking.close)
         return self._blocking
+
+    def _set_aside_for_test(self, attribute: str, client: Client) -> None:
+        """A client from before a test's server would send that test's tasks elsewhere."""
+        named = os.getenv("CRONOQ_ENDPOINT")
+        clock = next((one for at, one in FROZEN_CLOCKS.copy().items() if at.target == named), None)
+        if clock and not self._endpoint and self._test_cleanups(client) is None:
+            clock.cleanups.callback(setattr, self, attribute, getattr(self, attribute))
+            setattr(self, attribute, None)
 
     def _test_cleanups(self, client: Client) -> contextlib.AsyncExitStack | None:
         """Those of a test server that the environment names; the next test's is another."""

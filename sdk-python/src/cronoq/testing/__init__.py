@@ -212,7 +212,9 @@ async def run_handler(
 
     prepared, attempt, run = _prepare(handler, payload, host, fields, [noting, *interceptors])
     if not prepared.is_async:
-        return _handler_outcome(await asyncio.to_thread(prepared.run_blocking, attempt, run), host)
+        return _handler_outcome(
+            await asyncio.to_thread(prepared.run_blocking, attempt, run, is_test=True), host
+        )
     # In the test's own task, to which fixtures bind sessions and context variables.
     outcome = await prepared.run_async(attempt, run, is_test=True)
     if cancellations and (test := asyncio.current_task()) and test.cancelling():
@@ -236,7 +238,7 @@ def run_handler_blocking(
         codec or default_codec(handler, payload), outputs or {}, on_progress, journal or {}
     )
     prepared, attempt, run = _prepare(handler, payload, host, fields, interceptors)
-    return _handler_outcome(prepared.run_blocking(attempt, run), host)
+    return _handler_outcome(prepared.run_blocking(attempt, run, is_test=True), host)
 
 
 _SERVING = "serving gRPC on "

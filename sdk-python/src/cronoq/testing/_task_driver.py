@@ -375,6 +375,15 @@ async def _drive(
     return result
 
 
+async def _run_shielded(prepared: Handler, attempt: Attempt, run: RunningAttempt) -> Outcome:
+    """Uses a task of its own, so that cancelling the test is not taken for a failed attempt."""
+    running = asyncio.create_task(prepared.run_async(attempt, run, is_test=True))
+    try:
+        return await asyncio.shield(running)
+    finally:
+        running.cancel()
+
+
 async def run_task(
     handler: AnyHandler,
     payload: Any = NO_PAYLOAD,
@@ -412,13 +421,8 @@ async def run_task(
 
     async def execute(prepared: Handler, attempt: Attempt, run: RunningAttempt) -> Outcome:
         if not prepared.is_async:
-            return await asyncio.to_thread(prepared.run_blocking, attempt, run)
-        # A task of its own, so that cancelling the test is not taken for a failed attempt.
-        running = asyncio.create_task(prepared.run_async(attempt, run, is_test=True))
-        try:
-            return await asyncio.shield(running)
-        finally:
-            running.cancel()
+            return await asyncio.to_thread(prepared.run_blocking, attempt, run, is_test=True)
+        return await _run_shielded(prepared, attempt, run)
 
     script = _Script(signals, subtasks or {}, steps or {}, interceptors)
     return await _drive(
@@ -440,11 +444,12 @@ def run_task_blocking(
     **fields: Any,
 ) -> TaskRun:
     """`run_task` for tests without an event loop; a sync handler runs on the calling thread."""
+    runner = asyncio.Runner()  # As in a worker, all replays share one loop.
 
     async def execute(prepared: Handler, attempt: Attempt, run: RunningAttempt) -> Outcome:
         if prepared.is_async:
-            return asyncio.run(prepared.run_async(attempt, run, is_test=True))
-        return prepared.run_blocking(attempt, run)
+            return runner.run(_run_shielded(prepared, attempt, run))
+        return prepared.run_blocking(attempt, run, is_test=True)
 
     script = _Script(signals, subtasks or {}, steps or {}, interceptors)
     driving = _drive(execute, handler, payload, script, codec, max_attempts, max_restarts, fields)
@@ -453,4 +458,6 @@ def run_task_blocking(
     except StopIteration as end:
         result: TaskRun = end.value
         return result
+    finally:
+        runner.close()
     raise AssertionError("the driver suspended")

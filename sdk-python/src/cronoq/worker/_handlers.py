@@ -159,7 +159,12 @@ class Handler:
         return self._returned(value, attempt, run)
 
     def run_blocking(
-        self, attempt: Attempt, run: RunningAttempt, call: AnyHandler = operator.call
+        self,
+        attempt: Attempt,
+        run: RunningAttempt,
+        call: AnyHandler = operator.call,
+        *,
+        is_test: bool = False,
     ) -> Outcome:
         """Runs a sync handler to its end, on the calling thread; `call` calls the function."""
         arguments = self._readable(attempt, run)
@@ -175,7 +180,9 @@ class Handler:
                 with _forks.boundary:
                     value = call(self._function, *arguments)
         # Whatever a handler raises is its attempt's end, never the thread's.
-        except BaseException as error:  # noqa: BLE001
+        except BaseException as error:
+            if is_test and _must_propagate(error):
+                raise
             _work_ended_blocking(run)
             return _explained(outcome_of_error(error, attempt, run), run, error)
         finally:
