@@ -264,7 +264,7 @@ class App:
         """A client from before a test's server would send that test's tasks elsewhere."""
         named = os.getenv("CRONOQ_ENDPOINT")
         clock = next((one for at, one in FROZEN_CLOCKS.copy().items() if at.target == named), None)
-        if clock and not self._endpoint and self._test_cleanups(client) is None:
+        if clock and not self._endpoint and self._test_cleanups(client) is not clock.cleanups:
             clock.cleanups.callback(setattr, self, attribute, getattr(self, attribute))
             setattr(self, attribute, None)
 
