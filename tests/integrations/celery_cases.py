@@ -1485,6 +1485,8 @@ def test_limits_that_are_set_after_a_task_was_bound_apply():
     other.conf.update(task_time_limit=3, task_soft_time_limit=2)
     request = SimpleNamespace(task=task, time_limits=(None, None))
     assert Runner(other, "celery@test")._limits(request) == (3, 1)
+    task.time_limit = 0
+    assert Runner(other, "celery@test")._limits(request) == (0, 1)
 
 
 def test_another_apps_occurrence_is_passed_to_its_default_queue_once():

@@ -273,8 +273,9 @@ class Runner:
         """The hard and the soft one. A start-up signal may set the app's after tasks were bound."""
         task, (hard, soft) = request.task, request.time_limits
         return (
-            hard or task.time_limit or self._time_limit,
-            soft or task.soft_time_limit or self._soft_time_limit,
+            hard or (self._time_limit if task.time_limit is None else task.time_limit),
+            soft
+            or (self._soft_time_limit if task.soft_time_limit is None else task.soft_time_limit),
         )
 
     def _set_limits(self, request: Any, attempt: Attempt) -> bool:
