@@ -222,6 +222,29 @@ async def test_a_response_that_is_not_valid_http_is_retried(response: bytes) -> 
             assert (await server.get(f"tasks/{other}"))["waiting_for"] == ["resource db"]
 
 
+@pytest.mark.parametrize(
+    ("response", "result"),
+    [
+        (b"HTTP/1.1 200 OK\r\nbad name: 1\r\ncontent-length: 0\r\n\r\n", "failed"),
+        (b"HTTP/1.1 200 OK\r\ncontent-len", "disconnected"),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\ncut", "disconnected"),
+    ],
+)
+async def test_an_invalid_header_is_no_broken_connection(response: bytes, result: str) -> None:
+    """An outage excuses those, so the handler would run a hundred times."""
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b'"parents":[]}')
+            writer.write(response)
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as listening:
+        url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+        async with served(pool(url)) as server:
+            await server.reaches(await server.submit(), "retrying")
+            assert f'result="{result}"}} 1' in (await server.web.get("/metrics")).text
+
+
 async def test_the_payload_can_be_the_whole_body() -> None:
     """As a chat expects it, which needs no secret; a user in the URL is basic authentication."""
     async with receiving(secret=None) as chat:

@@ -69,6 +69,10 @@ class NoResponse(Exception):
         self.was_sent = was_sent
 
 
+class InvalidResponse(NoResponse):
+    """The endpoint is there and has answered, but with a status line or header that is no HTTP."""
+
+
 class Upload:
     """A large body, which is freed once it is written, so that a slow handler holds no memory."""
 
@@ -308,6 +312,9 @@ class Connections:
             if isinstance(error, ssl.SSLError) and str(error.reason).endswith(HANDSHAKE_ALERTS):
                 message = "cannot connect to the endpoint: it requires a client certificate"
                 raise NoResponse(message, was_sent=False) from None
+            if not has_head and _is_parse_error(error):
+                message = "the endpoint sent no complete response: its header is not valid HTTP/1.1"
+                raise InvalidResponse(message, was_sent=True) from None
             message = f"the endpoint sent no complete response: {_cause(error)}"
             if not has_head and len(body) > LARGE_REQUEST_BYTES:
                 # Some servers and proxies close at their limit, and send no 413.
@@ -457,6 +464,14 @@ def _stated_size(response: httpx.Response) -> int:
     return int(headers.get("content-length", 0))
 
 
+def _is_parse_error(error: BaseException) -> bool:
+    """A close before the header is a protocol error too, but httpcore raises that one itself."""
+    cause: BaseException | None = error
+    while cause is not None and not hasattr(cause, "error_status_hint"):  # h11's errors have it
+        cause = cause.__cause__ or cause.__context__
+    return cause is not None
+
+
 def _cause(error: BaseException) -> str:
     """Why a connection failed. The library's own texts may quote the address or the response."""
     import httpx
@@ -466,7 +481,7 @@ def _cause(error: BaseException) -> str:
     if isinstance(error, httpx.ProxyError):
         return "the proxy refused it"
     if isinstance(error, httpx.ProtocolError):
-        return "it closed the connection, sent an invalid header, or does not speak HTTP/1.1"
+        return "it closed the connection, or does not speak HTTP/1.1"
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ssl.SSLCertVerificationError):

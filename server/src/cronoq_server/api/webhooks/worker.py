@@ -19,6 +19,7 @@ from cronoq_server.api.webhooks.endpoint import (
     NO_TUNNEL,
     Connections,
     Endpoint,
+    InvalidResponse,
     NoResponse,
     Response,
     Transmission,
@@ -568,6 +569,8 @@ class WebhookWorker:
             return Outcome(Result.TIMED_OUT, Failed(lease.lease, message, still_running=True))
         try:
             response = posting.result()
+        except InvalidResponse as error:
+            return Outcome(Result.FAILED, Failed(lease.lease, str(error), still_running=True))
         except NoResponse as error:
             result = Result.DISCONNECTED if error.was_sent else Result.UNREACHABLE
             return Outcome(result, Failed(lease.lease, str(error), still_running=error.was_sent))
