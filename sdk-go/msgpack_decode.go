@@ -105,10 +105,7 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return r.read(into.Elem())
 	case into.Type() == timeType && code != msgpcode.Nil: // A timestamp, or text as Rust writes.
 		instant, err := r.DecodeTime()
-		if instant.Year() > 9999 { // East of UTC, the usual "never" would have no JSON form.
-			instant = instant.UTC()
-		}
-		into.Set(reflect.ValueOf(instant))
+		into.Set(reflect.ValueOf(farTimesInUTC(instant)))
 		return err
 	case isBase64(r.bytesForm) && info.hasOnlyLayout && isMsgpackMap(code): // The library would keep the letters.
 		return r.readStruct(into)
@@ -116,6 +113,12 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return guardNilBinary(into, r.DecodeValue)
 	case info.hasOnlyLayout:
 		return r.readLayout(into)
+	case kind == reflect.Interface && into.IsNil():
+		if err := r.DecodeValue(into); err != nil || into.IsNil() {
+			return err
+		}
+		into.Set(reflect.ValueOf(farTimesInUTC(into.Interface())))
+		return nil
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
 	case info.readsJSON, info.readsText, info.embedsDifferently && r.forms != jsonForms:
@@ -126,6 +129,26 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return r.readEitherForm(raw, into)
 	}
 	return r.readByKind(into, code)
+}
+
+// farTimesInUTC changes an untyped value in place. East of UTC, the end of 9999, which is the usual
+// "never", would have no JSON form.
+func farTimesInUTC(value any) any {
+	switch value := value.(type) {
+	case time.Time:
+		if value.Year() > 9999 {
+			return value.UTC()
+		}
+	case []any:
+		for index, item := range value {
+			value[index] = farTimesInUTC(item)
+		}
+	case map[string]any:
+		for key, item := range value {
+			value[key] = farTimesInUTC(item)
+		}
+	}
+	return value
 }
 
 // readJSONForm reads one value as encoding/json would: through the type's methods, if it has them.
