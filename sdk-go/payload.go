@@ -417,7 +417,7 @@ func decodeNothing(into any) error {
 		target.SetZero()
 		return nil
 	}
-	return failure(ErrPayload, "the task has no payload, but %T is wanted", elem(into))
+	return failure(ErrPayload, "there is no payload, but %T is wanted", elem(into))
 }
 
 // decodeNull refuses what encoding/json would silently take for a zero.

@@ -154,7 +154,7 @@ async def test_a_task_without_payload_is_none_where_that_is_allowed() -> None:
     """Else a permanent failure."""
     assert (await run_handler(_untyped)).value() is None
     refused = await run_handler(_point)
-    assert refused.failure == "the task has no payload, but Point is wanted"
+    assert refused.failure == "there is no payload, but Point is wanted"
     assert refused.is_permanent
 
 

@@ -237,7 +237,7 @@ async def test_an_unknown_kind_is_given_back_once_then_fails(server: ScriptedSer
         (b"1", "application/x-pickle", "unknown content type 'application/x-pickle'"),
         (b"1", "application/octet-stream", "payload is bytes, but int is wanted"),
         (b"1", "application/json;transform=zlib", "needs transform 'zlib'"),
-        (b"", "", "the task has no payload, but int is wanted"),
+        (b"", "", "there is no payload, but int is wanted"),
     ],
 )
 async def test_a_poison_payload_fails_its_attempt_permanently(

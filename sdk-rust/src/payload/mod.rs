@@ -341,7 +341,7 @@ fn decode_known(
     if payload.is_empty() && content_type.is_empty() {
         // A task without payload is a null, for types that have one.
         return read_json(b"null", Marks::default(), read)
-            .map_err(|error| payload_error(format!("the task has no payload: {error}")));
+            .map_err(|error| payload_error(format!("there is no payload: {error}")));
     }
     let named = if content_type.is_empty() { own_type } else { content_type };
     let media = media_of(named);

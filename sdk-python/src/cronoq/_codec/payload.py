@@ -346,7 +346,7 @@ def _nothing(wanted: Any) -> Any:
         is_record = wanted not in (None, type(None)) and takes_no_arguments(wanted)
         return reader(JSON_TYPE, wanted)(b"{}" if is_record else b"null")
     except DECODE_ERRORS as error:
-        raise PayloadError(f"the task has no payload, but {_name(wanted)} is wanted") from error
+        raise PayloadError(f"there is no payload, but {_name(wanted)} is wanted") from error
 
 
 def _name(wanted: Any) -> str:
