@@ -39,6 +39,10 @@ logger = SafeLogger("cronoq.celery")
 OUTBOX = ContextVar["Outbox | None"]("cronoq.celery.outbox", default=None)
 _HELD = ContextVar[tuple[Any, list[Publish]] | None]("cronoq.celery.held", default=None)
 _NOT_STORED = "cannot store what follows %s, which may be lost or repeated if it is cut off now: %r"
+_NOT_PUBLISHED = (
+    "the repeat of %s published none of its callbacks or chain to this server: if their "
+    "`apply_async` takes a lock, an earlier attempt may have left it; release it and publish them"
+)
 
 
 class AttemptClosed(BaseException):
@@ -140,6 +144,8 @@ class Outbox:
         if messages:
             self.send(states.SUCCESS, messages, result)
             self._has_sent_callbacks = True
+        elif self._attempt.number > 1:
+            logger.warning(_NOT_PUBLISHED, self._request.id)
 
     def send(self, state: str, messages: list[Publish], result: Any = None) -> None:
         """Raises `AttemptClosed` instead if the attempt has ended without this outcome."""
