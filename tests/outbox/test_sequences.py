@@ -233,6 +233,21 @@ async def test_no_row_with_a_hold_passes_a_refused_row(shop, monkeypatch, fault)
     assert "other tenant" in keys
 
 
+async def test_the_redrive_of_a_superseding_row_warns(shop, caplog):
+    """It may replace newer state with its own."""
+    await submit(shop.app, "plain", sequence="s")
+    await submit(shop.app, "old", sequence="s", supersede="waiting")
+    await shop.admin.execute(
+        "WITH moved AS (DELETE FROM cronoq_outbox.tasks RETURNING *) "
+        "INSERT INTO cronoq_outbox.refused SELECT *, 'pool_unknown', '' FROM moved"
+    )
+    async with relaying(shop.outbox()) as (_, client):
+        assert await client.retry_outbox("shop", ["plain"]) == 1
+        assert "newer tasks" not in caplog.text
+        assert await client.retry_outbox("shop", None) == 1
+        assert "newer tasks" in caplog.text
+
+
 async def test_a_row_that_is_redriven_after_a_listing_still_comes_first(shop, monkeypatch):
     """The listing lacks it, and it is no longer refused when the batch is checked."""
     held = {"sequence": "s", "hold_on_failure": True}

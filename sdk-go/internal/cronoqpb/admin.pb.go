@@ -3344,7 +3344,9 @@ type RefusedRowsResponse struct {
 	// Up to 500 keys of rows that `keep_parents` left out, each with the key of a row that depends on it.
 	KeptRows map[string]string `protobuf:"bytes,2,rep,name=kept_rows,json=keptRows,proto3" json:"kept_rows,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Those of `matching.tasks` on which a row that stays depends, each with the key of such a row.
-	NeededTasks   map[uint64]string `protobuf:"bytes,3,rep,name=needed_tasks,json=neededTasks,proto3" json:"needed_tasks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	NeededTasks map[uint64]string `protobuf:"bytes,3,rep,name=needed_tasks,json=neededTasks,proto3" json:"needed_tasks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// What requeued rows may do to newer tasks, for people.
+	Warnings      []string `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3396,6 +3398,13 @@ func (x *RefusedRowsResponse) GetKeptRows() map[string]string {
 func (x *RefusedRowsResponse) GetNeededTasks() map[uint64]string {
 	if x != nil {
 		return x.NeededTasks
+	}
+	return nil
+}
+
+func (x *RefusedRowsResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -5076,11 +5085,12 @@ const file_cronoq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"TasksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd7\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf9\x02\n" +
 	"\x13RefusedRowsResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x04R\achanged\x12O\n" +
 	"\tkept_rows\x18\x02 \x03(\v2,.cronoq.v1.RefusedRowsResponse.KeptRowsEntryB\x04\xa0\x9f\x19\bR\bkeptRows\x12X\n" +
-	"\fneeded_tasks\x18\x03 \x03(\v2/.cronoq.v1.RefusedRowsResponse.NeededTasksEntryB\x04\xa0\x9f\x19\bR\vneededTasks\x1a;\n" +
+	"\fneeded_tasks\x18\x03 \x03(\v2/.cronoq.v1.RefusedRowsResponse.NeededTasksEntryB\x04\xa0\x9f\x19\bR\vneededTasks\x12 \n" +
+	"\bwarnings\x18\x04 \x03(\tB\x04\xa0\x9f\x19\bR\bwarnings\x1a;\n" +
 	"\rKeptRowsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +

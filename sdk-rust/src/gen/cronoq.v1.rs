@@ -2372,6 +2372,9 @@ pub struct RefusedRowsResponse {
     /// Those of `matching.tasks` on which a row that stays depends, each with the key of such a row.
     #[prost(map="uint64, string", tag="3")]
     pub needed_tasks: ::std::collections::HashMap<u64, ::prost::alloc::string::String>,
+    /// What requeued rows may do to newer tasks, for people.
+    #[prost(string, repeated, tag="4")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Which tenants and resource values to show.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

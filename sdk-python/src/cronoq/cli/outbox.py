@@ -8,6 +8,7 @@ import typer
 
 from cronoq.operations import OutboxInfo
 
+from .client_warnings import showing_warnings
 from .root import app, session
 from .show import duration
 
@@ -47,7 +48,9 @@ def show(context: typer.Context) -> None:
 def redrive(context: typer.Context, name: Name, keys: Keys = None, every: All = False) -> None:
     """Redrive refused rows. They count as new submits, and may supersede newer tasks."""
     chosen = _chosen(keys, every)
-    changed = session(context).run(lambda client: client.retry_outbox(name, chosen))
+    here = session(context)
+    with showing_warnings(here.output):
+        changed = here.run(lambda client: client.retry_outbox(name, chosen))
     _report(context, chosen, changed, "put back")
 
 

@@ -499,6 +499,8 @@ class Operations:
         answer = await self._caller.call(
             _admin.RETRY_OUTBOX, request, idempotent=False, ends_at=ends_at
         )
+        for warning in answer.warnings:
+            log.warning("outbox %r: %s", name, warning, extra={"warning": warning})
         return answer.changed
 
     async def drop_outbox(

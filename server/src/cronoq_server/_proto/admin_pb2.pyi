@@ -1850,6 +1850,7 @@ class RefusedRowsResponse(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     KEPT_ROWS_FIELD_NUMBER: _builtins.int
     NEEDED_TASKS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     changed: _builtins.int
     """Rows requeued or deleted."""
     @_builtins.property
@@ -1860,16 +1861,21 @@ class RefusedRowsResponse(_message.Message):
     def needed_tasks(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """Those of `matching.tasks` on which a row that stays depends, each with the key of such a row."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What requeued rows may do to newer tasks, for people."""
+
     def __init__(
         self,
         *,
         changed: _builtins.int = ...,
         kept_rows: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         needed_tasks: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "kept_rows", b"kept_rows", "needed_tasks", b"needed_tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "kept_rows", b"kept_rows", "needed_tasks", b"needed_tasks", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

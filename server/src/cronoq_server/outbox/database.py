@@ -189,6 +189,10 @@ SELECT tx, id, '', (
   WHERE field.key IN ('sequence', 'tenant', 'kind', 'kind_defaults')
 ), 0, '' FROM cronoq_outbox.refused WHERE id = ANY($1::text[]::bigint[])
 """
+_REFUSED_CONTAIN: Final = """
+SELECT 1 FROM cronoq_outbox.refused, unnest($2::text[]) part
+WHERE ($1::text[] IS NULL OR key = ANY($1)) AND strpos(task, part) > 0 LIMIT 1
+"""
 _DROP: Final = "DELETE FROM cronoq_outbox.refused WHERE $1::text[] IS NULL OR key = ANY($1)"
 _NOTE_KEYS: Final = "SELECT set_config('cronoq.keys', coalesce($1::text[]::text, ''), true)"
 _RETRY: Final = """
@@ -562,6 +566,12 @@ class Database:
         for start in range(0, len(wanted), NAMES_AT_ONCE):
             rows += await self._run(partial(read, some=wanted[start : start + NAMES_AT_ONCE]))
         return rows
+
+    async def refused_contain(self, keys: Sequence[str] | None, parts: Collection[str]) -> bool:
+        """Whether the text of one of these refused rows (None = all) has one of the parts."""
+        await self._run(check_refused)
+        storable = keys and await self._storable(keys)
+        return bool(await self._fetch(_REFUSED_CONTAIN, storable, await self._storable(parts)))
 
     async def retry_refused(self, keys: Sequence[str] | None) -> int:
         """Puts refused rows (None = all) back in their places; returns how many."""

@@ -748,6 +748,8 @@ export interface RefusedRowsResponse {
   keptRows: Map<string, string>;
   /** Those of `matching.tasks` on which a row that stays depends, each with the key of such a row. */
   neededTasks: Map<bigint, string>;
+  /** What requeued rows may do to newer tasks, for people. */
+  warnings: string[];
 }
 
 export interface RefusedRowsResponse_KeptRowsEntry {
@@ -5632,7 +5634,7 @@ export const OutboxRowFilter_TasksEntry: MessageFns<OutboxRowFilter_TasksEntry> 
 };
 
 function createBaseRefusedRowsResponse(): RefusedRowsResponse {
-  return { changed: 0n, keptRows: new Map(), neededTasks: new Map() };
+  return { changed: 0n, keptRows: new Map(), neededTasks: new Map(), warnings: [] };
 }
 
 export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
@@ -5649,6 +5651,9 @@ export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
     message.neededTasks.forEach((value, key) => {
       RefusedRowsResponse_NeededTasksEntry.encode({ key: key as any, value }, writer.uint32(26).fork()).join();
     });
+    for (const v of message.warnings) {
+      writer.uint32(34).string(v!);
+    }
     return writer;
   },
 
@@ -5695,6 +5700,14 @@ export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
             }
             continue;
           }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.warnings.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5731,6 +5744,7 @@ export const RefusedRowsResponse: MessageFns<RefusedRowsResponse> = {
       });
       return m;
     })();
+    message.warnings = object.warnings?.map((e) => e) || [];
     return message;
   },
 };

@@ -315,7 +315,7 @@ async def _list_outboxes(call: HttpCall) -> Response:
 @_on_rows("POST /v1/outboxes/{name}/retry", "Requeue refused rows", calls.RETRY_OUTBOX)
 async def _retry_outbox_rows(call: HttpCall) -> Response:
     done = await call.backend[calls.RETRY_OUTBOX](_refused_rows(call))
-    return answers.json(responses.RowsChanged(changed=done.changed))
+    return answers.json(responses.RowsChanged(changed=done.changed, warnings=list(done.warnings)))
 
 
 @_on_rows("POST /v1/outboxes/{name}/drop", "Delete refused rows", calls.DROP_OUTBOX)

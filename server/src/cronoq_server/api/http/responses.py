@@ -631,3 +631,4 @@ class RowsChanged(Answer, kw_only=True):
     """How many refused rows were put back or deleted."""
 
     changed: Counted
+    warnings: Annotated[list[str], Meta(description="What they may do to newer tasks.")] = []

@@ -26,6 +26,10 @@ ROWS_SHOWN: Final = 20
 KEPT_SHOWN: Final = 500
 KEY_MAX: Final = 1024
 """The limit of `cronoq_outbox.submit`: a row may have been refused for exceeding the server's."""
+SUPERSEDE_WARNING: Final = (
+    "rows with `supersede` may cancel newer tasks of their sequence, or overwrite their work; "
+    "if their payloads hold state, submit the current state again"
+)
 
 
 class OutboxCalls:
@@ -105,15 +109,25 @@ class OutboxCalls:
             try:
                 async with self._lock:
                     with self._connect(outbox) as database:
-                        change = (
-                            database.retry_refused if action == "retry" else database.drop_refused
-                        )
-                        changed = await change(keys)
+                        if action == "retry":
+                            warnings = await self._redrive_warnings(database, keys)
+                            changed = await database.retry_refused(keys)
+                        else:
+                            warnings, changed = [], await database.drop_refused(keys)
             except OutboxError as error:
                 raise _refused(name, error) from error
         outbox.relay.wake()
         record(changed=changed)
-        return admin_pb2.RefusedRowsResponse(changed=changed)
+        return admin_pb2.RefusedRowsResponse(changed=changed, warnings=warnings)
+
+    async def _redrive_warnings(self, database: Database, keys: list[str] | None) -> list[str]:
+        """Searches the rows' text, since PostgreSQL may be unable to parse a refused one."""
+        defaults = self._engine.leader().kind_defaults()
+        declared = defaults.options.items() if defaults else ()
+        names = {"supersede", *(kind for (_, kind), one in declared if one.supersede)}
+        if not await database.refused_contain(keys, [f'"{name}"' for name in names]):
+            return []
+        return [SUPERSEDE_WARNING]
 
     async def _erase(
         self, outbox: Outbox, wanted: admin_pb2.OutboxRowFilter
