@@ -74,6 +74,8 @@ repeated: the first answer is 201, those after it 200 with `"duplicate": true`.
 
 **Pages.** A listing says `next_after`; pass it as `after`, or follow the header `Link` with
 `rel="next"`. A page may be short or empty and still not be the last: only `null` is the end.
+A request's line and headers may have 64 KiB. `Link` repeats the query, and Node.js reads only 16 KiB
+of headers by default, so keep its queries below that.
 
 **Waiting.** A wait is answered when the task has ended, or with 504 after `timeout_s`, which is cut
 to `limits.max_wait_s`. A submit for a full queue waits for room (in pools with `overflow = "wait"`)
@@ -85,7 +87,7 @@ with `wait=true` whose task does not end in time is answered with 504: the task 
 nothing happens, each with a cursor as its id, and `error` as the last one. Send the id of the last
 event that was read as `Last-Event-ID`, and no end is missed; some may come twice. The header
 overrides `after_cursor`. The error `cursor_unknown` resets the id, so the next attempt begins at
-the present; list tasks to find what was missed.
+the present; list tasks to find what was missed. All streams are chunked, and so need HTTP/1.1.
 
 **Shards.** An answer that lacks a shard names it in the header `Cronoq-Unavailable-Shards`, and as
 `unavailable_shards` in JSON that has this field, a watch's bookmarks included.

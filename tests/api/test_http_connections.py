@@ -173,6 +173,14 @@ async def test_broken_body_behind_another_request_ends_the_connection(stage: Sta
     assert stage.asked == 1
 
 
+async def test_a_url_that_is_too_long_is_not_called_malformed(stage: Stage) -> None:
+    """The parser fails on one that arrives whole."""
+    stage.lead()
+    line = await stage.line()
+    line.writer.write(b"GET /a?%b HTTP/1.1\r\nhost: localhost\r\n\r\n" % (b"k" * 70_000))
+    assert (await line.answer()).status == 431
+
+
 async def test_what_follows_a_body_in_chunks_is_bounded(stage: Stage) -> None:
     """Trailers without end are refused, bodies in very small chunks are not."""
     stage.lead()

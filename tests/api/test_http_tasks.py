@@ -398,6 +398,24 @@ async def test_a_route_without_a_body_ignores_none_in_silence(web: httpx.AsyncCl
     assert (await web.post(f"{task}/cancel?force=true", json={"force": True})).status_code != 400
 
 
+async def test_an_option_in_a_body_that_is_no_json_object_is_refused(web) -> None:
+    """`curl -d` sends a form, and Windows shells drop quotes or change the encoding."""
+    task = f"/v1/tasks/{await submit(web)}"
+    text = '{"dry_run": true}'
+    for body in (
+        b"reason=mine&if_ended=true",
+        b'--x\r\nContent-Disposition: form-data; name="dry_run"\r\n\r\n1\r\n--x--',
+        b"{dry_run: true}",
+        rb'"{\"dry_run\": true}"',
+        text.encode("utf-8-sig"),
+        text.encode("utf-16"),
+    ):
+        assert (await web.post(f"{task}/cancel", content=body)).status_code == 400, body
+    done = await web.post(f"{task}/cancel", content=b"force=False&dry_run=&enforce=1&why=by+force")
+    assert done.json() == {"cancelled": True}
+    assert "ignores the body" in done.headers["cronoq-warning"]
+
+
 async def test_task_is_cancelled_redriven_and_deleted(web: httpx.AsyncClient) -> None:
     """The changes of one task, by id and by key, and what they are refused for."""
     task_id = await submit(web, key="k")

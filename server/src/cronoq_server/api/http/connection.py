@@ -48,8 +48,11 @@ WRITE_BYTES_MAX: Final = 64 * 1024
 IN_LINE_MAX: Final = 16
 """Pipelined requests that may queue on a connection before reading pauses."""
 
-HEAD_BYTES_MAX: Final = 32 * 1024
-"""Size limit of the request line plus headers, and of the trailers of a chunked body."""
+HEAD_BYTES_MAX: Final = 64 * 1024
+"""Size limit of the request line plus headers, and of the trailers of a chunked body.
+
+It is checked between reads, so with less than the parser's own limit for a URL, a long query would
+pass or fail by the timing of its packets."""
 
 CHUNK_COST_MAX: Final = 16
 """Bytes of chunk framing allowed per byte of body."""
@@ -60,7 +63,11 @@ CERTIFICATE_NAMES: Final = "cronoq.certificate_names"
 TRY_WRITE: Final = "cronoq.try_write"
 """Scope key of `Connection.try_write`."""
 
-_MALFORMED: Final = (400, "invalid_field", "malformed HTTP/1.1 request")
+_MALFORMED: Final = (
+    400,
+    "invalid_field",
+    "malformed HTTP/1.1 request; is its URL percent-encoded?",
+)
 _HEAD_TOO_LARGE: Final = (
     431,
     "too_large",
@@ -201,7 +208,8 @@ class Connection(HttpToolsProtocol):
             # CONNECT is answered like any other method; what follows it is not HTTP.
             self._end_after_this()
         except httptools.HttpParserError:
-            self._refuse(*_MALFORMED)
+            is_too_long = len(getattr(self, "url", b"")) >= HEAD_BYTES_MAX
+            self._refuse(*(_HEAD_TOO_LARGE if is_too_long else _MALFORMED))
             return
         # A body has its own limit; this one is for what the parser keeps.
         if self._head_bytes > HEAD_BYTES_MAX if self._in_head else self._room < 0:

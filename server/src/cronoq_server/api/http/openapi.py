@@ -42,7 +42,7 @@ ERRORS: Final[dict[int, dict[str, str]]] = {
     413: {"reason": "too_large", "message": "body: 5000000 bytes exceed the limit of 4194304"},
     415: {"reason": "invalid_field", "message": "content-type: must be application/json"},
     429: {"reason": "queue_full", "message": "the queue is full"},
-    431: {"reason": "too_large", "message": "the headers exceed the limit of 32768 bytes"},
+    431: {"reason": "too_large", "message": "the headers exceed the limit of 65536 bytes"},
     500: {"reason": "internal", "message": "the server failed; its log has the cause"},
     503: {"reason": "not_leader", "message": "this server does not lead; nothing was executed"},
     504: {"reason": "wait_timeout", "message": "the task has not ended yet"},

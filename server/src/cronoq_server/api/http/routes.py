@@ -5,6 +5,7 @@ The same table serves requests and generates the OpenAPI document, so they canno
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
@@ -249,17 +250,20 @@ class Route:
         """Whether the body has fields. It is refused if it sets an option that the query lacks."""
         if not (body := scope[BODY]):
             return False
-        try:
-            fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
-            return False
         options = {one.encode_name for one in msgspec.structs.fields(self.query)}
         given = dict(parse_qsl(scope["query_string"].decode("latin-1")))
-        for name in (options | {"dry_run"}) - given.keys():
-            if name in fields and self.method != "GET" and bytes(fields[name]) not in _UNSET:
-                hint = "give it in the query" if name in options else "it has no dry run"
-                raise validators.invalid(name, f"this route takes no body; {hint}")
-        return bool(fields)
+        names = sorted((options | {"dry_run"}) - given.keys())
+        try:
+            fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw] | None) or {}
+        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+            has_fields, found = bool(body.strip()), [one for one in names if _may_set(body, one)]
+        else:
+            has_fields = bool(fields)
+            found = [one for one in names if one in fields and bytes(fields[one]) not in _UNSET]
+        if found and self.method != "GET":
+            hint = "give it in the query" if found[0] in options else "it has no dry run"
+            raise validators.invalid(found[0], f"this route takes no body; {hint}")
+        return has_fields
 
     def _check_path(self, raw: bytes) -> None:
         """Refuses a path whose variables the router, which sees it decoded, has misread."""
@@ -272,6 +276,13 @@ class Route:
         last_variable = self.path.count("/", 0, self.path.rindex("{"))
         if any("/" in segment for segment in segments[:last_variable]):
             raise validators.invalid("path", "only its last variable may contain a slash")
+
+
+def _may_set(body: bytes, option: str) -> bool:
+    """Searches a form, or JSON that is misquoted or has another encoding."""
+    assignment = rb"""%b(?<!\w%b)[\\"']*+ *+[=:\r]""" % (option.encode(), option.encode())
+    unset = rb"""[\s\\"']*+(?:(?i:false|null|none|0)\b|&|$)"""
+    return re.search(b"%b(?!%b)" % (assignment, unset), body.replace(b"\0", b"")) is not None
 
 
 class Routes(list[Route]):
