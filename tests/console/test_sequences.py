@@ -244,3 +244,30 @@ async def test_bulk_redrive_names_the_way_out_for_a_holder_before_its_parent(vis
     await expect(dialog).to_contain_text("1 left unchanged: see the warnings.")
     await expect(dialog).to_contain_text("release the sequence, then redrive")
     assert not tab.complaints
+
+
+async def test_a_selected_subtask_that_returns_with_its_starter_counts_as_redriven(visit):
+    """A search for the error finds both."""
+    tab = await visit()
+    page, dialog, address = tab.page, tab.page.get_by_role("dialog"), str(tab.edge.server.address)
+    worker = Worker(endpoint=address, slots=2)
+
+    @worker.handler("verify")
+    async def verify() -> None:
+        raise Permanent("expired")
+
+    @worker.handler("signup")
+    async def signup(attempt: Attempt) -> None:
+        await attempt.subtask(TaskSpec("verify"))
+
+    async with worker, Client(address) as client:
+        await client.wait(await client.submit("signup"))
+    await tab.go("tasks", "Tasks")
+    await expect(page.locator("tbody tr")).to_have_count(2)
+    await page.get_by_label("Select all").check()
+    await page.get_by_role("button", name="Redrive 2", exact=True).click()
+    confirm = dialog.get_by_role("button", name="Redrive 2 tasks")
+    await expect(confirm).to_be_enabled()
+    await expect(dialog.locator(".warn")).to_have_count(0)
+    await confirm.click()
+    await expect(dialog).to_contain_text("2 of 2 tasks redriven")

@@ -161,7 +161,7 @@ export function Bulk({ filter, listing, description, disabled, done }) {
       ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}
       ${(job?.how.from_entry || job?.how.from_start) && html`<p class="note warn">Interrupted steps and skipped compensations are not counted. Such a step may take effect twice, and forgotten compensations never run, so undo their steps yourself. Redrive failed compensations first: they cannot be redriven once they are forgotten.</p>`}
       ${[...job?.warnings ?? []].map((text) => html`<p class="note warn">Warning: ${text}.</p>`)}
-      ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page. Compensations do not return with their starter: select their rows.</p>`}
+      ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page unless a redrive has forgotten it. Compensations do not return with their starter: select their rows.</p>`}
       ${job?.missing.size > 0 && html`<p class="note warn">Shards that don't answer are not included: ${[...job.missing].join(", ")}.</p>`}
       ${job?.error && html`<p class="note bad" role="alert">${job.error}</p>`}
       <div class="row">

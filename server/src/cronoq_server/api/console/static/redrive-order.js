@@ -11,7 +11,7 @@ async function read(task) {
   return { task, parents: detail.parents, sequence: sequence && JSON.stringify([task.pool, task.tenant, sequence]) };
 }
 
-const isParent = ({ task }, child) => child.parents.some(({ id, key }) => id === task.id || (key && key === task.key));
+const isParent = ({ task }, child) => child.task.starter === task.id || child.parents.some(({ id, key }) => id === task.id || (key && key === task.key));
 
 // `tasks` are oldest first, but a batch or an awaited key can make a parent younger than its child.
 // Sequences keep their order, unless a reused key has put a parent behind its child.

@@ -30,7 +30,7 @@ async function cancelTogether(tasks) {
 async function changeOne([task], action) {
   if (ENDED.includes(task.status)) await requireSameOutcome(task);
   const response = await (action.send?.(task.id) ?? call(`/v1/tasks/${task.id}${action.suffix}`, { method: action.method }));
-  return { changed: response[action.flag] === false ? [] : [task], warnings: response.warnings };
+  return { changed: response[action.flag] === false ? [] : [task], warnings: response.warnings, subtasks: response.redriven_subtasks };
 }
 
 const isUndoing = (task) => task.compensating || (task.starter && task.tags?.["cronoq.compensation"]);
@@ -91,12 +91,14 @@ const unchecked = (error) => ({ warnings: [`it could not be checked${isOutage(er
 function RedriveWarnings({ tasks, checked }) {
   const [found] = useLoad("warnings", async (signal) => {
     const all = [];
+    const withStarter = new Set();
     for (const task of tasks) {
       if (signal.aborted) break;
-      const { warnings = [] } = await redriveTask(task.id, { isDryRun: true }).catch(unchecked);
+      const { warnings = [], redriven_subtasks: subtasks = [] } = await redriveTask(task.id, { isDryRun: true }).catch(unchecked);
+      for (const id of subtasks) withStarter.add(id);
       all.push(...warnings.map((text) => [task, `${text}.`]));
     }
-    return all;
+    return all.filter(([task]) => !withStarter.has(task.id));
   });
   useEffect(() => { if (found) checked(tasks); }, [found]);
   return html`<div>
@@ -123,6 +125,7 @@ export function SelectionActions({ selection, done }) {
     const result = { changed: 0, problems: [], warnings: [], isBusy: true };
     const show = () => setJob((shown) => (shown?.tasks === tasks ? { action, tasks, ...result } : shown));
     const { batches = singly, change = changeOne } = action;
+    const withStarter = new Set();
     let hadOutage = false;
     let ordered = [];
     show();
@@ -131,14 +134,17 @@ export function SelectionActions({ selection, done }) {
     } catch (error) {
       result.problems = tasks.map((task) => [task, error.message]);
     }
-    for (const batch of ordered) {
+    for (const [index, batch] of ordered.entries()) {
+      if (withStarter.has(batch[0])) continue;
       if (openTasks.current !== tasks) break;
       result.isInterrupted = action.stopsAtOutage && hadOutage;
       if (result.isInterrupted) break;
       show();
       try {
-        const { changed, warnings = [] } = await change(batch, action);
-        result.changed += changed.length;
+        const { changed, warnings = [], subtasks = [] } = await change(batch, action);
+        const along = ordered.slice(index + 1).flat().filter((task) => subtasks.includes(task.id) && !withStarter.has(task));
+        for (const task of along) withStarter.add(task);
+        result.changed += changed.length + along.length;
         for (const task of batch) if (!changed.includes(task)) result.problems.push([task, action.whyNot?.(task) ?? CHANGED]);
         for (const text of warnings) result.warnings.push([batch[0], `${text}.`]);
       } catch (error) {
