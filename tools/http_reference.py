@@ -74,8 +74,8 @@ repeated: the first answer is 201, those after it 200 with `"duplicate": true`.
 
 **Pages.** A listing says `next_after`; pass it as `after`, or follow the header `Link` with
 `rel="next"`. A page may be short or empty and still not be the last: only `null` is the end.
-A request's line and headers may have 64 KiB. `Link` repeats the query, and Node.js reads only 16 KiB
-of headers by default, so keep its queries below that.
+A request's line and headers may have 64 KiB. `Link` repeats the query, and Node.js reads only
+16 KiB of headers by default, so keep its queries below that.
 
 **Waiting.** A wait is answered when the task has ended, or with 504 after `timeout_s`, which is cut
 to `limits.max_wait_s`. A submit for a full queue waits for room (in pools with `overflow = "wait"`)
