@@ -343,3 +343,11 @@ def test_a_redrive_repeats_no_callbacks_after_an_unserializable_result(monkeypat
     canvas.run(canvas.parent, 3)
     assert canvas.run_the_rest() == (["parent"] * 3 + ["a", "b"], ["EncodeError"] * 2)
     assert canvas.app.AsyncResult(canvas.id).result == "parent"
+
+
+def test_a_repeat_that_publishes_no_callback_warns(monkeypatch, caplog):
+    """So it is when `apply_async` meets the lock that the first attempt took."""
+    canvas = Canvas(monkeypatch, "link")
+    monkeypatch.setattr(canvas.app.tasks[canvas.kind], "apply_async", lambda *_, **__: None)
+    canvas.run(canvas.parent, 2)
+    assert "published none of its callbacks" in caplog.text
