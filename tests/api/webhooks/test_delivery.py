@@ -226,11 +226,13 @@ async def test_a_response_that_is_not_valid_http_is_retried(response: bytes) -> 
     ("response", "result"),
     [
         (b"HTTP/1.1 200 OK\r\nbad name: 1\r\ncontent-length: 0\r\n\r\n", "failed"),
+        (b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{}\r\n", "failed"),
+        (b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n9\r\ncut", "disconnected"),
         (b"HTTP/1.1 200 OK\r\ncontent-len", "disconnected"),
         (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\ncut", "disconnected"),
     ],
 )
-async def test_an_invalid_header_is_no_broken_connection(response: bytes, result: str) -> None:
+async def test_invalid_http_is_no_broken_connection(response: bytes, result: str) -> None:
     """An outage excuses those, so the handler would run a hundred times."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

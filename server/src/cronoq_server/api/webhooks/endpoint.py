@@ -70,7 +70,7 @@ class NoResponse(Exception):
 
 
 class InvalidResponse(NoResponse):
-    """The endpoint is there and has answered, but with a status line or header that is no HTTP."""
+    """The endpoint is there and has answered, but with an invalid header or invalid chunks."""
 
 
 class Upload:
@@ -312,8 +312,8 @@ class Connections:
             if isinstance(error, ssl.SSLError) and str(error.reason).endswith(HANDSHAKE_ALERTS):
                 message = "cannot connect to the endpoint: it requires a client certificate"
                 raise NoResponse(message, was_sent=False) from None
-            if not has_head and _is_parse_error(error):
-                message = "the endpoint sent no complete response: its header is not valid HTTP/1.1"
+            if _is_parse_error(error) and not (has_head and _was_cut_off(response)):
+                message = "the endpoint sent no complete response: it is not valid HTTP/1.1"
                 raise InvalidResponse(message, was_sent=True) from None
             message = f"the endpoint sent no complete response: {_cause(error)}"
             if not has_head and len(body) > LARGE_REQUEST_BYTES:
@@ -411,13 +411,25 @@ def _restore_brackets(request: Any, url: httpx.URL) -> None:
         request.url.target = b"http://" + url.netloc + url.raw_path
 
 
+def _parser(response: Any) -> Any:
+    return response.stream._httpcore_stream._stream._connection._h11_state
+
+
+def _was_cut_off(response: Any) -> bool:
+    """Whether the parser has met the end of the connection."""
+    try:
+        return bool(_parser(response).trailing_data[1])
+    except AttributeError:  # other versions of the libraries
+        return True
+
+
 def _has_surplus(response: Any) -> bool:
     """Whether bytes followed a response, such as the body of a 204.
 
     They would be read as the next response. httpcore notices only those still in the socket.
     """
     try:
-        if response.stream._httpcore_stream._stream._connection._h11_state.trailing_data[0]:
+        if _parser(response).trailing_data[0]:
             return True
         stream = response.extensions["network_stream"]
         tls = stream.get_extra_info("ssl_object")

@@ -40,7 +40,7 @@ class Result(StrEnum):
     REJECTED = "rejected"
     """The response fails the task at once."""
     FAILED = "failed"
-    """425, an invalid header, or a 5xx that is not listed below: the application ran."""
+    """425, invalid HTTP, or a 5xx that is not listed below: the application ran."""
     TIMED_OUT = "timed_out"
     """408, 504, 524, or no complete response in time: the application may still be at work."""
     UNAVAILABLE = "unavailable"
