@@ -411,9 +411,13 @@ async def test_an_option_in_a_body_that_is_no_json_object_is_refused(web) -> Non
         text.encode("utf-16"),
     ):
         assert (await web.post(f"{task}/cancel", content=body)).status_code == 400, body
-    done = await web.post(f"{task}/cancel", content=b"force=False&dry_run=&enforce=1&why=by+force")
+    done = await web.post(
+        f"{task}/cancel", content=b"force=False&dry_run=&enforce=1&why=release: 2"
+    )
     assert done.json() == {"cancelled": True}
     assert "ignores the body" in done.headers["cronoq-warning"]
+    part = {"force": (None, "false", "text/plain")}
+    assert (await web.post(f"{task}/cancel", files=part)).is_success
 
 
 async def test_task_is_cancelled_redriven_and_deleted(web: httpx.AsyncClient) -> None:

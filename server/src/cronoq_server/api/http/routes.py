@@ -280,9 +280,14 @@ class Route:
 
 def _may_set(body: bytes, option: str) -> bool:
     """Searches a form, or JSON that is misquoted or has another encoding."""
-    assignment = rb"""%b(?<!\w%b)[\\"']*+ *+[=:\r]""" % (option.encode(), option.encode())
-    unset = rb"""[\s\\"']*+(?:(?i:false|null|none|0)\b|&|$)"""
-    return re.search(b"%b(?!%b)" % (assignment, unset), body.replace(b"\0", b"")) is not None
+    name, text = option.encode(), body.replace(b"\0", b"")
+    assignments = (
+        rb"(?:^|&)%b=" % name,
+        rb'; name="%b"\r\n(?:[^\r]++\r\n){0,4}+\r\n' % name,  # a part, with its headers
+        rb"""[{,][\s\\"']*+%b[\s\\"']*+:""" % name,
+    )
+    unset = rb"""[\s\\"']*+(?:(?i:false|null|none|0)\b|&|--|$)"""
+    return any(re.search(b"%b(?!%b)" % (one, unset), text) for one in assignments)
 
 
 class Routes(list[Route]):
