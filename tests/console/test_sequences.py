@@ -258,7 +258,7 @@ async def test_a_selected_subtask_that_returns_with_its_starter_counts_as_redriv
 
     @worker.handler("signup")
     async def signup(attempt: Attempt) -> None:
-        await attempt.subtask(TaskSpec("verify"))
+        await attempt.subtask(TaskSpec("verify", sequence="s", supersede="all"))
 
     async with worker, Client(address) as client:
         await client.wait(await client.submit("signup"))
@@ -268,6 +268,6 @@ async def test_a_selected_subtask_that_returns_with_its_starter_counts_as_redriv
     await page.get_by_role("button", name="Redrive 2", exact=True).click()
     confirm = dialog.get_by_role("button", name="Redrive 2 tasks")
     await expect(confirm).to_be_enabled()
-    await expect(dialog.locator(".warn")).to_have_count(0)
+    await expect(dialog.locator(".warn")).to_contain_text("a subtask runs after any newer task")
     await confirm.click()
     await expect(dialog).to_contain_text("2 of 2 tasks redriven")

@@ -8,7 +8,7 @@ before its first task changes. It is accepted at once, but may be deferred (`ste
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 import msgspec
 
@@ -187,6 +187,7 @@ def redrive_stored(
         _failed_compensation_warning(repair, histories, live),
         *left_behind,
         _overwrite_warning(unit.state, stored),
+        *_subtask_warnings(unit, [plan.stored for plan in plans[1:]]),
         _OVERLAP_WARNING if may_overlap else "",
         _CHAIN_WARNING if is_overtaken else "",
         _SLOT_WARNING if may_lack_slot else "",
@@ -305,6 +306,14 @@ def _overwrite_warning(state: State, stored: StoredTask) -> str:
         return ""
     name = stored.spec.sequence
     return f"it runs after any newer task of sequence {name!r}, and may overwrite that one's work"
+
+
+def _subtask_warnings(unit: UnitOfWork, subtasks: list[StoredTask]) -> Iterator[str]:
+    """What their own redrives would warn of, once for all."""
+    if any(is_expired(one, unit.now.wall) for one in subtasks):
+        yield "a subtask has expired, and a redrive runs it all the same"
+    if any(loses_place(unit.state, one) for one in subtasks):
+        yield "a subtask runs after any newer task of its sequence, and may overwrite its work"
 
 
 def _may_overlap(state: State, plans: list[_Plan]) -> bool:
