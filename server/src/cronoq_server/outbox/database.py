@@ -189,9 +189,13 @@ SELECT tx, id, '', (
   WHERE field.key IN ('sequence', 'tenant', 'kind', 'kind_defaults')
 ), 0, '' FROM cronoq_outbox.refused WHERE id = ANY($1::text[]::bigint[])
 """
+SEARCH_BYTES_MAX: Final = 100_000_000
 _REFUSED_CONTAIN: Final = """
-SELECT 1 FROM cronoq_outbox.refused, unnest($2::text[]) part
-WHERE ($1::text[] IS NULL OR key = ANY($1)) AND strpos(task, part) > 0 LIMIT 1
+WITH chosen AS NOT MATERIALIZED (
+  SELECT task FROM cronoq_outbox.refused WHERE $1::text[] IS NULL OR key = ANY($1)
+)
+SELECT CASE WHEN (SELECT sum(octet_length(task)) FROM chosen) * cardinality($2::text[]) > $3
+THEN true ELSE EXISTS (SELECT FROM chosen, unnest($2::text[]) part WHERE strpos(task, part) > 0) END
 """
 _DROP: Final = "DELETE FROM cronoq_outbox.refused WHERE $1::text[] IS NULL OR key = ANY($1)"
 _NOTE_KEYS: Final = "SELECT set_config('cronoq.keys', coalesce($1::text[]::text, ''), true)"
@@ -567,11 +571,12 @@ class Database:
             rows += await self._run(partial(read, some=wanted[start : start + NAMES_AT_ONCE]))
         return rows
 
-    async def refused_contain(self, keys: Sequence[str] | None, parts: Collection[str]) -> bool:
-        """Whether the text of one of these refused rows (None = all) has one of the parts."""
+    async def refused_may_contain(self, keys: Sequence[str] | None, parts: Collection[str]) -> bool:
+        """Whether these refused rows (None = all) have a part, or are too large to tell."""
         await self._run(check_refused)
         storable = keys and await self._storable(keys)
-        return bool(await self._fetch(_REFUSED_CONTAIN, storable, await self._storable(parts)))
+        parts = await self._storable(parts)
+        return bool((await self._fetch(_REFUSED_CONTAIN, storable, parts, SEARCH_BYTES_MAX))[0][0])
 
     async def retry_refused(self, keys: Sequence[str] | None) -> int:
         """Puts refused rows (None = all) back in their places; returns how many."""

@@ -27,7 +27,7 @@ KEPT_SHOWN: Final = 500
 KEY_MAX: Final = 1024
 """The limit of `cronoq_outbox.submit`: a row may have been refused for exceeding the server's."""
 SUPERSEDE_WARNING: Final = (
-    "rows with `supersede` may cancel newer tasks of their sequence, or overwrite their work; "
+    "any rows with `supersede` may cancel newer tasks of their sequence, or overwrite their work; "
     "if their payloads hold state, submit the current state again"
 )
 
@@ -125,7 +125,7 @@ class OutboxCalls:
         defaults = self._engine.leader().kind_defaults()
         declared = defaults.options.items() if defaults else ()
         names = {"supersede", *(kind for (_, kind), one in declared if one.supersede)}
-        if not await database.refused_contain(keys, [f'"{name}"' for name in names]):
+        if not await database.refused_may_contain(keys, [f'"{name}"' for name in names]):
             return []
         return [SUPERSEDE_WARNING]
 
