@@ -16,7 +16,7 @@ import * as sdk from "../src/index.js";
 import { Client, defineTask, GaveUpError, JsonCodec, jsonReplacer, Worker } from "../src/index.js";
 import { clientSettings, workerSettings } from "../src/options.js";
 import { startTestServer } from "../src/testing.js";
-import { typeNameOf } from "../src/util/thrown.js";
+import { causesOf, typeNameOf } from "../src/util/thrown.js";
 import { ScriptedServer, soon } from "./scripted-server.js";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
@@ -331,4 +331,13 @@ it("a current server gets the marks of a declared schedule", async (test) => {
       { declared: true, pausedInCode: true, kindDefaults: true },
     ],
   );
+});
+
+it("follows a cause that is a method, as in verror", () => {
+  const inner = new sdk.Permanent("declined");
+  class Wrapper extends Error {}
+  const cause = (): Error => inner;
+  Object.assign(Wrapper.prototype, { cause });
+  assert.deepEqual(causesOf(new Wrapper("outer")), [inner]);
+  assert.deepEqual(causesOf(new Error("outer", { cause })), [cause]);
 });

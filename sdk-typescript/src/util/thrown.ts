@@ -85,7 +85,8 @@ export function wrappedBy(thrown: unknown): unknown[] {
       return [];
     }
     // By name too: another realm has its own classes, and Node 20 has no SuppressedError.
-    const { cause, error, errors, name, suppressed } = thrown as Error & Record<string, unknown>;
+    const { error, errors, name, suppressed } = thrown as Error & Record<string, unknown>;
+    const cause = causeOf(thrown);
     const isAggregate = thrown instanceof AggregateError || name === "AggregateError";
     return [
       ...(cause === undefined || cause === null ? [] : [cause]),
@@ -95,6 +96,12 @@ export function wrappedBy(thrown: unknown): unknown[] {
   } catch {
     return [];
   }
+}
+
+/** In verror and its relatives, `cause` is a method. A function that was given as one is not called. */
+function causeOf(error: Error): unknown {
+  const { cause } = error;
+  return typeof cause === "function" && !Object.hasOwn(error, "cause") ? cause.call(error) : cause;
 }
 
 /** Whether a value is an error, of any realm. */
