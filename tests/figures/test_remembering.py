@@ -24,6 +24,7 @@ from tests.api.orders import shop_of
 from tests.api.test_alerts import PATIENT
 from tests.api.test_insight import GUARDED, miss
 from tests.api.web import browsing
+from tests.api.webhooks.servers import eventually
 from tests.cli.test_cli import Terminal
 from tests.figures.past import THREE, Scene, clock_at, outage, scene
 from tests.sharding.conftest import sharded
@@ -478,6 +479,33 @@ async def test_going_back_repairs_the_subtasks_that_it_forgets(store):
             await now.recorder.write()
             groups = (await client.errors(since=THREE)).groups
             assert [(one.failed, one.redriven, one.recovered) for one in groups] == [(2, 1, 1)] * 3
+
+
+async def test_a_subtask_that_expired_is_warned_of_and_recovers_when_forgotten():
+    """It has no attempt whose error could recover."""
+    async with scene() as now:
+        client, broken = now.client, True
+        worker = Worker(endpoint=str(now.edge.server.address))
+
+        @worker.handler("order")
+        async def order(task: Attempt) -> None:
+            if broken:
+                await task.subtask(TaskSpec("label", expires_in=0))
+
+        async with worker:
+            root = await client.submit("order")
+            await eventually(
+                lambda: client.get(root), lambda got: got.status.name in ("WAITING", "FAILED")
+            )
+            await now.clock.advance(seconds=2)
+            await client.wait(root)
+            assert "a subtask has expired" in (await client.redrive(root, dry_run=True)).warnings[0]
+            broken = False
+            await client.redrive(root, from_start=True)
+            await client.wait(root)
+        await now.recorder.write()
+        (group,) = (await client.errors(since=THREE, kinds=["label"])).groups
+        assert (group.failed, group.redriven, group.recovered) == (1, 1, 1)
 
 
 async def test_a_forgotten_compensation_that_failed_still_needs_attention():

@@ -82,6 +82,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         may_repeat_failure: Whether one is about a kept failure that may end a task.
         may_repeat_sibling: Whether one is about steps that may have begun beside the named entry.
         has_full_journal: Whether one is about a journal that may lack room for another step.
+        has_late_subtask: Whether one is about a subtask that loses its place in a sequence.
     """
 
     changed: bool
@@ -100,6 +101,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     may_repeat_failure: bool = False
     may_repeat_sibling: bool = False
     has_full_journal: bool = False
+    has_late_subtask: bool = False
     has_expired: bool = False
 
 

@@ -187,7 +187,10 @@ class Recorder:
             if end is None or end.status not in FAILURES:
                 continue
             errors = [(end.at, end.message, Hits(redriven=1))]
-            if past := last_error(end.history):
+            past = last_error(end.history)
+            if past is None or end.status in (Status.MISSED, Status.SHED):
+                errors.append((end.at, end.message, Hits(recovered=1)))
+            else:
                 errors.append((past.ended_at, past.message, Hits(recovered=1)))
             for at, message, hits in errors:
                 group = (spec.pool, spec.kind, signature(message))

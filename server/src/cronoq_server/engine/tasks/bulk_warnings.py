@@ -87,6 +87,8 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         yield "some signals are dropped; if one had an id, send it again with a new one"
     if done.has_expired:
         yield "some tasks have expired, and a redrive runs them all the same"
+    if done.has_late_subtask:
+        yield "some subtasks run after any newer task of their sequence, and may overwrite its work"
     if done.has_full_journal:
         yield "some journals are nearly full, so their next step may run without being recorded"
     if done.may_overlap:

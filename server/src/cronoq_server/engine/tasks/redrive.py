@@ -8,7 +8,7 @@ before its first task changes. It is accepted at once, but may be deferred (`ste
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
@@ -82,6 +82,9 @@ from cronoq_server.engine.trees.table import Role
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
 """Statuses from which a task can be redriven."""
 
+_LATE_SUBTASK_WARNING: Final = (
+    "a subtask runs after any newer task of its sequence, and may overwrite its work"
+)
 _CHAIN_WARNING = "its chain was repaired, so later occurrences may have run, and go on if it fails"
 _SLOT_WARNING = (
     "the pool is fully booked around its or a subtask's fixed start, so no slot is reserved; "
@@ -179,6 +182,8 @@ def redrive_stored(
     schedule = dict(stored.spec.tags).get(SCHEDULE_TAG, "")
     is_overtaken = precedes_chain(unit.state, schedule, stored.task_id)
     has_expired = is_expired(stored, unit.now.wall)
+    has_expired_subtask = any(is_expired(plan.stored, unit.now.wall) for plan in plans[1:])
+    has_late_subtask = any(loses_place(unit.state, plan.stored) for plan in plans[1:])
     warnings = (
         "it has expired, and a redrive runs it all the same" if has_expired else "",
         "" if lineage is None else lineage.warning,
@@ -187,7 +192,8 @@ def redrive_stored(
         _failed_compensation_warning(repair, histories, live),
         *left_behind,
         _overwrite_warning(unit.state, stored),
-        *_subtask_warnings(unit, [plan.stored for plan in plans[1:]]),
+        "a subtask has expired, and a redrive runs it all the same" if has_expired_subtask else "",
+        _LATE_SUBTASK_WARNING if has_late_subtask else "",
         _OVERLAP_WARNING if may_overlap else "",
         _CHAIN_WARNING if is_overtaken else "",
         _SLOT_WARNING if may_lack_slot else "",
@@ -208,7 +214,8 @@ def redrive_stored(
         warnings=tuple(filter(None, warnings)),
         may_leave_work=bool(left_behind),
         has_full_journal=bool(full_journal),
-        has_expired=has_expired,
+        has_expired=has_expired or has_expired_subtask,
+        has_late_subtask=has_late_subtask,
         may_overlap=may_overlap,
         may_lack_slot=may_lack_slot,
         may_repeat_failure=bool(kept_failure),
@@ -306,14 +313,6 @@ def _overwrite_warning(state: State, stored: StoredTask) -> str:
         return ""
     name = stored.spec.sequence
     return f"it runs after any newer task of sequence {name!r}, and may overwrite that one's work"
-
-
-def _subtask_warnings(unit: UnitOfWork, subtasks: list[StoredTask]) -> Iterator[str]:
-    """What their own redrives would warn of, once for all."""
-    if any(is_expired(one, unit.now.wall) for one in subtasks):
-        yield "a subtask has expired, and a redrive runs it all the same"
-    if any(loses_place(unit.state, one) for one in subtasks):
-        yield "a subtask runs after any newer task of its sequence, and may overwrite its work"
 
 
 def _may_overlap(state: State, plans: list[_Plan]) -> bool:
