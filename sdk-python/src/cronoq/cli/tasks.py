@@ -239,6 +239,8 @@ def _outlook(known: TaskDetail) -> list[str]:
         parts.append(f"about {queue.ahead} ahead")
     if queue.start_in_s is not None:
         parts.append(f"starts in about {duration(queue.start_in_s)}")
+        if known.spec.expires_in is not None and not known.task.attempt:
+            parts[-1] += " unless it expires first"
     return parts
 
 

@@ -45,7 +45,7 @@ export function Task({ parts, who }) {
     ${from && html`<${RedriveDialog} id=${task.id} from=${from} done=${again} closed=${() => setFrom(null)}/>`}
     <${Compensations} task=${task} compensations=${compensations} changed=${again}/>
     ${task.sequence && html`<${SequenceNote} task=${task} changed=${again}/>`}
-    ${isWaiting && html`<${Waiting} task=${task} queue=${detail.queue}/>`}
+    ${isWaiting && html`<${Waiting} task=${task} spec=${spec} queue=${detail.queue}/>`}
     ${isSnoozed && html`<p class="note">Its handler has ${task.message}</p>`}
     ${task.message && !task.superseded_by && !isSnoozed && html`<${Failure} task=${task} signature=${detail.signature} attempts=${showLog ? detail.attempts : []}/>`}
     <div class="grid">
@@ -90,13 +90,14 @@ function Damaged({ id, error }) {
     ${task?.message && html`<${Failure} task=${task} attempts=${[]}/>`}`;
 }
 
-function Waiting({ task, queue }) {
+function Waiting({ task, spec, queue }) {
+  const mayExpire = spec.expires_in_s !== undefined && !task.attempt;
   const estimate = queue?.start_in_s ?? null;
   return html`<section class="card" aria-label="Why it waits"><h2>Why it waits</h2>
     ${task.waiting_for?.length > 0 && html`<p class="note warn">${lacks(task.waiting_for)}</p>`}
     ${task.next_run_unix_ns && html`<p>${task.status === "blocked" ? "Its earliest start is" : "It is due"} <${Time} ns=${task.next_run_unix_ns} relative/>, at <${Time} ns=${task.next_run_unix_ns}/>.</p>`}
     ${queue && html`<p>Ready for ${seconds(Math.ceil(queue.waited_s))}${queue.ahead > 0 && `, behind about ${counted(queue.ahead, "task")}`}.${" "}
-      ${estimate === null ? "Its start cannot be estimated yet." : `At recent run times it starts in about ${seconds(Math.ceil(estimate))}.`}${" "}
+      ${estimate === null ? "Its start cannot be estimated yet." : `At recent run times it starts in about ${seconds(Math.ceil(estimate))}${mayExpire ? ", unless it expires first" : ""}.`}${" "}
       <${Link} href=${to.tasks({ pool: task.pool, status: "running" })}>What runs in this pool<//></p>`}
   </section>`;
 }
