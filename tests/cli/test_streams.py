@@ -187,3 +187,39 @@ def test_a_full_non_blocking_pipe_is_waited_for(monkeypatch, name):
             _complete_short_writes()
             print(text, end="", file=getattr(sys, name), flush=True)
         assert len(received + source.read()) == len(text)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+@pytest.mark.parametrize(
+    ("line", "code", "said"),
+    [
+        ("get 99999 2>/dev/full", cli.NOT_FOUND, ""),
+        ("submit k >/dev/full", cli.WRONG, "had accepted a change"),
+        ("pools list --token", cli.WRONG, "--token requires an argument"),
+    ],
+)
+async def test_a_script_learns_what_has_happened(terminal: Terminal, line, code, said):  # noqa: F811
+    """Neither a full disk nor an empty variable hides it."""
+    command = [sys.executable, "-m", "cronoq.cli", "--endpoint", terminal.endpoint]
+    shell = ["sh", "-c", f'exec "$@" {line}', "sh", *command]
+    ended = await asyncio.to_thread(subprocess.run, shell, capture_output=True, text=True)
+    assert (ended.returncode, said in ended.stderr) == (code, True)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+async def test_a_signal_ends_a_submit_after_its_report(terminal: Terminal, number):  # noqa: F811
+    """The command dies of the signal, so that a shell stops its script."""
+    program = (
+        "import cronoq.cli, signal; cronoq.cli.signals.GRACE_S = 60\n"
+        "signal.signal(signal.SIGINT, signal.default_int_handler); cronoq.cli.main()"
+    )
+    command = [sys.executable, "-c", program, "--endpoint", terminal.endpoint, "--json", "submit"]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    process = await asyncio.create_subprocess_exec(*command, "-", **pipes)
+    process.stdin.write(b'{"kind": "a"}\n' * 1500)
+    for _ in range(1000):
+        await process.stdout.readline()
+    process.send_signal(number)
+    assert b"only lines 1 to 1000 were sent" in await process.stderr.read()
+    process.stdin.close()
+    assert await process.wait() == -number

@@ -25,6 +25,7 @@ from typing import Any
 from cronoq._container import exit_on_sigterm
 
 from .extra import requiring_extra
+from .signals import end_by_signal
 
 
 def main() -> None:
@@ -41,7 +42,9 @@ def main() -> None:
         from .app import flush_output, run
     gc.freeze()
     gc.enable()
-    sys.exit(flush_output(run()))
+    code = flush_output(run())
+    end_by_signal(code)
+    sys.exit(code)
 
 
 class _CompleteWriter(io.FileIO):
@@ -55,6 +58,16 @@ class _CompleteWriter(io.FileIO):
             else:  # a full pipe in non-blocking mode
                 select.select([], [self], [])
         return done
+
+
+class _LossyWriter(_CompleteWriter):
+    """A warning that cannot be written must neither stop a command nor change its exit code."""
+
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data)
+        except OSError:
+            return len(bytes(data))
 
 
 def _discard_closed_output() -> None:
@@ -79,10 +92,15 @@ def _complete_short_writes() -> None:
         out = getattr(sys, name)
         if not isinstance(out, io.TextIOWrapper):
             continue
-        if _is_non_blocking(out) or (name == "stdout" and isinstance(out.buffer, io.FileIO)):
-            raw = _CompleteWriter(out.fileno(), "w", closefd=False)
+        is_unbuffered = name == "stdout" and isinstance(out.buffer, io.FileIO)
+        is_log = out is sys.__stderr__ and not out.isatty()
+        if _is_non_blocking(out) or is_unbuffered or is_log:
+            raw = (_LossyWriter if is_log else _CompleteWriter)(out.fileno(), "w", closefd=False)
             raw.name = out.name
-            complete = io.TextIOWrapper(raw, out.encoding, out.errors, write_through=True)
+            by_line = is_log and out.line_buffering
+            complete = io.TextIOWrapper(
+                raw, out.encoding, out.errors, line_buffering=by_line, write_through=not by_line
+            )
             complete.mode = "w"  # type: ignore[misc]
             setattr(sys, name, complete)
 

@@ -149,7 +149,9 @@ def _run(arguments: Sequence[str], output: Output) -> int:
         output.error(f"cronoq: an argument is not valid text in {sys.getfilesystemencoding()}")
         return WRONG
     except (CronoqError, Misconfigured, OSError) as error:
-        return _told(error)
+        code = _told(error)
+        if not isinstance(error, CronoqError) and output.unconfirmed.has_confirmed_any:
+            output.warn("the server had accepted a change by then; check before you repeat it")
     if isinstance(code, int) and code:
         return code
     return UNAVAILABLE if output.is_incomplete else 0

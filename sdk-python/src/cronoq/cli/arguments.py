@@ -31,7 +31,9 @@ def check_options(root: Any, arguments: Sequence[str], warn: Callable[[str], Non
         if name not in options or options[name].is_flag:
             continue
         if not equals:
-            value = next(left, "")
+            if (word := next(left, None)) is None:
+                raise typer.BadParameter(f"{name} requires an argument")
+            value = word
             if (following := value.partition("=")[0]) in (*options, "--help"):
                 advice = "if that is its value, join them by ="
                 if following in _NEVER_VALUES:

@@ -24,6 +24,7 @@ class UnconfirmedChanges:
 
     def __init__(self) -> None:
         self.requests: list[Any] = []
+        self.has_confirmed_any = False
 
     def observe(self, method: str, request: Any, error: BaseException | None) -> None:
         """Notes the end of one try."""
@@ -31,6 +32,7 @@ class UnconfirmedChanges:
         if method.startswith(_READS) or getattr(options, "dry_run", False):
             return
         if error is None:
+            self.has_confirmed_any = True
             self.requests = [other for other in self.requests if other != request]
         elif is_outcome_unknown(error):
             self.requests.append(request)

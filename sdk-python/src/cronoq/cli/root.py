@@ -14,6 +14,7 @@ from cronoq.client import Client
 from .connection import Target, choose
 from .durations import duration_option
 from .show import Output
+from .signals import noting_signals
 
 T = TypeVar("T")
 
@@ -43,7 +44,8 @@ class CommandSession:
             async with client:
                 return await work(client)
 
-        return asyncio.run(within())
+        with noting_signals():
+            return asyncio.run(within())
 
 
 app = typer.Typer(

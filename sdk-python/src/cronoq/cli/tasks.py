@@ -66,6 +66,7 @@ from .show import (
 )
 
 PAGE_SIZE = 1000
+NO_OUTPUT = "the output is no longer kept, or this credential may not see it"
 GOOD = TaskStatus.SUCCEEDED
 
 TaskName = Annotated[str, typer.Argument(help="Id, or key:KEY, of the task.")]
@@ -185,6 +186,8 @@ def ended(output: Output, result: TaskResult) -> int:
         output.error(f"{result.status.name.lower()}: {result.message}")
         for line in failure_lines(result.failure):
             output.error(line)
+    if result.status is GOOD and not result.output_available:
+        output.warn(f"the task has succeeded, but {NO_OUTPUT}")
     return 0 if result.status is GOOD else FAILED
 
 
@@ -354,7 +357,7 @@ def output(context: typer.Context, task: TaskName) -> None:
             here.output.error(line)
         raise typer.Exit(FAILED)
     if not result.output_available:
-        here.output.error("the output is no longer kept, or this credential may not see it")
+        here.output.error(NO_OUTPUT)
         raise typer.Exit(FAILED)
     if here.output.as_json:
         with until_reader_leaves():
