@@ -150,6 +150,7 @@ def test_heartbeat_renews_what_it_names() -> None:
     world, session, task = running(slots=2)
     other = world.add(spec())
     first, second = world.out[session]
+    world.beat(session, first, last=first)  # see EN-53 for a `last_lease` that advances
     world.advance(20 * SECOND)
     world.beat(session, first, last=first)
     world.advance(10 * SECOND)
@@ -747,6 +748,19 @@ def test_lease_above_the_last_one_read_is_on_its_way() -> None:
     assert world.status(second) == Status.RUNNING
     assert world.lease_of(second).lease == first + 1
     assert world.status(task) == Status.RUNNING
+
+
+def test_leases_on_their_way_last_while_the_worker_keeps_reading() -> None:
+    """EN-53: a slow link uses no attempts, but a stuck one does."""
+    world, session, _ = running(slots=2)
+    first = world.lease(session).lease
+    second = world.add(spec())
+    for _ in range(2):
+        world.advance(20 * SECOND)
+        world.beat(session, first, last=first)
+    assert (world.status(second), world.lease_of(second).attempt) == (Status.RUNNING, 1)
+    world.advance(10 * SECOND)
+    assert world.status(second) == Status.RETRYING
 
 
 def test_old_workers_beats_lose_nothing() -> None:

@@ -288,3 +288,19 @@ async def test_a_lost_worker_is_logged_once_by_name(caplog: pytest.LogCaptureFix
         ("WARNING", "worker_cut_off", "worker-1", "default"),
         ("WARNING", "worker_lost", "worker-2", "default"),
     ]
+
+
+async def test_receipts_and_aborts_pass_a_backlog_of_payloads() -> None:
+    """The leases keep their order, and those that still wait go back if the stream breaks."""
+    desk = Desk(slots=6)
+    await joined(desk)
+    session, number = desk.session, desk.session.number
+    session.portion_bytes = 100
+    leases = [Lease(n, n, 1, task(payload=b"x" * 60), 30) for n in range(2, 7)]
+    session.deliver(Dispatch(number, leases))
+    abort = desk.abort(1)
+    assert await done(session.outbound()) == [Dispatch(number, leases[:2]), abort]
+    session.deliver_early(receipt := Receipt(number, 0, 1))
+    assert await done(session.outbound()) == [Dispatch(number, leases[2:4]), receipt]
+    session.lost(clean=False)
+    assert desk.inbox.drain(10)[0] == Unsent(number, (6,))

@@ -13,6 +13,8 @@ Rules a change must keep:
 6. Leases leave in order, also while one waits for its evicted payload: a worker that has read a
    later lease would be taken to have lost it. Only receipts and aborts pass it.
 7. A lease that is past its `send_by` goes back too, so that its task does not start late.
+8. A stream takes large payloads in portions, so that on a slow link receipts and aborts pass the
+   rest. Without receipts, the worker would cancel its handlers.
 
 The transport handles the wire format and detects broken streams.
 """
@@ -85,6 +87,7 @@ class StreamSession:
         token: With it the worker can resume the session later.
         on_cut_off: Called when the worker is cut off, since the stream's writer may be stuck.
         sends_overdue: Whether leases are sent even after their `send_by`.
+        portion_bytes: Up to how many bytes of payloads `outbound` adds leases; 0 = no limit.
     """
 
     __slots__ = (
@@ -108,6 +111,7 @@ class StreamSession:
         "_waiter",
         "number",
         "on_cut_off",
+        "portion_bytes",
         "sends_overdue",
         "token",
     )
@@ -119,6 +123,7 @@ class StreamSession:
         self.token = token
         self.on_cut_off: Callable[[], object] | None = None
         self.sends_overdue = False
+        self.portion_bytes = 0
         self._sessions = sessions
         self._inbox = inbox
         self._queue: list[Outbound] = []
@@ -164,7 +169,7 @@ class StreamSession:
         if not self._payloads:
             taken, self._queue = self._queue, []
             self._leases_queued = self._aborts_queued = 0
-            return taken
+            return self._first_portion(taken)
         payloads: dict[int, bytes] = {}
         while self._payloads and not payloads and (read := self._payloads.poll()) is not None:
             payloads = read.payloads
@@ -173,6 +178,24 @@ class StreamSession:
         taken, self._queue = _complete(self._queue, payloads, self._payloads.bytes_max)
         self._leases_queued -= sum(len(leases_of(effect)) for effect in taken)
         self._aborts_queued = 0
+        # Payloads that were read must not pile up in the queue.
+        return taken if payloads else self._first_portion(taken)
+
+    def _first_portion(self, taken: list[Outbound]) -> list[Outbound]:
+        """Puts what exceeds `portion_bytes` back into the queue, except for aborts."""
+        if not (room := self.portion_bytes):
+            return taken
+        for index, effect in enumerate(taken):
+            if not isinstance(effect, Dispatch):
+                continue
+            for count, lease in enumerate(effect.leases):
+                if room <= 0:
+                    later = [Dispatch(self.number, effect.leases[count:]), *taken[index + 1 :]]
+                    self._queue[:0] = [one for one in later if not isinstance(one, CancelAttempt)]
+                    self._leases_queued += sum(len(leases_of(one)) for one in later)
+                    first = [*taken[:index], Dispatch(self.number, effect.leases[:count])]
+                    return first + [one for one in later if isinstance(one, CancelAttempt)]
+                room -= len(lease.spec.payload)
         return taken
 
     async def room(self, size: Callable[[], int] | None = None) -> None:

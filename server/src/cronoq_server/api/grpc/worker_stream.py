@@ -3,7 +3,8 @@
 Rules a change must keep:
 
 1. `Register` comes first and once; nothing is sent before `Registered`.
-2. Everything that one release of effects has for the worker is written in one go.
+2. Everything that one release of effects has for the worker is written in one go, up to
+   `PORTION_BYTES` of payloads.
 3. What was read before the stream broke counts. Leases that were not handed to the transport go
    back at once; those that were may have arrived, whatever became of the stream.
 4. Half-closing is a clean end: no lease is written after it. Any other end of a version 4
@@ -64,6 +65,9 @@ REGISTER_TIMEOUT_S = 10.0
 
 REFUSALS_MAX = 100
 """Refused declarations that `Registered` names, so that it fits the smallest message limit."""
+
+PORTION_BYTES = 1 << 20
+"""How much of queued payloads a receipt waits behind, beyond the last one."""
 
 BREAK_NOTICE_S = 0.05
 """A stream that breaks reads like a half-close at first; the call is cancelled just after."""
@@ -241,6 +245,7 @@ class WorkerStream:
         """
         session = self._session
         clean = not self._registration.batches
+        session.portion_bytes = PORTION_BYTES
         reader = asyncio.create_task(self._read(), name=f"read-{session.number}")
         writer = asyncio.create_task(self._write(), name=f"write-{session.number}")
         session.on_cut_off = writer.cancel

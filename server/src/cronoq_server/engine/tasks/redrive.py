@@ -82,7 +82,7 @@ from cronoq_server.engine.trees.table import Role
 REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCCEEDED)
 """Statuses from which a task can be redriven."""
 
-_LATE_SUBTASK_WARNING: Final = (
+_LATE_SUBTASK_WARNING = (
     "a subtask runs after any newer task of its sequence, and may overwrite its work"
 )
 _CHAIN_WARNING = "its chain was repaired, so later occurrences may have run, and go on if it fails"

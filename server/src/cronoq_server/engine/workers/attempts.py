@@ -509,12 +509,22 @@ def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
                 task.progress = progress
                 unit.state.memory.reweigh(task)
     if session.protocol >= RESUMABLE_PROTOCOL:
+        if event.last_lease > session.last_lease:
+            _renew_unread(unit, session, event.last_lease)
         session.last_lease = event.last_lease
         session.beat_seen = event.number
         unit.receipts[session.number] = session
         _find_lost(unit, session, event)
     if session.waiting and session.is_draining:
         prefetch.named_while_draining(unit, session, event.leases)
+
+
+def _renew_unread(unit: UnitOfWork, session: Session, last_read: int) -> None:
+    """On a slow link they would expire on their way, and so would their retries behind them."""
+    pools = unit.state.capacity.pools
+    for lease, attempt in session.leases.items():
+        if lease > last_read and attempt.released:
+            pools[attempt.task.spec.pool].leases.renew(attempt, unit.lease_now)
 
 
 def _renew_all(unit: UnitOfWork, session: Session) -> None:
