@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 import cronoq
 from tests.cli.test_cli import Terminal
 from tests.feeds.writer import LIVE, LOG, block, running
@@ -89,3 +91,32 @@ async def test_a_read_without_follow_leaves_out_later_lines(edge, capsys):
         assert (await anext(lines)).text == "b"
         await writer.send(block(task, LOG, 2, "de", attempt=2))
         assert [line.text async for line in lines] == ["c"]
+
+
+@pytest.mark.parametrize("from_start", [False, True])
+async def test_a_redrive_from_the_start_clears_the_text_of_a_task_that_waits_first(
+    edge, from_start
+):
+    """The attempt that starts from scratch emits nothing."""
+    endpoint = str(edge.server.address)
+    worker = cronoq.Worker(endpoint=endpoint)
+
+    @worker.handler("search")
+    async def search() -> None:
+        pass
+
+    @worker.handler("answer")
+    async def answer(attempt: cronoq.Attempt) -> None:
+        for word in "ab":
+            await attempt.subtask("search", name=f"{word}1")
+            await attempt.subtask("search", name=f"{word}2")
+            await attempt.emit(word)
+        raise cronoq.Permanent("cut")
+
+    async with worker, cronoq.Client(endpoint=endpoint) as client:
+        task = await client.submit("answer")
+        await client.wait(task)
+        await client.redrive(task, from_start=from_start, from_entry="" if from_start else "b1")
+        await client.wait(task)
+        text = "".join(["|" * one.first + one.value async for one in client.follow(task, str)])
+    assert text == ("ab|ab" if from_start else "abab")

@@ -103,6 +103,7 @@ class _Task:
         "created_at",
         "ended",
         "feed",
+        "generation",
         "key",
         "numbering",
         "refusal",
@@ -115,6 +116,7 @@ class _Task:
         self.key = (view.task_id, view.spec.pool)
         self.numbering = None if feeds.losses is None else feeds.losses.numbering(view)
         self.created_at = view.created_at
+        self.generation = view.journal_generation
         self.tenant = view.spec.tenant
         self.ended = view.status if view.status >= Status.SUCCEEDED else 0
         self.feed: FeedBuffer | None = None
@@ -154,6 +156,8 @@ class FeedCalls:
                 position = max(position, tail)
             max_bytes = min(request.max_bytes or PART_BYTES, PART_BYTES)
             part = await self._read(task, feed, position, max_bytes, wait_s)
+            if feed == LIVE and part.continues:
+                part.continues = not await self._skips_fresh_start(task, position, part.attempt)
             if feed == LIVE and part.continues and not part.missed:
                 part.missed = int(await self._skips_lost_attempt(task, position, part.attempt))
             part.incomplete_attempts.extend(await self._incomplete(task, feed, position, part))
@@ -291,6 +295,21 @@ class FeedCalls:
         start = position.attempt if feed == LOG else max(position.attempt, last)
         stop = last + 1 if part.ended else part.attempt
         return sorted(number for number in found if start <= number < stop)
+
+    async def _skips_fresh_start(self, task: _Task, position: Position, attempt: int) -> bool:
+        """Whether a redriven task began anew between a position and a later attempt.
+
+        An attempt that waits before it emits has no chunk that could tell the reader so.
+        """
+        if not (task.generation and 0 < position.attempt < attempt - 1):
+            return False
+        if (detail := await self._detail(task)) is None:
+            return False
+        entries = [one for one in detail.journal if one.kind != EntryKind.SIGNAL]
+        if not entries or any(one.kind == EntryKind.RESTART for one in entries):
+            return False
+        began = min((one.opened_in or one.attempt) - max(0, one.tries - 1) for one in entries)
+        return position.attempt < began < attempt
 
     async def _skips_lost_attempt(self, task: _Task, position: Position, attempt: int) -> bool:
         """Whether a former leader may have had output between a position and a later attempt.
