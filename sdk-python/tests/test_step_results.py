@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import NoReturn, TypedDict
 
 import pydantic
 import pytest
@@ -96,6 +96,26 @@ async def test_a_subclass_that_would_lose_a_field_fails_the_task(value, hint):
     outcome, got, _ = await step_returning(value, hint)
     assert "without card" in outcome.failure
     assert (outcome.is_permanent, got) == (True, [])
+
+
+class _Narrow(TypedDict):
+    a: int
+
+
+@pytest.mark.parametrize(
+    ("value", "hint", "warnings"),
+    [
+        ([[{"a"}]], list[list[set[str]]], 1),
+        ({1}, set[int], 0),
+        ([{"a": 1, "b": 2}], list[_Narrow], 1),
+        ({"a": 1}, _Narrow, 0),
+    ],
+)
+async def test_a_result_that_changes_is_warned_of_once(value, hint, warnings, caplog):
+    """A set loses its order, and a `TypedDict` its undeclared keys."""
+    for _ in range(2):
+        await step_returning(value, hint)
+    assert len(caplog.records) == warnings
 
 
 async def test_an_object_without_a_return_hint_is_warned_of_once(caplog):

@@ -333,6 +333,18 @@ def test_a_strict_codec_refuses_what_a_model_would_not_read_back(codec, lossy, r
 
 
 @each_codec
+def test_the_lost_fields_of_a_nested_subclass_are_reported(codec):
+    """Pydantic writes it as the declared class."""
+    base = pydantic.create_model("Message", text=(str, ""))
+    reply = pydantic.create_model("Reply", __base__=base, calls=(int, 0))
+    state = pydantic.create_model("State", messages=(list[base], ...))
+    strict = type(codec)(strict=True)
+    strict.encode(state(messages=[reply(text="a")]))
+    with pytest.raises(PayloadError, match="Reply, which loses calls"):
+        strict.encode(state(messages=[reply(calls=1)]))
+
+
+@each_codec
 def test_a_model_that_makes_up_for_a_loss_is_not_refused(codec):
     """It reads seconds as such, however large."""
 

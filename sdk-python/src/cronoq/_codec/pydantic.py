@@ -115,6 +115,8 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             return [_restore(item, part, field) for item, part in zip(value, dumped, strict=True)]
     elif isinstance(dumped, dict):
         if hasattr(value, "__pydantic_fields__") or dataclasses.is_dataclass(value):
+            if field.models and value.__class__ not in field.models:
+                _note_subclass_fields(value, dumped, field)
             return _restore_fields(value, dumped, declared_class(value.__class__, field.models))
         if isinstance(value, Mapping) and len(value) == len(dumped):
             if "None" in dumped and any(key is None for key in value):
@@ -152,6 +154,22 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
     elif dumped == _MASK and _is_masked(value, dumped):
         WRITTEN.losses.append(f"{field.name} holds a secret that arrives as asterisks")
     return dumped
+
+
+def _note_subclass_fields(model: Any, dumped: dict[str, Any], field: _Field) -> None:
+    """Pydantic writes only the fields of the class that the hint names."""
+    given = getattr(model, "model_fields_set", ())
+    lost = [
+        own.name
+        for key, own in _layout(model.__class__).items()
+        if own and own.name in given and not {key, own.name} & dumped.keys()
+        if not model.__pydantic_fields__[own.name].exclude
+    ]
+    if lost:
+        WRITTEN.losses.append(
+            f"{field.name} holds a {type(model).__name__}, which loses {', '.join(lost)}; "
+            "name that class in the hint"
+        )
 
 
 def _outer_flags(compiled: re.Pattern[str]) -> str:

@@ -42,6 +42,7 @@ from ._backoffs import replaces_backoff
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
+from ._result_warnings import has_typed_dict, warn_of_lost_keys, warn_of_sets
 from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
 
 logger = SafeLogger("cronoq.worker")
@@ -90,7 +91,7 @@ class StepExecution:
             # Now, so that the driver also learns of a step that a sibling's failure cuts off.
             self._call = replace(self._name, call)
         self._function = call.args[0] if call.func is asyncio.to_thread and call.args else call.func
-        self._is_untyped = self._is_retried = self._is_durable = False
+        self._is_untyped = self._has_typed_dict = self._is_retried = self._is_durable = False
         self._records = _NO_RECORDS
         self._running: RunningStep
         self._turn: asyncio.Future[None] | None = None
@@ -218,6 +219,8 @@ class StepExecution:
         try:
             if self._as_type is not Any and require_decodable(self._journal.codec, self._as_type):
                 self._records = record_types(self._as_type)
+                self._has_typed_dict = has_typed_dict(self._as_type)
+                warn_of_sets(self._as_type)
         except TypeError as error:
             text = f"step {self._name!r}: {error}; change the return hint, or pass as_type"
             raise self._journal.fail(text) from error
@@ -432,6 +435,8 @@ class StepExecution:
             raise journal.fail(
                 f"the result of {self._name!r} is not decodable: {reason_of(error)}", self._name
             ) from error
+        if self._has_typed_dict:
+            warn_of_lost_keys(self._as_type, value, self._value)
         if self._is_untyped:
             warn_if_untyped(self._function, value)
         record.output, record.content_type = output, content_type
