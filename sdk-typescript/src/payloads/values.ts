@@ -99,7 +99,12 @@ function isPlainJson(value: unknown, depth: number): boolean {
     return typeof value === "string" || typeof value === "boolean" || value === null;
   }
   const isArray = Array.isArray(value);
-  if (depth > DEPTH_MAX || !(isArray || isPlainObject(value)) || "toJSON" in value) {
+  if (
+    depth > DEPTH_MAX ||
+    !(isArray || isPlainObject(value)) ||
+    "toJSON" in value ||
+    Symbol.asyncIterator in value
+  ) {
     return false;
   }
   for (const item of isArray ? value : Object.values(value)) {
@@ -319,7 +324,7 @@ function narrowed(value: unknown): unknown {
 
 /** Returns an array or object with the data of a built-in that both writers would see as `{}`. */
 function enumerable(value: object, key: string | number): object {
-  if (Array.isArray(value) || isPlainObject(value)) {
+  if (Array.isArray(value) || (isPlainObject(value) && !(Symbol.asyncIterator in value))) {
     return value;
   }
   if (types.isSet(value)) {
