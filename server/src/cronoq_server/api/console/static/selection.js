@@ -86,7 +86,7 @@ export function selectColumn({ page, tasks, set }) {
 const note = ([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`;
 
 // A refused task is still tried, since the redrive of an earlier one may resolve its refusal.
-const unchecked = (error) => ({ warnings: [`it could not be checked${isOutage(error) ? "" : `, since alone it is refused: ${error.message}`}`] });
+const unchecked = (error) => ({ isUnchecked: true, warnings: [`it could not be checked${isOutage(error) ? "" : `, since alone it is refused: ${error.message}`}`] });
 
 function RedriveWarnings({ tasks, checked }) {
   const [found] = useLoad("warnings", async (signal) => {
@@ -94,11 +94,11 @@ function RedriveWarnings({ tasks, checked }) {
     const withStarter = new Set();
     for (const task of tasks) {
       if (signal.aborted) break;
-      const { warnings = [], redriven_subtasks: subtasks = [] } = await redriveTask(task.id, { isDryRun: true }).catch(unchecked);
+      const { warnings = [], redriven_subtasks: subtasks = [], isUnchecked = false } = await redriveTask(task.id, { isDryRun: true }).catch(unchecked);
       for (const id of subtasks) withStarter.add(id);
-      all.push(...warnings.map((text) => [task, `${text}.`]));
+      all.push(...warnings.map((text) => [task, `${text}.`, isUnchecked]));
     }
-    return all.filter(([task]) => !withStarter.has(task.id));
+    return all.filter(([task]) => !withStarter.has(task.id)).sort((a, b) => a[2] - b[2]);
   });
   useEffect(() => { if (found) checked(tasks); }, [found]);
   return html`<div>

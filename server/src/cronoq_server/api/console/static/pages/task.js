@@ -38,8 +38,8 @@ export function Task({ parts, who }) {
       ${(task.journal || task.starter) && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
         : html`<${RedriveButton} disabled=${!isRedrivable(task)} id=${task.id} done=${again}/>`}
       <${Act} label="Cancel" confirm="Cancel the task" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
-        ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.`}/>
-      <${Delete} task=${task} owesCompensation=${compensations.isOwed} hasSubtasks=${entries.some((one) => one.kind === "subtask")}/>
+        ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.${children.length > 0 ? " Children that need its success or its failure are skipped." : ""}${spec.hold_on_failure ? " Its sequence goes on without it." : ""}`}/>
+      <${Delete} task=${task} hasChildren=${children.length > 0} owesCompensation=${compensations.isOwed} hasSubtasks=${entries.some((one) => one.kind === "subtask")}/>
     </div></div>
     <${Trouble} error=${error}/>
     ${from && html`<${RedriveDialog} id=${task.id} from=${from} done=${again} closed=${() => setFrom(null)}/>`}
@@ -73,12 +73,13 @@ function compensationWarning(task) {
 }
 
 // The key closes the dialog if the task is redriven meanwhile.
-function Delete({ task, owesCompensation, hasSubtasks }) {
+function Delete({ task, hasChildren, owesCompensation, hasSubtasks }) {
+  const unchecked = hasChildren ? " Its skipped children can then be redriven, however it ended." : "";
   const below = hasSubtasks ? " Its subtasks and their failed compensations cannot be redriven afterwards, so check them first." : "";
   const warning = owesCompensation ? " Warning: an effect of this task may not have been undone, and its failed or skipped compensations cannot be redriven afterwards. A compensation that is already pending or running is not stopped." : "";
   return html`<${Act} key=${outcomeKey(task)} label="Delete" kind="danger" method="DELETE" disabled=${!ENDED.includes(task.status)} path=${`/v1/tasks/${task.id}`}
     mayProceed=${() => requireSameOutcome(task).then(() => true)}
-    done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}${below}${compensationWarning(task)}${warning}`}/>`;
+    done=${() => { location.hash = "#/tasks"; }} ask=${`The task and its output are deleted.${task.sequence ? " If it holds its sequence, that goes on." : ""}${unchecked}${below}${compensationWarning(task)}${warning}`}/>`;
 }
 
 // Its details cannot be read, but its state can.
