@@ -2,8 +2,10 @@
 
 import pytest
 
-from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter
+from cronoq import BulkAction, Client, Dep, EdgeCond, TaskFilter, TaskSpec
+from tests.api.conftest import serving
 from tests.api.orders import shop_of
+from tests.api.test_insight import GUARDED
 
 
 async def redrive(client, wanted, **options):
@@ -74,3 +76,16 @@ async def test_a_child_follows_a_subtask_that_is_redriven_with_its_starter(edge)
         assert await redrive(client, wanted, limit=1, dry_run=True) == (2, 0, 0)
         for dry_run in (True, False):
             assert await redrive(client, wanted, dry_run=dry_run) == (2, 0, 0)
+
+
+async def test_a_caller_is_told_of_children_in_pools_that_it_lacks():
+    """They stay skipped."""
+    async with serving(GUARDED.replace('role = "metrics"', 'role = "admin"')) as edge:
+        address = str(edge.server.address)
+        async with Client(address, token="the-administrators-token") as client:
+            parent = await client.submit(TaskSpec("scan", pool="other"))
+            child = await client.submit(TaskSpec("publish", deps=[parent.id]))
+            await client.cancel(parent.id)
+        async with Client(address, token="the-token-of-pool-other") as client:
+            (warning,) = (await client.redrive(parent.id, dry_run=True)).warnings
+    assert warning.endswith(f"cannot see may need a redrive too: {child.id}")

@@ -58,6 +58,10 @@ async def redrive_warnings(
         found.append(f"the outcomes of parents that are not found cannot be read: {gone}")
     if skipped := await _skipped_descendants(engine, who, before):
         found.append(f"skipped children need a redrive of their own: {_named(skipped)}")
+    if who.pools is not None and who.tenant is None:  # it sees their ids, but not their statuses
+        hidden = await _with_outcome(engine, who, before.children, ErrorReason.TASK_UNKNOWN)
+        if hidden:
+            found.append(f"children that you cannot see may need a redrive too: {_named(hidden)}")
     if rewind is None and done.dropped_signals:
         found.append("if the dropped signal had an id, use a new one: the old one is a duplicate")
     return found
