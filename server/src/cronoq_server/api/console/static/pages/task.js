@@ -38,7 +38,7 @@ export function Task({ parts, who }) {
       ${(task.journal || task.starter) && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
         : html`<${RedriveButton} disabled=${!isRedrivable(task)} id=${task.id} done=${again}/>`}
       <${Act} label="Cancel" confirm="Cancel the task" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
-        ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.${children.length > 0 ? " Children that need its success or its failure are skipped." : ""}${spec.hold_on_failure ? " Its sequence goes on without it." : ""}`}/>
+        ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.${children.length > 0 ? " Children that need its success or its failure are skipped." : ""}${spec.hold_on_failure ? " A cancelled task does not hold its sequence." : ""}`}/>
       <${Delete} task=${task} hasChildren=${children.length > 0} owesCompensation=${compensations.isOwed} hasSubtasks=${entries.some((one) => one.kind === "subtask")}/>
     </div></div>
     <${Trouble} error=${error}/>
