@@ -13,7 +13,11 @@ FOREVER_S = 365 * 86_400.0
 
 def seconds(value: Seconds) -> float:
     """Returns a duration as float seconds."""
-    return value.total_seconds() if isinstance(value, timedelta) else float(value)
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if type(value).__name__ in ("timedelta64", "datetime64"):  # `float` would drop NumPy's unit.
+        raise TypeError(f"expected seconds or a timedelta, got {value!r}")
+    return float(value)
 
 
 def checked_seconds(name: str, value: Seconds, *, minimum: float = -math.inf) -> float:

@@ -86,7 +86,8 @@ def unix_ns(instant: datetime) -> int:
     _require_type(instant, datetime)
     if instant.tzinfo is None:
         raise InvalidFieldError("instants need a time zone, such as datetime.now(UTC)")
-    found = (instant - _EPOCH) // _MICROSECOND * 1000
+    # Not the subclass's own subtraction: that of pendulum gives an interval that cannot be divided.
+    found = datetime.__sub__(instant, _EPOCH) // _MICROSECOND * 1000
     if not -(1 << 63) <= found < 1 << 63:
         raise InvalidFieldError(f"the year {instant.year} is out of range")
     return found
