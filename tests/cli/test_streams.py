@@ -220,6 +220,8 @@ async def test_a_signal_ends_a_submit_after_its_report(terminal: Terminal, numbe
     for _ in range(1000):
         await process.stdout.readline()
     process.send_signal(number)
-    assert b"only lines 1 to 1000 were sent" in await process.stderr.read()
+    said = (await process.stderr.read()).decode()
+    assert "only lines 1 to 1000 were sent" in said
+    assert cli.ACCEPTED in said
     process.stdin.close()
     assert await process.wait() == -number

@@ -98,8 +98,10 @@ def _complete_short_writes() -> None:
             raw = (_LossyWriter if is_log else _CompleteWriter)(out.fileno(), "w", closefd=False)
             raw.name = out.name
             by_line = is_log and out.line_buffering
+            # The buffer's lock keeps the lines of a worker's threads whole.
+            buffer = io.BufferedWriter(raw) if by_line else raw
             complete = io.TextIOWrapper(
-                raw, out.encoding, out.errors, line_buffering=by_line, write_through=not by_line
+                buffer, out.encoding, out.errors, line_buffering=by_line, write_through=not by_line
             )
             complete.mode = "w"  # type: ignore[misc]
             setattr(sys, name, complete)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import signal
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -43,6 +44,7 @@ from .arguments import ANYWHERE, check_options
 from .connection import Misconfigured
 from .root import DENIED, FAILED, INTERRUPTED, NOT_FOUND, UNAVAILABLE, WRONG, app
 from .show import Output, escaped
+from .signals import received
 
 UsageProblem: type[Exception] = typer.BadParameter.__mro__[2]
 """What is raised for a wrong command line; which package has it depends on typer's version."""
@@ -59,6 +61,7 @@ CODES: tuple[tuple[type[BaseException], int], ...] = (
     (OSError, WRONG),  # of a file that the command line or a profile names
     (CronoqError, FAILED),
 )
+ACCEPTED = "the server had accepted a change by then; check before you repeat it"
 HINTS = {
     "not_leader": "ask the leader or the load balancer; if none leads, see store_late in the logs",
     "unsupported": "the server may be older than this command",
@@ -106,6 +109,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
     code = _run(sys.argv[1:] if arguments is None else arguments, output)
     if code and output.unconfirmed.requests:
         output.warn("the change may have been made, or may still be; check before you repeat it")
+    elif code == INTERRUPTED and output.unconfirmed.has_confirmed_any:
+        output.warn(ACCEPTED)
     return code
 
 
@@ -136,7 +141,9 @@ def _run(arguments: Sequence[str], output: Output) -> int:
     except UsageProblem as error:
         error.show()  # type: ignore[attr-defined]
         return WRONG
-    except (typer.Abort, KeyboardInterrupt):
+    except (typer.Abort, KeyboardInterrupt) as error:
+        if isinstance(error.__context__ or error, KeyboardInterrupt):  # as at a question
+            received.add(signal.SIGINT)
         return INTERRUPTED
     except BrokenPipeError:
         # Whoever read has enough; flushing at exit would fail once more.
@@ -151,7 +158,7 @@ def _run(arguments: Sequence[str], output: Output) -> int:
     except (CronoqError, Misconfigured, OSError) as error:
         code = _told(error)
         if not isinstance(error, CronoqError) and output.unconfirmed.has_confirmed_any:
-            output.warn("the server had accepted a change by then; check before you repeat it")
+            output.warn(ACCEPTED)
     if isinstance(code, int) and code:
         return code
     return UNAVAILABLE if output.is_incomplete else 0
