@@ -406,6 +406,8 @@ async def test_an_option_in_a_body_that_is_no_json_object_is_refused(web) -> Non
         b"reason=mine&if_ended=true",
         b'--x\r\nContent-Disposition: form-data; name="dry_run"\r\n\r\n1\r\n--x--',
         b"{dry_run: true}",
+        b"'?dry_run=true'",
+        b"dry_run: true",
         rb'"{\"dry_run\": true}"',
         text.encode("utf-8-sig"),
         text.encode("utf-16"),
