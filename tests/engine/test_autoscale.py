@@ -272,3 +272,13 @@ def test_superseded_attempts_are_no_arrivals() -> None:
             world.fail(session)
         world.advance(SECOND // 5)
     assert world.scaled["default"] == 1
+
+
+def test_a_new_leader_keeps_the_slots_of_imminent_fixed_starts() -> None:
+    """EN-150: rising by steps from the minimum would stop their workers."""
+    world = World()
+    world.add(*[spec(start_in=60 * SECOND)] * 18)
+    world.advance(56 * SECOND)
+    world.crash(0)
+    world.advance(SECOND)
+    assert world.snapshot().pools[0].desired == 18

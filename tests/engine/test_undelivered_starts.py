@@ -141,3 +141,11 @@ def test_a_fixed_start_that_a_redrive_kept_still_applies(has_failover):
     world.advance(SECOND)
     lose_the_lease(world, 5 * SECOND, has_failover=has_failover)
     assert world.status(task) == Status.MISSED
+
+
+def test_an_undelivered_start_is_no_hit():
+    """EN-54: it counts once, as a miss."""
+    world = World()
+    world.add(spec(start_in=0, on_miss=MissPolicy.SKIP))
+    lose_the_lease(world, 5 * SECOND, has_failover=False)
+    assert world.snapshot().pools[0].fixed_start_hit_rate == 0

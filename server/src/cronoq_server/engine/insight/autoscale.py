@@ -105,9 +105,13 @@ class Autoscaler:
             self._sampled_at += skipped * interval
             self._remember(self.desired, self._sampled_at)
 
-    def desired_with(self, running: int) -> int:
+    def desired_with(self, running: int, held: int = 0) -> int:
         """The desired slots, including attempts that started or were recovered since the sample."""
-        return max(self.desired, self._bounded(running))
+        return max(self.desired, self._floor(running, held))
+
+    def _floor(self, running: int, held: int) -> int:
+        """Until its first sample, a leader also keeps the slots that the last one had held."""
+        return self._bounded(running if self._window else running + held)
 
     def sample(
         self,
@@ -153,9 +157,10 @@ class Autoscaler:
             drain = max(drain, NONE_BELOW) + long_running * MILLI
         demand = max(max(flow, drain, running * MILLI) + held * MILLI, reserved * MILLI)
         wanted = self._bounded(0 if demand < NONE_BELOW else -(-demand // MILLI))
+        floor = self._floor(running, held)
         self._remember(wanted, now)
         before = self.desired
-        self.desired = max(self._step(wanted, demand < NONE_BELOW, now), self._bounded(running))
+        self.desired = max(self._step(wanted, demand < NONE_BELOW, now), floor)
         if self.desired > before:
             self._raised_at = now
         return self.desired != before

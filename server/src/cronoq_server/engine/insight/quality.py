@@ -93,6 +93,11 @@ class Share:
             self._hits /= 2
             self._counted /= 2
 
+    def retract_hit(self) -> None:
+        """Takes one back, unless only an earlier leader has counted any."""
+        if self._hits >= 1:
+            self.count(-1, -1)
+
     @property
     def value(self) -> float:
         """The share, 1.0 if nothing has been counted."""

@@ -446,7 +446,9 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
         paused=pool.paused,
         oldest_ready_at=min(since)[0] - now.mono + now.wall if since else None,
         held=state.placement.held(name),
-        desired=pool.autoscaler.desired_with(counts[Status.RUNNING] - pool.ahead),
+        desired=pool.autoscaler.desired_with(
+            counts[Status.RUNNING] - pool.ahead, state.placement.held(name)
+        ),
         reservations=pool.bookings.total,
         priority_adherence=quality.adherence.value,
         fixed_start_hit_rate=quality.starts.value,

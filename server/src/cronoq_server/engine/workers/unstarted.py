@@ -59,6 +59,8 @@ def undo_start(unit: UnitOfWork, task: Task) -> bool:
         return False
     task.attempt -= 1
     if not task.attempt:
+        if task.miss_at is not None:  # it is counted again when it starts or misses
+            state.capacity.pools[task.spec.pool].quality.starts.retract_hit()
         task.started_at = None
         if task.spec.step_key_prefix:
             state.renew_demand(task)
