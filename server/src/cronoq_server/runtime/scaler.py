@@ -3,7 +3,7 @@
 Rules a change must keep:
 
 1. Requests to one webhook never overlap, so that a late answer can't undo a newer value; each
-   carries a number that rises, for receivers behind a proxy that reorders.
+   carries a number that rises within a leadership, for receivers behind a proxy that reorders.
 2. A value that changed while a request was out is sent next; those in between are not sent.
 3. A failure is logged and tried again with a growing pause; it never touches the engine.
 """
