@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,6 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
+from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.shards.client import ShardClient
 from cronoq_server.engine.ids import shard_of
 from tests.api.web import refused, watching
@@ -211,3 +213,27 @@ async def test_searches_span_shards(cluster):
             assert (await client.post("/v1/bulk", json=order)).json()["changed"] == 1
         left = (await client.get("/v1/tasks?pool=llm")).json()["tasks"]
         assert [task["key"] for task in left] == ["other-llm"]
+
+
+async def test_a_forwarded_submit_parks_only_for_its_own_timeout(cluster, monkeypatch) -> None:
+    """The deadline that it travels with is longer. Its token may end in a no-break space."""
+    parked, admit = [], EngineClient.submit
+
+    def noting(engine, specs, mode, parking_s, *rest):
+        parked.append(parking_s)
+        return admit(engine, specs, mode, parking_s, *rest)
+
+    monkeypatch.setattr(EngineClient, "submit", noting)
+    async with web(cluster, "web") as client:
+        token = {"authorization": b"Bearer pasted\xa0"}
+        await client.post("/v1/tasks?timeout_s=0", json={"pool": "llm"}, headers=token)
+    assert parked == [0]
+
+
+async def test_waits_by_key_stay_within_the_limit_of_requests(shards: Any) -> None:
+    """Each key is looked up in every shard."""
+    cluster: Cluster = await shards("[limits]\nmax_concurrent_requests = 30\n")
+    async with web(cluster, "web") as client:
+        body = {"keys": [f"k{number}" for number in range(20)]}
+        answers = await asyncio.gather(*(client.post("/v1/waits", json=body) for _ in range(4)))
+    assert [answer.text.count("task_unknown") for answer in answers] == [20] * 4

@@ -28,10 +28,14 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 @asynccontextmanager
 async def answering(
-    status: health_pb2.HealthCheckResponse.ServingStatus, *others: grpc.GenericRpcHandler
+    status: health_pb2.HealthCheckResponse.ServingStatus,
+    *others: grpc.GenericRpcHandler,
+    streams: int = 1000,
 ) -> AsyncIterator[int]:
     """A server that answers probes so, and other calls as it is told; gives its port."""
-    server = grpc.aio.server()
+    server = grpc.aio.server(
+        options=[("grpc.max_concurrent_streams", streams), ("grpc.http.overload_protection", 0)]
+    )
     server.add_generic_rpc_handlers(others)
     checks = health.aio.HealthServicer()
     await checks.set("cronoq.v1.Tasks", status)
@@ -299,3 +303,27 @@ async def test_a_peer_on_loopback_is_reached_without_the_proxy(
         async with peer_at(f"127.0.0.1:{port}") as peer:
             await peer.probe()
             assert peer.answers
+
+
+async def test_a_connection_at_its_limit_of_streams_is_no_outage() -> None:
+    """The probe waits behind the open call, as it does behind nginx or a large upload."""
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def wait(request: bytes, _context: object) -> bytes:
+        has_begun.set()
+        await may_end.wait()
+        return request
+
+    calls = {"Wait": grpc.unary_unary_rpc_method_handler(wait)}
+    handler = grpc.method_handlers_generic_handler("any", calls)
+    async with (
+        answering(SERVING, handler, streams=1) as port,
+        peer_at(f"127.0.0.1:{port}", timeout_s=4) as peer,
+    ):
+        await peer.probe()
+        sent = task_pb2.TaskSpec(kind="k")
+        waiting = asyncio.create_task(peer.call("/any/Wait", sent, task_pb2.TaskSpec, (), None))
+        await has_begun.wait()
+        await peer.probe()
+        may_end.set()
+        assert (peer.answers, await waiting) == (True, sent)

@@ -24,6 +24,9 @@ FORWARDED_FOR_KEY = "cronoq-forwarded-for"
 OMIT_FORGOTTEN_KEY = "cronoq-omit-forgotten"
 """Metadata key of forwarded calls: see `CallContext.omits_forgotten`. Older shards ignore it."""
 
+PARKED_KEY = "cronoq-parked-ms"
+"""Metadata key of forwarded calls: see `CallContext.parked_s`. Older shards ignore it."""
+
 MISSING_KEY = "cronoq-unavailable-shards"
 """Metadata key, and HTTP header, that names the shards which an answer lacks."""
 

@@ -10,6 +10,8 @@ Rules a change must keep:
 4. A call whose channel is closed under it ends as one whose peer was lost. Otherwise its caller
    would appear cancelled, and a stream's reader would never see an end.
 5. A probe that times out ends the calls in flight, so a hung peer blocks no call for longer.
+   If the same leader answers on a new connection, the old one is only busy with uploads, or at a
+   proxy's limit of streams: its calls go on, and later ones get another connection.
 6. A server that says it belongs to another shard counts as no answer.
 """
 
@@ -252,19 +254,24 @@ class Peer:
     async def _ask_who_leads(self) -> Leader | None:
         """Probes the connected server; None = unreachable or a standby, which is recorded."""
         known, self.other_shard = self.other_shard, ""
-        call = health_pb2_grpc.HealthStub(self._channel).Check(
-            health_pb2.HealthCheckRequest(service="cronoq.v1.Tasks"),
-            timeout=self._settings.timeout_s,
-        )
+        call = _check_health(self._channel, self.timeout_s)
+        second = asyncio.create_task(self._leads_on_new_connection()) if self._calls else None
         try:
             answer = await call
             metadata = {str(key): str(value) for key, value in await call.trailing_metadata()}
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                if second is not None and await second:
+                    self._renew()
+                    return self.leader
                 self._cancel_calls()
             # A server without that service answers, and that is enough.
             answers = await self._has_route() if is_unrouted(error) else is_unimplemented(error)
             return Leader() if answers else None
+        finally:
+            if second is not None:
+                second.cancel()
+                await asyncio.wait([second])
         if answer.status != health_pb2.HealthCheckResponse.SERVING:
             self.stands_by = True
             return None
@@ -280,7 +287,24 @@ class Peer:
                     extra={"action": "peer_unconnectable", "shard": self.shard.name},
                 )
             return None
-        return Leader(metadata.get(EPOCH_KEY, ""), metadata.get(REPLICA_KEY, ""))
+        return _leader_in(metadata)
+
+    async def _leads_on_new_connection(self) -> bool:
+        """Asks the known leader again, in the second half of a probe's time."""
+        await asyncio.sleep(self.timeout_s / 2)
+        try:
+            channel = self._connect(self.shard, self._settings)
+        except OSError:
+            return False
+        try:
+            call = _check_health(channel, self.timeout_s / 2)
+            is_serving = (await call).status == health_pb2.HealthCheckResponse.SERVING
+            metadata = {str(key): str(value) for key, value in await call.trailing_metadata()}
+        except grpc.aio.AioRpcError:
+            return False
+        finally:
+            await channel.close()
+        return is_serving and _leader_in(metadata) == self.leader
 
     async def _has_route(self) -> bool:
         """Whether a server refuses an unknown call; a proxy may route only cronoq's services."""
@@ -389,6 +413,15 @@ async def _probe(peer: Peer, pause: Callable[[float], Awaitable[None]]) -> None:
     while True:
         await peer.probe()
         await pause(PROBE_EVERY_S)
+
+
+def _check_health(channel: grpc.aio.Channel, timeout_s: float) -> Any:
+    request = health_pb2.HealthCheckRequest(service="cronoq.v1.Tasks")
+    return health_pb2_grpc.HealthStub(channel).Check(request, timeout=timeout_s)
+
+
+def _leader_in(metadata: dict[str, str]) -> Leader:
+    return Leader(metadata.get(EPOCH_KEY, ""), metadata.get(REPLICA_KEY, ""))
 
 
 def _end_of(error: asyncio.CancelledError) -> BaseException:

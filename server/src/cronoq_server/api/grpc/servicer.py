@@ -29,6 +29,7 @@ from cronoq_server.api.call_context import (
     FORWARDED_KEY,
     FORWARDED_TO_KEY,
     OMIT_FORGOTTEN_KEY,
+    PARKED_KEY,
     CallContext,
     caller,
     current,
@@ -306,7 +307,7 @@ def _call_context(
     Raises:
         Refused: It was forwarded to another shard, whose endpoint leads here.
     """
-    authorization, forwarded, omits_forgotten = None, False, False
+    authorization, forwarded, omits_forgotten, parked_s = None, False, False, None
     for key, value in context.invocation_metadata() or ():
         if key == "authorization" and authorization is None:  # the one that was authenticated
             authorization = value if isinstance(value, str) else value.decode("latin-1")
@@ -316,11 +317,13 @@ def _call_context(
             audit.forwarded_for.set(str(value))
         elif key == OMIT_FORGOTTEN_KEY:
             omits_forgotten = True
+        elif key == PARKED_KEY and str(value).isdecimal():
+            parked_s = float(value) / 1000
         elif key == FORWARDED_TO_KEY and value != shard:
             text = f"the endpoint of shard {value!r} leads to a server that does not belong to it"
             text += "; nothing was executed"
             raise Refused(Refusal(ErrorReason.SHARD_UNAVAILABLE, text, (("executed", "false"),)))
-    return CallContext(
+    found = CallContext(
         who,
         authorization,
         context.time_remaining(),
@@ -328,3 +331,6 @@ def _call_context(
         omits_forgotten=omits_forgotten,
         authenticator=authenticator,
     )
+    if parked_s is not None and (within_s := found.answer_within_s()) is not None:
+        found.parked_s = min(parked_s, within_s)
+    return found

@@ -46,6 +46,9 @@ LOST: Final = frozenset(
     }
 )
 
+LOOKUPS_AT_ONCE = 200
+"""Requests in flight for the calls that look for many keys in all shards."""
+
 
 class ShardClient:
     """All shards, as one server sees them.
@@ -79,6 +82,10 @@ class ShardClient:
         self.reader = reader
         self.wait_routes: dict[StreamKey, WaitRoute] = {}  # of each open WaitMany
         self.hung_shards: set[str] = set()  # see `WaitRoute`
+        # Each lookup counts as a request in every shard, so all waits share a part of that limit.
+        requests = min(LOOKUPS_AT_ONCE, engine.limits.max_concurrent_requests // 2)
+        self.keys_at_once = max(1, requests // len(self.topology.shards))
+        self.key_lookups = asyncio.Semaphore(self.keys_at_once)
         self.get_schedule = get_schedule
         self._get_task = get_task
         self._router = router

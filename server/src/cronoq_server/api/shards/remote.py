@@ -27,6 +27,7 @@ from cronoq_server.api.call_context import (
     FORWARDED_KEY,
     FORWARDED_TO_KEY,
     OMIT_FORGOTTEN_KEY,
+    PARKED_KEY,
     call_context,
 )
 from cronoq_server.api.engine_client import WAIT_TIMEOUT
@@ -145,8 +146,12 @@ class RemoteShard:
             metadata.append((FORWARDED_FOR_KEY, quote(origin, safe=":%")))  # metadata is ASCII
         if context.omits_forgotten:
             metadata.append((OMIT_FORGOTTEN_KEY, "1"))
+        if context.parked_s is not None:
+            metadata.append((PARKED_KEY, str(round(1000 * context.parked_s))))
         if context.authorization is not None:
-            metadata.append(("authorization", context.authorization))
+            scheme, _, token = context.authorization.partition(" ")
+            # Authentication ignores white space around it, most of which gRPC refuses.
+            metadata.append(("authorization", f"{scheme} {token.strip()}".rstrip()))
         return tuple(metadata)
 
     def _refused(self, method: str, need: needs.Need, error: grpc.aio.AioRpcError) -> Refused:

@@ -33,9 +33,6 @@ from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.runtime.watchers import first_try_at
 from cronoq_server.sharding import FanOut, OnAll, OnTask, Shard
 
-LOOKUPS_AT_ONCE: Final = 200
-"""Requests in flight for one call that looks for many keys in all shards."""
-
 SILENCE_TIMEOUT_S: Final = 30.0
 """Three intervals of bookmarks; another shard's watch is reopened after it."""
 
@@ -148,12 +145,13 @@ async def _ids_of(shards: ShardClient, keys: Sequence[str]) -> list[tuple[str, i
 
     async def id_of(key: str) -> tuple[str, int | Refusal]:
         try:
-            return key, (await shards.find_task(key)).id
+            async with shards.key_lookups:
+                return key, (await shards.find_task(key)).id
         except Refused as refused:
             return key, refused.refusal
 
     found = []
-    step = max(1, LOOKUPS_AT_ONCE // len(shards.topology.shards))
+    step = shards.keys_at_once
     for start in range(0, len(keys), step):
         found += await asyncio.gather(*map(id_of, keys[start : start + step]))
     return found
