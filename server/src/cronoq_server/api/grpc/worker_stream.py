@@ -15,6 +15,7 @@ Rules a change must keep:
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
 
@@ -68,6 +69,10 @@ REFUSALS_MAX = 100
 
 PORTION_BYTES = 1 << 20
 """How much of queued payloads a receipt waits behind, beyond the last one."""
+
+UPLOAD_BYTES = 32 * 1024
+OVERDUE_TTLS = 1 / 3
+"""Reports of this size count as a heartbeat, once the last one is this old."""
 
 BREAK_NOTICE_S = 0.05
 """A stream that breaks reads like a half-close at first; the call is cancelled just after."""
@@ -234,6 +239,7 @@ class WorkerStream:
         self._keepalive = Keepalive(session.interrupt)
         self._admission: Admission | None = None
         self._session_ttl = 0
+        self._renewed_at = time.monotonic()
         self._unwritten: list[int] = []
         self._is_half_closed = False
 
@@ -302,7 +308,9 @@ class WorkerStream:
                 await session.room(message.ByteSize)
                 self._read_reports(message.reports)
                 self._release_admission()
+                self._renew_behind(message)
             elif which == "heartbeats":
+                self._renewed_at = time.monotonic()
                 self._read_heartbeats(message.heartbeats)
             elif which == "heartbeat":
                 session.beat(HeartbeatsRead(session.number, [message.heartbeat.lease]))
@@ -320,6 +328,14 @@ class WorkerStream:
                 session.reported(0, [self._single(which, message)])
             del message  # or it stays in memory beside the next one
         self._is_half_closed = True
+
+    def _renew_behind(self, reports: workers_pb2.WorkerMessage) -> None:
+        """An overdue heartbeat may wait behind uploads, and so do the results of other leases."""
+        now = time.monotonic()
+        is_overdue = now - self._renewed_at > OVERDUE_TTLS * self._session_ttl / 1e9
+        if is_overdue and reports.ByteSize() >= UPLOAD_BYTES:
+            self._renewed_at = now
+            self._session.beat(HeartbeatsRead(self._session.number, [], is_assumed=True))
 
     async def _await_admission(self, size: int) -> None:
         """Waits for the memory to read the next reports; other messages may still precede them."""
