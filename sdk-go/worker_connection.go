@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -55,6 +56,8 @@ type workerConnection struct {
 
 	expiry        *time.Timer   // Cancels a stream that gets no Registered.
 	longerTimeout time.Duration // Replaces options.registerTimeout after an expiry.
+
+	longerJournalTimeout atomic.Int64 // A duration that replaces journalTimeout likewise.
 
 	slow       *time.Timer   // Logs a connection attempt that stays unanswered.
 	wake       chan struct{} // The connection's goroutine has something to look at.

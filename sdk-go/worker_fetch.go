@@ -14,9 +14,10 @@ import (
 // The calls that a worker makes beside its stream.
 
 const (
-	fetchTimeout    = 30 * time.Second // For one try.
-	journalTimeout  = 20 * time.Second // For all tries.
-	journalsPerCall = 100
+	fetchTimeout      = 30 * time.Second // For one try at an output.
+	journalTimeout    = 20 * time.Second // For all tries.
+	journalTimeoutMax = 320 * time.Second
+	journalsPerCall   = 100
 )
 
 // fetchPauses lie between tries, about 20 s together.
@@ -28,7 +29,7 @@ var fetchPauses = []time.Duration{
 
 func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
 	what := fmt.Sprintf("the output of task %d", taskID)
-	return fetch(ctx, c, what, func(ctx context.Context, client pb.WorkersClient) (*pb.Output, error) {
+	return fetch(ctx, c, what, fetchTimeout, func(ctx context.Context, client pb.WorkersClient) (*pb.Output, error) {
 		return client.GetOutput(ctx, &pb.GetOutputRequest{Lease: lease, TaskId: taskID})
 	})
 }
@@ -62,7 +63,10 @@ func (c *workerConnection) fetchJournal(run *runningAttempt) ([]*pb.JournalEntry
 	if entries := run.message.GetEntries(); len(entries) > 0 {
 		return entries, nil
 	}
-	ctx, cancel := context.WithTimeout(run.ctx, journalTimeout)
+	longer := c.longerJournalTimeout.Load()
+	timeout := max(journalTimeout, time.Duration(longer))
+	endsAt := time.Now().Add(timeout)
+	ctx, cancel := context.WithDeadline(run.ctx, endsAt)
 	defer cancel()
 	lease, shared, isFirst := run.message.GetLease(), run.journalBatch, false
 	run.journalBatch = nil
@@ -80,12 +84,15 @@ func (c *workerConnection) fetchJournal(run *runningAttempt) ([]*pb.JournalEntry
 		}
 	}
 	found, err := c.fetchJournals(ctx, lease)
+	if err != nil && !time.Now().Before(endsAt) { // On a slow link, all would time out together again.
+		c.longerJournalTimeout.CompareAndSwap(longer, int64(min(2*timeout, journalTimeoutMax)))
+	}
 	return found[lease], err
 }
 
 func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) (journals, error) {
 	request := &pb.GetJournalRequest{Lease: leases[0], OtherLeases: leases[1:]}
-	return fetch(ctx, c, "the journal", func(ctx context.Context, client pb.WorkersClient) (journals, error) {
+	return fetch(ctx, c, "the journal", journalTimeoutMax, func(ctx context.Context, client pb.WorkersClient) (journals, error) {
 		found := journals{}
 		stream, err := client.GetJournal(ctx, request)
 		for err == nil {
@@ -104,7 +111,7 @@ func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) 
 
 // fetch makes a call on the present stream's connection, and waits out a broken one.
 func fetch[T any](
-	ctx context.Context, c *workerConnection, what string,
+	ctx context.Context, c *workerConnection, what string, tryTimeout time.Duration,
 	once func(context.Context, pb.WorkersClient) (T, error),
 ) (T, error) {
 	var zero T
@@ -113,7 +120,7 @@ func fetch[T any](
 		conn, token := c.conn, c.token
 		c.mu.Unlock()
 		if conn != nil {
-			bounded, cancel := context.WithTimeout(withToken(ctx, token), fetchTimeout)
+			bounded, cancel := context.WithTimeout(withToken(ctx, token), tryTimeout)
 			answer, err := once(bounded, pb.NewWorkersClient(conn))
 			cancel()
 			if err == nil {

@@ -1,6 +1,6 @@
 //! The calls that a worker makes beside its stream.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use crate::transport::options::ConnectOptions;
 const JOURNALS_PER_CALL: usize = 100;
 /// For all tries together (WP-50).
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
+/// It doubles after each expiry, since on a slow link all journals would time out together again.
+const JOURNAL_DOUBLINGS_MAX: u32 = 4;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pauses between tries of a fetch, about 20 s together.
 const FETCH_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
@@ -82,11 +84,14 @@ impl Route {
 
 /// Fetches parents' outputs and journals from the endpoint of the present stream.
 #[derive(Default)]
-pub(crate) struct Fetcher(Mutex<Option<Arc<Route>>>);
+pub(crate) struct Fetcher {
+    route: Mutex<Option<Arc<Route>>>,
+    doublings: AtomicU32,
+}
 
 impl Fetcher {
     fn place(&self) -> MutexGuard<'_, Option<Arc<Route>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.route.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set(&self, route: Option<Arc<Route>>) {
@@ -99,7 +104,7 @@ impl Fetcher {
             let request = request_of(request, credential.as_ref());
             Ok(clients::workers(channel).get_output(request).await?.into_inner())
         };
-        self.fetch(&format!("the output of task {task_id}"), once).await
+        self.fetch(&format!("the output of task {task_id}"), FETCH_TIMEOUT, once).await
     }
 
     /// A journal that its batch lacks is fetched alone.
@@ -113,7 +118,11 @@ impl Fetcher {
             }
             Ok(self.journals(&[run.lease()]).await?.remove(&run.lease()).unwrap_or_default())
         };
-        let fetched = tokio::time::timeout(JOURNAL_TIMEOUT, fetching).await;
+        let doublings = self.doublings.load(Ordering::Relaxed);
+        let fetched = tokio::time::timeout(JOURNAL_TIMEOUT * (1 << doublings), fetching).await;
+        if fetched.is_err() && doublings < JOURNAL_DOUBLINGS_MAX {
+            self.doublings.fetch_max(doublings + 1, Ordering::Relaxed);
+        }
         fetched.map_err(|_| Error::from_code(Code::Unavailable, None, "no server answered"))?
     }
 
@@ -136,20 +145,21 @@ impl Fetcher {
             }
             Ok(found)
         };
-        self.fetch("the journal", once).await
+        self.fetch("the journal", Duration::MAX, once).await
     }
 
     /// Waits out a broken connection.
     async fn fetch<T, Fut: Future<Output = Result<T, Status>>>(
         &self,
         what: &str,
+        try_timeout: Duration,
         once: impl Fn(FetchChannel) -> Fut,
     ) -> Result<T> {
         for pause in FETCH_PAUSES_MS {
             let route = self.place().clone();
             if let Some(route) = route {
                 let way = (route.channel().clone(), route.credential.clone());
-                match tokio::time::timeout(FETCH_TIMEOUT, once(way)).await {
+                match tokio::time::timeout(try_timeout, once(way)).await {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) => {
                         let error = call_error(&status, None);
@@ -181,7 +191,10 @@ mod tests {
         let options =
             ConnectOptions::of_client(&ClientOptions { endpoint, ..Default::default() }).unwrap();
         let channel = dial(&options, &options.endpoint).await.unwrap();
-        Fetcher(Mutex::new(Some(Route::new(channel, None, options))))
+        Fetcher {
+            route: Mutex::new(Some(Route::new(channel, None, options))),
+            ..Fetcher::default()
+        }
     }
 
     /// A GOAWAY does not end the worker's stream, so no reconnect brings a new connection.

@@ -35,7 +35,9 @@ const REDIAL_AFTER_MS = 60_000;
 // RR-08: the wait for Registered doubles after each expiry, so that a slow server gets through.
 const REGISTER_TIMEOUT_MS = 20_000;
 const REGISTER_TIMEOUT_MAX_MS = 320_000;
+// WP-50: so does the wait for journals, which on a slow link would time out together again.
 const JOURNAL_TIMEOUT_MS = 20_000;
+const JOURNAL_TIMEOUT_MAX_MS = 320_000;
 const JOURNAL_PAUSE_MS = 250;
 const OUTPUT_TIMEOUT_MS = 30_000;
 // Pauses between tries to fetch a parent's output, about 20 s together.
@@ -103,6 +105,7 @@ export class WorkerConnection {
   #channel: Channel | undefined;
   #heartbeatTimer: NodeJS.Timeout | undefined;
   #registerTimeoutMs = REGISTER_TIMEOUT_MS;
+  #journalTimeoutMs = JOURNAL_TIMEOUT_MS;
   #tickAt = 0;
   #beatIntervalMs = 0;
   #writes = new Writes();
@@ -473,9 +476,26 @@ export class WorkerConnection {
   // --- journals and parents' outputs ------------------------------------------------------------
 
   /** WP-50: fetches the journal of a lease; waits out a broken connection. */
-  async fetchJournal({ lease, signal }: RunningAttempt): Promise<JournalEntry[]> {
+  async fetchJournal(run: RunningAttempt): Promise<JournalEntry[]> {
+    const timeoutMs = this.#journalTimeoutMs;
+    const endsAt = monotonicMs() + timeoutMs;
+    try {
+      return await this.#fetchJournalUntil(run, endsAt);
+    } catch (error) {
+      // gRPC's timer may end a little before ours.
+      if (monotonicMs() + JOURNAL_PAUSE_MS >= endsAt) {
+        const longerMs = Math.min(2 * timeoutMs, JOURNAL_TIMEOUT_MAX_MS);
+        this.#journalTimeoutMs = Math.max(this.#journalTimeoutMs, longerMs);
+      }
+      throw error;
+    }
+  }
+
+  async #fetchJournalUntil(
+    { lease, signal }: RunningAttempt,
+    endsAt: number,
+  ): Promise<JournalEntry[]> {
     const request = { ...GetJournalRequest.create(), lease };
-    const endsAt = monotonicMs() + JOURNAL_TIMEOUT_MS;
     while (monotonicMs() < endsAt) {
       // Before the resume, a new leader does not know that the lease is ours.
       if (this.#channel !== undefined && this.#session.isRegistered) {

@@ -16,6 +16,7 @@ from cronoq.transport._connection import Channel
 
 # How long a journal is asked for before its lease is handed back, and the pauses meanwhile.
 PATIENCE_S = 20.0
+PATIENCE_MAX_S = 320.0
 PAUSE_MIN_S = 0.05
 PAUSE_MAX_S = 1.0
 THREADS = 8
@@ -34,6 +35,7 @@ class JournalFetcher:
         self._channel = channel
         self._deliver = deliver
         self._threads = HandlerThreads(THREADS)
+        self._patience_s = PATIENCE_S
 
     def fetch(self, runs: Sequence[RunningAttempt]) -> None:
         """Returns at once."""
@@ -45,15 +47,16 @@ class JournalFetcher:
                 groups.append([])
                 rows = run.journal_rows
             groups[-1].append(run)
-        ends_at = time.monotonic() + PATIENCE_S
+        patience_s = self._patience_s
+        ends_at = time.monotonic() + patience_s
         for group in groups:
-            self._threads.submit(functools.partial(self._fetch_group, group, ends_at))
+            self._threads.submit(functools.partial(self._fetch_group, group, ends_at, patience_s))
 
     def close(self) -> None:
         """Lets the threads end."""
         self._threads.close()
 
-    def _fetch_group(self, runs: list[RunningAttempt], ends_at: float) -> None:
+    def _fetch_group(self, runs: list[RunningAttempt], ends_at: float, patience_s: float) -> None:
         failure: CronoqError = UnavailableError("no answer in time")
         pause = PAUSE_MIN_S
         while runs and (left := ends_at - time.monotonic()) > 0:
@@ -74,9 +77,11 @@ class JournalFetcher:
             if len(runs) > 1:
                 # Left out for their size: named together, all would be read again for each.
                 for run in runs:
-                    self._fetch_group([run], ends_at)
+                    self._fetch_group([run], ends_at, patience_s)
                 return
         if runs:
+            # On a slow link, the same journals would time out together again.
+            self._patience_s = max(self._patience_s, min(2 * patience_s, PATIENCE_MAX_S))
             self._deliver([(run, failure) for run in runs])
 
     def _call(self, runs: list[RunningAttempt], timeout: float) -> dict[int, Sequence[Entry]]:
