@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
+import socket
 import sys
 from asyncio.subprocess import Process
 from functools import partial
@@ -15,6 +17,7 @@ from typing import Any
 import grpc
 import pytest
 
+from cronoq_server import cli
 from cronoq_server._proto import (
     task_pb2,
     tasks_pb2,
@@ -297,3 +300,18 @@ async def test_a_truncated_document_is_a_failure(command: str, tmp_path: Path) -
     process = await spawn_server(command, wrapper=limited, cwd=tmp_path, env=environment)
     code, _, errors = await outcome(process)
     assert (code, "File too large" in errors) == (1, True)
+
+
+def test_a_stalled_output_does_not_block_a_takeover(monkeypatch) -> None:
+    """The address is left out."""
+    written, (ours, reader) = [], socket.socketpair()
+    with ours, reader, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", ours)
+        patch.setattr(cli, "ANNOUNCE_WAIT_S", 0)
+        patch.setattr(cli, "_write", written.append)
+        cli._announce("first")
+        ours.setblocking(False)
+        with contextlib.suppress(BlockingIOError):
+            ours.sendall(bytes(1 << 24))
+        cli._announce("second")
+    assert written == ["serving gRPC on first\n"]

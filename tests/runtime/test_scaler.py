@@ -7,15 +7,17 @@ import json
 import ssl
 from collections.abc import Callable
 from contextlib import aclosing, suppress
+from types import SimpleNamespace
 
 import httpx
 import pytest
 
-from cronoq_server.engine.model import SECOND, Now
-from cronoq_server.runtime.clock import Alarm
+from cronoq_server.engine.model import SECOND, Now, PoolSettings
+from cronoq_server.runtime.clock import Alarm, cancel_and_wait
 from cronoq_server.runtime.scaler import Scalers, Webhook
 from cronoq_server.testing.faults import ManualClock
 from tests.api.webhooks.receiver import PATH, receiving
+from tests.engine.harness import World
 
 HOOK = Webhook("gpu", "https://scaler.example/pools", "a-token-of-some-length")
 
@@ -254,3 +256,26 @@ async def test_closing_ends_a_request_that_loses_its_cancellation(
     notifier.want("gpu", 1)
     await connecting.wait()
     await asyncio.wait_for(notifier.aclose(), 10)
+
+
+async def test_an_answer_that_never_ends_is_a_failure(receiver: Receiver, monkeypatch, caplog):
+    """It would block all later values."""
+    monkeypatch.setattr("cronoq_server.runtime.scaler.REQUEST_TIMEOUT_S", 0)
+    async with scalers(receiver, clock := Pauses()) as notifier:
+        notifier.want("gpu", 1)
+        await clock.begun.get()
+    assert "TimeoutError" in caplog.text
+
+
+async def test_a_webhook_that_is_added_later_gets_its_first_value(receiver: Receiver) -> None:
+    """A pool that stays at its minimum has no change to report."""
+
+    async def ask(_query):
+        return World(PoolSettings("gpu"), PoolSettings("new")).snapshot()
+
+    async with scalers(receiver, ManualClock()) as notifier:
+        announcing = asyncio.create_task(notifier.announce(SimpleNamespace(ask=ask)))
+        assert (await receiver.next())[0]["pool"] == "gpu"
+        notifier.add([Webhook("new", HOOK.url)])
+        assert (await receiver.next())[0]["pool"] == "new"
+        await cancel_and_wait(announcing)

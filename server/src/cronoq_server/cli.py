@@ -19,6 +19,7 @@ import dataclasses
 import gc
 import io
 import os
+import select
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -58,6 +59,8 @@ STORE_COMMANDS = ("backup", "copy-store", "raise-epoch", *rescue_arguments.COMMA
 
 FOR_ONE_SHARD = ("serve", *STORE_COMMANDS)
 """Commands that concern one store, and so need a shard's name where there are shards."""
+
+ANNOUNCE_WAIT_S = 1.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -248,7 +251,16 @@ def _announce(address: Address) -> None:
     # With its end in one write: unbuffered, `print` writes the end by itself, and where output and
     # log share a pipe, a line of the log may come between.
     with contextlib.suppress(OSError):  # the log has the address too, and a takeover must not fail
-        _write(f"serving gRPC on {address}\n")
+        if not _is_output_stalled():
+            _write(f"serving gRPC on {address}\n")
+
+
+def _is_output_stalled() -> bool:
+    """Whether a write would block the event loop, which holds the leadership by now."""
+    try:
+        return not select.select([], [sys.stdout], [], ANNOUNCE_WAIT_S)[1]
+    except (OSError, ValueError, TypeError):  # it has no descriptor, or this is Windows
+        return False
 
 
 def _print_document(text: str) -> int:

@@ -74,6 +74,7 @@ class Scalers:
         self._tls: ssl.SSLContext | None = None
         self._clients: dict[tuple[str, str], httpx.AsyncClient] = {}
         self._lines: dict[str, _Line] = {}
+        self._has_new = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     def add(self, webhooks: Sequence[Webhook]) -> None:
@@ -82,6 +83,7 @@ class Scalers:
             if hook.pool not in self._lines:
                 line = self._lines[hook.pool] = _Line(hook, self._client_for, self._clock)
                 self._tasks.append(asyncio.create_task(line.run()))
+                self._has_new.set()
                 parts = urlsplit(hook.url)
                 if hook.token and (parts.username or parts.password):
                     text = "scaler.token_env of pool %s has no effect, since its URL has a user"
@@ -110,18 +112,19 @@ class Scalers:
             line.want(desired)
 
     async def announce(self, inbox: Inbox) -> None:
-        """Posts a new leader's values, since the engine reports only their later changes."""
-        while self._lines:
+        """Posts the first value of each added webhook, since the engine reports only changes."""
+        while await self._has_new.wait():
+            self._has_new.clear()
             try:
                 view = await inbox.ask(SnapshotQuery)
             except Refused:
+                self._has_new.set()
                 await self._clock.sleep_until(after(self._clock.now(), PAUSE_MIN))
                 continue
             assert isinstance(view, SnapshotView)
             for pool in view.pools:
                 if (line := self._lines.get(pool.name)) is not None and not line.has_value:
                     line.want(pool.desired)
-            return
 
     async def aclose(self) -> None:
         """Ends all requests."""
@@ -197,13 +200,14 @@ class _Line:
             parts = urlsplit(hook.url)  # httpx would decode its user and password as UTF-8
             user = unquote_to_bytes(parts.username or ""), unquote_to_bytes(parts.password or "")
             auth = user if any(user) else httpx.USE_CLIENT_DEFAULT
-            answer = await self._client_for(hook.url).post(
-                hook.url, json=body, headers=headers, auth=auth, timeout=REQUEST_TIMEOUT_S
-            )
+            async with asyncio.timeout(3 * REQUEST_TIMEOUT_S):  # that of httpx limits only silence
+                answer = await self._client_for(hook.url).post(
+                    hook.url, json=body, headers=headers, auth=auth, timeout=REQUEST_TIMEOUT_S
+                )
         except (
             httpx.HTTPError,
             httpx.InvalidURL,
-            OSError,  # a TLS alert after the handshake, or a missing SSL_CERT_FILE
+            OSError,  # the timeout, a TLS alert after the handshake, or a missing SSL_CERT_FILE
             ImportError,  # a SOCKS proxy
             ValueError,
             OverflowError,
