@@ -41,7 +41,7 @@ const ACTIONS = [
     effect: "They run again. A task with steps continues where it stopped." },
   { verb: "Cancel", past: "cancelled", kind: "danger", batches: byShard, change: cancelTogether, appliesTo: (task) => !ENDED.includes(task.status) && !isUndoing(task),
     whyNot: (task) => (task.starter ? "It is part of a compensation, or its status has changed." : CHANGED),
-    effect: "They end, after their compensations if they have any. Running handlers are told to stop. Compensations are left to run; cancel one on its own page." },
+    effect: "They end, after their compensations if they have any. Running handlers are told to stop. Their other children are skipped, which can hold a sequence, or start if they wait for any end. Compensations are left to run; cancel one on its own page." },
   { verb: "Delete", past: "deleted", kind: "danger", method: "DELETE", suffix: "", flag: "deleted", appliesTo: (task) => ENDED.includes(task.status),
     effect: "They are deleted with their outputs, and any sequences that they hold are released. Any failed compensations, among them or of theirs, can no longer be redriven, so the effects that they should undo remain. This cannot be undone." },
 ];
