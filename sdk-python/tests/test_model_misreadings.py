@@ -164,7 +164,7 @@ async def test_a_model_that_would_arrive_as_another_member_is_reported(strict, c
     assert "Confirm would be read as Decline" in (outcome.failure if strict else caplog.text)
     if strict:
         with pytest.raises(PayloadError, match="replies: Confirm would be read as Decline"):
-            answer.spec(Replies(each=[Attend(visit=2, guests=[])]))
+            answer.spec(Replies(each=[pydantic.create_model("Derived", __base__=Confirm)(visit=2)]))
 
 
 async def test_the_check_of_a_result_uses_up_no_iterator():

@@ -109,6 +109,8 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
     if isinstance(value, float):
         return float(value) if dumped is None and not math.isfinite(value) else dumped
     if getattr(value, "__pydantic_root_model__", False):
+        if root := _layout(value.__class__).get("root"):
+            field = dataclasses.replace(field, models=root.models)
         return _restore(value.root, dumped, field)
     if isinstance(dumped, list):
         if isinstance(value, _COLLECTIONS) and len(value) == len(dumped):
@@ -158,18 +160,24 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
 
 def _note_subclass_fields(model: Any, dumped: dict[str, Any], field: _Field) -> None:
     """Pydantic writes only the fields of the class that the hint names."""
-    given = getattr(model, "model_fields_set", ())
     lost = [
         own.name
         for key, own in _layout(model.__class__).items()
-        if own and own.name in given and not {key, own.name} & dumped.keys()
-        if not model.__pydantic_fields__[own.name].exclude
+        if own and key not in dumped and own.name not in dumped and _has_data(model, own.name)
     ]
     if lost:
         WRITTEN.losses.append(
-            f"{field.name} holds a {type(model).__name__}, which loses {', '.join(lost)}; "
+            f"{field.name} holds the subclass {type(model).__name__}, which loses {', '.join(lost)}; "
             "name that class in the hint"
         )
+
+
+def _has_data(model: Any, name: str) -> bool:
+    """False for a field that is excluded, empty, or has its default."""
+    value, info = _field_value(model, name), getattr(model, "__pydantic_fields__", {}).get(name)
+    if info and (info.exclude or getattr(info, "exclude_if", None) or value is info.default):
+        return False
+    return bool(value) if isinstance(value, (Mapping, *_COLLECTIONS)) else value is not None
 
 
 def _outer_flags(compiled: re.Pattern[str]) -> str:
