@@ -120,3 +120,25 @@ async def test_a_redrive_from_the_start_clears_the_text_of_a_task_that_waits_fir
         await client.wait(task)
         text = "".join(["|" * one.first + one.value async for one in client.follow(task, str)])
     assert text == ("ab|ab" if from_start else "abab")
+
+
+@pytest.mark.parametrize("entry", ["", "model"])
+async def test_a_redrive_that_forgets_the_only_step_clears_the_text(edge, entry):
+    """The forgotten rows are still stored. A plain redrive continues, as a retry does."""
+    endpoint = str(edge.server.address)
+    worker = cronoq.Worker(endpoint=endpoint)
+
+    @worker.handler("answer")
+    async def answer(attempt: cronoq.Attempt) -> None:
+        async def model() -> None:
+            await attempt.emit("a")
+            raise cronoq.Permanent("cut")
+
+        await attempt.step("model", model)
+
+    async with worker, cronoq.Client(endpoint=endpoint) as client:
+        task = await client.submit("answer")
+        await client.wait(task)
+        await client.redrive(task, from_entry=entry)
+        await client.wait(task)
+        assert [one.first async for one in client.follow(task, str)] == [True, bool(entry)]

@@ -96,6 +96,7 @@ class _Task:
         complete_at: The loop time before which its end is not told; see `Feeds.complete_at`.
         feed: The live output that polls continue.
         numbering: Set if it is older than a fork of the store.
+        recorded_from: The first attempt that is known to have an entry in its journal.
     """
 
     __slots__ = (
@@ -106,6 +107,7 @@ class _Task:
         "generation",
         "key",
         "numbering",
+        "recorded_from",
         "refusal",
         "tenant",
         "waiting",
@@ -117,6 +119,7 @@ class _Task:
         self.numbering = None if feeds.losses is None else feeds.losses.numbering(view)
         self.created_at = view.created_at
         self.generation = view.journal_generation
+        self.recorded_from = NUMBER_MAX
         self.tenant = view.spec.tenant
         self.ended = view.status if view.status >= Status.SUCCEEDED else 0
         self.feed: FeedBuffer | None = None
@@ -297,19 +300,22 @@ class FeedCalls:
         return sorted(number for number in found if start <= number < stop)
 
     async def _skips_fresh_start(self, task: _Task, position: Position, attempt: int) -> bool:
-        """Whether a redriven task began anew between a position and a later attempt.
+        """Whether a redrive has forgotten all that was recorded up to a position's attempt.
 
-        An attempt that waits before it emits has no chunk that could tell the reader so.
+        Workers cannot tell: forgotten rows count as a journal, and an attempt may emit nothing.
         """
-        if not (task.generation and 0 < position.attempt < attempt - 1):
+        if not (task.generation and 0 < position.attempt < min(attempt, task.recorded_from)):
             return False
         if (detail := await self._detail(task)) is None:
             return False
-        entries = [one for one in detail.journal if one.kind != EntryKind.SIGNAL]
-        if not entries or any(one.kind == EntryKind.RESTART for one in entries):
-            return False
-        began = min((one.opened_in or one.attempt) - max(0, one.tries - 1) for one in entries)
-        return position.attempt < began < attempt
+        for entry in detail.journal:
+            if entry.kind == EntryKind.RESTART:  # the text goes on across it
+                task.recorded_from = 0
+            elif entry.kind != EntryKind.SIGNAL:
+                began = (entry.opened_in or entry.attempt) - max(0, entry.tries - 1)
+                task.recorded_from = min(task.recorded_from, began)
+        # Attempts before a later redrive have continued each other.
+        return position.attempt < min(task.recorded_from, detail.view.attempt) <= attempt
 
     async def _skips_lost_attempt(self, task: _Task, position: Position, attempt: int) -> bool:
         """Whether a former leader may have had output between a position and a later attempt.
