@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from copy import copy
 from functools import partial
 from typing import Final, TypeAlias
@@ -32,6 +32,9 @@ from cronoq_server.engine import (
 from cronoq_server.runtime.refusals import Refused, task_unknown
 from cronoq_server.runtime.watchers import first_try_at
 from cronoq_server.sharding import FanOut, OnAll, OnTask, Shard
+
+FEW_KEYS: Final = 4
+"""The lookups of a call with so few do not queue behind those of large calls."""
 
 SILENCE_TIMEOUT_S: Final = 30.0
 """Three intervals of bookmarks; another shard's watch is reopened after it."""
@@ -145,7 +148,7 @@ async def _ids_of(shards: ShardClient, keys: Sequence[str]) -> list[tuple[str, i
 
     async def id_of(key: str) -> tuple[str, int | Refusal]:
         try:
-            async with shards.key_lookups:
+            async with shards.key_lookups if len(keys) > FEW_KEYS else nullcontext():
                 return key, (await shards.find_task(key)).id
         except Refused as refused:
             return key, refused.refusal
