@@ -408,6 +408,7 @@ async def test_an_option_in_a_body_that_is_no_json_object_is_refused(web) -> Non
         b"{dry_run: true}",
         b"'?dry_run=true'",
         b"dry_run: true",
+        b"a=1\ndry_run=true",
         rb'"{\"dry_run\": true}"',
         text.encode("utf-8-sig"),
         text.encode("utf-16"),

@@ -283,7 +283,7 @@ def _may_set(body: bytes, option: str) -> bool:
     name, text = option.encode(), body.replace(b"\0", b"")
     assignments = (
         rb'; name="?%b"?\r\n(?:[^\r]++\r\n){0,4}+\r\n' % name,  # a part, with its headers
-        rb"""(?:^\W{0,4}|[&{,])[\s\\"']*+%b[\s\\"']*+[=:]""" % name,
+        rb"""(?:(?:^\W{0,4}|[&{,])[\s\\"']*+|\n)%b[\s\\"']*+[=:]""" % name,
     )
     unset = rb"""[\s\\"']*+(?:(?i:false|null|none|0)\b|&|--|$)"""
     return any(re.search(b"%b(?!%b)" % (one, unset), text) for one in assignments)
