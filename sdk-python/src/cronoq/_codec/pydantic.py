@@ -167,8 +167,8 @@ def _note_subclass_fields(model: Any, dumped: dict[str, Any], field: _Field) -> 
     ]
     if lost:
         WRITTEN.losses.append(
-            f"{field.name} holds the subclass {type(model).__name__}, which loses {', '.join(lost)}; "
-            "name that class in the hint"
+            f"{field.name} holds the subclass {type(model).__name__}, "
+            f"which loses {', '.join(lost)}; name that class in the hint"
         )
 
 
