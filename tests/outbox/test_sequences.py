@@ -332,3 +332,18 @@ async def test_a_counter_behind_the_rows_is_reported(shop, caplog, change, alert
         await shop.drained()
     actions = [getattr(record, "action", "") for record in caplog.records]
     assert actions.count("outbox_ids_behind") == alerts
+
+
+async def test_a_late_commit_does_not_wait_for_the_retry_of_deferred_rows(shop, monkeypatch):
+    """Many of those put off the cursor's rewind for minutes."""
+    monkeypatch.setattr(relay, "DEFERRED_ROW_S", 3600)
+    slow = await shop.connect()
+    await slow.execute("BEGIN")
+    await submit(slow, "late")
+    await submit(shop.app, "orphan", deps=[{"key": "unknown"}])
+    await submit(shop.app, "other")
+    async with relaying(shop.outbox()) as (_, client):
+        await eventually(lambda: _has(client, "other"))
+        await slow.execute("COMMIT")
+        await eventually(lambda: _has(client, "late"))
+        assert await reasons(shop) == {}

@@ -42,6 +42,8 @@ SCAN_SPACING: Final = 10
 """The next scan waits this many times as long as the faster of the last two took."""
 DEFERRED_ROW_S: Final = 0.002
 """Each deferred row delays its pool's next rewind by this, which bounds the cost of retries."""
+LATE_CHECK_ROW_S: Final = 0.00005
+"""Meanwhile, each adds this to the time between two checks for late commits."""
 GRACE_S: Final = 60.0
 """How long a row with an unknown pool, resource or dependency is retried."""
 COUNT_EVERY_S: Final = 5.0
@@ -111,6 +113,7 @@ class _Queue:
         is_empty: The last scan found no row.
         is_skipping: The last batch had only deferred rows; a rewind would starve those behind.
         rewind_at: No rewind before this monotonic time.
+        check_at: No check for late commits before this monotonic time.
         resume_at: No batch before this monotonic time.
         deferred: Since when each row has been retried, by id.
         listing: While it has rows, batches come from it and not from the cursor.
@@ -126,6 +129,7 @@ class _Queue:
     is_empty: bool = False
     is_skipping: bool = False
     rewind_at: float = 0.0
+    check_at: float = 0.0
     resume_at: float = 0.0
     deferred: dict[int, float] = field(default_factory=dict)
     listing: Listing = field(default_factory=Listing)
@@ -275,6 +279,8 @@ class Relay:
     async def _relay_batch(self, queue: _Queue) -> bool:
         if positions := queue.listing.next(queue.limit):
             return await self._relay_listed(queue, positions)
+        if await self._has_late_commits(queue):
+            return await self._list_by_id(queue)  # which leaves out the deferred rows
         rows = await self._database.rows(queue.pools, queue.cursor, queue.limit)
         if not rows:
             queue.is_skipping = False
@@ -287,6 +293,14 @@ class Relay:
             return False
         queue.cursor = (rows[-1].tx, rows[-1].id + 1)
         return True
+
+    async def _has_late_commits(self, queue: _Queue) -> bool:
+        """Whether rows have appeared behind a cursor whose rewind many deferred rows put off."""
+        now = time.monotonic()
+        if not max(queue.check_at, queue.list_at) <= now < queue.rewind_at - 2 * RECONNECT_S:
+            return False
+        queue.check_at = now + max(RECONNECT_S, len(queue.deferred) * LATE_CHECK_ROW_S)
+        return await self._database.count_before(queue.pools, queue.cursor) > len(queue.deferred)
 
     async def _list_by_id(self, queue: _Queue) -> bool:
         """Lists the pool's rows, which the next batches take in place of the cursor's."""

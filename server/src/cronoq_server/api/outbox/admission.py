@@ -13,6 +13,7 @@ from cronoq_server.api.access.auth import Principal, Role
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.http import parse
 from cronoq_server.api.http.requests import NewTask
+from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import DEFAULT_KIND, SpecReader
 from cronoq_server.api.outbox.sql_values import normalized
 from cronoq_server.api.services import tenancy
@@ -180,6 +181,9 @@ def read_row(
 ) -> TaskSpec | Refusal:
     """The task that a row asks for, if it is admitted at `wall`, so long after it was read."""
     try:
+        # Parsing takes several times its size. An escape has at most six characters for a byte.
+        if len(row.text) > 8 * (limit := reader.limits.max_message_bytes):
+            raise validators.too_large("task", len(row.text), limit)
         task, message = _task(row.text.encode())
         message.key = row.key
         age = row.age + since_read
