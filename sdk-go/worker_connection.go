@@ -57,7 +57,8 @@ type workerConnection struct {
 	expiry        *time.Timer   // Cancels a stream that gets no Registered.
 	longerTimeout time.Duration // Replaces options.registerTimeout after an expiry.
 
-	longerJournalTimeout atomic.Int64 // A duration that replaces journalTimeout likewise.
+	longerJournalTimeout atomic.Int64  // A duration that replaces journalTimeout likewise.
+	outputTurns          chan struct{} // Holds a value for each output that is being fetched.
 
 	slow       *time.Timer   // Logs a connection attempt that stays unanswered.
 	wake       chan struct{} // The connection's goroutine has something to look at.

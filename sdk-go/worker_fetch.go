@@ -18,6 +18,7 @@ const (
 	journalTimeout    = 20 * time.Second // For all tries.
 	journalTimeoutMax = 320 * time.Second
 	journalsPerCall   = 100
+	outputsAtOnce     = 16 // More could share a slow link until all of them time out.
 )
 
 // fetchPauses lie between tries, about 20 s together.
@@ -29,6 +30,11 @@ var fetchPauses = []time.Duration{
 
 func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
 	what := fmt.Sprintf("the output of task %d", taskID)
+	select {
+	case c.outputTurns <- struct{}{}:
+		defer func() { <-c.outputTurns }()
+	case <-ctx.Done(): // The fetch then fails at once, with the context's cause.
+	}
 	return fetch(ctx, c, what, fetchTimeout, func(ctx context.Context, client pb.WorkersClient) (*pb.Output, error) {
 		return client.GetOutput(ctx, &pb.GetOutputRequest{Lease: lease, TaskId: taskID})
 	})

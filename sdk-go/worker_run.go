@@ -78,7 +78,8 @@ func newWorkerRun(
 		sessionReset: options.SessionReset,
 	}
 	made.connection = &workerConnection{
-		session: made.session, policy: newReconnectPolicy(settings, rand.Float64),
+		outputTurns: make(chan struct{}, outputsAtOnce),
+		session:     made.session, policy: newReconnectPolicy(settings, rand.Float64),
 		options: connection, listener: made, logger: options.Logger, clock: monotonic,
 		outage: outageLog{logger: options.Logger}, declarations: newDeclarations(handlers.typedKinds, options),
 		wantsPrefetch: options.Prefetch > 0,

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -18,6 +18,8 @@ use crate::transport::connection::{call_error, dial, request_of};
 use crate::transport::options::ConnectOptions;
 
 const JOURNALS_PER_CALL: usize = 100;
+/// More could share a slow link until all of them time out.
+const OUTPUTS_AT_ONCE: usize = 16;
 /// For all tries together (WP-50).
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// It doubles after each expiry, since on a slow link all journals would time out together again.
@@ -83,10 +85,17 @@ impl Route {
 }
 
 /// Fetches parents' outputs and journals from the endpoint of the present stream.
-#[derive(Default)]
 pub(crate) struct Fetcher {
     route: Mutex<Option<Arc<Route>>>,
     doublings: AtomicU32,
+    output_turns: Semaphore,
+}
+
+impl Default for Fetcher {
+    fn default() -> Self {
+        let output_turns = Semaphore::new(OUTPUTS_AT_ONCE);
+        Self { route: Mutex::default(), doublings: AtomicU32::new(0), output_turns }
+    }
 }
 
 impl Fetcher {
@@ -104,6 +113,7 @@ impl Fetcher {
             let request = request_of(request, credential.as_ref());
             Ok(clients::workers(channel).get_output(request).await?.into_inner())
         };
+        let _turn = self.output_turns.acquire().await;
         self.fetch(&format!("the output of task {task_id}"), FETCH_TIMEOUT, once).await
     }
 

@@ -24,6 +24,7 @@ import { NO_ANSWER_MS, OutageLog } from "../transport/outage.js";
 import { SilenceWatchdog } from "../transport/silence.js";
 import { callError, codeOf, isConnectFailure, SHARD_ENDPOINT_KEY } from "../transport/status.js";
 import { clamped, monotonicMs, sleep } from "../util/clock.js";
+import { Turns } from "../util/turns.js";
 import type { Decision, ReconnectEvent, ReconnectPolicy } from "./reconnect.js";
 import type { Declarations } from "./declarations.js";
 import type { RunningAttempt } from "./running-attempt.js";
@@ -39,6 +40,8 @@ const REGISTER_TIMEOUT_MAX_MS = 320_000;
 const JOURNAL_TIMEOUT_MS = 20_000;
 const JOURNAL_TIMEOUT_MAX_MS = 320_000;
 const JOURNAL_PAUSE_MS = 250;
+// More could share a slow link until all of them time out.
+const OUTPUTS_AT_ONCE = 16;
 const OUTPUT_TIMEOUT_MS = 30_000;
 // Pauses between tries to fetch a parent's output, about 20 s together.
 const OUTPUT_PAUSES_MS = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
@@ -100,6 +103,7 @@ export class WorkerConnection {
   readonly #logger: Logger;
   readonly #outage: OutageLog;
   readonly #declarations: Declarations;
+  readonly #outputTurns = new Turns(OUTPUTS_AT_ONCE);
   #isClosing = false;
   #stream: WorkStream | undefined;
   #channel: Channel | undefined;
@@ -524,17 +528,20 @@ export class WorkerConnection {
   /** Fetches the output of a parent of a lease; waits out a broken connection. */
   async fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {
     for (const pause of OUTPUT_PAUSES_MS) {
-      const channel = this.#channel;
-      if (channel !== undefined) {
-        try {
-          const bounds = { timeoutMs: OUTPUT_TIMEOUT_MS };
-          return await channel.unary(WorkersService.getOutput, { lease, taskId }, bounds);
-        } catch (error) {
-          if (!(error instanceof UnavailableError)) {
-            throw error;
-          }
-          this.#logger.debug(`output of task ${taskId}: ${error.message}`);
+      try {
+        const bounds = { timeoutMs: OUTPUT_TIMEOUT_MS };
+        const output = await this.#outputTurns.run(
+          async () =>
+            await this.#channel?.unary(WorkersService.getOutput, { lease, taskId }, bounds),
+        );
+        if (output !== undefined) {
+          return output;
         }
+      } catch (error) {
+        if (!(error instanceof UnavailableError)) {
+          throw error;
+        }
+        this.#logger.debug(`output of task ${taskId}: ${error.message}`);
       }
       await sleep(pause);
     }

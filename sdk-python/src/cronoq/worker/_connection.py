@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Protocol
+from weakref import WeakValueDictionary
 
 from google.protobuf.message import DecodeError
 from google.rpc import status_pb2
@@ -70,6 +71,7 @@ REDIAL_POLL_S = 0.01
 # RR-08: the wait for Registered doubles after each expiry, so that a slow server gets through.
 REGISTER_TIMEOUT_S = 20.0
 REGISTER_TIMEOUT_MAX_S = 320.0
+OUTPUTS_AT_ONCE = 16  # More could share a slow link until all of them time out.
 OUTPUT_TIMEOUT_S = 30.0
 # Pauses between tries to fetch a parent's output, about 20 s together.
 OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
@@ -170,6 +172,7 @@ class WorkerConnection:
         self._send_queue: queue.SimpleQueue[workers_pb2.WorkerMessage | None] | None = None
         self._call: Any = None
         self._watchdog: SilenceWatchdog | None = None
+        self._output_turns = WeakValueDictionary[object, asyncio.Semaphore]()
         self._channel: Channel | None = None
 
     def start(self) -> None:
@@ -454,13 +457,15 @@ class WorkerConnection:
     async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:
         """Fetches the output of a parent of a lease; waits out a broken connection."""
         request = workers_pb2.GetOutputRequest(lease=lease, task_id=task_id)
+        loop = asyncio.get_running_loop()  # A handler on a thread may have its own.
+        turns = self._output_turns.setdefault(loop, asyncio.Semaphore(OUTPUTS_AT_ONCE))
         for pause in OUTPUT_PAUSES_S:
-            channel = self._channel
-            if channel is not None:
-                try:
-                    return await channel.unary(GET_OUTPUT, request, OUTPUT_TIMEOUT_S)
-                except UnavailableError as error:
-                    logger.debug("output of task %d: %s", task_id, error)
+            try:
+                async with turns:
+                    if (channel := self._channel) is not None:
+                        return await channel.unary(GET_OUTPUT, request, OUTPUT_TIMEOUT_S)
+            except UnavailableError as error:
+                logger.debug("output of task %d: %s", task_id, error)
             await asyncio.sleep(pause)
         raise UnavailableError(f"no server answered for the output of task {task_id}")
 
