@@ -340,10 +340,12 @@ async def test_a_late_commit_does_not_wait_for_the_retry_of_deferred_rows(shop, 
     slow = await shop.connect()
     await slow.execute("BEGIN")
     await submit(slow, "late")
-    await submit(shop.app, "orphan", deps=[{"key": "unknown"}])
+    for key in ("orphan", "withdrawn"):
+        await submit(shop.app, key, deps=[{"key": "unknown"}])
     await submit(shop.app, "other")
     async with relaying(shop.outbox()) as (_, client):
         await eventually(lambda: _has(client, "other"))
+        await client.cancel("withdrawn")
         await slow.execute("COMMIT")
         await eventually(lambda: _has(client, "late"))
         assert await reasons(shop) == {}

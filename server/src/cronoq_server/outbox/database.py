@@ -113,8 +113,9 @@ SELECT tx, id, key, task, {_AGE}, ctid::text, {_WRITTEN_AT} FROM (
   ) waiting ORDER BY tx, id LIMIT $4
 ) batch WHERE bytes_before < {BATCH_BYTES} ORDER BY tx, id
 """
-_COUNT_BEFORE: Final = """
-SELECT count(*) FROM cronoq_outbox.tasks WHERE pool = ANY($1::text[]) AND (tx, id) < ($2, $3)
+_ID_SUM_BEFORE: Final = """
+SELECT coalesce(sum(id), 0)::text FROM cronoq_outbox.tasks
+WHERE pool = ANY($1::text[]) AND (tx, id) < ($2, $3)
 """
 # Reads all rows of the pools, unless the user has added an index on (pool, id).
 _LIST: Final = f"""
@@ -372,9 +373,9 @@ class Database:
         """The rows of some pools from a position on, in order."""
         return await self._read_rows(_FETCH, pools, *start, limit)
 
-    async def count_before(self, pools: Sequence[str], position: Position) -> int:
-        """How many rows of some pools precede a position."""
-        return int((await self._fetch(_COUNT_BEFORE, pools, *position))[0][0])
+    async def id_sum_before(self, pools: Sequence[str], position: Position) -> int:
+        """The sum of the ids before a position, which tells whether those rows have changed."""
+        return int((await self._fetch(_ID_SUM_BEFORE, pools, *position))[0][0])
 
     async def positions_by_id(
         self, pools: Sequence[str], limit: int

@@ -279,12 +279,11 @@ class Relay:
     async def _relay_batch(self, queue: _Queue) -> bool:
         if positions := queue.listing.next(queue.limit):
             return await self._relay_listed(queue, positions)
-        if await self._has_late_commits(queue):
-            return await self._list_by_id(queue)  # which leaves out the deferred rows
         rows = await self._database.rows(queue.pools, queue.cursor, queue.limit)
         if not rows:
             queue.is_skipping = False
-            return False
+            # A listing leaves out the deferred rows.
+            return await self._may_have_late_commits(queue) and await self._list_by_id(queue)
         if self._sequences_of(queue, rows):
             return await self._list_by_id(queue)
         del rows[count_until_repeat(row.id for row in rows) :]
@@ -294,13 +293,13 @@ class Relay:
         queue.cursor = (rows[-1].tx, rows[-1].id + 1)
         return True
 
-    async def _has_late_commits(self, queue: _Queue) -> bool:
-        """Whether rows have appeared behind a cursor whose rewind many deferred rows put off."""
+    async def _may_have_late_commits(self, queue: _Queue) -> bool:
+        """Whether rows have changed behind a cursor whose rewind many deferred rows put off."""
         now = time.monotonic()
         if not max(queue.check_at, queue.list_at) <= now < queue.rewind_at - 2 * RECONNECT_S:
             return False
         queue.check_at = now + max(RECONNECT_S, len(queue.deferred) * LATE_CHECK_ROW_S)
-        return await self._database.count_before(queue.pools, queue.cursor) > len(queue.deferred)
+        return await self._database.id_sum_before(queue.pools, queue.cursor) != sum(queue.deferred)
 
     async def _list_by_id(self, queue: _Queue) -> bool:
         """Lists the pool's rows, which the next batches take in place of the cursor's."""
@@ -310,6 +309,8 @@ class Relay:
         positions, took = await self._database.positions_by_id(queue.pools, limit)
         queue.listing.begin(positions, retry=now >= queue.rewind_at)
         if 0 < len(positions) < limit:
+            for gone in queue.deferred.keys() - {id_ for _, id_ in positions}:  # as by a cancel
+                del queue.deferred[gone]
             tx, id_ = max(positions)
             queue.cursor = (tx, id_ + 1)
             queue.list_at = now + SCAN_SPACING * min(took, queue.list_took) / SECOND
