@@ -342,9 +342,9 @@ def test_the_lost_fields_of_a_nested_subclass_are_reported(codec):
     strict.encode(state(messages=[reply(text="a")]))
     with pytest.raises(PayloadError, match="Reply, which loses calls"):
         strict.encode(state(messages=[reply(calls=1)]))
-    grown = pydantic.create_model("Grown", __base__=base, calls=(list[int], []))()
+    grown = pydantic.create_model("Grown", __base__=base, calls=(list[int], [1]))()
     strict.encode(state(messages=[grown]))
-    grown.calls.append(1)
+    grown.calls.clear()
     with pytest.raises(PayloadError, match="Grown, which loses calls"):
         strict.encode(pydantic.RootModel[list[base]]([grown]))
 

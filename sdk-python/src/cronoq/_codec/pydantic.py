@@ -173,11 +173,16 @@ def _note_subclass_fields(model: Any, dumped: dict[str, Any], field: _Field) -> 
 
 
 def _has_data(model: Any, name: str) -> bool:
-    """False for a field that is excluded, empty, or has its default."""
+    """False for a field that is excluded, has its default, or came empty from its factory."""
     value, info = _field_value(model, name), getattr(model, "__pydantic_fields__", {}).get(name)
-    if info and (info.exclude or getattr(info, "exclude_if", None) or value is info.default):
+    if info is None:
+        return value is not None
+    if info.exclude or ((excludes := getattr(info, "exclude_if", None)) and excludes(value)):
         return False
-    return bool(value) if isinstance(value, (Mapping, *_COLLECTIONS)) else value is not None
+    if info.default_factory is None:
+        return (value == info.default) is not True  # An array compares its items.
+    is_empty = isinstance(value, (Mapping, *_COLLECTIONS)) and not value
+    return not is_empty or name in getattr(model, "model_fields_set", ())
 
 
 def _outer_flags(compiled: re.Pattern[str]) -> str:
