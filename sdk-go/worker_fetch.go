@@ -30,12 +30,7 @@ var fetchPauses = []time.Duration{
 
 func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
 	what := fmt.Sprintf("the output of task %d", taskID)
-	select {
-	case c.outputTurns <- struct{}{}:
-		defer func() { <-c.outputTurns }()
-	case <-ctx.Done(): // The fetch then fails at once, with the context's cause.
-	}
-	return fetch(ctx, c, what, fetchTimeout, func(ctx context.Context, client pb.WorkersClient) (*pb.Output, error) {
+	return fetch(ctx, c, what, fetchTimeout, c.outputTurns, func(ctx context.Context, client pb.WorkersClient) (*pb.Output, error) {
 		return client.GetOutput(ctx, &pb.GetOutputRequest{Lease: lease, TaskId: taskID})
 	})
 }
@@ -98,7 +93,7 @@ func (c *workerConnection) fetchJournal(run *runningAttempt) ([]*pb.JournalEntry
 
 func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) (journals, error) {
 	request := &pb.GetJournalRequest{Lease: leases[0], OtherLeases: leases[1:]}
-	return fetch(ctx, c, "the journal", journalTimeoutMax, func(ctx context.Context, client pb.WorkersClient) (journals, error) {
+	return fetch(ctx, c, "the journal", journalTimeoutMax, nil, func(ctx context.Context, client pb.WorkersClient) (journals, error) {
 		found := journals{}
 		stream, err := client.GetJournal(ctx, request)
 		for err == nil {
@@ -117,18 +112,22 @@ func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) 
 
 // fetch makes a call on the present stream's connection, and waits out a broken one.
 func fetch[T any](
-	ctx context.Context, c *workerConnection, what string, tryTimeout time.Duration,
+	ctx context.Context, c *workerConnection, what string, tryTimeout time.Duration, turns chan struct{},
 	once func(context.Context, pb.WorkersClient) (T, error),
 ) (T, error) {
 	var zero T
 	for _, pause := range fetchPauses {
+		endTurn := takeTurn(ctx, turns)
 		c.mu.Lock()
 		conn, token := c.conn, c.token
 		c.mu.Unlock()
-		if conn != nil {
+		if conn == nil {
+			endTurn()
+		} else {
 			bounded, cancel := context.WithTimeout(withToken(ctx, token), tryTimeout)
 			answer, err := once(bounded, pb.NewWorkersClient(conn))
 			cancel()
+			endTurn()
 			if err == nil {
 				return answer, nil
 			}
@@ -150,4 +149,16 @@ func fetch[T any](
 		}
 	}
 	return zero, failure(ErrUnavailable, "no server answered for %s", what)
+}
+
+// takeTurn waits for room in turns, if there are any. A try whose context has ended needs none.
+func takeTurn(ctx context.Context, turns chan struct{}) (end func()) {
+	if turns != nil {
+		select {
+		case turns <- struct{}{}:
+			return func() { <-turns }
+		case <-ctx.Done():
+		}
+	}
+	return func() {}
 }

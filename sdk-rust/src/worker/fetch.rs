@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore};
+use tokio::task::JoinSet;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -88,12 +89,12 @@ impl Route {
 pub(crate) struct Fetcher {
     route: Mutex<Option<Arc<Route>>>,
     doublings: AtomicU32,
-    output_turns: Semaphore,
+    output_turns: Arc<Semaphore>,
 }
 
 impl Default for Fetcher {
     fn default() -> Self {
-        let output_turns = Semaphore::new(OUTPUTS_AT_ONCE);
+        let output_turns = Arc::new(Semaphore::new(OUTPUTS_AT_ONCE));
         Self { route: Mutex::default(), doublings: AtomicU32::new(0), output_turns }
     }
 }
@@ -111,10 +112,19 @@ impl Fetcher {
         let once = |(channel, credential): FetchChannel| async move {
             let request = proto::GetOutputRequest { lease, task_id };
             let request = request_of(request, credential.as_ref());
-            Ok(clients::workers(channel).get_output(request).await?.into_inner())
+            // A task of its own, since a future that the handler stops polling would keep its turn.
+            let (turns, mut call) = (Arc::clone(&self.output_turns), JoinSet::new());
+            call.spawn(async move {
+                let _turn = turns.acquire().await;
+                let mut client = clients::workers(channel);
+                tokio::time::timeout(FETCH_TIMEOUT, client.get_output(request)).await
+            });
+            match call.join_next().await {
+                Some(Ok(Ok(answer))) => Ok(answer?.into_inner()),
+                _ => Err(Status::unavailable("no answer in time")),
+            }
         };
-        let _turn = self.output_turns.acquire().await;
-        self.fetch(&format!("the output of task {task_id}"), FETCH_TIMEOUT, once).await
+        self.fetch(&format!("the output of task {task_id}"), once).await
     }
 
     /// A journal that its batch lacks is fetched alone.
@@ -155,23 +165,22 @@ impl Fetcher {
             }
             Ok(found)
         };
-        self.fetch("the journal", Duration::MAX, once).await
+        self.fetch("the journal", once).await
     }
 
     /// Waits out a broken connection.
     async fn fetch<T, Fut: Future<Output = Result<T, Status>>>(
         &self,
         what: &str,
-        try_timeout: Duration,
         once: impl Fn(FetchChannel) -> Fut,
     ) -> Result<T> {
         for pause in FETCH_PAUSES_MS {
             let route = self.place().clone();
             if let Some(route) = route {
                 let way = (route.channel().clone(), route.credential.clone());
-                match tokio::time::timeout(try_timeout, once(way)).await {
-                    Ok(Ok(answer)) => return Ok(answer),
-                    Ok(Err(status)) => {
+                match once(way).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(status) => {
                         let error = call_error(&status, None);
                         if !error.is_unavailable() {
                             return Err(error);
@@ -181,7 +190,6 @@ impl Fetcher {
                             route.redial();
                         }
                     }
-                    Err(_) => tracing::debug!(what, "fetch timed out"),
                 }
             }
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -225,6 +233,19 @@ mod tests {
             tokio::io::copy_bidirectional(&mut proxy.accept().await?.0, &mut upstream).await
         });
         assert!(soon(fetcher.journals(&[1])).await.unwrap().contains_key(&1));
+    }
+
+    #[tokio::test]
+    async fn fetches_that_are_not_polled_give_their_turns_back() {
+        let server = ScriptedServer::start().await;
+        let fetcher = fetcher_at(server.endpoint()).await;
+        let mut begun: Vec<_> =
+            (0..=OUTPUTS_AT_ONCE).map(|_| Box::pin(fetcher.output(1, 2))).collect();
+        for fetch in &mut begun {
+            server.reply("get_output", Ok(proto::Output::default()));
+            assert!(futures_util::FutureExt::now_or_never(fetch).is_none());
+        }
+        soon(begun.pop().unwrap()).await.unwrap();
     }
 
     #[tokio::test]
