@@ -9,6 +9,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Literal, TypedDict
 
+import numpy as np
 import pydantic
 import pytest
 
@@ -347,6 +348,9 @@ def test_the_lost_fields_of_a_nested_subclass_are_reported(codec):
     grown.calls.clear()
     with pytest.raises(PayloadError, match="Grown, which loses calls"):
         strict.encode(pydantic.RootModel[list[base]]([grown]))
+    embedded = pydantic.create_model("Embedded", __base__=base, vector=(object, [0, 0]))
+    sent = state(messages=[embedded(vector=np.ones(3))])
+    assert codec.decode(*codec.encode(sent), dict) == {"messages": [{"text": ""}]}
 
 
 @each_codec

@@ -180,7 +180,10 @@ def _has_data(model: Any, name: str) -> bool:
     if info.exclude or ((excludes := getattr(info, "exclude_if", None)) and excludes(value)):
         return False
     if info.default_factory is None:
-        return (value == info.default) is not True  # An array compares its items.
+        try:
+            return bool(value != info.default)
+        except (TypeError, ValueError):  # An array compares its items.
+            return True
     is_empty = isinstance(value, (Mapping, *_COLLECTIONS)) and not value
     return not is_empty or name in getattr(model, "model_fields_set", ())
 
