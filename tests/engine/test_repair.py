@@ -751,16 +751,40 @@ def test_a_second_rewind_warns_of_a_step_that_may_have_changed_its_input():
     assert not world.redrive(Rewind("a")).warnings
     world.record("book")
     world.give_up()
+    assert any("earlier redrive" in warning for warning in bulk_warnings(world, Rewind("b")))
     (warning,) = world.redrive(Rewind("b")).warnings
     assert warning.endswith("after an earlier redrive: book")
 
 
-def test_a_redrive_warns_of_a_fallback_that_left_no_record():
-    """The last attempt did not get as far."""
+def fall_back_without_a_record(**beside):
+    """`invoice` began after `card` had failed, and the last attempt did not get as far."""
     world = start()
-    world.record("card", failure="declined")
+    world.record("card", failure="declined", **beside)
     world.report(world.worker, Failed(world.held, "broken", tried=("invoice",)))
     world.advance(10 * SECOND)
     world.give_up(["card"])
-    (warning,) = world.redrive().warnings
-    assert warning.endswith("is forgotten: invoice")
+    return world
+
+
+def test_a_redrive_keeps_a_failure_whose_fallback_left_no_record():
+    world = fall_back_without_a_record()
+    assert any("fallback" in warning for warning in bulk_warnings(world))
+    answer = world.redrive()
+    assert (forgotten(answer), answer.repeats_failure) == ([], True)
+    assert answer.warnings[0].endswith("as its fallback: invoice")
+
+    world.give_up(["card"])
+    answer = world.redrive(Rewind("card"))
+    assert (forgotten(answer), answer.warnings) == (["card"], ())
+
+
+def test_a_step_that_ran_beside_a_failure_is_not_its_fallback():
+    answer = fall_back_without_a_record(siblings=("invoice",)).redrive()
+    assert (forgotten(answer), answer.warnings) == (["card"], ())
+
+
+def bulk_warnings(world, rewind=None):
+    found = tuple(world.ledger.find([world.task], []).values())
+    bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
+    bulk = replace(bulk, histories=world.ledger.histories(), rewind=rewind, dry_run=True)
+    return world.ask(bulk).warnings

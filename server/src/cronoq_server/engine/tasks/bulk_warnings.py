@@ -100,6 +100,16 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
             "some finished steps may have begun beside the entry, "
             "but run again with new idempotency keys"
         )
+    if done.may_keep_follower:
+        yield (
+            "some finished steps are kept since they once ran beside the entry, "
+            "but may have used its result after an earlier redrive"
+        )
+    if done.may_have_fallback:
+        yield (
+            "some tasks keep a failure whose fallback may have taken effect without a record; "
+            "a task's own dry run names it"
+        )
     if done.may_repeat_failure:
         yield (
             "some tasks keep a failure that their handlers may have begun to act on; "

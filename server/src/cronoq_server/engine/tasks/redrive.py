@@ -179,7 +179,7 @@ def redrive_stored(
     may_overlap = _may_overlap(unit.state, plans)
     may_lack_slot = any(_lacks_slot(unit, plan) for plan in plans)
     full_journal = _full_journal_warning(unit.state, plans)
-    kept_failure = _kept_failure_warning(plans)
+    kept_failure, fallback = _kept_failure_warning(plans), _fallback_warning(plans)
     schedule = dict(stored.spec.tags).get(SCHEDULE_TAG, "")
     is_overtaken = precedes_chain(unit.state, schedule, stored.task_id)
     has_expired = is_expired(stored, unit.now.wall)
@@ -199,6 +199,7 @@ def redrive_stored(
         _CHAIN_WARNING if is_overtaken else "",
         _SLOT_WARNING if may_lack_slot else "",
         kept_failure,
+        fallback,
         full_journal,
         *_order_warnings(repair),
     )
@@ -224,6 +225,8 @@ def redrive_stored(
         may_lack_slot=may_lack_slot,
         may_repeat_failure=bool(kept_failure),
         may_repeat_sibling=bool(repair.possible_siblings),
+        may_keep_follower=bool(repair.possible_followers),
+        may_have_fallback=bool(fallback),
     )
     if not dry_run:
         if lineage is not None:
@@ -261,11 +264,17 @@ def _order_warnings(repair: Repair) -> Iterator[str]:
             "these steps are kept since they once ran beside the entry, but may have used its "
             f"result after an earlier redrive: {listed(names)}"
         )
-    if names := list(repair.possible_fallbacks):
-        yield (
-            "these steps began but left no record; a fallback among them may have taken effect, "
-            f"although the failure before it is forgotten: {listed(names)}"
-        )
+
+
+def _fallback_warning(plans: list[_Plan]) -> str:
+    for plan in plans:
+        if names := list(plan.repair.possible_fallbacks):
+            return (
+                f"task {plan.stored.task_id} keeps its failure unless it is redriven from that "
+                "entry, as these steps left no record and may have taken effect as its fallback: "
+                f"{listed(names)}"
+            )
+    return ""
 
 
 def _failed_compensation_warning(repair: Repair, histories: Histories, live: Container[int]) -> str:
