@@ -10,7 +10,7 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
-from cronoq import App
+from cronoq import App, Attempt, Step
 from cronoq._codec.hints import is_untyped, return_type, warn_if_untyped
 from cronoq._codec.unapplied import _extras_of
 from cronoq.testing import run_task
@@ -53,6 +53,22 @@ def test_a_wrapper_that_hides_a_hint_is_warned_of(function, caplog):
 def test_an_unhinted_decimal_result_is_warned_of(caplog):
     warn_if_untyped(scale, Decimal(12))
     assert "its Decimal may arrive as a string" in caplog.text
+
+
+@pytest.mark.parametrize("as_type", [None, list[Order]])
+async def test_a_step_whose_type_variable_loses_a_class_is_warned_of(as_type, caplog):
+    item = TypeVar("item")
+
+    def page(*items: item) -> list[item]:
+        return list(items)
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        await attempt.step(
+            Step("page", as_type=as_type) if as_type else "page", page, Order(count=1)
+        )
+
+    (await run_task(handler)).value()
+    assert ("its Order arrives as a dict" in caplog.text) == (as_type is None)
 
 
 def test_a_constraint_in_an_alias_is_found():

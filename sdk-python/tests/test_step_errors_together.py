@@ -198,3 +198,28 @@ async def test_a_base_exception_that_the_handler_catches_is_no_failure():
 
     await run_task(handler, max_attempts=1)
     assert len(tries) == 3
+
+
+async def test_steps_that_share_an_error_each_use_a_try():
+    """As when they await one connection."""
+    tries = []
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        connection = asyncio.get_running_loop().create_future()
+
+        async def send(name: str) -> None:
+            tries.append(name)
+            if name == "once":
+                connection.set_exception(OSError("refused"))
+                await asyncio.wait([connection])
+            if "once" not in tries[:-1]:
+                await connection
+
+        await asyncio.gather(
+            attempt.step(Step("often", retries=3), send, "often"),
+            attempt.step(Step("once", retries=0), send, "once"),
+            return_exceptions=True,
+        )
+
+    await run_task(handler)
+    assert tries == ["often", "once", "often"]

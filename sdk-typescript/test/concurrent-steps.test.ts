@@ -155,6 +155,19 @@ describe("a step's backoff", () => {
   });
 });
 
+describe("steps that await one promise", () => {
+  it("each use a try when it is rejected", async () => {
+    const tries: string[] = [];
+    await runTask((_, attempt) => {
+      const connection = tries.length === 0 && nextTurn().then(() => Promise.reject(new Error()));
+      const send = (name: string, retries: number): Promise<unknown> =>
+        attempt.step(name, () => (tries.push(name), connection), { retries });
+      return Promise.allSettled([send("often", 3), send("once", 0)]).then(() => null);
+    });
+    assert.deepEqual(tries, ["often", "once", "often"]);
+  });
+});
+
 describe("a replay", () => {
   it("throws the failures of steps in their recorded order", async () => {
     const caught = new Set<string>();

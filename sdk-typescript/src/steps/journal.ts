@@ -200,9 +200,16 @@ export class Journal implements DeliveryListener {
 
   // --- verdicts ---------------------------------------------------------------------------------
 
-  /** Whether this error is the verdict. */
-  isVerdict(thrown: unknown): boolean {
-    return this.#verdict !== undefined && this.#verdict.thrown === thrown;
+  /**
+   * Whether a step's function only passes on the verdict. A sibling's ordinary error may be its own
+   * too, as when both await one promise.
+   */
+  isPassedOn(thrown: unknown): boolean {
+    if (this.#verdict === undefined || this.#verdict.thrown !== thrown) {
+      return false;
+    }
+    const isOrdinary = this.outcome === undefined && severityOf(thrown) === SEVERITIES.retryable;
+    return !(isOrdinary && this.failures.hasFailedStep) || thrown instanceof StopError;
   }
 
   /** Throws the verdict, if there is one. */

@@ -101,6 +101,11 @@ def is_untyped(hint: Any) -> bool:
     return hint is NO_HINT
 
 
+def has_untyped_part(hint: Any) -> bool:
+    """Whether a type variable that stands for anything is inside a hint, as in `list[T]`."""
+    return not isinstance(hint, type) and any(map(is_untyped, getattr(hint, "__parameters__", ())))
+
+
 def inner_hints(function: Callable[..., Any], also: tuple[Any, ...] = ()) -> dict[str, Any]:
     """Returns the hints behind partials and decorator objects, which `typing` does not see.
 

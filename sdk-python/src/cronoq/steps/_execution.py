@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cronoq import _forks
-from cronoq._codec.hints import is_untyped, return_type, warn_if_untyped
+from cronoq._codec.hints import has_untyped_part, is_untyped, return_type, warn_if_untyped
 from cronoq._codec.payload import JSON_TYPE, require_decodable
 from cronoq._codec.records import require_same_fields
 from cronoq._codec.type_parts import record_types
@@ -42,7 +42,7 @@ from ._backoffs import replaces_backoff
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
-from ._result_warnings import has_typed_dict, warn_of_lost_keys, warn_of_sets
+from ._result_warnings import has_typed_dict, warn_of_lost_class, warn_of_lost_keys, warn_of_sets
 from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
 
 logger = SafeLogger("cronoq.worker")
@@ -439,6 +439,8 @@ class StepExecution:
             warn_of_lost_keys(self._as_type, value, self._value)
         if self._is_untyped:
             warn_if_untyped(self._function, value)
+        elif has_untyped_part(self._as_type):
+            warn_of_lost_class(self._as_type, value, self._value)
         record.output, record.content_type = output, content_type
 
     def _fill_failure(self, record: StepRecord, error: BaseException) -> bool:
@@ -449,7 +451,7 @@ class StepExecution:
                 journal.called.remove(self._key)
             return False
         meaning = meaning_of(error)
-        if meaning is journal.verdict:
+        if journal.is_passed_on(meaning):
             return False  # A misuse inside the step is not the step's result.
         if isinstance(meaning, Snooze | Reject):
             journal.give_back(error)

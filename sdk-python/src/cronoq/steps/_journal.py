@@ -376,6 +376,16 @@ class Journal:
                 self.verdict = verdict
             return self.verdict
 
+    def is_passed_on(self, error: BaseException) -> bool:
+        """Whether a step's function only passes on the verdict.
+
+        A sibling's ordinary error may be its own too, as when both await one future.
+        """
+        if error is not self.verdict:
+            return False
+        is_special = isinstance(error, Suspended | StepCancelled | Snooze | Reject)
+        return is_special or _ends_task(error) or not self._failed_step
+
     def fail_attempt(
         self, step: str, error: BaseException, retry: workers_pb2.StepRetry | None = None
     ) -> None:

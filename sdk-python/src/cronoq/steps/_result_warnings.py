@@ -8,7 +8,7 @@ from collections.abc import Iterator, MutableSet
 from collections.abc import Set as AbstractSet
 from typing import Any
 
-from cronoq._codec.records import SCALARS, children_of, model_parts
+from cronoq._codec.records import SCALARS, children_of, first_record, model_parts
 from cronoq._safe_logger import SafeLogger
 
 logger = SafeLogger("cronoq.worker")
@@ -39,6 +39,17 @@ def warn_of_lost_keys(hint: Any, original: Any, decoded: Any) -> None:
     """Decoding drops the keys that a `TypedDict` does not declare."""
     if any(_losses(original, decoded)):
         _warn_once(hint)
+
+
+def warn_of_lost_class(hint: Any, original: Any, decoded: Any) -> None:
+    """A type variable does not say which class to decode."""
+    if (lost := first_record(original)) is not None and first_record(decoded) is None:
+        _warn_once_of_class(hint, lost.__name__)
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_once_of_class(hint: Any, lost: str) -> None:
+    logger.warning("a step returns %s, so its %s arrives as a dict; pass as_type", hint, lost)
 
 
 def _losses(original: Any, decoded: Any) -> Iterator[bool]:
