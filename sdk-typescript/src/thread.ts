@@ -88,15 +88,22 @@ export function threadHandler(
   }
   const pool = new ThreadPool(file, threads, options);
   let hasWarned = false;
-  const handler = async (_payload: unknown, attempt: Attempt): Promise<EncodedOutput> =>
-    onMisuse(await pool.run(attempt), () => {
+  const handler = async (_payload: unknown, attempt: Attempt): Promise<unknown> => {
+    const output = await pool.run(attempt);
+    const { host, run } = insideOf(attempt);
+    const decoded = run.unwrapOutput?.(output.outcome);
+    if (decoded !== undefined) {
+      return decoded.value;
+    }
+    return onMisuse(output, () => {
       if (!hasWarned) {
         hasWarned = true;
-        insideOf(attempt).host.logger.warn(
-          `a wrapper of '${attempt.kind}' reads, changes or nests a thread's result, which is still encoded; return it as it is, or use an interceptor`,
+        host.logger.warn(
+          `a wrapper of '${attempt.kind}' reads, changes or nests a thread's result, which is still encoded; return it as it is, or give the worker the thread's codec`,
         );
       }
     });
+  };
   return Object.assign(handler, { [RUNS_ELSEWHERE]: true });
 }
 

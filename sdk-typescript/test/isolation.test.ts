@@ -80,6 +80,13 @@ describe("a thread", () => {
       const outcome = await soon(runHandler(post, 1, { interceptors }));
       assert.deepEqual(outcome.value(), edit({ unit: "m" }));
     });
+
+    it(`has an output that a wrapper can ${name}`, async () => {
+      const outcome = await soon(
+        runHandler(async (payload, attempt) => edit((await post(payload, attempt)) as object), 1),
+      );
+      assert.deepEqual(outcome.value(), edit({ unit: "m" }));
+    });
   }
 
   it("may post messages of its own", async () => {

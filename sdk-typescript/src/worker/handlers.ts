@@ -145,6 +145,12 @@ export class Handler {
           decoded: (copy) => this.#checkDecoded(attempt, run, wanted, copy),
         };
       } else {
+        run.unwrapOutput = (outcome) => {
+          const decoded = this.#decoded(new EncodedOutput(outcome));
+          return isEncoded(decoded)
+            ? undefined
+            : (run.interceptedOutput = { outcome, value: decoded });
+        };
         run.payloadSchema = isParser(this.#wanted) ? undefined : this.#wanted;
         value = isParser(this.#wanted)
           ? parsePayload(this.#codec, run.input, this.#wanted)

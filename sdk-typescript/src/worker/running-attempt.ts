@@ -56,7 +56,9 @@ export class RunningAttempt {
   replaceStep: ((name: string) => (() => unknown) | undefined) | undefined;
   /** What the journal of a handler in a thread says about its end. */
   threadOutcome: Outcome | undefined;
-  /** A thread's output, and the value that interceptors got for it. */
+  /** Gives a thread's output to a function that wraps its `threadHandler`. */
+  unwrapOutput: ((outcome: Completed) => { readonly value: unknown } | undefined) | undefined;
+  /** A thread's output, and the value that wrappers and interceptors got for it. */
   interceptedOutput: { readonly outcome: Completed; readonly value: unknown } | undefined;
   /** In the worker: validates the payload for a thread that has no schema. */
   payloadCheck: PayloadCheck | undefined;
