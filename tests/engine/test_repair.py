@@ -767,6 +767,7 @@ def fall_back_without_a_record(**beside):
 
 
 def test_a_redrive_keeps_a_failure_whose_fallback_left_no_record():
+    """Until an operator names it."""
     world = fall_back_without_a_record()
     assert any("fallback" in warning for warning in bulk_warnings(world))
     answer = world.redrive()
@@ -779,11 +780,13 @@ def test_a_redrive_keeps_a_failure_whose_fallback_left_no_record():
 
 
 def test_a_step_that_ran_beside_a_failure_is_not_its_fallback():
+    """The failure's record names it."""
     answer = fall_back_without_a_record(siblings=("invoice",)).redrive()
     assert (forgotten(answer), answer.warnings) == (["card"], ())
 
 
 def bulk_warnings(world, rewind=None):
+    """Those of a dry run for the task."""
     found = tuple(world.ledger.find([world.task], []).values())
     bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
     bulk = replace(bulk, histories=world.ledger.histories(), rewind=rewind, dry_run=True)

@@ -53,6 +53,7 @@ async def log_in(url: str) -> None:
     [
         URL + "?connect_timeout=10&gssencmode=disable&channel_binding=prefer&sslsni=1&",
         URL + "?keepalives=1&keepalives_idle=30&keepalives_interval=5&keepalives_count=2",
+        URL + "?ssl_min_protocol_version=tlsv1.2&ssl_max_protocol_version=TLSV1.3",
         URL + "?ssl=true&client_encoding=auto&options=-c%20work_mem%3D8MB",
         URL + "?sslmode=require&channel_binding=require&sslrootcert={ca}",
         URL.replace("127.0.0.1", "") + "?hostaddr=127.0.0.1",

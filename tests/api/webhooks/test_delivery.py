@@ -6,6 +6,7 @@ import asyncio
 import base64
 import gzip
 import re
+import socket
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
@@ -410,6 +411,21 @@ async def test_a_certificate_must_be_of_a_trusted_ca(tmp_path: Path) -> None:
         await server.clock.advance(seconds=1)
         (await receiver.next()).answer()
         await server.reaches(task_id, "succeeded")
+
+
+async def test_an_absolute_host_name_matches_its_certificate(tmp_path: Path, monkeypatch) -> None:
+    """A last dot spares the search domains, as in Kubernetes."""
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *a, **k: resolve("127.0.0.1", *a, **k))
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    ca.issue_cert("shop.test").private_key_and_cert_chain_pem.write_to_path(tmp_path / "cert.pem")
+    async with receiving(ssl_certfile=tmp_path / "cert.pem") as receiver:
+        url = receiver.url.replace("127.0.0.1", "shop.test.")
+        async with served(pool(url, f"ca = '{tmp_path / 'ca.pem'}'")) as server:
+            task_id = await server.submit()
+            (await receiver.next()).answer()
+            await server.reaches(task_id, "succeeded")
 
 
 async def test_requests_go_through_the_proxy(receiver: Receiver) -> None:

@@ -86,10 +86,10 @@ async def copy(old: Side, new: Side, progress: Progress) -> None:
     """Raises `StoreError`, also if something in the source is damaged."""
     writer = _Writer(new)
     settings = await _settings(old)
-    # An empty name makes a temporary file, in which SQLite sorts without holding it in memory.
-    with closing(sqlite3.connect("")) as ends:
+    # A temporary table spills to a file, if there is a directory for one.
+    with closing(sqlite3.connect(":memory:")) as ends:
         provide_scratch(ends)
-        ends.execute("CREATE TABLE ends (position, id)")
+        ends.execute("CREATE TEMP TABLE ends (position, id)")
         copied = ended = 0
         async for ids in _parts(old, _pages(old)):
             for task in await _load(old, ids):

@@ -363,7 +363,11 @@ class Connections:
             elif event.endswith(".start_tls.failed") and opened:
                 await opened.pop().aclose()  # httpcore leaves it open after a cancellation
 
-        return {"timeout": timeouts, "trace": trace}
+        extensions: dict[str, Any] = {"timeout": timeouts, "trace": trace}
+        if self.endpoint.proxy is None:  # a tunnel would check the proxy against this name
+            # No certificate has the last dot of an absolute name.
+            extensions["sni_hostname"] = self._url.raw_host.decode().removesuffix(".")
+        return extensions
 
     def _new_transport(self) -> httpx.AsyncHTTPTransport:
         import httpx

@@ -90,7 +90,8 @@ def full_refusal(state: State) -> Refusal:
 def shortage(state: State) -> str:
     """For people: which submits are refused for lack of memory; empty if none are."""
     if is_full(state):
-        return f"It is full, so submits are refused ({_named(state)})."
+        more = "; schedules and waits are held back too" if is_overdrawn(state) else ""
+        return f"It is full, so submits are refused{more} ({_named(state)})."
     if not _has_far_bytes(state, 0):
         return f"Over {FAR_FUTURE_PERCENT} % is used, so {_FAR} are refused ({_named(state)})."
     return ""

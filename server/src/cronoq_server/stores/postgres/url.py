@@ -335,6 +335,8 @@ def _translate_session_attrs(params: dict[str, str], service: dict[str, str]) ->
 
 def _translate_tls(params: dict[str, str]) -> bool:
     """Rewrites the TLS parameters; returns whether channel binding is required."""
+    for name in params.keys() & {"ssl_min_protocol_version", "ssl_max_protocol_version"}:
+        params[name] = params[name].upper().replace("TLSV", "TLSv")  # libpq takes any letter case
     binding = params.pop("channel_binding", "prefer")
     if binding not in ("disable", "prefer", "require"):
         raise ValueError("channel_binding must be disable, prefer or require")
