@@ -81,7 +81,10 @@ def hold_warning(subtasks: Iterable[int], histories: Histories, holds: Container
     held = [str(task_id) for task_id, _ in _walk(subtasks, histories) if task_id in holds]
     if not held:
         return ""
-    return f"subtasks that do not run again hold their sequences until a release: {listed(held)}"
+    return (
+        "a replacement would join at the tail, and subtasks that do not run again hold their "
+        f"sequences until a release: {listed(held)}"
+    )
 
 
 def owed_compensations(
