@@ -52,6 +52,15 @@ def test_nested_bytes_are_read_in_the_form_of_every_sdk(codec, form):
     assert codec.decode(*codec.encode([{"data": form}]), list[File]) == [File(b"\0\xff")]
 
 
+@each_codec
+@pytest.mark.parametrize("hint", [timedelta, timedelta | int | None])
+def test_a_models_long_durations_are_read_without_a_model(codec, hint):
+    """Pydantic writes years, and msgspec reads none."""
+    sent = [timedelta(365), timedelta(400, 5, 7), -timedelta(730, 1), timedelta(364)]
+    payload = codec.encode(pydantic.RootModel[list[timedelta]](sent))
+    assert codec.decode(*payload, list[hint]) == sent
+
+
 def test_a_converted_payload_keeps_the_digits_of_its_decimals():
     """The conversion does not go through floats."""
     read = JsonCodec().decode(b'{"data":[1],"price":0.12345678901234567890}', "", File)

@@ -5,6 +5,7 @@ Only a payload that its decoder has refused comes here:
     bytes       a list of numbers (Rust), a `Buffer` object (TypeScript), base64 text
     list[int]   binary, which Go writes in MessagePack for an array of bytes
     str         a MessagePack timestamp, which is text in JSON
+    timedelta   a duration with years, which pydantic writes for each 365 days
     dict keys   numbers or bools and their texts, which are the same key in JSON
 """
 
@@ -14,6 +15,7 @@ import base64
 import contextlib
 import functools
 import math
+import re
 from datetime import datetime
 from itertools import repeat
 from typing import Any
@@ -32,6 +34,7 @@ _type_info = functools.lru_cache(maxsize=1024)(info.type_info)
 _RECORDS = (info.StructType, info.DataclassType, info.TypedDictType)
 _LISTS = (info.ListType, info.SetType, info.FrozenSetType, info.VarTupleType)
 _BINARY = (info.BytesType, info.ByteArrayType, info.MemoryViewType)
+_YEARS = re.compile(r"(-?P)(\d{1,9})Y(?:(\d{1,9})D)?(T.*)?")
 
 
 def in_wanted_form(payload: bytes, media: str, wanted: Any, *, has_url_safe: bool) -> bytes:
@@ -73,6 +76,9 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
             return _bytes(value, altchars)
         case info.StrType(), datetime():
             return msgspec.to_builtins(value)
+        case info.TimeDeltaType(), str() if found := _YEARS.fullmatch(value):
+            start, years, days, time = found.groups("")
+            return f"{start}{365 * int(years) + int(days or 0)}D{time}"
         case info.DictType(), dict():
             pairs = {
                 _key(key, hint.key_type, altchars): _converted(item, hint.value_type, altchars)
@@ -102,9 +108,11 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
 
 
 def _is_member_for(value: Any, member: info.Type) -> bool:
-    """Whether a union reads an object, an array or binary as this member."""
+    """Whether a union reads an object, an array, binary or text as this member."""
     if isinstance(member, info.Metadata):
         return _is_member_for(value, member.type)
+    if isinstance(value, str):
+        return isinstance(member, info.TimeDeltaType)
     if isinstance(value, bytes):
         return isinstance(member, _BINARY) or _is_integer_list(member)
     if isinstance(member, info.StructType) and member.array_like:
