@@ -65,6 +65,13 @@ def test_a_schedule_that_waits_for_memory_did_not_run():
     assert not list(conditions.of_schedule(schedule, SECOND, 190 * SECOND))
 
 
+def test_a_pause_does_not_hide_a_broken_chain():
+    """Its alert would clear when the repair begins."""
+    schedule = admin_pb2.RecurringInfo(name="s", next_unix_ns=1, paused=True, chain_broken=True)
+    found = [item.condition for item in conditions.of_schedule(schedule, 0, SECOND)]
+    assert found == ["schedule_paused", "schedule_skipped"]
+
+
 async def test_a_stopped_schedule_needs_attention_until_it_is_put(edge):
     """However long ago it stopped; and it did not stop before its occurrence ended."""
 

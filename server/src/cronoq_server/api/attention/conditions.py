@@ -347,6 +347,8 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
         at = one.next_unix_ns
         detail = f"It is paused, and was due {_ago(at, now)}."
         yield _warning(Condition.SCHEDULE_PAUSED, title, detail, since_unix_ns=at, **facts)
+        if one.chain_broken:  # its repair begins with a pause
+            yield _of_broken_chain(one)
     elif one.HasField("next_unix_ns") and now - one.next_unix_ns >= LONG_WAIT_S * SECOND:
         at = one.next_unix_ns
         detail = f"It was due {_ago(at, now)}. Schedules wait while the server's memory is full."
@@ -354,9 +356,7 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
             detail = f"It was due {_ago(at, now)}: {one.skip_reason}."
         yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
     elif one.chain_broken:
-        at, title = one.skipped_unix_ns, f"Schedule {one.name} has stopped"
-        detail = f"Further occurrences are skipped: {one.skip_reason}."
-        yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
+        yield _of_broken_chain(one)
     elif one.HasField("skipped_unix_ns") and one.skipped_unix_ns >= since:
         at = one.skipped_unix_ns
         detail = f"Skipped {_ago(at, now)}: {one.skip_reason}."
@@ -365,6 +365,13 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
         title = f"Schedule {one.name} is no longer declared"
         detail = "It still fires. Remove it, or put it with a client to keep it."
         yield _warning(Condition.SCHEDULE_UNDECLARED, title, detail, **facts)
+
+
+def _of_broken_chain(one: admin_pb2.RecurringInfo) -> Item:
+    title = f"Schedule {one.name} has stopped"
+    detail = f"Further occurrences are skipped: {one.skip_reason}."
+    facts = {"name": one.name, "pool": one.pool, "since_unix_ns": one.skipped_unix_ns}
+    return _warning(Condition.SCHEDULE_SKIPPED, title, detail, **facts)
 
 
 def of_takeover(at: Instant, now: Instant) -> Item:

@@ -312,7 +312,7 @@ class OperatorCalls:
         if end < start:
             raise validators.invalid("to_unix_ns", "must not be before from_unix_ns")
         if end > self._engine.wall():
-            raise validators.invalid("to_unix_ns", "must not be in the future")
+            raise validators.invalid("to_unix_ns", "the range must not end in the future")
         stored = await self._stored(request)
         created, foreign_keys, left = 0, 0, self._engine.limits.backfill_max
         next_at: int | None = start

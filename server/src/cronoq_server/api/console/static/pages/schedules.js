@@ -14,6 +14,7 @@ import { mayChange, seesAll, useWho } from "../roles.js";
 function missed(one) {
   if (one.quarantined) return `It is quarantined: ${one.skip_reason}.`;
   if (one.paused && one.next_unix_ns && millis(one.next_unix_ns) < Date.now()) return html`It is paused, and was due at <${Time} ns=${one.next_unix_ns}/>.`;
+  if (one.chain_broken) return `It has stopped: ${one.skip_reason}.`;
   return one.skipped_unix_ns ? html`Skipped at <${Time} ns=${one.skipped_unix_ns}/>: ${one.skip_reason}.` : null;
 }
 
