@@ -14,7 +14,8 @@ import {
 } from "./gen/cronoq/v1/task.js";
 import { TestingService } from "./gen/cronoq/v1/testing.js";
 import { testServerSettings } from "./options.js";
-import { type Codec, decodeOutput, encodeWith, type Parser } from "./payloads/codecs.js";
+import { type Codec, decodeOutput, encodeWith } from "./payloads/codecs.js";
+import type { Schema } from "./payloads/schema.js";
 import { TEST_CLOCKS, TestClock } from "./testing/clock.js";
 import { type FakeAttempt, FakeHost, leaseOf, Written } from "./testing/fake-host.js";
 import { type Channel, Dialer } from "./transport/channel.js";
@@ -90,7 +91,7 @@ export class HandlerOutcome {
    *
    * @throws {Error} The handler did not return.
    */
-  value<T = unknown>(as?: Parser<T>): T {
+  value<T = unknown>(as?: Schema<T>): T {
     if (this.output === undefined) {
       const otherwise = this.isCancelled
         ? "it cancelled its task"

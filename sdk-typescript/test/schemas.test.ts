@@ -493,3 +493,11 @@ it("a program's toJSON of bigints rounds nothing, and is reported if it makes te
   assert.deepEqual(texts, ["[9007199254740993]", '["9007199254740993"]']);
   assert.equal(warn.mock.callCount(), 1);
 });
+
+it("valibot gets a Set of bigints or dates, also as the `as` of a result", async () => {
+  const ids = v.object({ ids: v.set(v.bigint()), days: v.set(v.date()) });
+  const value = { ids: new Set([1n, 2n]), days: new Set([new Date(0)]) };
+  const run = await runTask(defineTask("ids", { payload: ids }), (given) => given, value);
+  assert.deepEqual(run.value(ids), value);
+  assert.throws(() => run.value(v.string()), /Expected string/);
+});

@@ -29,15 +29,9 @@ import {
 } from "../feeds/reader.js";
 import { BulkAction as WireAction, SubmitMode, TasksService } from "../gen/cronoq/v1/tasks.js";
 import { type ClientOptions, clientSettings, FOREVER_MS, type Submission } from "../options.js";
-import {
-  decodeOutput,
-  type Encoded,
-  encodeWith,
-  type Parser,
-  signalType,
-} from "../payloads/codecs.js";
+import { decodeOutput, type Encoded, encodeWith, signalType } from "../payloads/codecs.js";
 import { validated, withSnapshot } from "../payloads/outgoing.js";
-import { decodeValidated } from "../payloads/schema.js";
+import { decodeValidated, type Schema } from "../payloads/schema.js";
 import {
   type BulkAction,
   isTerminal,
@@ -667,7 +661,7 @@ export class Client extends KindCalls implements AsyncDisposable {
   }
 
   /** Returns the output in a result, as `result` does. */
-  decode<T = unknown>(result: TaskResult, as?: Parser<T>): T {
+  decode<T = unknown>(result: TaskResult, as?: Schema<T>): T {
     const { contentType, payload } = outputOf(result);
     return decodeOutput(this.caller.settings.codec, payload, contentType, as) as T;
   }

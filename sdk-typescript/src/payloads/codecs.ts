@@ -14,6 +14,8 @@ import { kMaxLength } from "node:buffer";
 import { types } from "node:util";
 import { deflateSync, inflateSync } from "node:zlib";
 
+import type { StandardSchemaV1 } from "@standard-schema/spec";
+
 import { PayloadError } from "../errors.js";
 import { copyOf, unshared } from "../util/bytes.js";
 import { shared } from "../util/shared.js";
@@ -23,7 +25,8 @@ import { inAnyForm, runSync } from "./forms.js";
 import { isTextUtf8, withSpareBoms } from "./msgpack-utf8.js";
 import { notingProtoKey } from "./proto-key.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
-import { accepted, tryParse } from "./validation.js";
+import type { Schema } from "./schema.js";
+import { accepted, parseStandard, tryParse } from "./validation.js";
 
 export const BYTES_TYPE = "application/octet-stream";
 export const JSON_TYPE = "application/json";
@@ -277,8 +280,9 @@ export function decodeWith(
   codec: Codec,
   payload: Uint8Array,
   contentType: string,
-  wanted: Parser<unknown> | undefined,
+  schema: Schema | undefined,
 ): unknown {
+  const wanted = parserOf(schema);
   try {
     if (!isBuiltIn(codec, "decode")) {
       // It may work in place, on bytes that are still to be sent or read again.
@@ -292,6 +296,14 @@ export function decodeWith(
     }
     throw new PayloadError(`cannot decode the payload: ${textOf(error)}`, { cause: error });
   }
+}
+
+/** A schema without `parse`, such as valibot's, is used through its standard interface. */
+function parserOf(schema: Schema | undefined): Parser<unknown> | undefined {
+  const standard = schema as StandardSchemaV1 | null | undefined;
+  return standard?.["~standard"] === undefined || "parse" in standard
+    ? (schema as Parser<unknown> | undefined)
+    : { parse: (value) => parseStandard(standard, value) };
 }
 
 /** Decodes a journal entry, which may be empty, as `decodeOutput` does. */
@@ -312,8 +324,9 @@ export function decodeOutput(
   codec: Codec,
   content: Uint8Array,
   contentType: string,
-  wanted: Parser<unknown> | undefined,
+  schema: Schema | undefined,
 ): unknown {
+  const wanted = parserOf(schema);
   try {
     return decodeWith(codec, content, contentType, wanted);
   } catch (error) {

@@ -274,8 +274,11 @@ export async function runAsync<T>(steps: Validating<T>, schema: StandardSchemaV1
   return step.value;
 }
 
+/** The place of an issue. That of a Set's member is the Set, since valibot gives it no key. */
 export function pathOf({ path = [] }: StandardSchemaV1.Issue): Path {
-  return Array.from(path, (part) => (typeof part === "object" ? part.key : part));
+  const inSet = path.findIndex((part) => (part as { type?: unknown } | null)?.type === "set");
+  const parts = inSet < 0 ? path : path.slice(0, inSet);
+  return Array.from(parts, (part) => (typeof part === "object" ? part.key : part));
 }
 
 /** The places of issues, and of those that zod and valibot nest in the issue of a union. */

@@ -6,7 +6,8 @@ import { OutputUnavailableError, PayloadError, TooLargeError } from "../errors.j
 import { failureField } from "../failure-info.js";
 import { CHUNK_BYTES_MAX } from "../feeds/writer.js";
 import { Priority as WirePriority } from "../gen/cronoq/v1/task.js";
-import { decodeOutput, decodeWith, encodeOutput, type Parser } from "../payloads/codecs.js";
+import { decodeOutput, decodeWith, encodeOutput } from "../payloads/codecs.js";
+import type { Schema } from "../payloads/schema.js";
 import { LogLevel, Priority, type TaskStatus } from "../spec.js";
 import { JournalCalls } from "../steps/calls.js";
 import { usedJournal } from "../steps/journal.js";
@@ -41,7 +42,7 @@ export type Interceptor = (attempt: Attempt, next: () => Promise<unknown>) => Pr
 /** Options for reading a parent's output. */
 export interface OutputOptions<T> {
   /** Validates the decoded value. */
-  readonly as?: Parser<T> | undefined;
+  readonly as?: Schema<T> | undefined;
 }
 
 /** How a parent ended. */
