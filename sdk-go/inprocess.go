@@ -58,4 +58,9 @@ func (h drivenHost) record(_ *runningAttempt, report recorded) {
 	close(report.durable)
 }
 
+func (h drivenHost) tellProgress(run *runningAttempt, progress *pb.Progress) {
+	h.driver.Progress(readProgress(progress), run.journal.Load().isReplaying.Load())
+	h.fakeHost.tellProgress(run, progress)
+}
+
 func (h drivenHost) writeFeed(key feedKey, entry *pb.FeedEntry) { h.driver.Feed(key.kind, entry) }

@@ -50,6 +50,25 @@ func TestRunTask_PassesProgressToLaterAttempts(t *testing.T) {
 	}
 }
 
+func TestRunTask_ReplayDoesNotReportEarlierProgressAgain(t *testing.T) {
+	resume := func(ctx context.Context, _ struct{}) (string, error) {
+		attempt := cronoq.AttemptFrom(ctx)
+		_ = attempt.Progress([]byte("start"), nil)
+		if _, err := cronoq.Step(ctx, "work", func(context.Context) (int, error) {
+			return 0, attempt.Progress([]byte("done"), nil)
+		}); err != nil {
+			return "", err
+		}
+		if _, err := cronoq.Sleep(ctx, "pause", 1).Get(); err != nil {
+			return "", err
+		}
+		return string(attempt.LastProgress().Data), nil
+	}
+	if run, err := cronoqtest.RunTask(t.Context(), resume, nil, cronoqtest.Script{}); err != nil || run.Output != "done" {
+		t.Errorf("the run gave %+v, %v", run, err)
+	}
+}
+
 // A scripted end keeps its status when it is given a code and details.
 func TestRunTask_PassesOnTheCodeOfAScriptedEnd(t *testing.T) {
 	end := cronoq.WithCode(&cronoq.SubtaskFailedError{Status: cronoq.DeadLettered}, "quota", []int{1})

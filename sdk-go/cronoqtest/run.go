@@ -79,7 +79,8 @@ type driver struct {
 	journal    journal
 	budget     budget
 	attempt    uint32
-	rejections int // Of this attempt.
+	rejections int  // Of this attempt.
+	isRepeat   bool // The run only repeats one that was cut short, which a server would not do.
 	used       map[scriptKey]bool
 	received   map[string]int // Signals taken, by name.
 }
@@ -137,8 +138,7 @@ func (d *driver) drive(ctx context.Context, input Value) error {
 func (d *driver) runAttempt(ctx context.Context, input Value) (*pb.Report, []string) {
 	number, generation, last := d.attempt, uint32(len(d.Restarts)), d.budget.lastAttempt()
 	entries, rows, size := slices.Clone(d.journal.entries), d.journal.rows, d.journal.bytes
-	task := d.script.Task
-	task.OnProgress = d.noteProgress
+	task, isRepeat := d.script.Task, d.isRepeat
 	ctx, abort := context.WithCancel(ctx)
 	defer abort()
 	d.mu.Unlock()
@@ -153,6 +153,11 @@ func (d *driver) runAttempt(ctx context.Context, input Value) (*pb.Report, []str
 			lease.Tried = slices.Clone(d.journal.tried)
 			lease.Entries, lease.Journal, lease.JournalBytes = copyContents(entries), uint32(rows), uint64(size)
 		},
+		Progress: func(progress any, isReplaying bool) {
+			if !isRepeat || !isReplaying {
+				d.progress.Store(progress.(*cronoq.Progress))
+			}
+		},
 		Record: func(record *pb.StepRecord) {
 			if !d.record(record) {
 				abort()
@@ -161,16 +166,10 @@ func (d *driver) runAttempt(ctx context.Context, input Value) (*pb.Report, []str
 	})
 }
 
-func (d *driver) noteProgress(progress cronoq.Progress) {
-	d.progress.Store(&progress)
-	if listener := d.script.Task.OnProgress; listener != nil {
-		listener(progress)
-	}
-}
-
 // apply takes the report that ended an attempt.
 func (d *driver) apply(ctx context.Context, report *pb.Report) error {
-	if suspend := report.GetSuspend(); suspend != nil && len(suspend.Waits) == 0 {
+	d.isRepeat = report.GetSuspend() != nil && len(report.GetSuspend().Waits) == 0
+	if d.isRepeat {
 		return nil // The driver's own replay is not a new attempt.
 	}
 	d.script.Task.LastProgress = cmp.Or(d.progress.Load(), d.script.Task.LastProgress)

@@ -231,6 +231,19 @@ async def test_the_fencing_token_rises_with_each_attempt() -> None:
     assert tokens == sorted(set(tokens))
 
 
+async def test_the_replay_after_a_step_does_not_report_earlier_progress_again() -> None:
+    """A server makes no such replay."""
+
+    async def resume(_: None, attempt: Attempt) -> str:
+        attempt.progress("start")
+        await attempt.step("work", attempt.progress, "done")
+        await attempt.step("more", int)
+        await attempt.sleep("pause", 1)
+        return attempt.last_progress.data.decode()
+
+    assert (await run_task(resume)).value() == "done"
+
+
 async def test_progress_reaches_later_attempts() -> None:
     """It outlasts an attempt that reports none, and the replay after a step does not see it."""
 

@@ -43,6 +43,19 @@ describe("runTask", () => {
     assert.equal(run.value(), 0.5);
   });
 
+  it("does not let the replay after a step report earlier progress again", async () => {
+    const run = await execute(async (attempt) => {
+      attempt.progress(0);
+      await attempt.step("work", () => {
+        attempt.progress(1);
+      });
+      await attempt.step("more", () => 0);
+      await attempt.sleep("pause", 1);
+      return attempt.lastProgress?.fraction;
+    });
+    assert.equal(run.value(), 1);
+  });
+
   it("takes a scripted error class for an error, not for a function", async () => {
     for (const [given, status] of [
       [Error, "dead_lettered"],

@@ -26,6 +26,8 @@ type Attempt struct {
 	Step func(name string, given Function) Function
 	// Record takes a record, which is durable once it returns.
 	Record func(*pb.StepRecord)
+	// Progress takes a *cronoq.Progress, and whether the handler was replaying.
+	Progress func(progress any, isReplaying bool)
 	// Feed takes a log line or a chunk.
 	Feed func(pb.Feed, *pb.FeedEntry)
 }

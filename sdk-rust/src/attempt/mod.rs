@@ -33,7 +33,7 @@ pub(crate) const PROGRESS_BYTES_MAX: usize = 1024;
 /// What an attempt needs of the worker that runs it.
 pub(crate) trait Host: Send + Sync {
     fn codec(&self) -> &dyn Codec;
-    fn note_progress(&self, progress: &proto::Progress);
+    fn note_progress(&self, run: &RunningAttempt, progress: &proto::Progress);
     fn fetch_output(&self, lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>>;
     fn fetch_journal<'a>(
         &'a self,
@@ -242,7 +242,7 @@ impl Attempt {
         }
         let progress = proto::Progress { data: data.to_vec().into(), fraction };
         self.run.set_progress(progress.clone());
-        self.host.note_progress(&progress);
+        self.host.note_progress(&self.run, &progress);
         Ok(())
     }
 

@@ -39,6 +39,8 @@ pub(super) struct Driven {
     pub(super) steps: Arc<StepScripts>,
     /// Suspend the attempt at the first step that begins after a receipt, while no other runs.
     pub(super) replays: bool,
+    /// The run only repeats one that was cut short, which a server would not do.
+    pub(super) is_repeat: bool,
 }
 
 /// Runs a handler with a journal; the lease names its size.
@@ -188,8 +190,10 @@ impl Host for FakeHost {
         self.fake.codec.as_ref()
     }
 
-    fn note_progress(&self, progress: &proto::Progress) {
-        self.written().progress = Some(progress.clone());
+    fn note_progress(&self, run: &RunningAttempt, progress: &proto::Progress) {
+        if !(self.driven.as_ref().is_some_and(|it| it.is_repeat) && run.is_replaying()) {
+            self.written().progress = Some(progress.clone());
+        }
         if let Some(hear) = &self.fake.on_progress {
             hear(read_progress(progress.clone()));
         }

@@ -283,6 +283,7 @@ struct Driver {
     budget: Budget,
     /// Reported, and not yet passed on: the replay after a step does not see it.
     progress: Option<proto::Progress>,
+    is_repeat: bool,
     outcome: TaskOutcome,
 }
 
@@ -308,6 +309,7 @@ impl Driver {
             journal: Journal::default(),
             budget: Budget::default(),
             progress: None,
+            is_repeat: false,
             outcome,
         }
     }
@@ -339,7 +341,8 @@ impl Driver {
     /// Returns the task's end, or `None` if it needs another attempt.
     async fn run_attempt(&mut self, handler: Handler) -> Result<Option<End>> {
         let (fake, replays) = (self.script.attempt.clone(), self.journal.rows < REPLAYED_ROWS_MAX);
-        let driven = Driven { steps: Arc::clone(&self.script.steps), replays };
+        let driven =
+            Driven { steps: Arc::clone(&self.script.steps), replays, is_repeat: self.is_repeat };
         let entries = self.journal.entries.clone();
         let (outcome, mut written) =
             Box::pin(play(handler, fake, self.lease()?, entries, Some(driven))).await;
@@ -350,6 +353,7 @@ impl Driver {
                 outcome,
                 Outcome::Completed(_) | Outcome::Restarted(_) | Outcome::Suspended(_)
             );
+        self.is_repeat = is_repeated;
         if is_repeated {
             // The replay writes again what followed the last step.
             written.lines.truncate(written.at_last_record.0);

@@ -142,6 +142,19 @@ async fn progress_reaches_later_attempts() {
     assert_eq!(outcome.value::<Option<f64>>().unwrap(), Some(0.5));
 }
 
+/// A server makes no such replay.
+#[tokio::test]
+async fn the_replay_after_a_step_does_not_report_earlier_progress_again() {
+    let resume = |attempt: Attempt, (): ()| async move {
+        attempt.progress("", 0.0)?;
+        attempt.step("work", || async { Ok(attempt.progress("", 1.0)?) }).await?;
+        attempt.sleep("pause", std::time::Duration::from_secs(1)).await?;
+        Ok::<_, HandlerError>(attempt.last_progress().and_then(|last| last.fraction))
+    };
+    let outcome = run_task(resume, TaskScript::default()).await.unwrap();
+    assert_eq!(outcome.value::<Option<f64>>().unwrap(), Some(1.0));
+}
+
 /// A typed task's attempt has its options, unless the script has its own.
 #[tokio::test]
 async fn options_of_a_task_reach_its_attempt() {

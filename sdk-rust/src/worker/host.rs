@@ -54,7 +54,7 @@ impl Host for WorkerHost {
         self.runtime.clone()
     }
 
-    fn note_progress(&self, _progress: &proto::Progress) {
+    fn note_progress(&self, _run: &RunningAttempt, _progress: &proto::Progress) {
         self.progress.notify_one();
     }
 

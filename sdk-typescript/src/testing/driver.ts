@@ -11,14 +11,8 @@ import {
 import { failureField } from "../failure-info.js";
 import type { StepRecord } from "../gen/cronoq/v1/workers.js";
 import { MESSAGE_ROOM } from "../options.js";
-import {
-  decodeOutput,
-  decodeResult,
-  type Encoded,
-  JSON_TYPE,
-  type Parser,
-} from "../payloads/codecs.js";
-import { decodeValidated } from "../payloads/schema.js";
+import { decodeOutput, decodeResult, type Encoded, JSON_TYPE } from "../payloads/codecs.js";
+import { decodeValidated, type Schema } from "../payloads/schema.js";
 import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
 import { isValidOption } from "../transport/inherited.js";
@@ -111,7 +105,7 @@ export interface TaskRun<Result = unknown> {
    * @throws {Error} The task did not succeed.
    */
   value(): Result;
-  value<T>(as?: Parser<T>): T;
+  value<T>(as?: Schema<T>): T;
 }
 
 /**
@@ -191,6 +185,8 @@ class Driver<T> extends FakeHost<T> {
   #refusal: Refusal | undefined;
   /** Whether the attempt is followed by a replay, unless it fails. */
   #isCutShort = false;
+  /** Whether the run only repeats one that was cut short, which a server would not do. */
+  #isRepeat = false;
   /** What it wrote outside steps since then, which that replay writes again. */
   #tentative: (() => unknown)[] = [];
   /** Rejections of the current attempt. */
@@ -282,7 +278,8 @@ class Driver<T> extends FakeHost<T> {
 
   #counted(outcome: Outcome, run: RunningAttempt): Outcome | undefined {
     const isReplayed = ["completed", "suspended", "restarted"].includes(outcome.type);
-    if (run.isStopped() || (this.#isCutShort && isReplayed)) {
+    this.#isRepeat = this.#isCutShort && isReplayed;
+    if (run.isStopped() || this.#isRepeat) {
       return undefined;
     }
     this.#lastProgress = this.#progress;
@@ -405,7 +402,7 @@ class Driver<T> extends FakeHost<T> {
       elapsedMs,
       logs: this.written.logs,
       chunks: this.written.chunks,
-      value: <V>(as?: Parser<V>): V => {
+      value: <V>(as?: Schema<V>): V => {
         if (completed === undefined) {
           throw new Error(summaryOf({ message, status }));
         }
@@ -438,7 +435,9 @@ class Driver<T> extends FakeHost<T> {
   }
 
   override noteProgress(run: RunningAttempt): void {
-    this.#progress = run.progress;
+    if (!(this.#isRepeat && run.isReplaying)) {
+      this.#progress = run.progress;
+    }
     super.noteProgress(run);
   }
 

@@ -64,15 +64,18 @@ class SimulatedTask(LocalHost):
         self._failed_at = ""
         self._has_new_outcome = False
         self._progress: task_pb2.Progress | None = None
+        self._is_repeat = False
 
     def note_progress(self) -> None:
         super().note_progress()
-        if self._run.progress:
+        journal = self._run.journal
+        if self._run.progress and not (self._is_repeat and journal and journal.is_replaying):
             data, fraction = self._run.progress
             self._progress = task_pb2.Progress(data=data, fraction=fraction)
 
     def pass_on_progress(self) -> None:
         """Gives later attempts the last progress that was reported."""
+        self._is_repeat = False
         if self._progress is not None:
             self.lease.last_progress.CopyFrom(self._progress)
 
@@ -93,6 +96,7 @@ class SimulatedTask(LocalHost):
 
     def forget_unrecorded_output(self) -> None:
         """Precedes a replay that a server would not make, which writes that output again."""
+        self._is_repeat = True
         if self.recorded:
             del self.lines[self._written[0] :], self.chunks[self._written[1] :]
 
