@@ -365,6 +365,17 @@ func TestStep_ALongLoopOfRefusedCallsIsWarnedOfOnceAndRunsToItsEnd(t *testing.T)
 	}
 }
 
+func TestSuspension_EndsTheContextOfAHandlerThatWaitsForItsGoroutine(t *testing.T) {
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		go func() { _, _ = Sleep(ctx, "nap", time.Hour).Get() }()
+		<-ctx.Done()
+		return ctx.Err()
+	})
+	if len(result.WaitingFor) != 1 {
+		t.Errorf("got %+v", result)
+	}
+}
+
 func TestSuspension_EndsTheContextOfADeferredCallThatWaitsForIt(t *testing.T) {
 	var atFirst, cause error
 	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {

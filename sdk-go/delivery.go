@@ -102,9 +102,11 @@ func (j *journal) raise(ctx context.Context, err error) error {
 		return nil
 	}
 	j.awaitSteps(ctx)
-	if errors.Is(err, ErrSuspended) && isHandlerGoroutine() {
+	if errors.Is(err, ErrSuspended) {
 		j.cancelIfUnwindingStalls()
-		runtime.Goexit()
+		if isHandlerGoroutine() {
+			runtime.Goexit()
+		}
 	}
 	j.noteRefusal(err)
 	return err
@@ -117,13 +119,19 @@ func (j *journal) warnOfWithheldError() {
 	})
 }
 
-// cancelIfUnwindingStalls frees a deferred call that waits for the context to end. Until then,
-// deferred calls can still use the context to clean up.
+// cancelIfUnwindingStalls frees a deferred call that waits for the context to end, or a handler that waits
+// for its suspended goroutines. Until then, deferred calls can still use the context to clean up.
 func (j *journal) cancelIfUnwindingStalls() {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if j.unwinding == nil {
-		j.unwinding = time.AfterFunc(stallAfter, func() { j.attempt.run.cancel(ErrSuspended) })
+		j.unwinding = time.AfterFunc(stallAfter, func() {
+			if j.attempt.run.ctx.Err() == nil {
+				j.attempt.host.logger().Warn("cronoq: a suspended handler has not returned, so its context ends; "+
+					"a goroutine must pass ErrSuspended on to the handler", "task", j.attempt.TaskID())
+			}
+			j.attempt.run.cancel(ErrSuspended)
+		})
 	}
 }
 
