@@ -168,6 +168,18 @@ describe("steps that await one promise", () => {
   });
 });
 
+describe("a step that awaits another step", () => {
+  it("uses no try for that step's error", async () => {
+    let tries = 0;
+    const login = (): unknown => ((tries += 1) === 1 ? Promise.reject(new Error("reset")) : "t");
+    const run = await runTask((_, attempt) => {
+      const token = attempt.step("token", login);
+      return attempt.step("charge", async () => await token, { retries: 0 });
+    });
+    assert.equal(run.value(), "t");
+  });
+});
+
 describe("a replay", () => {
   it("throws the failures of steps in their recorded order", async () => {
     const caught = new Set<string>();

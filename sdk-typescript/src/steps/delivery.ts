@@ -46,6 +46,8 @@ export interface RunningStep {
   readonly signal?: AbortSignal | undefined;
   /** The other steps that its function has awaited, by name. */
   awaited?: Map<string, AwaitedStep>;
+  /** The errors that its function has got from other calls. */
+  received?: Set<unknown>;
 }
 
 /** What is known of a step that another step's function has awaited. */
@@ -206,7 +208,16 @@ export class Delivery {
       if (step !== undefined && name !== undefined) {
         (step.awaited ??= new Map()).set(name, call);
       }
-      return step && outcome.then(({ value }) => value);
+      return (
+        step &&
+        outcome.then(
+          ({ value }) => value,
+          (error: unknown) => {
+            (step.received ??= new Set()).add(error);
+            throw error;
+          },
+        )
+      );
     };
     return call;
   }

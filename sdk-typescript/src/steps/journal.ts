@@ -36,7 +36,7 @@ import type { Restarted, Suspension } from "../worker/outcome.js";
 import { type RunningAttempt, StopError } from "../worker/running-attempt.js";
 import { KEEPS_BACKOFF_SINCE, longestBackoffMs, replacesBackoff } from "./backoffs.js";
 import { Changes } from "./changes.js";
-import { Delivery, type DeliveryListener, type Positioned } from "./delivery.js";
+import { Delivery, type DeliveryListener, type Positioned, type RunningStep } from "./delivery.js";
 import { JournalEntries, labelOf, type Namespace } from "./entries.js";
 import { FailureTracker } from "./failure-tracker.js";
 import { isUnhandled } from "./unhandled.js";
@@ -204,12 +204,16 @@ export class Journal implements DeliveryListener {
    * Whether a step's function only passes on the verdict. A sibling's ordinary error may be its own
    * too, as when both await one promise.
    */
-  isPassedOn(thrown: unknown): boolean {
+  isPassedOn(thrown: unknown, step: RunningStep): boolean {
     if (this.#verdict === undefined || this.#verdict.thrown !== thrown) {
       return false;
     }
     const isOrdinary = this.outcome === undefined && severityOf(thrown) === SEVERITIES.retryable;
-    return !(isOrdinary && this.failures.hasFailedStep) || thrown instanceof StopError;
+    return (
+      !(isOrdinary && this.failures.hasFailedStep) ||
+      thrown instanceof StopError ||
+      step.received?.has(thrown) === true
+    );
   }
 
   /** Throws the verdict, if there is one. */

@@ -247,8 +247,8 @@ class StepTry {
     const { name, policy } = this.#step;
     const end = endOf(raw);
     const kind = end === undefined ? "retryable" : kindOfEnd(end);
-    if (journal.isPassedOn(end ?? raw)) {
-      return raw; // A misuse is not this step's outcome.
+    if (journal.isPassedOn(end ?? raw, this.#running)) {
+      return raw; // A misuse, or the error of a step that it has awaited, is not this step's outcome.
     }
     if (isSnooze(raw) || kind === "reject") {
       return journal.failStep(raw); // WP-53, WP-94: it is no failure.
