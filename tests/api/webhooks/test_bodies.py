@@ -40,6 +40,14 @@ def test_all_members_of_a_compressed_body_are_read() -> None:
     assert output(zlib.compress(NOISE), "deflate")[0] == NOISE
 
 
+@pytest.mark.parametrize(
+    ("body", "expected"), [(b"[1]", JSON), (b"OK", "text/plain"), (b"\xff", "application/octet")]
+)
+def test_a_body_without_a_type_gets_one_that_can_be_read(body: bytes, expected: str) -> None:
+    """Node's own server sends none."""
+    assert output(body, content_type="")[1].startswith(expected)
+
+
 def test_the_limits_hold_for_all_members_together() -> None:
     """Those of the output's size and of the number of members."""
     full = gzip.compress(b"x" * (BYTES_MAX // 2)) * 2

@@ -101,6 +101,14 @@ def guess(content: bytes) -> Form:
     return Form(text=text) if text is not None else write(content, "")
 
 
+def guess_type(content: bytes) -> str:
+    """The media type of the first form that fits."""
+    form = guess(content)
+    if form.value is not msgspec.UNSET:
+        return JSON_TYPE
+    return "application/octet-stream" if form.text is None else TEXT_TYPE
+
+
 def _json(content: bytes) -> Raw | None:
     try:
         content.decode()

@@ -8,6 +8,7 @@ import zlib
 from typing import Final
 
 from cronoq_server.api.compression import decompress
+from cronoq_server.api.http import payload
 from cronoq_server.api.messages import validators
 from cronoq_server.api.webhooks.endpoint import Response
 
@@ -55,7 +56,8 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
         raise ValueError(f"its output is too large (more than {bytes_max} bytes)")
     if may_be_cut and not codings and _is_broken_json(body, content_type):
         raise CutOff
-    return body, content_type
+    # A reader would take a body without a type for JSON, and refuse a plain `OK`.
+    return body, content_type or payload.guess_type(body)
 
 
 def may_hide_cut(response: Response) -> bool:

@@ -34,7 +34,6 @@ OUTPUTS_AT_ONCE: Final = 8
 
 UNKNOWN_PARENT: Final = {"kind": "", "key": "", "status": "unknown", "message": ""}
 
-BYTES_TYPE: Final = "application/octet-stream"
 TRACE_HEADERS: Final = ("traceparent", "tracestate")
 
 
@@ -81,12 +80,8 @@ def trace_headers(spec: TaskSpec) -> dict[str, str]:
 
 def payload_type(spec: TaskSpec) -> str:
     """The content type of a request whose body is the payload."""
-    if content_type := spec.content_type.strip():
-        return content_type  # a submit refuses control characters
-    form = payload.guess(spec.payload)
-    if form.value is not msgspec.UNSET:
-        return payload.JSON_TYPE
-    return BYTES_TYPE if form.text is None else payload.TEXT_TYPE
+    # A submit refuses control characters.
+    return spec.content_type.strip() or payload.guess_type(spec.payload)
 
 
 def _fits_header(text: str) -> bool:
