@@ -756,33 +756,21 @@ def test_a_second_rewind_warns_of_a_step_that_may_have_changed_its_input():
     assert warning.endswith("after an earlier redrive: book")
 
 
-def fall_back_without_a_record(**beside):
-    """`invoice` began after `card` had failed, and the last attempt did not get as far."""
+@pytest.mark.parametrize("named_by", ["", "card", "stock"])
+def test_a_redrive_warns_of_a_fallback_that_left_no_record(named_by):
+    """The last attempt did not get as far. A step that a record names had begun before."""
     world = start()
-    world.record("card", failure="declined", **beside)
+    for name, failure in ("stock", None), ("card", "declined"):
+        world.record(name, failure=failure, siblings=("invoice",) if name == named_by else ())
     world.report(world.worker, Failed(world.held, "broken", tried=("invoice",)))
     world.advance(10 * SECOND)
     world.give_up(["card"])
-    return world
-
-
-def test_a_redrive_keeps_a_failure_whose_fallback_left_no_record():
-    """Until an operator names it."""
-    world = fall_back_without_a_record()
-    assert any("fallback" in warning for warning in bulk_warnings(world))
+    assert any("fallback" in warning for warning in bulk_warnings(world)) == (not named_by)
     answer = world.redrive()
-    assert (forgotten(answer), answer.repeats_failure) == ([], True)
-    assert answer.warnings[0].endswith("as its fallback: invoice")
-
-    world.give_up(["card"])
-    answer = world.redrive(Rewind("card"))
-    assert (forgotten(answer), answer.warnings) == (["card"], ())
-
-
-def test_a_step_that_ran_beside_a_failure_is_not_its_fallback():
-    """The failure's record names it."""
-    answer = fall_back_without_a_record(siblings=("invoice",)).redrive()
-    assert (forgotten(answer), answer.warnings) == (["card"], ())
+    assert forgotten(answer) == ["card"]
+    assert [text.rpartition(": ")[2] for text in answer.warnings] == (
+        [] if named_by else ["invoice"]
+    )
 
 
 def bulk_warnings(world, rewind=None):

@@ -82,7 +82,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         may_repeat_failure: Whether one is about a kept failure that may end a task.
         may_repeat_sibling: Whether one is about steps that may have begun beside the named entry.
         may_keep_follower: Whether one is about kept steps that may have used a forgotten result.
-        may_have_fallback: Whether one is about a failure that is kept for an unrecorded fallback.
+        may_have_fallback: Whether one is about an unrecorded fallback of a forgotten failure.
         has_full_journal: Whether one is about a journal that may lack room for another step.
         has_late_subtask: Whether one is about a subtask that loses its place in a sequence.
     """

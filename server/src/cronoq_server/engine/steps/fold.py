@@ -117,6 +117,12 @@ class Fold:
             found.pop(step, None)
         return found
 
+    def running_at(self, key: Key) -> set[str]:
+        """The steps that began in an entry's attempt before its record; each is named only once."""
+        records = self._siblings.get(self.entries[key].attempt, ())
+        earlier = (siblings for number, _, siblings in records if number <= self.rows[key])
+        return {name for siblings in earlier for name in siblings.split("\n")}
+
     def _add_step(self, row: JournalEntry) -> None:
         key = (True, row.name)
         self._last_attempt = row.attempt

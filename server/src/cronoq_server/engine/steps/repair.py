@@ -10,7 +10,6 @@ import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
-from itertools import takewhile
 
 import msgspec
 
@@ -55,8 +54,7 @@ class Repair(msgspec.Struct, frozen=True):
         doubtful_failure: The name of a kept failure that the handler may not have acted on.
         possible_siblings: Finished steps that are forgotten, but may have begun beside the entry.
         possible_followers: Finished steps that are kept, but may have used a forgotten outcome.
-        possible_fallbacks: Steps without a record that may have reacted to a failure, which is
-            therefore kept although it ended the task.
+        possible_fallbacks: Steps without a record that may have reacted to a forgotten failure.
     """
 
     forgotten: tuple[JournalEntry, ...] = ()
@@ -126,9 +124,7 @@ def plan_repair(
             f"or from an entry no later than its first registered compensation, {first.name!r}"
         )
         return not_redrivable(end.task_id, "compensated", message)
-    unhandled = _unhandled(journal, calls, end)
-    acted_on, fallbacks = _possible_fallbacks(rows, calls, unhandled - named, end)
-    unnamed = _never_woke(calls, end) | (unhandled - acted_on)
+    unnamed = _never_woke(calls, end) | _unhandled(journal, calls, end)
     if rewind and any(calls[key].subtask for key in unnamed & named):
         named |= _with_parts(calls, [key for key in unnamed if calls[key].subtask in unresumable])
     unnamed -= named
@@ -154,7 +150,7 @@ def plan_repair(
         doubtful_failure=_doubtful_failure(journal, calls, end, kept_failures),
         possible_siblings=_possible_siblings(journal, calls, named, rewind.entry) if rewind else (),
         possible_followers=_possible_followers(journal, named),
-        possible_fallbacks=fallbacks,
+        possible_fallbacks=_possible_fallbacks(journal, calls, unnamed, end),
     )
 
 
@@ -341,32 +337,22 @@ def _possible_followers(journal: Fold, rewound: set[Key]) -> tuple[str, ...]:
 
 
 def _possible_fallbacks(
-    rows: Sequence[JournalEntry],
-    calls: dict[Key, JournalEntry],
-    failures: set[Key],
-    end: StatusChanged,
-) -> tuple[set[Key], tuple[str, ...]]:
-    """The failures that an earlier attempt may have acted on, and the steps that suggest so.
+    journal: Fold, calls: dict[Key, JournalEntry], failures: set[Key], end: StatusChanged
+) -> tuple[str, ...]:
+    """The worker reports only what the last attempt did about a failure.
 
-    The worker reports only what the last attempt did about a failure. If `invoice` began after
-    `card` had failed, but left no record, another try of `card` could make both take effect.
+    The failure is forgotten all the same. Most such steps are siblings that began late, or belong
+    to older code, and keeping it would make each plain redrive of their tasks fail.
     """
-    if end.journal is None or not failures:
-        return set(), ()
-    # A call whose failure an earlier redrive forgot counts as tried too.
-    since_restart = takewhile(lambda row: row.kind != EntryKind.RESTART, reversed(rows))
-    failed = (row for row in since_restart if row.state in _FAILURES)
-    unrecorded = set(end.journal.tried).difference(map(_name_of, (*calls.values(), *failed)))
-    acted_on: list[Key] = []
-    found: set[str] = set()
-    for key in failures if unrecorded else ():
-        entry = calls[key]
-        # The handler receives a wait's failure in the attempt after it.
-        was_received = entry.attempt + (entry.kind in WAITS) < end.attempt
-        if was_received and (later := unrecorded.difference(entry.siblings.split("\n"))):
-            acted_on.append(key)
-            found |= later
-    return _with_parts(calls, acted_on), tuple(name for name in end.journal.tried if name in found)
+    # The handler receives a wait's failure in the attempt after it.
+    received = [
+        key for key in failures if calls[key].attempt + (calls[key].kind in WAITS) < end.attempt
+    ]
+    if end.journal is None or not end.journal.tried or not received:
+        return ()
+    first = min(received, key=journal.rows.__getitem__)
+    known = set(map(_name_of, calls.values())) | journal.running_at(first)
+    return tuple(name for name in end.journal.tried if name not in known)
 
 
 def _try_since(journal: Fold, key: Key, attempt: int) -> Try | None:

@@ -107,7 +107,7 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         )
     if done.may_have_fallback:
         yield (
-            "some tasks keep a failure whose fallback may have taken effect without a record; "
+            "some tasks forget a failure whose fallback may have taken effect without a record; "
             "a task's own dry run names it"
         )
     if done.may_repeat_failure:

@@ -270,8 +270,8 @@ def _fallback_warning(plans: list[_Plan]) -> str:
     for plan in plans:
         if names := list(plan.repair.possible_fallbacks):
             return (
-                f"task {plan.stored.task_id} keeps its failure unless it is redriven from that "
-                "entry, as these steps left no record and may have taken effect as its fallback: "
+                f"these steps of task {plan.stored.task_id} began but left no record; a fallback "
+                "among them may have taken effect, although the failure before it is forgotten: "
                 f"{listed(names)}"
             )
     return ""
