@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from cronoq_server import process_memory
+from cronoq_server import app, process_memory
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.services.history import History
 from cronoq_server.app import Server
@@ -18,6 +18,7 @@ from cronoq_server.config import Address, Config, ServerConfig
 from cronoq_server.runtime import memory_watch
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.stores import StoreSettings, open_store
+from cronoq_server.stores.base import Unavailable
 from cronoq_server.testing.faults import Fault, FaultyStore
 from tests.api.conftest import Edge, reason_of, serving
 
@@ -114,6 +115,29 @@ async def test_a_leadership_leaves_nothing_in_memory() -> None:
         assert await reason(edge.submit()) == "STORE_UNAVAILABLE"
         await answered(edge, kept)
         assert driver() is None
+
+
+@pytest.mark.usefixtures("production_gc")
+async def test_a_failed_recovery_is_freed_before_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the process grows by a second backlog, which lowers its limit."""
+    store, engines, survivors = faulty(), [], []
+    recover, make = store.recover, app.Engine
+
+    def new_engine(*arguments: Any) -> Any:
+        survivors.extend(earlier for earlier in engines if earlier() is not None)
+        engines.append(weakref.ref(engine := make(*arguments)))
+        return engine
+
+    async def recover_at_the_second_try(*arguments: Any) -> Any:
+        async for chunk in recover(*arguments):
+            yield chunk
+        if len(engines) == 1:
+            raise Unavailable("the database has restarted")
+
+    monkeypatch.setattr(app, "Engine", new_engine)
+    monkeypatch.setattr(store, "recover", recover_at_the_second_try)
+    async with serving(store=store):
+        assert (len(engines), survivors) == (2, [])
 
 
 async def test_freed_memory_is_room_in_the_next_leadership(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import math
 import os
 import select
@@ -15,6 +16,7 @@ import signal
 import ssl
 import stat
 import time
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -154,6 +156,7 @@ class Server:
         self._config_of_engine = config
         self._leadership: Leadership | None = None
         self._current_engine: Engine | None = None
+        self._last_engine: Callable[[], Engine | None] = lambda: None
         self._scalers: Scalers | None = None
         self._figure_places = Places()
         tls = config.server.tls
@@ -472,7 +475,11 @@ class Server:
         settings = engine_settings(localized(self._config), leadership, self._store)
         warn_of_unsigned_ids(settings)
         self._config_of_engine = self._config
+        if self._last_engine() is not None:
+            # Its recovery failed, or a call still held it. Two backlogs would enlarge the heap.
+            gc.collect()
         self._current_engine = Engine(settings, SystemRandom())
+        self._last_engine = weakref.ref(self._current_engine)
         self._current_engine.tally.is_on = self._config.figures.enabled  # recovery ends attempts
         return self._current_engine
 

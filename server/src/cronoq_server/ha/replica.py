@@ -240,7 +240,8 @@ class Replica:
             log.warning("leadership lost: %s", error, extra={"action": "leadership_lost"})
             return Ending.FENCED
         except Unavailable as error:
-            log.error("recovery failed, trying again: %s", error, extra={"action": "store_late"})
+            reason = str(error)  # a kept log record would hold the error's frames, and the engine
+            log.error("recovery failed, trying again: %s", reason, extra={"action": "store_late"})
             return Ending.FENCED
         except Rejected as error:
             log.error("recovery failed: %s", error, extra={"action": "store_rejected"})
