@@ -748,6 +748,9 @@ class Processes(Case):
 class Command(Case):
     """The worker."""
 
+    def test_links_have_the_sites_prefix(self):
+        assert finished(tasks.link_prefix.enqueue()).return_value == "/shop/"
+
     def test_a_connection_that_the_database_closed_is_replaced(self):
         _, session = finished(tasks.pids.enqueue()).return_value
         with connection.cursor() as cursor:

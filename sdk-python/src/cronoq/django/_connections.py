@@ -20,6 +20,8 @@ T = TypeVar("T")
 
 logger = SafeLogger("cronoq.worker")
 
+_TAKE_S = 0.1
+
 
 @contextlib.contextmanager
 def clean_connections(*, is_alone: bool) -> Iterator[None]:
@@ -144,4 +146,21 @@ def _close_dead_connections() -> None:
         if database.get("OPTIONS", {}).get("pool") and db.connections[alias].vendor == "postgresql":
             pool = getattr(db.connections[alias], "pool", None)
             if pool is not None and not pool.closed:
-                pool.check()
+                _check_pool(pool)
+
+
+def _check_pool(pool: Any) -> None:
+    """Tries each idle connection. `pool.check()` also adds one, before psycopg-pool 3.3.4."""
+    from psycopg import Error
+
+    for _ in range(pool.get_stats()["pool_available"]):
+        try:
+            connection = pool.getconn(timeout=_TAKE_S)
+        except Error:  # Other threads have taken them.
+            return
+        try:
+            pool.check_connection(connection)
+        except Error:
+            connection.close()  # The pool replaces it.
+        finally:
+            pool.putconn(connection)

@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from django.conf import settings
+from django.urls import get_script_prefix, set_script_prefix
 from django.utils import timezone, translation
 
 from cronoq import (
@@ -219,6 +220,8 @@ class DjangoWorkers:
             results.apply_history(result, earlier)
 
     def _handle(self, attempt: Attempt) -> results.Output:
+        if settings.FORCE_SCRIPT_NAME and get_script_prefix() == "/":
+            set_script_prefix(settings.FORCE_SCRIPT_NAME)  # `django.setup` sets only its thread's.
         with clean_connections(is_alone=isinstance(attempt._host, ChildHost)):
             call, result = self._load(attempt)  # What an import activates is meant to last.
             with _restoring_locale():

@@ -5,6 +5,7 @@ import django
 SECRET_KEY = "test"
 DEBUG = USE_TZ = True
 TIME_ZONE = "Asia/Tokyo"
+FORCE_SCRIPT_NAME = "/shop"
 INSTALLED_APPS = ["cronoq.django", "cronoq.django.outbox"]
 if django.VERSION < (6,):
     INSTALLED_APPS.append("django_tasks")

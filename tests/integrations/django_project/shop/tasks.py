@@ -12,6 +12,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache import cache
 from django.db import connections, transaction
 from django.template import Context, Engine
+from django.urls import get_script_prefix
 
 from cronoq import Cancel, Retryable, Snooze, current_attempt
 from cronoq.django import task_options
@@ -118,6 +119,12 @@ def history_of(result_id):
     result = RESULTS[result_id]
     errors = [error.traceback for error in result.errors]
     return errors, result.started_at.isoformat(), result.worker_ids
+
+
+@task
+def link_prefix():
+    """What `reverse` puts before a path."""
+    return get_script_prefix()
 
 
 @task
