@@ -28,6 +28,18 @@ def test_pause_survives_deploys_and_is_caught_up(catch_up: CatchUp, made: int) -
     assert (len(occurrences(world)), stored(world).skipped) == (made, 10 - made)
 
 
+def test_a_pause_is_no_lag() -> None:
+    """Else each resume would raise the alert about late occurrences."""
+    world = World()
+    put(world)
+    world.ask(PauseSchedule(world.call(), "s", True))
+    world.advance(TO_MINUTE + 30 * SECOND)
+    world.ask(PauseSchedule(world.call(), "s", False))
+    world.advance(SECOND)
+    assert len(occurrences(world)) == 1
+    assert world.engine._state.capacity.pools["default"].quality.lagged.spread().total <= SECOND
+
+
 def test_put_ends_the_pause_that_a_put_began() -> None:
     """EN-124: unless an operator has paused it as well."""
     world = World()

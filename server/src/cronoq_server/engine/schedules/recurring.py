@@ -196,6 +196,8 @@ def _view(unit: UnitOfWork, schedule: Schedule) -> ScheduleView:
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:
     """Applies a schedule's new state: writes it and arms its next instant."""
     name = schedule.stored.spec.name
+    if (old := unit.state.schedules.by_name.get(name)) is not None:
+        schedule.resumed_at = unit.now.wall if old.stored.paused else old.resumed_at
     unit.state.schedules.put(schedule)
     unit.saved[name] = schedule
     arm(unit.state, schedule)
@@ -511,7 +513,7 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         prefix = occurrence_prefix(stored, nominal)
         _create(unit, schedule, key, instant, behind, prefix)
         latest_at = max(latest_at, nominal)
-        lag = max(0, unit.now.wall - instant)
+        lag = max(0, unit.now.wall - max(instant, schedule.resumed_at))  # a pause is no lag
         unit.state.capacity.pools[spec.template.pool].quality.lagged.count(lag)
     stored = schedule.stored
     if skipped:

@@ -22,14 +22,15 @@ class Schedule:
     """A schedule at work: its stored state, and its timetable.
 
     `timetable` is None when the stored expression or zone can't be read (any more): it is kept,
-    shown, and never due.
+    shown, and never due. `resumed_at` is when this leader last resumed it, or 0.
     """
 
-    __slots__ = ("stored", "timetable")
+    __slots__ = ("resumed_at", "stored", "timetable")
 
     def __init__(self, stored: StoredSchedule, timetable: Timetable | None) -> None:
         self.stored = stored
         self.timetable = timetable
+        self.resumed_at: Instant = 0
 
     @property
     def due_at(self) -> Instant | None:
