@@ -298,6 +298,23 @@ def test_a_subprocess_that_runs_the_fork_handlers_gets_one_warning():
     assert [line[:3] for line in done.stderr.splitlines()] == ["ran", "a s", "ran", "ran"]
 
 
+def test_only_a_child_that_goes_on_resets_the_channels():
+    """Before an `exec`, that can hang on a lock that another thread held at the fork."""
+    script = """if True:
+        import cronoq.transport._grpc, os, subprocess
+        channel = cronoq.transport._grpc.load().insecure_channel("unix:/nonexistent")
+        reset = lambda *_: os.write(1, b"reset ")
+        channel._postfork_child = channel._close_on_fork = reset
+        subprocess.run(["echo", "-n", "subprocess "], preexec_fn=int)
+        if not os.fork():
+            os._exit(0)
+        os.wait()
+    """
+    command = [sys.executable, "-Wignore", "-c", script]
+    output = subprocess.check_output(command, text=True, timeout=3 * PATIENCE_S)
+    assert output == "subprocess reset "
+
+
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
 async def test_waits_are_handed_over_under_an_eager_task_factory(cronoq_server, monkeypatch):
     """A stream that opened before it knew what it replaces would wait out the handover."""

@@ -10,6 +10,7 @@ import importlib
 import os
 import sys
 import threading
+from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
@@ -54,28 +55,55 @@ def _allow_imports() -> None:
     _importing.release()
 
 
-def _after_fork_in_parent() -> None:
-    _allow_imports()
+def _before_fork() -> None:
     # Only `preexec_fn` and uvloop run these hooks for a subprocess.
     caller = sys._getframe().f_back
-    if caller and caller.f_globals.get("__name__") in ("subprocess", "asyncio.subprocess"):
-        is_enabled = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "true", "yes")
-        if is_enabled and "grpc" in sys.modules:
-            _warn_of_subprocesses()
+    module = caller.f_globals.get("__name__") if caller else None
+    is_enabled = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "true", "yes")
+    _hold_imports()
+    if module in ("subprocess", "asyncio.subprocess") and is_enabled and "grpc" in sys.modules:
+        _spare_channels()
+        _warn_of_subprocesses()
+
+
+def _after_fork_in_parent() -> None:
+    _Channels.is_hidden = False
+    _allow_imports()
+
+
+class _Channels(set[object]):
+    """gRPC's open channels, which it resets in a forked child.
+
+    That can wait for ever for a lock of another thread. A child that only calls `exec` has no use
+    for them, and its parent's event loop would hang with it.
+    """
+
+    is_hidden = False
+
+    def __iter__(self) -> Iterator[object]:
+        return iter(()) if self.is_hidden else super().__iter__()
+
+
+def _spare_channels() -> None:
+    # There is no public way to skip the handlers for one fork.
+    state: Any = getattr(sys.modules.get("grpc._cython.cygrpc"), "_fork_state", None)
+    if type(getattr(state, "channels", None)) is set:
+        state.channels = _Channels(state.channels)
+    _Channels.is_hidden = True
 
 
 @functools.cache
 def _warn_of_subprocesses() -> None:
     SafeLogger("cronoq").warning(
         "a subprocess was started with preexec_fn or under uvloop, where gRPC's fork handlers "
-        "delay it by a second, or hang it; set %s=0 unless forked children use cronoq",
+        "delay it by a second; set %s=0 unless forked children use cronoq",
         _FORK_SUPPORT,
     )
 
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_hold_imports, after_in_parent=_after_fork_in_parent, after_in_child=_allow_imports
+        before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_allow_imports
     )
 
 # A program that has imported gRPC before decides for itself.
