@@ -45,10 +45,16 @@ func (c JSONCodec) encode(value any) ([]byte, string, error) {
 			payload, err = marshalJSON(value)
 		}
 	}
-	if err == nil && bytes.Contains(payload, []byte(`\ufffd`)) {
+	if err == nil && hasReplacement(payload) {
 		err = checkUTF8(reflect.ValueOf(value))
 	}
 	return payload, jsonType, err
+}
+
+// hasReplacement reports whether encoding/json may have replaced invalid UTF-8. It escapes the
+// replacement character only before Go 1.27.
+func hasReplacement(text []byte) bool {
+	return bytes.Contains(text, []byte(`\ufffd`)) || bytes.Contains(text, []byte("\ufffd"))
 }
 
 func marshalJSON(value any) ([]byte, error) {

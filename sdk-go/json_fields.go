@@ -118,8 +118,11 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 		}
 		options := strings.Split(tag, ",")
 		name, options, path := options[0], options[1:], slices.Concat(index, field.Index)
-		if key == "json" && strings.ContainsFunc(name, invalidatesName) {
+		if key == "json" && !takesSymbols && strings.ContainsFunc(name, invalidatesName) {
 			name = ""
+		}
+		if takesEmbed && tag == field.Tag.Get("json") && slices.Contains(options, "embed") {
+			isEmbedded = held.Kind() == reflect.Struct
 		}
 		if isEmbedded && name == "" {
 			if !slices.Contains(outer, held) {
@@ -149,7 +152,18 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 	return fields
 }
 
-// invalidatesName reports whether encoding/json ignores a tag's name that has this character.
+// Since Go 1.27, encoding/json takes symbols in a tag's name, and the option "embed". An experiment
+// can turn that on or off, so the version does not tell.
+var takesSymbols, takesEmbed = func() (bool, bool) {
+	var probe struct {
+		Symbol int             `json:"€"`
+		Outer  struct{ N int } `json:",embed"`
+	}
+	_ = json.Unmarshal([]byte(`{"€":1,"N":1}`), &probe)
+	return probe.Symbol == 1, probe.Outer.N == 1
+}()
+
+// invalidatesName reports whether encoding/json may ignore a tag's name that has this character.
 func invalidatesName(letter rune) bool {
 	if ' ' <= letter && letter <= '~' {
 		return strings.ContainsRune("\"'`\\", letter)

@@ -232,7 +232,7 @@ func (w *msgpackWriter) writeStruct(record reflect.Value, depth int) error {
 		case !value.IsValid():
 		case fields[index].isQuoted && reflect.Indirect(value).IsValid():
 			text, failure := marshalJSON(value.Interface())
-			if bytes.Contains(text, []byte(`\ufffd`)) {
+			if hasReplacement(text) {
 				failure = checkUTF8(value)
 			}
 			err = cmp.Or(failure, w.EncodeString(fields[index].name), w.EncodeString(string(text)))
