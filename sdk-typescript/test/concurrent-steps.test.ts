@@ -169,15 +169,18 @@ describe("steps that await one promise", () => {
 });
 
 describe("a step that awaits another step", () => {
-  it("uses no try for that step's error", async () => {
-    let tries = 0;
-    const login = (): unknown => ((tries += 1) === 1 ? Promise.reject(new Error("reset")) : "t");
-    const run = await runTask((_, attempt) => {
-      const token = attempt.step("token", login);
-      return attempt.step("charge", async () => await token, { retries: 0 });
+  for (const cause of [undefined, new Retryable("busy")]) {
+    it(`uses no try for that step's error, caused by ${String(cause)}`, async () => {
+      let tries = 0;
+      const login = (): unknown =>
+        (tries += 1) === 1 ? Promise.reject(new Error("reset", { cause })) : "t";
+      const run = await runTask((_, attempt) => {
+        const token = attempt.step("token", login);
+        return attempt.step("charge", async () => await token, { retries: 0 });
+      });
+      assert.equal(run.value(), "t");
     });
-    assert.equal(run.value(), "t");
-  });
+  }
 });
 
 describe("a replay", () => {

@@ -499,5 +499,8 @@ it("valibot gets a Set of bigints or dates, also as the `as` of a result", async
   const value = { ids: new Set([1n, 2n]), days: new Set([new Date(0)]) };
   const run = await runTask(defineTask("ids", { payload: ids }), (given) => given, value);
   assert.deepEqual(run.value(ids), value);
+  assert.deepEqual(run.value(v.object({ ids: v.fallback(v.set(v.bigint()), new Set<bigint>()) })), {
+    ids: value.ids,
+  });
   assert.throws(() => run.value(v.string()), /Expected string/);
 });

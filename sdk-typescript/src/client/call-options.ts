@@ -1,6 +1,6 @@
 /** The options of a client's calls, and the shapes that they are checked against. */
 
-import type { Schema } from "../payloads/schema.js";
+import type { Parser } from "../payloads/codecs.js";
 import type { Instant, Priority } from "../spec.js";
 import type { Shape } from "../util/fields.js";
 
@@ -72,8 +72,8 @@ export interface WaitOptions {
 
 /** Options for decoding an output. */
 export interface ResultOptions<T> extends WaitOptions {
-  /** Validates the decoded value: a synchronous Standard Schema, or anything that has `parse`. */
-  readonly as?: Schema<T> | undefined;
+  /** Validates the decoded value: a zod schema, or anything that has `parse`. */
+  readonly as?: Parser<T> | undefined;
 }
 
 /** Options of a cancellation. */

@@ -31,7 +31,7 @@ import { BulkAction as WireAction, SubmitMode, TasksService } from "../gen/crono
 import { type ClientOptions, clientSettings, FOREVER_MS, type Submission } from "../options.js";
 import { decodeOutput, type Encoded, encodeWith, signalType } from "../payloads/codecs.js";
 import { validated, withSnapshot } from "../payloads/outgoing.js";
-import { decodeValidated, type Schema } from "../payloads/schema.js";
+import { type WithSchema, decodeValidated, type Schema } from "../payloads/schema.js";
 import {
   type BulkAction,
   isTerminal,
@@ -529,7 +529,7 @@ export class Client extends KindCalls implements AsyncDisposable {
    */
   follow<T = unknown>(
     target: Target,
-    options: FollowOptions<T> = {},
+    options: WithSchema<FollowOptions<T>, T> = {},
   ): AsyncGenerator<Chunk<T>, void, undefined> {
     return interruptible((link) => readChunks(this.caller, target, options, link));
   }
@@ -643,10 +643,10 @@ export class Client extends KindCalls implements AsyncDisposable {
     target: TypedTaskHandle<Result>,
     options?: WaitOptions & { readonly as?: undefined },
   ): Promise<Result>;
-  result<T = unknown>(target: Target, options?: ResultOptions<T>): Promise<T>;
+  result<T = unknown>(target: Target, options?: WithSchema<ResultOptions<T>, T>): Promise<T>;
   async result(
     first: Target | TaskDefinition,
-    second?: Target | ResultOptions<unknown>,
+    second?: Target | WithSchema<ResultOptions<unknown>, unknown>,
     third?: WaitOptions,
   ): Promise<unknown> {
     if (isDefinition(first)) {

@@ -1,5 +1,6 @@
 /** What a submit returns. */
 
+import type { WithSchema } from "../payloads/schema.js";
 import type { HasId } from "../spec.js";
 import { brand } from "../util/shared.js";
 import type { TaskResult } from "../views.js";
@@ -7,7 +8,7 @@ import type { CancelOptions, ResultOptions, WaitOptions } from "./call-options.j
 
 /** The calls of a client that a handle makes. */
 interface TaskCalls {
-  result<T>(id: bigint, options: ResultOptions<T>): Promise<T>;
+  result<T>(id: bigint, options: WithSchema<ResultOptions<T>, T>): Promise<T>;
   wait(id: bigint, options: WaitOptions): Promise<TaskResult>;
   cancel(id: bigint, options: CancelOptions): Promise<boolean>;
 }
@@ -29,7 +30,7 @@ export class TaskHandle implements HasId {
   }
 
   /** Waits for success and returns the decoded output; see `Client.result`. */
-  result<T = unknown>(options: ResultOptions<T> = {}): Promise<T> {
+  result<T = unknown>(options: WithSchema<ResultOptions<T>, T> = {}): Promise<T> {
     return this.#client.result(this.id, options);
   }
 
@@ -65,8 +66,8 @@ export class TypedTaskHandle<Result> extends TaskHandle {
 
   /** Waits for success and returns the result, validated by the definition's schema or by `as`. */
   override result(options?: WaitOptions & { readonly as?: undefined }): Promise<Result>;
-  override result<T>(options: ResultOptions<T>): Promise<T>;
-  override result(options: ResultOptions<unknown> = {}): Promise<unknown> {
+  override result<T>(options: WithSchema<ResultOptions<T>, T>): Promise<T>;
+  override result(options: WithSchema<ResultOptions<unknown>, unknown> = {}): Promise<unknown> {
     return options.as === undefined ? this.#read(options) : super.result(options);
   }
 }

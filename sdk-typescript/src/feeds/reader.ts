@@ -11,8 +11,8 @@ import {
 } from "../errors.js";
 import { Feed, FeedEntries, type FeedEntry, TaskStatus } from "../gen/cronoq/v1/task.js";
 import { type FeedPart, type ReadFeedRequest, TasksService } from "../gen/cronoq/v1/tasks.js";
-import { decodeOutput } from "../payloads/codecs.js";
-import type { Schema } from "../payloads/schema.js";
+import { decodeOutput, type Parser } from "../payloads/codecs.js";
+import type { WithSchema } from "../payloads/schema.js";
 import { LogLevel, type Target } from "../spec.js";
 import { instantOf, writeRef } from "../transport/convert.js";
 import type { LinkSignal } from "../util/abort.js";
@@ -62,7 +62,7 @@ interface ReadOptions {
 /** Options of `Client.follow`. */
 export interface FollowOptions<T> extends ReadOptions {
   /** Validates each chunk. */
-  readonly as?: Schema<T> | undefined;
+  readonly as?: Parser<T> | undefined;
 }
 
 /** Options of `Client.logs`. */
@@ -101,7 +101,7 @@ export async function* readLogs(
 export async function* readChunks<T>(
   caller: Caller,
   target: Target,
-  options: FollowOptions<T>,
+  options: WithSchema<FollowOptions<T>, T>,
   link: LinkSignal,
 ): AsyncGenerator<Chunk<T>, void, undefined> {
   checkFields(options, { ...READ, as: "any" });

@@ -20,6 +20,7 @@ import { PayloadError } from "../errors.js";
 import { copyOf, unshared } from "../util/bytes.js";
 import { shared } from "../util/shared.js";
 import { textOf } from "../util/thrown.js";
+import { ORIGINAL } from "./declared.js";
 import { restoreFloats, writeWithFloats } from "./float-runs.js";
 import { inAnyForm, runSync } from "./forms.js";
 import { isTextUtf8, withSpareBoms } from "./msgpack-utf8.js";
@@ -301,9 +302,12 @@ export function decodeWith(
 /** A schema without `parse`, such as valibot's, is used through its standard interface. */
 function parserOf(schema: Schema | undefined): Parser<unknown> | undefined {
   const standard = schema as StandardSchemaV1 | null | undefined;
-  return standard?.["~standard"] === undefined || "parse" in standard
-    ? (schema as Parser<unknown> | undefined)
-    : { parse: (value) => parseStandard(standard, value) };
+  if (standard?.["~standard"] === undefined || "parse" in standard) {
+    return schema as Parser<unknown> | undefined;
+  }
+  const parse = (value: unknown): unknown => parseStandard(standard, value);
+  const wrapper = { "~standard": standard["~standard"], [ORIGINAL]: standard, parse };
+  return wrapper;
 }
 
 /** Decodes a journal entry, which may be empty, as `decodeOutput` does. */

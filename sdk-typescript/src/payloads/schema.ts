@@ -11,6 +11,9 @@ import { accepted, asPayload, asResult, isNone, parseStandard, tryParse } from "
 /** A Standard Schema, such as one of zod, valibot or arktype, or anything that has `parse`. */
 export type Schema<T = unknown> = StandardSchemaV1<unknown, T> | Parser<T>;
 
+/** Options whose `as` may also be a synchronous Standard Schema without `parse`, such as valibot's. */
+export type WithSchema<Options, T> = Omit<Options, "as"> & { readonly as?: Schema<T> | undefined };
+
 /** The type that a schema accepts. */
 export type InputOf<S> = S extends StandardSchemaV1 ? StandardSchemaV1.InferInput<S> : OutputOf<S>;
 

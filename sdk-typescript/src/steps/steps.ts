@@ -247,7 +247,7 @@ class StepTry {
     const { name, policy } = this.#step;
     const end = endOf(raw);
     const kind = end === undefined ? "retryable" : kindOfEnd(end);
-    if (journal.isPassedOn(end ?? raw, this.#running)) {
+    if ([raw, end ?? raw].some((error) => journal.isPassedOn(error, this.#running))) {
       return raw; // A misuse, or the error of a step that it has awaited, is not this step's outcome.
     }
     if (isSnooze(raw) || kind === "reject") {

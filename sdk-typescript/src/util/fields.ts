@@ -30,7 +30,7 @@ const TYPES = {
     (value) => isObject(value) && Object.entries(value).every((pair) => pair.every(isString)),
   ],
   parser: [
-    "a schema, or anything else that has parse()",
+    "something that has parse(), such as a zod schema",
     (value) => typeof (value as { parse?: unknown }).parse === "function",
   ],
   signal: ["an AbortSignal", (value) => isObject(value) && "throwIfAborted" in value],

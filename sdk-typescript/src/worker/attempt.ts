@@ -6,8 +6,8 @@ import { OutputUnavailableError, PayloadError, TooLargeError } from "../errors.j
 import { failureField } from "../failure-info.js";
 import { CHUNK_BYTES_MAX } from "../feeds/writer.js";
 import { Priority as WirePriority } from "../gen/cronoq/v1/task.js";
-import { decodeOutput, decodeWith, encodeOutput } from "../payloads/codecs.js";
-import type { Schema } from "../payloads/schema.js";
+import { decodeOutput, decodeWith, encodeOutput, type Parser } from "../payloads/codecs.js";
+import type { WithSchema } from "../payloads/schema.js";
 import { LogLevel, Priority, type TaskStatus } from "../spec.js";
 import { JournalCalls } from "../steps/calls.js";
 import { usedJournal } from "../steps/journal.js";
@@ -42,7 +42,7 @@ export type Interceptor = (attempt: Attempt, next: () => Promise<unknown>) => Pr
 /** Options for reading a parent's output. */
 export interface OutputOptions<T> {
   /** Validates the decoded value. */
-  readonly as?: Schema<T> | undefined;
+  readonly as?: Parser<T> | undefined;
 }
 
 /** How a parent ended. */
@@ -254,7 +254,10 @@ export class Attempt extends JournalCalls {
    * @throws {OutputUnavailableError} The parent succeeded, but its output is no longer kept.
    * @throws {PayloadError} The output is not what is wanted.
    */
-  async output<T = unknown>(parent: bigint, options: OutputOptions<T> = {}): Promise<T> {
+  async output<T = unknown>(
+    parent: bigint,
+    options: WithSchema<OutputOptions<T>, T> = {},
+  ): Promise<T> {
     const answer = await this.#host.fetchOutput(this.#run.lease, checkedId(parent, "parent"));
     const { codec } = this.#host;
     if (answer.output !== undefined) {
@@ -276,7 +279,7 @@ export class Attempt extends JournalCalls {
   /** Returns the status of a parent, and its output if it has one. A missing output is no error. */
   async parentResult<T = unknown>(
     parent: bigint,
-    options: OutputOptions<T> = {},
+    options: WithSchema<OutputOptions<T>, T> = {},
   ): Promise<ParentResult<T>> {
     const id = checkedId(parent, "parent");
     const { contentType, failure, output, status } = await this.#host.fetchOutput(
