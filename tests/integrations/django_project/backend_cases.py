@@ -761,13 +761,15 @@ class Command(Case):
     if django.VERSION >= (5, 1):
 
         def test_pooled_connections_that_the_database_closed_are_replaced(self):
-            _, session = finished(tasks.pids.enqueue("pooled")).return_value
-            with connection.cursor() as cursor:
-                cursor.execute(
-                    "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
-                    "WHERE application_name = 'pooled'"
-                )
-            assert finished(tasks.pids.enqueue("pooled")).return_value[1] != session
+            for alias in "pooled", "checked":
+                _, session = finished(tasks.pids.enqueue(alias)).return_value
+                with connection.cursor() as cursor:
+                    cursor.execute(
+                        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
+                        "WHERE application_name = %s",
+                        [alias],
+                    )
+                assert finished(tasks.pids.enqueue(alias)).return_value[1] != session
 
     def test_a_task_does_not_commit_what_an_earlier_one_left(self):
         items = {then: f"{then}-{os.getpid()}" for then in ("raise", "return", "commit")}

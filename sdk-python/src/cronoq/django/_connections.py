@@ -154,10 +154,12 @@ def _check_pool(pool: Any) -> None:
     from psycopg import Error
 
     for _ in range(pool.get_stats()["pool_available"]):
+        if not pool.get_stats()["pool_available"]:  # Other threads have taken them.
+            return
         try:
             connection = pool.getconn(timeout=_TAKE_S)
-        except Error:  # Other threads have taken them.
-            return
+        except Error:  # With `CONN_HEALTH_CHECKS`, the pool has found a dead one itself.
+            continue
         try:
             pool.check_connection(connection)
         except Error:

@@ -19,6 +19,8 @@ DATABASES = {
 if django.VERSION >= (5, 1):
     _POOLED = {"pool": True, "application_name": "pooled"}
     DATABASES["pooled"] = {**_POSTGRES, "NAME": "postgres", "OPTIONS": _POOLED}
+    _CHECKED = {"pool": {"min_size": 10}, "application_name": "checked"}
+    DATABASES["checked"] = {**DATABASES["pooled"], "OPTIONS": _CHECKED, "CONN_HEALTH_CHECKS": True}
 _BACKEND = {"BACKEND": "cronoq.django.Backend", "QUEUES": ["default", "idle", "missing"]}
 TASKS = {
     "default": {**_BACKEND, "OPTIONS": {"OUTBOX": "default"}},
