@@ -18,10 +18,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{FutureExt, Link, SpanKind, SpanRef, Status, TraceContextExt, Tracer};
 use opentelemetry::{Context, KeyValue, global};
 
@@ -41,7 +42,7 @@ pub fn current_trace_context() -> BTreeMap<String, String> {
 
 fn carried(context: &Context) -> BTreeMap<String, String> {
     let mut carrier: HashMap<String, String> = HashMap::new();
-    global::get_text_map_propagator(|propagator| propagator.inject_context(context, &mut carrier));
+    with_propagator(|propagator| propagator.inject_context(context, &mut carrier));
     carrier.into_iter().collect()
 }
 
@@ -120,8 +121,21 @@ fn context_of<S: AsRef<str>>(fields: impl IntoIterator<Item = (S, S)>) -> Contex
         .into_iter()
         .map(|(name, value)| (name.as_ref().to_owned(), value.as_ref().to_owned()))
         .collect();
+    with_propagator(|propagator| propagator.extract_with_context(&Context::new(), &carrier))
+}
+
+/// Rust's default propagator does nothing, so traces would break here unnoticed.
+fn with_propagator<T>(mut work: impl FnMut(&dyn TextMapPropagator) -> T) -> T {
+    static WARNING: Once = Once::new();
     global::get_text_map_propagator(|propagator| {
-        propagator.extract_with_context(&Context::new(), &carrier)
+        if propagator.fields().next().is_none() {
+            WARNING.call_once(|| {
+                ::tracing::warn!(
+                    "no trace context is passed on; call opentelemetry::global::set_text_map_propagator"
+                );
+            });
+        }
+        work(propagator)
     })
 }
 
