@@ -121,7 +121,7 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 		if key == "json" && !takesSymbols && strings.ContainsFunc(name, invalidatesName) {
 			name = ""
 		}
-		if takesEmbed && tag == field.Tag.Get("json") && slices.Contains(options, "embed") {
+		if key == "json" && takesEmbed && slices.Contains(options, "embed") {
 			isEmbedded = held.Kind() == reflect.Struct
 		}
 		if isEmbedded && name == "" {

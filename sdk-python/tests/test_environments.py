@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 
+import grpc
 import pytest
 from scripted_server import PATIENCE_S, make_lease
 
@@ -303,8 +304,9 @@ def test_only_a_child_that_goes_on_resets_the_channels():
     script = """if True:
         import cronoq.transport._grpc, os, subprocess
         channel = cronoq.transport._grpc.load().insecure_channel("unix:/nonexistent")
-        reset = lambda *_: os.write(1, b"reset ")
-        channel._postfork_child = channel._close_on_fork = reset
+        name = "_postfork_child" if hasattr(channel, "_postfork_child") else "_close_on_fork"
+        reset = getattr(channel, name)
+        setattr(channel, name, lambda: (os.write(1, b"reset "), reset()))
         subprocess.run(["echo", "-n", "subprocess "], preexec_fn=int)
         if not os.fork():
             os._exit(0)
@@ -312,7 +314,8 @@ def test_only_a_child_that_goes_on_resets_the_channels():
     """
     command = [sys.executable, "-Wignore", "-c", script]
     output = subprocess.check_output(command, text=True, timeout=3 * PATIENCE_S)
-    assert output == "subprocess reset "
+    is_spared = tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 82)
+    assert output == ("" if is_spared else "reset ") + "subprocess reset "
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")

@@ -8,10 +8,11 @@ from __future__ import annotations
 import functools
 import importlib
 import os
+import re
 import sys
 import threading
 from collections.abc import Iterator
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 from cronoq._safe_logger import SafeLogger
@@ -56,14 +57,19 @@ def _allow_imports() -> None:
 
 
 def _before_fork() -> None:
-    # Only `preexec_fn` and uvloop run these hooks for a subprocess.
     caller = sys._getframe().f_back
-    module = caller.f_globals.get("__name__") if caller else None
     is_enabled = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "true", "yes")
     _hold_imports()
-    if module in ("subprocess", "asyncio.subprocess") and is_enabled and "grpc" in sys.modules:
+    if is_enabled and "grpc" in sys.modules and caller and _starts_subprocess(caller):
         _spare_channels()
         _warn_of_subprocesses()
+
+
+def _starts_subprocess(caller: FrameType) -> bool:
+    """Only `preexec_fn` and uvloop, which has no frames of its own, run fork hooks for one."""
+    names = set(caller.f_code.co_names)
+    is_by_loop = names & {"subprocess_exec", "subprocess_shell"} and not names & {"fork", "forkpty"}
+    return bool(is_by_loop) or caller.f_globals.get("__name__") == "subprocess"
 
 
 def _after_fork_in_parent() -> None:
@@ -85,6 +91,9 @@ class _Channels(set[object]):
 
 
 def _spare_channels() -> None:
+    version = re.findall(r"\d+", getattr(sys.modules["grpc"], "__version__", ""))
+    if tuple(map(int, version)) < (1, 82):
+        return  # These end a child whose channels stay open.
     # There is no public way to skip the handlers for one fork.
     state: Any = getattr(sys.modules.get("grpc._cython.cygrpc"), "_fork_state", None)
     if type(getattr(state, "channels", None)) is set:
@@ -96,7 +105,8 @@ def _spare_channels() -> None:
 def _warn_of_subprocesses() -> None:
     SafeLogger("cronoq").warning(
         "a subprocess was started with preexec_fn or under uvloop, where gRPC's fork handlers "
-        "delay it by a second; set %s=0 unless forked children use cronoq",
+        "delay it by a second, or before grpcio 1.82 may hang it; set %s=0 unless forked children "
+        "use cronoq",
         _FORK_SUPPORT,
     )
 
