@@ -233,7 +233,7 @@ describe("a result", () => {
     const outcome = await execute((attempt) =>
       attempt.step("a", () => ++calls, { as: Date.now as never }),
     );
-    assert.match(outcome.failure ?? "", /^step 'a': as: must be a schema/);
+    assert.match(outcome.failure ?? "", /^step 'a': as: must be something that has parse/);
     assert.equal(calls, 0);
   });
 });

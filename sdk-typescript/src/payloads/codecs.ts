@@ -26,7 +26,6 @@ import { inAnyForm, runSync } from "./forms.js";
 import { isTextUtf8, withSpareBoms } from "./msgpack-utf8.js";
 import { notingProtoKey } from "./proto-key.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
-import type { Schema } from "./schema.js";
 import { accepted, parseStandard, tryParse } from "./validation.js";
 
 export const BYTES_TYPE = "application/octet-stream";
@@ -281,7 +280,7 @@ export function decodeWith(
   codec: Codec,
   payload: Uint8Array,
   contentType: string,
-  schema: Schema | undefined,
+  schema: StandardSchemaV1 | Parser<unknown> | undefined,
 ): unknown {
   const wanted = parserOf(schema);
   try {
@@ -300,7 +299,9 @@ export function decodeWith(
 }
 
 /** A schema without `parse`, such as valibot's, is used through its standard interface. */
-function parserOf(schema: Schema | undefined): Parser<unknown> | undefined {
+function parserOf(
+  schema: StandardSchemaV1 | Parser<unknown> | undefined,
+): Parser<unknown> | undefined {
   const standard = schema as StandardSchemaV1 | null | undefined;
   if (standard?.["~standard"] === undefined || "parse" in standard) {
     return schema as Parser<unknown> | undefined;
@@ -328,7 +329,7 @@ export function decodeOutput(
   codec: Codec,
   content: Uint8Array,
   contentType: string,
-  schema: Schema | undefined,
+  schema: StandardSchemaV1 | Parser<unknown> | undefined,
 ): unknown {
   const wanted = parserOf(schema);
   try {

@@ -11,6 +11,7 @@ import { decode as unpack, encode as pack, ExtData } from "@msgpack/msgpack";
 import { PayloadError } from "../errors.js";
 import { warnOnce } from "../util/fields.js";
 import { isView } from "../util/serializable.js";
+import { parseJson } from "./escaped-keys.js";
 import { noteInteger } from "./float-runs.js";
 import { checkingTimestamps, extensionCodec, timestampKey } from "./instants.js";
 
@@ -152,7 +153,7 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
 
 /** Returns the value in JSON text; integers beyond the safe range become bigint. */
 export function readJson(text: string): unknown {
-  const value: unknown = JSON.parse(text);
+  const value = parseJson(text);
   if (!LONG_DIGITS.test(text)) {
     return value;
   }
@@ -164,7 +165,7 @@ export function readJson(text: string): unknown {
   if (marked.length === text.length) {
     return value;
   }
-  return JSON.parse(marked, (_key, item: unknown) =>
+  return parseJson(marked, (_key, item: unknown) =>
     typeof item === "string" && item.startsWith(MARK)
       ? narrowed(BigInt(item.slice(MARK.length)))
       : item,
