@@ -69,7 +69,7 @@ async def test_a_kind_is_paused_and_gets_a_task_from_its_form(visit, axe):
         await form.get_by_label("order").fill("9007199254740993")
         await form.get_by_label("your time zone").fill("2026-03-01T13:30")
         await form.get_by_label("speed").select_option(label="fast")
-        await form.get_by_label("city").fill('"Köln"')
+        await form.get_by_label("city").fill('"Köln"\nDeutz')
         for number, sku in enumerate("abc"):
             await form.get_by_role("button", name="Add an item to lines").click()
             await form.get_by_label("sku").nth(number).fill(sku)
@@ -84,7 +84,7 @@ async def test_a_kind_is_paused_and_gets_a_task_from_its_form(visit, axe):
         spec = (await client.detail("order-7")).spec
         assert json.loads(spec.payload) == {
             "order": 9007199254740993, "at": "2026-03-01T12:30:00.000Z", "speed": "fast",
-            "lines": [{"sku": "a"}, {"sku": "c", "weight": 0.5}], "to": {"city": '"Köln"'},
+            "lines": [{"sku": "a"}, {"sku": "c", "weight": 0.5}], "to": {"city": '"Köln"\nDeutz'},
             "extras": {"tape": 1},
         }  # fmt: skip
         assert (spec.timeout, spec.retry.max_attempts) == (60, 6)

@@ -24,7 +24,17 @@ _VARIABLE = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-_QUOTED = re.compile(r"""(?<![\w'"`])(?:(['"`]).*?\1|\u201c.*?\u201d|\u2018.*?\u2019)(?![\w'"`])""")
+_LETTER = r"[^\W\u2e80-\ud7ff]"
+"""Beside one, a mark is an apostrophe; but Chinese, Japanese and Korean put no space there."""
+_QUOTED = re.compile(
+    rf"""
+      (?<!{_LETTER})(?<!['"`])
+      (?:(['"`]).*?\1|\u201c.*?\u201d|\u2018.*?\u2019|\u201e.*?[\u201c\u201d])
+      (?!{_LETTER}|['"`])
+    | \u00ab.*?\u00bb | \u300c.*?\u300d
+    """,
+    re.VERBOSE,
+)
 _CUT_URL = re.compile(r"(?<=\burl[ =]')[^'\s]+$")  # `headline` has dropped its closing quote
 _JSON = re.compile(r"""\{\s*['"]""")
 _CLASS = re.compile(r"[\w.]+: ")

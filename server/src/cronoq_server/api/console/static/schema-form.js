@@ -106,6 +106,8 @@ function Control({ shape, label, draft, set }) {
   const given = { value: draft ?? "", onInput: (event) => set(event.target.value) };
   const placeholder = shape.default != null && !isRounded(shape.default) ? shown(shape.default) : undefined;
   let input = html`<input ...${given} placeholder=${placeholder}/>`;
+  // An input would drop the line breaks of pasted text.
+  if (shape.control === "text" && !shape.hint) input = html`<textarea ...${given} rows=${given.value.split("\n", 8).length} placeholder=${placeholder}/>`;
   if (shape.control === "time") input = html`<input ...${given} type="datetime-local" step="1"/>`;
   if (shape.control === "json") input = html`<textarea ...${given} class="mono" rows="3" spellcheck=${false} placeholder=${placeholder}/>`;
   if (shape.control === "choice") {
