@@ -12,7 +12,14 @@ from msgspec.structs import replace
 
 from cronoq_server.engine import events
 from cronoq_server.engine.engine import Engine
-from cronoq_server.engine.model import SECOND, EngineSettings, PastAttempt, PoolSettings, Status
+from cronoq_server.engine.model import (
+    SECOND,
+    EngineSettings,
+    PastAttempt,
+    PoolSettings,
+    Status,
+    TaskSpec,
+)
 from cronoq_server.engine.mutations import ABRIDGED, StatusChanged, StoredAttempts, TaskInserted
 from cronoq_server.process_memory import MemoryGauge
 from cronoq_server.runtime.clock import SystemClock
@@ -79,6 +86,20 @@ async def test_recovery_reads_long_histories_in_small_chunks(tmp_path: Path) -> 
         with pytest.raises(Unusable, match="cronoq-server cancel"):
             await recovering.load(0)
         await recovering.abandon()
+
+
+async def test_recovery_loads_payloads_by_the_cap_and_not_by_a_higher_limit(tmp_path: Path) -> None:
+    """The leader that wrote them had lowered its limit, and left them to the store."""
+    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db"), full_sync=False))
+    async with leading(store, "test", "store", 0) as term:
+        batch = Batch(term.position + 1)
+        spec = TaskSpec(kind="k", pool="default", payload=bytes(100_000))
+        batch.add([TaskInserted(task_id, 1, spec) for task_id in range(1, 101)])
+        await store.commit(term, batch)
+        settings = EngineSettings((PoolSettings("default"),), payload_budget=1 << 30)
+        engine = Engine(settings, Highest())
+        await Recovering(engine, store, term, lambda: (2_000_000, 10_000_000, 0)).load(0)
+    assert 500_000 < engine.memory().used < 2_000_000
 
 
 @pytest.mark.parametrize(("taken", "warnings"), [(500_000, 0), (750_000, 1)])

@@ -65,6 +65,7 @@ from cronoq_server.engine.kinds import declaring, pausing
 from cronoq_server.engine.kinds.defaults import KindDefaults
 from cronoq_server.engine.kinds.views import get_kind, list_kinds
 from cronoq_server.engine.memory import fan_out, guards, limits, payloads, upkeep
+from cronoq_server.engine.memory.limits import recovery_budget
 from cronoq_server.engine.memory.pressure import Pressure
 from cronoq_server.engine.memory.recovery import lighten
 from cronoq_server.engine.model import SECOND, EngineSettings, Instant, Now, TaskFilter, TaskRef
@@ -331,7 +332,7 @@ class Engine:
 
     def payload_room(self) -> int:
         """Bytes that are left of the budget for payloads."""
-        budget = self._state.settings.payload_budget
+        budget = recovery_budget(self._state)
         return 1 << 62 if budget is None else max(0, budget - self._state.memory.live)
 
     @property

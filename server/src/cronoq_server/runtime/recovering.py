@@ -80,6 +80,8 @@ class Recovering:
             Unusable: The backlog does not fit this process's memory.
         """
         store, term = self._store, self._leadership
+        if self._gauge is not None and (reading := self._gauge()) is not None:
+            self._engine.pressure.expect(*reading[:2])
         if isinstance(store, PayloadStore):
             self._rest = store.recover_within(term, horizon, self._engine.payload_room)
         else:

@@ -70,8 +70,14 @@ def payload_budget(state: State) -> int | None:
     return 0 if pressure.is_high else min(budget, pressure.limit // 4)
 
 
+def recovery_budget(state: State) -> int | None:
+    """The same while the store is loaded; more would load what the last leader had left there."""
+    budget = state.settings.payload_budget
+    return None if budget is None else min(budget, state.memory.pressure.expected_limit // 4)
+
+
 def history_budget(state: State) -> int | None:
-    """The same for the histories of live tasks."""
+    """Like `payload_budget`, for the histories of live tasks."""
     budget = payload_budget(state)
     return None if budget is None else budget // 2
 

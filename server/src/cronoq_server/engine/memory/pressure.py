@@ -44,10 +44,11 @@ class Pressure:
         is_exhausted: Whether it has reached the cap itself, as when others fill its cgroup.
         taken: Bytes that the process takes; 0 = unknown.
         cap: Bytes that it may take; 0 = unknown.
+        expected_limit: What `limit` will be about, for the recovery before the first reading.
     """
 
     def __init__(self) -> None:
-        self.limit = UNBOUNDED
+        self.limit = self.expected_limit = UNBOUNDED
         self.is_high = self.is_exhausted = False
         self.taken = self.cap = 0
         self._held = 0  # the estimate at the last baseline, less the memory returned since
@@ -58,6 +59,13 @@ class Pressure:
         """Takes over what this process has held before; bounds follow from the next reading."""
         self.taken, self._peak, self._held = earlier.taken, earlier._peak, earlier._held
         self._trough = earlier._trough
+
+    def expect(self, taken: int, cap: int) -> None:
+        """Takes a reading before a recovery. It sets no baseline, since no task is loaded yet."""
+        trial = Pressure()
+        trial.inherit(self)
+        trial.read(taken, cap, 0)
+        self.expected_limit = trial.limit
 
     def read(self, taken: int, cap: int, estimate: int) -> None:
         """Takes a reading, and the engine's estimate at that moment."""

@@ -28,6 +28,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.restoring import has_started, restore_edges, show_as_child
 from cronoq_server.engine.kinds.recovery import restore_declarations
+from cronoq_server.engine.memory.limits import recovery_budget
 from cronoq_server.engine.model import Instant, Status
 from cronoq_server.engine.mutations import RecoveredChunk, StatusChanged, StoredTask
 from cronoq_server.engine.schedules.recurring import restore_schedules
@@ -75,7 +76,7 @@ class Restoration:
                 state.capacity.keep_orphan(stored.spec)
         tasks = make_tasks(state, chunk.live, 0)
         state.adopt_all(tasks)
-        state.memory.evict(state.settings.payload_budget, state.tasks.live)
+        state.memory.evict(recovery_budget(state), state.tasks.live)
         self._live += tasks
         for stored, task in zip(chunk.live, tasks, strict=True):
             if stored.omitted_bytes:
