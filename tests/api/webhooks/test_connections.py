@@ -147,11 +147,12 @@ async def test_a_server_that_stalls_past_the_timeout_still_reads_the_response() 
         await server.reaches(unanswered.task["id"], "dead_lettered")
 
 
-async def test_a_request_in_an_open_tunnel_counts_as_sent(tmp_path: Path) -> None:
+@pytest.mark.parametrize("host", [BEHIND_PROXY, "shop.test."])
+async def test_a_request_in_an_open_tunnel_counts_as_sent(host: str, tmp_path: Path) -> None:
     """The proxy also plays the endpoint, which reads the request and closes."""
     ca, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ca.cert_pem.write_to_path(tmp_path / "ca.pem")
-    ca.issue_cert("127.0.0.1").configure_cert(tls)
+    ca.issue_cert("127.0.0.1", "shop.test").configure_cert(tls)
 
     async def tunnel(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -161,7 +162,7 @@ async def test_a_request_in_an_open_tunnel_counts_as_sent(tmp_path: Path) -> Non
         writer.transport.abort()
 
     async with listening(tunnel) as proxy:
-        url, ca_file = f"https://{BEHIND_PROXY}", str(tmp_path / "ca.pem")
+        url, ca_file = f"https://{host}", str(tmp_path / "ca.pem")
         assert (await failure_of(WebhookConfig(url=url, proxy=proxy, ca=ca_file))).was_sent
 
 

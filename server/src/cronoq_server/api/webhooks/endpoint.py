@@ -360,14 +360,14 @@ class Connections:
                 transmission.has_connected = True
                 await take_over(details["return_value"], early)
                 opened.append(details["return_value"])
+            elif event.endswith(".start_tls.started"):
+                # No certificate has the last dot of an absolute name. httpcore's `sni_hostname`
+                # would not reach a tunnel's handshake.
+                details["server_hostname"] = details["server_hostname"].removesuffix(".")
             elif event.endswith(".start_tls.failed") and opened:
                 await opened.pop().aclose()  # httpcore leaves it open after a cancellation
 
-        extensions: dict[str, Any] = {"timeout": timeouts, "trace": trace}
-        if self.endpoint.proxy is None:  # a tunnel would check the proxy against this name
-            # No certificate has the last dot of an absolute name.
-            extensions["sni_hostname"] = self._url.raw_host.decode().removesuffix(".")
-        return extensions
+        return {"timeout": timeouts, "trace": trace}
 
     def _new_transport(self) -> httpx.AsyncHTTPTransport:
         import httpx
