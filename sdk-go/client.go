@@ -315,7 +315,7 @@ func (c *Client) idOf(ctx context.Context, target TaskRef) (uint64, error) {
 		case err == nil:
 			return info.ID, nil
 		case errors.Is(ctx.Err(), context.DeadlineExceeded):
-			return 0, failure(ErrWaitTimeout, "task %s has not ended", target)
+			return 0, failure(ErrWaitTimeout, "task %s was not seen to end before the deadline", target)
 		case ctx.Err() != nil || !(errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDeadline)):
 			return 0, err
 		}

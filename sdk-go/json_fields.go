@@ -25,6 +25,7 @@ type jsonField struct {
 	omitEmpty bool
 	omitZero  bool
 	keepsNull bool
+	takesRest bool // The option "embed" on a map or raw JSON: it holds the keys of no other field.
 	aliases   []string
 }
 
@@ -121,7 +122,8 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 		if key == "json" && !takesSymbols && strings.ContainsFunc(name, invalidatesName) {
 			name = ""
 		}
-		if key == "json" && takesEmbed && slices.Contains(options, "embed") {
+		hasEmbed := key == "json" && takesEmbed && slices.Contains(options, "embed")
+		if hasEmbed {
 			isEmbedded = held.Kind() == reflect.Struct
 		}
 		if isEmbedded && name == "" {
@@ -135,6 +137,7 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 			isQuoted: slices.Contains(options, "string") && isScalar(held.Kind()) &&
 				!implements[json.Marshaler](held) && !implements[encoding.TextMarshaler](held),
 			omitEmpty: slices.Contains(options, "omitempty"), omitZero: slices.Contains(options, "omitzero"),
+			takesRest: hasEmbed && name == "",
 		}
 		for _, option := range options {
 			if alias, isAlias := strings.CutPrefix(option, "alias:"); isAlias && key == "msgpack" {

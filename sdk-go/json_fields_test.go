@@ -35,8 +35,9 @@ func TestAStrictCodecReadsItsOwnUnusualNames(t *testing.T) {
 		Euros   int             `json:"price€"`
 		Dollars int             `json:"größe $"`
 		Inner   struct{ N int } `json:",embed"`
+		Rest    map[string]int  `json:",embed"`
 	}
-	sent := priced{1, 2, struct{ N int }{3}}
+	sent := priced{1, 2, struct{ N int }{3}, map[string]int{"other": 4}}
 	for _, codec := range []Codec{JSONCodec{Strict: true}, MsgpackCodec{Strict: true}} {
 		var got priced
 		payload, contentType, err := codec.Encode(sent)

@@ -81,8 +81,15 @@ func isBytesOrText(value any) bool {
 func checkFieldsStrictly(pairs map[string]any, of reflect.Type, fields []jsonField, isMsgpack bool, path string) error {
 	var problems []string
 	isPresent := make([]bool, len(fields))
+	rest := slices.IndexFunc(fields, func(field jsonField) bool { return field.takesRest })
 	for _, key := range slices.Sorted(maps.Keys(pairs)) {
 		index := findField(fields, key)
+		if rest >= 0 && (index < 0 || index == rest) {
+			if err := checkStrictly(map[string]any{key: pairs[key]}, fields[rest].of, isMsgpack, path); err != nil {
+				return err
+			}
+			continue
+		}
 		if index < 0 {
 			problems = append(problems, fmt.Sprintf("%s.%s is unknown", path, key))
 			continue
@@ -93,7 +100,7 @@ func checkFieldsStrictly(pairs map[string]any, of reflect.Type, fields []jsonFie
 		}
 	}
 	for index, field := range fields {
-		if !isPresent[index] && !field.omitEmpty && !field.omitZero && !staysNil(of, field.index, fields, isPresent) {
+		if !isPresent[index] && index != rest && !field.omitEmpty && !field.omitZero && !staysNil(of, field.index, fields, isPresent) {
 			problems = append(problems, fmt.Sprintf("%s.%s is missing", path, field.name))
 		}
 	}

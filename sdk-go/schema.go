@@ -163,6 +163,9 @@ func (b *schemaBuilder) object(of reflect.Type) *jsonschema.Schema {
 	if b.isMsgpack {
 		fields = infoOf(of).msgpackFields
 	}
+	if slices.ContainsFunc(fields, func(field jsonField) bool { return field.takesRest }) {
+		return &jsonschema.Schema{Type: "object"} // A generated type would drop the other keys.
+	}
 	// Sorted, so that types of one name keep their numbers when the fields are reordered.
 	byName := func(one, other jsonField) int { return cmp.Compare(one.name, other.name) }
 	for _, field := range slices.SortedFunc(slices.Values(fields), byName) {

@@ -150,7 +150,12 @@ func (w *sharedWaits) result(ctx context.Context, target uint64, waiting *waiter
 		if errors.Is(ctx.Err(), context.Canceled) {
 			return TaskResult{}, outOfTime(ctx, "wait", nil)
 		}
-		return TaskResult{}, failure(ErrWaitTimeout, "task %d has not ended", target)
+		select {
+		case <-waiting.done: // It ended in time, while the caller waited for another task.
+			return waiting.result, waiting.err
+		default:
+			return TaskResult{}, failure(ErrWaitTimeout, "task %d was not seen to end before the deadline", target)
+		}
 	}
 }
 
