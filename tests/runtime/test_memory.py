@@ -102,6 +102,19 @@ async def test_recovery_loads_payloads_by_the_cap_and_not_by_a_higher_limit(tmp_
     assert 500_000 < engine.memory().used < 2_000_000
 
 
+async def test_recovery_loads_histories_by_the_cap_too(tmp_path: Path) -> None:
+    """Their messages have 10 MB."""
+    store = SqliteStore(SqliteSettings(str(tmp_path / "queue.db"), full_sync=False))
+    async with leading(store, "test", "store", 0) as term:
+        await stored_failures(store, term, 2000)
+        settings = EngineSettings((PoolSettings("default"),), payload_budget=1 << 30)
+        engine = Engine(settings, Highest())
+        await Recovering(
+            engine, store, term, lambda: (2_000_000 + engine.memory().used, 10_000_000, 0)
+        ).load(0)
+    assert engine.memory().used < 5_000_000
+
+
 @pytest.mark.parametrize(("taken", "warnings"), [(500_000, 0), (750_000, 1)])
 async def test_recovery_advises_while_it_still_has_room(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, taken: int, warnings: int

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.memory.limits import history_budget
+from cronoq_server.engine.memory.limits import recovery_budget
 from cronoq_server.engine.memory.weights import weigh_history
 from cronoq_server.engine.mutations import RecoveredChunk, StoredTask
 
@@ -27,7 +27,7 @@ def lighten(state: State, chunk: RecoveredChunk) -> RecoveredChunk:
 
 
 def _lighten_live(state: State, live: tuple[StoredTask, ...]) -> tuple[StoredTask, ...]:
-    abridger, budget, total = state.memory.abridger, history_budget(state), state.memory.histories
+    abridger, budget, total = state.memory.abridger, recovery_budget(state), state.memory.histories
     seen: dict[Any, Any] = {}
     share = seen.setdefault
     tasks = list(live)
@@ -36,7 +36,7 @@ def _lighten_live(state: State, live: tuple[StoredTask, ...]) -> tuple[StoredTas
             continue
         history, message = change.history, change.message
         if history:
-            if budget is not None and total + weigh_history(history) > budget:
+            if budget is not None and total + weigh_history(history) > budget // 2:
                 history, message = abridger.history(history), abridger.message(message)
             elif message == history[-1].message:
                 message = history[-1].message
