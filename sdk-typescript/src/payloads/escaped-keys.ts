@@ -26,19 +26,18 @@ export const parseJson: (text: string, reviver?: Reviver) => unknown = probes.so
 /** Replaces each key that has an escape by a placeholder, and puts it back afterwards. */
 export function parseWithoutEscapedKeys(text: string, reviver?: Reviver): unknown {
   const value: unknown = JSON.parse(text, reviver); // Also refuses invalid text.
-  if (!text.includes("\\")) {
+  if (!text.includes("\\") || !hasBackslashInKey(value)) {
     return value;
   }
-  const keys = new Map<string, string>();
+  const [keys, placeholders] = [new Map<string, string>(), new Map<string, string>()];
   let [plain, copied] = ["", 0];
   for (const [start, end] of escapedKeysIn(text)) {
-    const placeholder = `${MARK}${keys.size}`;
-    keys.set(placeholder, JSON.parse(text.slice(start, end)) as string);
+    const key = JSON.parse(text.slice(start, end)) as string;
+    const placeholder = placeholders.get(key) ?? `${MARK}${keys.size}`;
+    placeholders.set(key, placeholder);
+    keys.set(placeholder, key);
     plain += `${text.slice(copied, start)}"${placeholder}"`;
     copied = end;
-  }
-  if (keys.size === 0) {
-    return value;
   }
   return JSON.parse(plain + text.slice(copied), (key, item: unknown) => {
     if (typeof item !== "object" || item === null || Array.isArray(item)) {
@@ -48,6 +47,23 @@ export function parseWithoutEscapedKeys(text: string, reviver?: Reviver): unknow
       Object.entries(item).map(([name, each]) => [keys.get(name) ?? name, each]),
     );
   });
+}
+
+/** A misread key is a start of the raw text that includes its first backslash. */
+function hasBackslashInKey(value: unknown): boolean {
+  const pending = [value];
+  while (pending.length > 0) {
+    const item = pending.pop();
+    if (typeof item === "object" && item !== null) {
+      if (!Array.isArray(item) && Object.keys(item).some((key) => key.includes("\\"))) {
+        return true;
+      }
+      for (const each of Object.values(item)) {
+        pending.push(each);
+      }
+    }
+  }
+  return false;
 }
 
 /** Their positions in valid JSON. A pattern for a whole string would overflow the stack on a long one. */
