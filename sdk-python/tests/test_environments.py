@@ -299,6 +299,25 @@ def test_a_subprocess_that_runs_the_fork_handlers_gets_one_warning():
     assert [line[:3] for line in done.stderr.splitlines()] == ["ran", "a s", "ran", "ran"]
 
 
+def test_a_subprocess_of_uvloop_is_recognized_however_it_is_awaited():
+    """Since 0.24, uvloop runs no fork hooks."""
+    script = """if True:
+        import asyncio, cronoq.transport._grpc, os, uvloop
+        cronoq.transport._grpc.load()
+        os.register_at_fork(before=lambda: print("hook"))
+        async def main():
+            start = asyncio.get_running_loop().subprocess_exec(asyncio.SubprocessProtocol, "true")
+            await wait(start)
+        async def wait(start):
+            (await start)[0].close()
+        uvloop.run(main())
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
+    assert ("a subprocess was started" in done.stderr) == ("hook" in done.stdout)
+
+
 def test_only_a_child_that_goes_on_resets_the_channels():
     """Before an `exec`, that can hang on a lock that another thread held at the fork."""
     script = """if True:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import opcode
 import os
 import re
 import sys
@@ -66,10 +67,12 @@ def _before_fork() -> None:
 
 
 def _starts_subprocess(caller: FrameType) -> bool:
-    """Only `preexec_fn` and uvloop, which has no frames of its own, run fork hooks for one."""
-    names = set(caller.f_code.co_names)
-    is_by_loop = names & {"subprocess_exec", "subprocess_shell"} and not names & {"fork", "forkpty"}
-    return bool(is_by_loop) or caller.f_globals.get("__name__") == "subprocess"
+    """Only `preexec_fn` and uvloop run fork hooks for one.
+
+    uvloop has no frames of its own, so its caller is in an `await`, or is what runs the loop.
+    """
+    is_awaiting = opcode.opname[caller.f_code.co_code[caller.f_lasti]] == "SEND"
+    return is_awaiting or caller.f_globals.get("__name__") in ("subprocess", "asyncio.runners")
 
 
 def _after_fork_in_parent() -> None:
