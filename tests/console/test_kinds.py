@@ -72,7 +72,7 @@ async def test_a_kind_is_paused_and_gets_a_task_from_its_form(visit, axe):
         await form.get_by_label("city").fill('"Köln"\nDeutz')
         for number, sku in enumerate("abc"):
             await form.get_by_role("button", name="Add an item to lines").click()
-            await form.get_by_label("sku").nth(number).fill(sku)
+            await form.get_by_label("sku").nth(number).fill(sku + "\n")
         await form.get_by_label("weight").nth(2).fill("0.5")
         await form.get_by_role("button", name="Remove lines 2").click()
         await form.get_by_label("extras").fill('{"tape": 1}')

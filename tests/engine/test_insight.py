@@ -38,6 +38,8 @@ def load(world: World, **asked):
         ("SMTPDataError: (454, b'box 7')", "SMTPDataError: (454, b'box #')"),
         ("无法读取文件'a.csv'", "无法读取文件'#'"),
         ("ファイル「a.csv」を読み込めません", "ファイル「#」を読み込めません"),
+        ("Datei »a.csv« fehlt in »b«", "Datei »#« fehlt in »#«"),
+        ("Incorrect N'张三' conflicts with 'x'", "Incorrect N'#' conflicts with '#'"),
         ("Datei „a.csv“ fehlt in «b»", "Datei „#“ fehlt in «#»"),
         ("SMTP 550 for box 7", "SMTP 550 for box #"),
         ("S3Error: part 7", "S3Error: part #"),

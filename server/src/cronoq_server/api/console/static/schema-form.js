@@ -80,7 +80,7 @@ function written(shape, draft, path) {
     case "list":
       return `[${(draft ?? []).map((item, index) => written(shape.item(), item, `${path}[${index + 1}]`)).join(",")}]`;
     case "text":
-      return JSON.stringify(draft ?? "");
+      return JSON.stringify((draft ?? "").replace(/^(.*)\n+$/, "$1")); // A copied cell ends with a line break.
     case "choice":
       return isEmpty && shape.choices.length > 1 ? refuse("is missing") : JSON.stringify(shape.choices[Number(text)]);
     case "time":
