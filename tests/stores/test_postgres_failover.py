@@ -451,6 +451,26 @@ async def test_a_loss_is_suspected_if_replication_became_asynchronous_during_the
     assert [fork.is_doubtful for fork in fresh.forks] == [True]
 
 
+async def test_a_reset_of_the_statistics_does_not_look_like_a_crash(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """The leader notes it before the restart."""
+    url = url_of(made.address.port)
+    await lead(quick(place, url))
+    await ask(made.primary, "SELECT pg_stat_reset_shared('archiver')")
+    noted = (
+        f"origin::jsonb ->> 'statistics_since' FROM {quoted(place.settings.schema)}.cronoq_leader"
+    )
+    reset = "SELECT extract(epoch FROM stats_reset)::text FROM pg_stat_archiver"
+    await until(made.primary, f"({reset}) = {noted}")
+    await place.close()
+    await asyncio.to_thread(made.primary.stop)
+    await asyncio.to_thread(made.primary.start)
+    fresh = quick(place, url)
+    await lead(fresh)
+    assert [fork.is_doubtful for fork in fresh.forks] == [False]
+
+
 async def test_a_restart_is_told_from_a_snapshot_without_any_former_server(
     made: Databases, place: PostgresPlace
 ) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.blocks import BLOCK
-from cronoq_server.stores.postgres import privileges, reads
+from cronoq_server.stores.postgres import privileges, reads, samples
 from cronoq_server.stores.postgres import session as pg_session
 from cronoq_server.stores.postgres.session import quoted
 from cronoq_server.stores.postgres.stalled import end_session
@@ -312,3 +312,23 @@ async def test_a_login_that_has_switched_its_role_ends_its_own_sessions(postgres
     finally:
         old.terminate()
         await new.close()
+
+
+async def test_samples_are_found_under_forced_row_security(
+    postgres: PostgresPlace, url: str
+) -> None:
+    """`pg_stats` hides them from the server's role."""
+    store = postgres.open_with(url=url)
+    await lead(store)
+    await postgres.execute("CREATE POLICY everyone ON cronoq_keys USING (true)")
+    await postgres.execute(
+        "ALTER TABLE cronoq_keys ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+    )
+    assert (await store.run_aside(samples.sampled_columns))["cronoq_keys"] == ["key"]
+
+
+async def test_the_default_tablespace_may_be_named(postgres: PostgresPlace, url: str) -> None:
+    """PostgreSQL would refuse the partitioned tables."""
+    await postgres.execute("ALTER ROLE app SET default_tablespace = pg_default")
+    store = postgres.open_with(url=url)
+    assert (await lead(store)).epoch == 1

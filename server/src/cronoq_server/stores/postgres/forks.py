@@ -42,13 +42,13 @@ _RESTARTED: Final = "the database was restarted or replaced"
 _IS_SYNCHRONOUS: Final = "current_setting('synchronous_standby_names') <> ''"
 _ROW: Final = (
     "SELECT epoch, position, high_water, holder, since, first_id, origin, "
-    f"tableoid::bigint AS table_id, {_IS_SYNCHRONOUS} AS is_synchronous "
+    f"tableoid::bigint AS table_id, {_IS_SYNCHRONOUS} AS is_synchronous, "
+    "extract(epoch FROM pg_postmaster_start_time())::text AS started "
     "FROM cronoq_leader WHERE one = 1"
 )
 # Waiting for a standby would hold the row, and with it every commit.
-_RECORD_REPLICATION: Final = f"""
-UPDATE cronoq_leader
-SET origin = jsonb_set(origin::jsonb, '{{is_synchronous}}', to_jsonb({_IS_SYNCHRONOUS}))::text
+_UPDATE_ORIGIN: Final = """
+UPDATE cronoq_leader SET origin = (origin::jsonb || $3::text::jsonb)::text
 WHERE epoch = $1 AND since = $2 AND set_config('synchronous_commit', 'local', true) = 'local'
 """
 
@@ -412,16 +412,25 @@ async def note_migration(db: Connection, instance: Instance) -> None:
         await db.execute("UPDATE cronoq_leader SET origin = $1", msgspec.json.encode(here).decode())
 
 
-async def has_replication_changed(db: Connection) -> bool:
-    """Whether `synchronous_standby_names` was set or cleared since the leader row noted it."""
-    row = await db.fetchrow(_ROW)
-    noted = _noted_origin(row)
-    return noted is not None and noted.is_synchronous != bool(row["is_synchronous"])
+async def origin_changes(db: Connection) -> dict[str, bool | str]:
+    """The fields of the noted origin that an operator has changed during the term."""
+    async with transaction(db):
+        row, arrival = await db.fetchrow(_ROW), await read_arrival(db)
+    changes: dict[str, bool | str] = {}
+    if noted := _noted_origin(row):
+        if noted.is_synchronous != bool(row["is_synchronous"]):
+            changes["is_synchronous"] = not noted.is_synchronous
+        # On another instance, a recovery may have reset them; the next term must see that.
+        is_same = noted.instance.started == row["started"]
+        if is_same and noted.statistics_since != arrival.statistics_since:
+            changes["statistics_since"] = arrival.statistics_since
+    return changes
 
 
-async def record_replication(db: Connection, term: SeenTerm) -> None:
-    """Notes in a term's origin whether commits now wait for a standby."""
-    await db.execute(_RECORD_REPLICATION, term.epoch, term.since)
+async def update_origin(db: Connection, term: SeenTerm) -> None:
+    """Notes the `origin_changes` in a term's origin."""
+    changes = msgspec.json.encode(await origin_changes(db)).decode()
+    await db.execute(_UPDATE_ORIGIN, term.epoch, term.since, changes)
 
 
 def issued_until(row: Any, shard: int | None, now: Instant) -> int:

@@ -53,6 +53,12 @@ _ENDING_TIMEOUT_MS = 2000
 """How long each session of an older epoch is given to end."""
 
 # A partition counts by its parent's name.
+# PostgreSQL refuses a partitioned table if the setting names the database's own tablespace.
+_UNNAME_DEFAULT_TABLESPACE = """
+SELECT set_config('default_tablespace', '', true)
+FROM pg_database d JOIN pg_tablespace t ON t.oid = d.dattablespace
+WHERE datname = current_database() AND spcname = current_setting('default_tablespace')
+"""
 _WITHOUT_PRIMARY_KEY = """
 SELECT min(c.relname::text) FROM pg_class c
 LEFT JOIN pg_inherits h ON h.inhrelid = c.oid
@@ -228,6 +234,7 @@ async def migrate(connection: Connection, schema: str, instance: Instance) -> No
         steps = pending("postgres", version)
         # While a step waits for a table that a backup reads, the leader waits behind it.
         await connection.execute("SET LOCAL lock_timeout = '2s'")
+        await connection.execute(_UNNAME_DEFAULT_TABLESPACE)
         for step in steps:
             if version:
                 log.info("migrating the store to format %d", step.version, extra=MIGRATING)

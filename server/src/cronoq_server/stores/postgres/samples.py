@@ -26,10 +26,11 @@ _SAMPLED: Final = """
 SELECT c.relname, array_agg(DISTINCT a.attname::text)
 FROM pg_class c
 JOIN pg_attribute a ON a.attrelid = c.oid AND a.attlen < 0
-JOIN pg_stats s
+LEFT JOIN pg_stats s
     ON (s.schemaname, s.tablename, s.attname) = (current_schema(), c.relname, a.attname)
 WHERE c.relnamespace = quote_ident(current_schema())::regnamespace
-    AND starts_with(c.relname, 'cronoq_') AND c.relkind IN ('r', 'p')
+    AND starts_with(c.relname, 'cronoq_') AND c.relkind IN ('r', 'p') AND NOT a.attisdropped
+    AND (s.attname IS NOT NULL OR row_security_active(c.oid))  -- then the view hides the samples
 GROUP BY c.relname, c.relkind ORDER BY c.relkind DESC
 """
 

@@ -73,9 +73,9 @@ from cronoq_server.stores.postgres import (
 from cronoq_server.stores.postgres.forks import (
     SeenTerm,
     Witness,
-    has_replication_changed,
+    origin_changes,
     read_forks,
-    record_replication,
+    update_origin,
 )
 from cronoq_server.stores.postgres.hosts import Instance, Location, Route, store_locations
 from cronoq_server.stores.postgres.leader import (
@@ -484,11 +484,11 @@ class PostgresStore:
                 async with self._time_limit():
                     with closing(ManagedConnection(self._connect)) as fresh:
                         self._witness.learn(await fresh.run(read_forks))
-                        has_changed = await fresh.run(has_replication_changed)
+                        changes = await fresh.run(origin_changes)
                     await self._survey(pause_s)
-                    if has_changed:  # last, since it may wait behind a commit
+                    if changes:  # last, since it may wait behind a commit
                         with closing(ManagedConnection(self._connect)) as fresh:
-                            await fresh.run(lambda db: record_replication(db, term.seen))
+                            await fresh.run(lambda db: update_origin(db, term.seen))
                 if probes % _PROBES_PER_PUBLICATION_CHECK == 0:
                     async with self._time_limit():
                         with closing(ManagedConnection(self._connect)) as fresh:
