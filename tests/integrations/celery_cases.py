@@ -296,6 +296,25 @@ def test_a_chord_with_a_lost_count_fails_if_its_last_member_is_a_broken_chain(en
     assert (tasks_of(result), result.state) == ([], "FAILURE")
 
 
+def test_a_task_of_celery_batches_fails_instead_of_misreading_its_arguments():
+    other = other_app(result_backend="cache+memory://")
+    batches = type("Batches", (other.Task,), {"__module__": "celery_batches"})
+
+    @other.task(base=batches, name="count", shared=False)
+    def count(requests):
+        return len(requests)
+
+    result = count.apply_async(["hello"], countdown=3600)
+    with pytest.raises(Permanent, match="celery-batches"):
+        run_here(other, result)
+    assert result.state == "FAILURE"
+
+
+def test_an_eta_before_1970_means_now():
+    result = app.send_task("proj.tasks.add", (1, 2), eta=datetime(1960, 1, 1, tzinfo=UTC))
+    assert result.get(timeout=120) == 3
+
+
 def run_here(other, result, number=1):
     """Runs a task that waits for its countdown, so that no worker takes it."""
     task = tasks_of(result)[0]
@@ -1381,6 +1400,15 @@ def test_a_crontab_in_a_zone_without_a_name_is_left_to_beat():
     schedule = {"report": {"task": "x", "schedule": schedules.crontab(0, 3)}}
     entries = Beat(other_app(beat_schedule=schedule, timezone=timezone(timedelta(hours=9), "JST")))
     assert (entries.server_entries(), entries.other_entries()) == ([], ["report"])
+
+
+def test_an_entry_that_never_fires_does_not_stop_the_others():
+    never, leap = schedules.crontab(0, 3), schedules.crontab(0, 3, "*", 29, 2)
+    never.day_of_month, never.month_of_year = {30, 31}, {2}  # Celery 5.7 refuses these arguments.
+    given = {"never": never, "leap": leap, "text": "30"}
+    schedule = {name: {"task": "x", "schedule": when} for name, when in given.items()}
+    entries = Beat(other_app(beat_schedule=schedule))
+    assert (entries.server_entries(), entries.other_entries()) == (["leap"], ["never", "text"])
 
 
 def test_an_entry_with_the_fields_of_another_scheduler_is_left_to_beat():

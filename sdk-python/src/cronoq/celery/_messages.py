@@ -115,7 +115,7 @@ def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> Pub
         payload=json.dumps(envelope),
         pool=pool,
         priority=priority_class(priority_number(message["properties"]["priority"]), max_priority),
-        not_before=eta and maybe_make_aware(eta),
+        not_before=maybe_make_aware(eta) if eta and eta.year > 1970 else None,
         celery_id=str(headers["id"]),
         is_retry=bool(headers.get("retries")),
         nonce=secrets.token_hex(8),

@@ -40,6 +40,14 @@ _IGNORED = {
 }
 
 
+NO_BATCHES = "celery-batches is not supported: write a task that takes one call"
+
+
+def takes_batches(task: Any) -> bool:
+    """Such a function expects a list of requests, and would misread the arguments of one."""
+    return any(base.__module__.split(".")[0] == "celery_batches" for base in type(task).__mro__)
+
+
 def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
     """Yields a line for each."""
     for name, replacement in _IGNORED.items():
@@ -59,10 +67,13 @@ def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
     tasks = sorted(app.tasks.items())
     if names := [name for name, task in tasks if task.rate_limit]:
         yield f"rate_limit is ignored ({', '.join(names)}): {_RATE_LIMIT}"
+    if names := [name for name, task in tasks if takes_batches(task)]:
+        yield f"every call of {', '.join(names)} fails, since {NO_BATCHES}"
     if names := [
         name
         for name, task in tasks
         if (task.Request, task.Strategy) != (Task.Request, Task.Strategy)
+        and not takes_batches(task)
     ]:
         yield f"Request and Strategy are ignored ({', '.join(names)}): use Task.on_failure"
     if names := [

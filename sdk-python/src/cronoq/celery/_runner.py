@@ -27,6 +27,7 @@ from ._chords import (
 )
 from ._counting import count_members_once
 from ._messages import read_message, read_request, warn_once
+from ._notices import NO_BATCHES, takes_batches
 from ._outages import while_leased
 from ._outbox import OUTBOX, AttemptClosed, CallbackRefusedError, Outbox, stores_result
 from ._outcomes import outcomes_of
@@ -242,6 +243,10 @@ class Runner:
                 sender=None, name=request.type, id=request.id, message=message, exc=unknown
             )
             raise Permanent(f"the worker has no task {request.type!r}: is its module imported?")
+        if takes_batches(request.task):
+            refusal = NotImplementedError(NO_BATCHES)
+            self._app.backend.mark_as_failure(request.id, refusal, request=request._context)
+            raise Permanent(NO_BATCHES)
         return request
 
     def _trace(self, request: Any, attempt: Attempt) -> Any:

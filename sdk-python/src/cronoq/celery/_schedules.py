@@ -6,6 +6,7 @@ Celery id, and routing, serializers and signals are Celery's.
 
 from __future__ import annotations
 
+import calendar
 import contextlib
 import functools
 import hashlib
@@ -40,6 +41,7 @@ from ._stored_entries import DISABLED, StoredEntry, stored_entries
 logger = SafeLogger("cronoq.celery")
 
 _YEAR_S = 365 * 86_400
+_LEAP_YEAR = 2000
 # These tags of a schedule tell apps with one name apart.
 TASK_TAG = "celery_task"
 DEFAULT_QUEUE_TAG = "celery_default_queue"
@@ -102,7 +104,8 @@ class Beat:
         for name, fields in app.conf.beat_schedule.items():
             try:
                 scheduler.update_from_dict({name: dict(fields)})
-            except TypeError:  # Other schedulers have further fields, such as `enabled`.
+            except (TypeError, AttributeError):
+                # Other schedulers have further fields, such as `enabled`, or text as a schedule.
                 self._foreign.append(name)
         self._entries: dict[str, Any] = scheduler.schedule
         is_default = app.conf.beat_scheduler == DEFAULTS["beat_scheduler"]
@@ -136,6 +139,9 @@ class Beat:
         zone = getattr(self._app.timezone, "key", None) or str(self._app.timezone)
         if type(schedule) is not schedules.crontab or not _is_zone_name(zone):
             return None
+        longest = max(calendar.monthrange(_LEAP_YEAR, month)[1] for month in schedule.month_of_year)
+        if min(schedule.day_of_month) > longest:
+            return None  # The server refuses what never fires, such as 31 February.
         fields = (
             _field(schedule.minute, 60),
             _field(schedule.hour, 24),
