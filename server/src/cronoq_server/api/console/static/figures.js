@@ -17,7 +17,7 @@ const kindOf = (one) => (one.kind === OTHER ? OTHER : one.kind ? html`<${Named} 
 
 function Tenants({ group, filter }) {
   const name = (one) => html`<div key=${one.tenant}>${one.tenant === OTHER ? OTHER
-    : html`<${Link} kind="name" href=${to.history({ ...filter, tenant: one.tenant })}>${one.tenant}<//>`} <span class="dim">${count(Math.max(one.attempts, one.failed))}</span></div>`;
+    : html`<${Link} kind="name" href=${to.history({ ...filter, tenant: one.tenant })}>${one.tenant}<//>`} <span class="dim" title=${`${count(one.attempts)} failed attempts, ${count(one.failed)} failed tasks`}>${count(Math.max(one.attempts, one.failed))}</span></div>`;
   const rest = group.tenants.slice(TENANTS_NAMED);
   const more = rest.length + group.tenants_omitted;
   const plus = group.tenants.some((one) => one.tenant === OTHER) ? "+" : "";

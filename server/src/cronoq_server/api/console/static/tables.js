@@ -101,7 +101,7 @@ export function PoolTable({ pools, missing, unserved = [], who, changed }) {
 export function TenantTable({ tenants, most, missing }) {
   const rows = tenants && [...tenants].sort((a, b) => b.pending + b.running - a.pending - a.running || b.recent_s - a.recent_s).slice(0, most);
   const tasks = (field, status) => (one) => html`<${Counted} value=${one[field]} what=${`${field} of ${one.tenant}`} filter=${{ tenant: one.tenant, pool: one.pool, status }}/>`;
-  return html`<${Table} label="Tenants" missing=${missing} rows=${rows} id=${(one) => `${one.pool}/${one.tenant}`} empty="No tenant found. Tasks are counted here if they are submitted with a tenant." columns=${[
+  return html`<${Table} label="Tenants" missing=${missing} rows=${rows} id=${(one) => `${one.pool}/${one.tenant}`} empty="No tenant found. A tenant is listed if it has had unfinished tasks since the leader took over." columns=${[
     ["Tenant", (one) => html`<${Link} kind="name" href=${to.tasks({ tenant: one.tenant })}>${one.tenant}<//>`, "text bare"],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`],
     ["Pending", tasks("pending", PENDING), "number"],

@@ -222,7 +222,7 @@ function Backfill({ path, named, zone }) {
       const body = { from_unix_ns: await instantIn(form.get("from"), zone), to_unix_ns: await instantIn(form.get("to"), zone) };
       setPlan({ body, edits, zone, ...await run(body, true) });
       setNote(null);
-    } catch (error) { setNote({ kind: "bad", text: error.message }); }
+    } catch (error) { setNote({ kind: "bad", text: error.message.replace(/^(from|to)_unix_ns:/, "$1:") }); }
   }
   async function go() {
     const { body } = plan;
