@@ -100,7 +100,7 @@ func checkFieldsStrictly(pairs map[string]any, of reflect.Type, fields []jsonFie
 		}
 	}
 	for index, field := range fields {
-		if !isPresent[index] && index != rest && !field.omitEmpty && !field.omitZero && !staysNil(of, field.index, fields, isPresent) {
+		if !isPresent[index] && !field.takesRest && !field.omitEmpty && !field.omitZero && !staysNil(of, field.index, fields, isPresent) {
 			problems = append(problems, fmt.Sprintf("%s.%s is missing", path, field.name))
 		}
 	}

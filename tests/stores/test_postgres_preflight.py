@@ -319,11 +319,14 @@ async def test_samples_are_found_under_forced_row_security(
 ) -> None:
     """`pg_stats` hides them from the server's role."""
     store = postgres.open_with(url=url)
-    await lead(store)
+    term = await lead(store)
+    await store.commit(term, batch(term.position + 1, inserted(1, key="k")))
     await postgres.execute("CREATE POLICY everyone ON cronoq_keys USING (true)")
     await postgres.execute(
         "ALTER TABLE cronoq_keys ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
     )
+    assert await store.run_aside(samples.sampled_columns) == {}
+    await postgres.execute("ANALYZE cronoq_keys")
     assert (await store.run_aside(samples.sampled_columns))["cronoq_keys"] == ["key"]
 
 

@@ -63,6 +63,15 @@ def _field(values: Iterable[int], count: int) -> str:
     return "*" if len(ordered) == count else ",".join(map(str, ordered))
 
 
+def _ever_fires(crontab: Any) -> bool:
+    """False for an empty field, or a date such as 31 February."""
+    return bool(crontab.minute and crontab.hour and crontab.day_of_week) and any(
+        day <= calendar.monthrange(_LEAP_YEAR, month)[1]
+        for month in crontab.month_of_year
+        for day in crontab.day_of_month
+    )
+
+
 def _is_zone_name(zone: str) -> bool:
     """The text of a fixed offset or of dateutil's zones, such as `UTC+08:00`, is none."""
     try:
@@ -139,9 +148,8 @@ class Beat:
         zone = getattr(self._app.timezone, "key", None) or str(self._app.timezone)
         if type(schedule) is not schedules.crontab or not _is_zone_name(zone):
             return None
-        longest = max(calendar.monthrange(_LEAP_YEAR, month)[1] for month in schedule.month_of_year)
-        if min(schedule.day_of_month) > longest:
-            return None  # The server refuses what never fires, such as 31 February.
+        if not _ever_fires(schedule):
+            return None  # The server would refuse it.
         fields = (
             _field(schedule.minute, 60),
             _field(schedule.hour, 24),

@@ -72,7 +72,9 @@ def _starts_subprocess(caller: FrameType) -> bool:
     uvloop has no frames of its own, so its caller is in an `await`, or is what runs the loop.
     """
     is_awaiting = opcode.opname[caller.f_code.co_code[caller.f_lasti]] == "SEND"
-    return is_awaiting or caller.f_globals.get("__name__") in ("subprocess", "asyncio.runners")
+    names = set(caller.f_code.co_names)
+    runs_loop = "run_until_complete" in names and not names & {"fork", "forkpty"}
+    return is_awaiting or runs_loop or caller.f_globals.get("__name__") == "subprocess"
 
 
 def _after_fork_in_parent() -> None:

@@ -28,10 +28,10 @@ _LETTER = r"[^\W\u2e80-\ud7ff]"
 """Beside one, a mark is an apostrophe; but Chinese, Japanese and Korean put no space there."""
 _QUOTED = re.compile(
     rf"""
-      (?:(?<!{_LETTER})(?<!['"`]) | (?<=\bN)(?='))  # N'text' is SQL Server's
+      (?:(?<!{_LETTER})(?<!['"`]) | (?<=\bN)(?='[^'\s]*'))  # SQL Server's N'text', not French
       (?:(['"`]).*?\1|\u201c.*?\u201d|\u2018.*?\u2019|\u201e.*?[\u201c\u201d])
       (?!{_LETTER}|['"`])
-    | \u00ab.*?\u00bb | \u00bb.*?\u00ab | \u300c.*?\u300d
+    | \u00ab.*?\u00bb | \u00bb\S.*?\u00ab | \u300c.*?\u300d
     """,
     re.VERBOSE,
 )

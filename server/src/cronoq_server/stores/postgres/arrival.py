@@ -46,10 +46,15 @@ class Arrival(NamedTuple):
 async def read_arrival(db: Connection) -> Arrival:
     """Asks within a transaction."""
     return Arrival(
-        await _value(db, _STATISTICS_SINCE) or "",
+        await read_statistics_since(db),
         await _value(db, _STREAMED_AGO),
         await _value(db, _REPLAYED_UNTIL) or 0,
     )
+
+
+async def read_statistics_since(db: Connection) -> str:
+    """Asks within a transaction; empty if withheld."""
+    return await _value(db, _STATISTICS_SINCE) or ""
 
 
 async def _value(db: Connection, query: str) -> Any:

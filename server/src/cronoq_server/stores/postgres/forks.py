@@ -30,7 +30,12 @@ from cronoq_server.stores.base import history_of
 from cronoq_server.stores.codec import signed, unsigned
 from cronoq_server.stores.forks import Fork, Lineage, Marks
 from cronoq_server.stores.postgres import reads
-from cronoq_server.stores.postgres.arrival import FAILOVER_MAX_S, Arrival, read_arrival
+from cronoq_server.stores.postgres.arrival import (
+    FAILOVER_MAX_S,
+    Arrival,
+    read_arrival,
+    read_statistics_since,
+)
 from cronoq_server.stores.postgres.hosts import Instance
 from cronoq_server.stores.postgres.session import Connection, transaction
 
@@ -414,16 +419,17 @@ async def note_migration(db: Connection, instance: Instance) -> None:
 
 async def origin_changes(db: Connection) -> dict[str, bool | str]:
     """The fields of the noted origin that an operator has changed during the term."""
-    async with transaction(db):
-        row, arrival = await db.fetchrow(_ROW), await read_arrival(db)
+    row = await db.fetchrow(_ROW)
     changes: dict[str, bool | str] = {}
     if noted := _noted_origin(row):
         if noted.is_synchronous != bool(row["is_synchronous"]):
             changes["is_synchronous"] = not noted.is_synchronous
         # On another instance, a recovery may have reset them; the next term must see that.
-        is_same = noted.instance.started == row["started"]
-        if is_same and noted.statistics_since != arrival.statistics_since:
-            changes["statistics_since"] = arrival.statistics_since
+        if noted.statistics_since and noted.instance.started == row["started"]:
+            async with transaction(db):
+                since = await read_statistics_since(db)
+            if since != noted.statistics_since:
+                changes["statistics_since"] = since
     return changes
 
 

@@ -52,13 +52,13 @@ T = TypeVar("T")
 _ENDING_TIMEOUT_MS = 2000
 """How long each session of an older epoch is given to end."""
 
-# A partition counts by its parent's name.
 # PostgreSQL refuses a partitioned table if the setting names the database's own tablespace.
 _UNNAME_DEFAULT_TABLESPACE = """
 SELECT set_config('default_tablespace', '', true)
 FROM pg_database d JOIN pg_tablespace t ON t.oid = d.dattablespace
 WHERE datname = current_database() AND spcname = current_setting('default_tablespace')
 """
+# A partition counts by its parent's name.
 _WITHOUT_PRIMARY_KEY = """
 SELECT min(c.relname::text) FROM pg_class c
 LEFT JOIN pg_inherits h ON h.inhrelid = c.oid

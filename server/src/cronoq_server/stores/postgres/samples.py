@@ -30,7 +30,8 @@ LEFT JOIN pg_stats s
     ON (s.schemaname, s.tablename, s.attname) = (current_schema(), c.relname, a.attname)
 WHERE c.relnamespace = quote_ident(current_schema())::regnamespace
     AND starts_with(c.relname, 'cronoq_') AND c.relkind IN ('r', 'p') AND NOT a.attisdropped
-    AND (s.attname IS NOT NULL OR row_security_active(c.oid))  -- then the view hides the samples
+    -- Row security hides the samples. A table that was never analyzed must not get its first.
+    AND (s.attname IS NOT NULL OR row_security_active(c.oid) AND c.reltuples >= 0)
 GROUP BY c.relname, c.relkind ORDER BY c.relkind DESC
 """
 
