@@ -122,7 +122,8 @@ export function cleanMessage(text: string): string {
   if (text.length <= MESSAGE_BYTES_MAX && PLAIN.test(text)) {
     return text;
   }
-  const whole = text.replaceAll("\0", "\ufffd").toWellFormed();
+  const start = text.slice(0, MESSAGE_BYTES_MAX + 1); // Cleaning megabytes takes seconds.
+  const whole = start.replaceAll("\0", "\ufffd").toWellFormed();
   const raw = Buffer.from(whole);
   if (raw.length <= MESSAGE_BYTES_MAX) {
     return whole;

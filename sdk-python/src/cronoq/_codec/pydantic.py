@@ -29,6 +29,7 @@ from .keys import merge_without_loss
 from .leaves import TIMES
 from .member_order import json_validator
 from .offsets import has_offset_text, with_whole_offsets
+from .table_models import load_expired, with_typed_rows
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 from .time_units import MILLISECONDS_MARK, is_ambiguous, is_beyond_seconds
 from .unions import with_exact_members
@@ -56,7 +57,9 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     if "validate_by_name" in pydantic.ConfigDict.__annotations__:  # since pydantic 2.11
         # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
         validate = functools.partial(validate, by_name=True)
-    return validate if from_json else with_exact_members(validate, adapter.core_schema)
+    if not from_json:
+        validate = with_exact_members(validate, adapter.core_schema)
+    return with_typed_rows(validate)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -67,6 +70,7 @@ def _own_reader(model: type) -> Callable[[str], Any]:
 def dump_model(model: Any) -> Any:
     """Returns a model as plain values; raises ValueError if a field would lose its value."""
     warn_of_text_bytes(model.__class__)
+    WRITTEN.losses.extend(load_expired(model))
     dumped = model.model_dump(mode="json")
     if has_json_field(model.__class__) and has_parsed_string(
         model, dumped, _own_reader(model.__class__)

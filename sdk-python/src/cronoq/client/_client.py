@@ -458,7 +458,8 @@ class Client(FigureCalls, KindCalls):
         except TimeoutError as error:
             if isinstance(error, CronoqError):
                 raise
-            raise self._wait_timeout(f"task {target} has not ended") from error
+            name = target if isinstance(target, str) else task_id_of(target)
+            raise self._wait_timeout(f"task {name} has not ended") from error
 
     def _time_limit(
         self, timeout: Seconds | None, targets: Iterable[Target]

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
-from . import _foreign, _order, _values
+from . import _foreign, _order, _rows, _values
 from ._clients import Setting, is_http_client, unseen_in
 from ._logins import names_login
 from ._references import Identities, paired_members, token_of
@@ -52,7 +52,8 @@ One that `is_client` has put a client, or an object that holds one, into an empt
 `held` has the keys and digests of the data in such a holder, whether its place is public or not.
 A value that cannot be copied has its `kind`, and a `reference` if a replay may find it again; see
 `_references`. With a `token`, it is otherwise lost, and a replay fails only if it reads the place.
-A change with `keys` only reorders a dict; see `_order`."""
+A change with `keys` only reorders a dict; see `_order`. One that is `expired` or `loaded` is an
+ORM's; see `_rows`."""
 
 VALUE_BYTES_MAX = 128 * 1024
 
@@ -303,6 +304,9 @@ def _of_values(
         ]
         changes[tuple(path)] = change = describe((path, was, now), placed, shared)
         change |= _of_opaque(identities, change, was, now)
+        if path:
+            owner = new.at(path[:-1]).value
+            change |= _rows.marks(owner, path[-1], was_there=was.value is not ABSENT)
     kept = set(homes)
     for source, then, since in displaced:
         above = (source[:length] for length in range(len(source) + 1))

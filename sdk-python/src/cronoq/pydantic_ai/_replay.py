@@ -14,7 +14,7 @@ from __future__ import annotations
 import itertools
 from typing import Any, TypeAlias
 
-from . import _order, _references, _restoring, _snapshots
+from . import _order, _references, _restoring, _rows, _snapshots
 from ._calls import Replayed, touches
 from ._changes import Change, declaration_for, doubt_about, place_of
 from ._clients import is_restorable
@@ -238,6 +238,8 @@ def _resolve(reference: list[Any], start: Snapshot) -> Any:
 
 
 def _begins_at(change: Change, start: Snapshot) -> bool:
+    if "expired" in change:  # The row of this attempt has what the call committed.
+        return _rows.is_mapped(start.at(change["path"][:-1]).value, change["path"][-1])
     if "keys" in change:
         return bool(_order.keys_digest(start.value, start.at(change["path"])) == change["keys"])
     return bool(start.at(change["path"]).digest() == change["before"])

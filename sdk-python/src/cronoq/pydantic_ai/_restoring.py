@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from . import _order, _values
+from . import _order, _rows, _values
 from ._changes import Change, on_the_way
 from ._snapshots import (
     ABSENT,
@@ -104,7 +104,9 @@ def _make(deps: Any, change: Change, start: Snapshot, owner: Any, present: Any) 
             value = rebuilder.rebuilt(loaded, tuple(path), ABSENT)
             if snapshot_in(deps, value).digest() != change["after"]:
                 return False  # The record lacks some of its state, such as a default factory.
-        if value is not present:
+        if "loaded" in change and _rows.is_mapped(owner, path[-1]):
+            _rows.load(owner, path[-1], value)
+        elif value is not present:
             _set(owner, path[-1], value)
     except (AttributeError, IndexError, TypeError, ValueError):  # It is frozen, or a tuple.
         return False
@@ -216,6 +218,8 @@ def _set(owner: Any, key: Any, value: Any) -> None:
     elif isinstance(owner, BaseModel) and key.endswith(UNSET):
         given = owner.model_fields_set
         (given.add if value is ABSENT else given.discard)(key.removesuffix(UNSET))
+    elif value is ABSENT and _rows.is_mapped(owner, key):
+        _rows.expire(owner, key)
     elif value is ABSENT:
         delattr(owner, key)
     elif key in getattr(type(owner), "__pydantic_fields__", ()):

@@ -16,6 +16,8 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from pydantic_ai.messages import tool_return_ta
+
 from . import _values
 from ._calls import Call
 from ._names import current_attempt
@@ -31,25 +33,37 @@ def with_types(
     outcome: Any, dumped: Any, load_json: Callable[[Any], Any], call: Call, *, typed: bool | None
 ) -> Any:
     """Adds to the record of a call's outcome what `load_json` does not restore."""
-    if typed is False or not hasattr(outcome, "result"):
+    if not hasattr(outcome, "result"):
         return dumped
+    changed = list(_changed(outcome.result, load_json(dumped).result, ["result"]))
+    changed = [(path, one, _with_aliases(dumped, path, one, plain)) for path, one, plain in changed]
+    if changed and typed is None:  # the hooks of a released program may expect JSON values
+        _doubt("set typed_results=True to keep its types")
     types = []
-    for path, value, plain in _changed(outcome.result, load_json(dumped).result, ["result"]):
-        if typed is None:  # the hooks of a released program may expect JSON values
-            _doubt("set typed_results=True to keep its types")
-            return dumped
+    for path, value, plain in changed if typed else ():
         try:
             types.append([path, _dump(value, plain)])
         except _values.NotRecordableError as error:
             _doubt(str(error))
     if not types:
         return dumped
-    typed = dumped | {_KEY: types}
-    text = json.dumps(call.with_changes(typed), ensure_ascii=False)
+    whole = dumped | {_KEY: types}
+    text = json.dumps(call.with_changes(whole), ensure_ascii=False)
     if len(text.encode(errors="replace")) > current_attempt()._journal.host.max_output_bytes:
         _doubt("with its types, it exceeds the size limit of a step's result")
         return dumped
-    return typed
+    return whole
+
+
+def _with_aliases(dumped: Any, path: list[Any], value: Any, plain: Any) -> Any:
+    """Gives a place the keys that the model would get; the framework's record has field names."""
+    if not isinstance(plain, dict | list) or find(dumped, path) != plain:
+        return plain
+    aliased = tool_return_ta.dump_python(value, mode="json", by_alias=True)
+    if aliased == tool_return_ta.dump_python(value, mode="json"):
+        return plain
+    find(dumped, path[:-1])[path[-1]] = aliased
+    return aliased
 
 
 def load(recorded: Any, load_json: Callable[[Any], Any]) -> Any:

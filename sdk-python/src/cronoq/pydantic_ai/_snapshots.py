@@ -25,7 +25,7 @@ from uuid import UUID, uuid4
 
 from pydantic import BaseModel
 
-from . import _foreign
+from . import _foreign, _rows
 from ._clients import Part, Setting, state_of
 from ._names import current_attempt
 from ._strict import doubt
@@ -320,8 +320,14 @@ def _parts_of(value: Any, own_package: str) -> dict[Any, Any] | None:
 def _attributes(value: Any, names: list[str]) -> dict[str, Any]:
     transient = transient_names(type(value))
     names = [name for name in names if not name.startswith("__") and name not in transient]
-    found = {name: getattr(value, name, ABSENT) for name in names}
+    found = {name: _attribute(value, name) for name in names}
     return {name: one for name, one in found.items() if one is not ABSENT}
+
+
+def _attribute(owner: Any, name: str) -> Any:
+    if _rows.is_mapped(owner, name):
+        return vars(owner).get(name, ABSENT)
+    return getattr(owner, name, ABSENT)
 
 
 def members_of(taken: Snapshot) -> dict[Any, Snapshot]:
@@ -351,7 +357,7 @@ def find(deps: Any, path: list[Any]) -> Any:
         elif isinstance(found, BaseModel) and str(key).endswith(UNSET):
             found = ABSENT if key.removesuffix(UNSET) in found.model_fields_set else True
         elif found is not ABSENT:
-            found = getattr(found, str(key), ABSENT)
+            found = _attribute(found, str(key))
     return found
 
 

@@ -1,0 +1,184 @@
+"""Rows of SQLAlchemy and SQLModel in payloads and in an agent's `deps`; `test_orm.py` runs this."""
+
+# ruff: noqa: D101, D103
+
+import asyncio
+import uuid
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from typing import Any
+
+import pytest
+import sqlalchemy
+from pydantic import BaseModel
+from pydantic_ai import Agent, RunContext
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+from sqlalchemy import orm
+from sqlmodel import Field, Session, SQLModel, create_engine
+
+from cronoq import Attempt, JsonCodec, MsgpackCodec, PayloadError
+from cronoq.pydantic_ai import CronoqDurability, transient
+from cronoq.testing import run_task
+
+transient(orm.InstanceState)
+
+
+class Invoice(SQLModel, table=True):
+    id: uuid.UUID = Field(default_factory=uuid.uuid4, primary_key=True)
+    price: Decimal
+    due: date
+    status: str = "new"
+
+
+class Parcel(BaseModel):
+    invoices: list[Invoice]
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Ticket(Base):
+    __tablename__ = "ticket"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    status: orm.Mapped[str]
+
+
+@pytest.fixture
+def engine(tmp_path):
+    made = create_engine(f"sqlite:///{tmp_path / 'shop.db'}")
+    SQLModel.metadata.create_all(made)
+    Base.metadata.create_all(made)
+    yield made
+    made.dispose()
+
+
+def invoice():
+    return Invoice(price=Decimal("9.50"), due=date(2027, 2, 1), status="open")
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(strict=True), MsgpackCodec(strict=True)])
+def test_a_committed_row_arrives_whole_and_typed(codec, engine):
+    with Session(engine) as session:
+        session.add(sent := invoice())
+        session.commit()
+        (got,) = codec.decode(*codec.encode(Parcel(invoices=[sent])), Parcel).invoices
+        assert got.model_dump() == sent.model_dump()
+        assert (got.price * 2, got.status) == (19, "open")
+        session.delete(sent)
+        session.commit()
+    with Session(engine) as session:
+        session.add(got)
+        session.commit()
+        assert got.due == date(2027, 2, 1)
+
+
+def test_a_row_that_does_not_fit_its_hints_stays_as_it_was():
+    got = JsonCodec().decode(b'{"price": "1", "due": "soon"}', "", Invoice)
+    assert (got.price, got.due) == (Decimal(1), "soon")
+
+
+def test_a_row_that_cannot_be_loaded_is_refused(engine):
+    with Session(engine) as session:
+        session.add(sent := invoice())
+        session.commit()
+    with pytest.raises(PayloadError, match="refresh it first"):
+        JsonCodec(strict=True).encode(sent)
+
+
+def model_that_calls(*names):
+    def respond(messages, _):
+        told = [part for one in messages for part in one.parts if part.part_kind == "tool-return"]
+        turn = len(told)
+        if turn < len(names):
+            return ModelResponse([ToolCallPart(names[turn], {})])
+        return ModelResponse([TextPart(told[-1].model_response_str() or "done")])
+
+    return FunctionModel(respond)
+
+
+@dataclass
+class Deps:
+    __cronoq_transient__ = ("session",)
+    session: orm.Session
+    held: Any
+
+    @property
+    def row(self):
+        """The only one."""
+        return self.held[0] if isinstance(self.held, list) else self.held
+
+
+async def commit(ctx: RunContext[Deps]) -> None:
+    ctx.deps.session.commit()
+
+
+async def read(ctx: RunContext[Deps]) -> str:
+    return ctx.deps.row.status
+
+
+async def assign(ctx: RunContext[Deps]) -> None:
+    ctx.deps.row.status = "assigned"
+
+
+async def close(ctx: RunContext[Deps]) -> None:
+    ctx.deps.row.status = "closed"
+    ctx.deps.session.commit()
+
+
+@pytest.mark.parametrize("new", [invoice, lambda: Ticket(status="open")])
+@pytest.mark.parametrize(
+    ("calls", "status"),
+    [
+        ("commit", "open"),
+        ("close", "closed"),
+        ("commit read close", "closed"),
+        ("commit assign", "assigned"),
+        ("assign commit read", "assigned"),
+        ("commit read", "open"),
+    ],
+)
+def test_a_replay_neither_blanks_a_row_nor_writes_what_was_only_read(new, calls, status, engine):
+    with orm.Session(engine) as session:
+        session.add(first := new())
+        session.commit()
+        key = first.id
+    agent = Agent(
+        model_that_calls(*calls.split()),
+        name="a",
+        tools=[commit, read, assign, close],
+        capabilities=[CronoqDurability(event_stream_handler=None, strict=True)],
+    )
+
+    async def handler(task: Attempt) -> list[Any]:
+        with orm.Session(engine) as session:
+            row = session.get(type(first), key)
+            await agent.run("go", deps=Deps(session, row))
+            await task.sleep("replay", 1)
+            is_changed = sqlalchemy.inspect(row).attrs.status.history.has_changes()
+            seen = row.status
+            session.commit()
+            return [seen, row.status, row.id == key, is_changed]
+
+    run = asyncio.run(run_task(handler))
+    assert not run.message
+    assert run.value() == [status, status, True, calls.endswith("assign")]
+
+
+@pytest.mark.parametrize("typed", [None, False, True])
+def test_the_model_gets_a_result_by_its_aliases(typed):
+    class Price(BaseModel):
+        cents: int = Field(serialization_alias="amountInCents")
+
+    async def quote() -> list[Price]:
+        return [Price(cents=5)]
+
+    durability = CronoqDurability(event_stream_handler=None, typed_results=typed)
+    agent = Agent(model_that_calls("quote"), name="a", tools=[quote], capabilities=[durability])
+
+    async def handler(_: Attempt) -> str:
+        return (await agent.run("go")).output
+
+    assert asyncio.run(run_task(handler)).value() == '[{"amountInCents":5}]'
