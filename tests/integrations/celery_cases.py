@@ -310,6 +310,47 @@ def test_a_task_of_celery_batches_fails_instead_of_misreading_its_arguments():
     assert result.state == "FAILURE"
 
 
+def test_a_task_runs_again_if_the_server_has_lost_what_it_published():
+    other, runs = other_app(result_backend=app.conf.result_backend), []
+
+    @other.task(name="note", shared=False)
+    def note():
+        runs.append(1)
+
+    last = (note.si().set(countdown=3600) | note.si().set(countdown=3600))()
+    run_here(other, last.parent)
+    run_here(other, last.parent, number=2)
+    assert runs == [1]
+    lose(last)
+    run_here(other, last.parent, number=2)
+    assert (runs, len(tasks_of(last))) == ([1, 1], 1)
+
+
+def test_a_chord_fails_if_the_server_has_lost_its_body():
+    other = other_app(result_backend=app.conf.result_backend)
+
+    @other.task(name="one", shared=False)
+    def one():
+        return 1
+
+    member = one.s().set(countdown=3600)
+    body = chord([member, member.clone()], other.signature("body", countdown=3600), app=other)()
+    first, second = body.parent.results
+    for each in first, second, first:
+        run_here(other, each)
+    assert (body.state, len(tasks_of(body))) == ("PENDING", 1)
+    lose(body)
+    run_here(other, first)
+    assert isinstance(body.result, ChordError)
+
+
+def lose(result):
+    """Stands in for a failover that loses the commit of a publish."""
+    (task,) = tasks_of(result)
+    client.cancel(task)
+    client.delete(task)
+
+
 def test_an_eta_before_1970_means_now():
     result = app.send_task("proj.tasks.add", (1, 2), eta=datetime(1960, 1, 1, tzinfo=UTC))
     assert result.get(timeout=120) == 3

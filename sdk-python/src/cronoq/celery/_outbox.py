@@ -32,7 +32,7 @@ from ._messages import Publish, encode_publishes, priority_class, priority_numbe
 from ._notes import forget_note, write_note
 from ._outages import OUTAGES
 from ._outcomes import Outcome, Outcomes, outcomes_of
-from ._publishing import operational_errors, submit
+from ._publishing import operational_errors, receipts, submit
 
 logger = SafeLogger("cronoq.celery")
 
@@ -269,6 +269,11 @@ def body_note_id(group_id: str) -> str:
     return f"body-{group_id}"
 
 
+def receipt_note_id(group_id: str) -> str:
+    """Returns the id of the note which says that a chord's body has been sent."""
+    return f"sent-{group_id}"
+
+
 def with_stored_body(backend: Any, context: Any, state: str, result: Any) -> Any:
     """Returns a member's request whose body is stored before Celery deletes the chord's results."""
     if not context.chord:
@@ -308,4 +313,5 @@ def _send_body(backend: Any, group_id: str, delay: Callable[[], Any]) -> Any:
         raise
     with contextlib.suppress(Exception):  # Celery would fail the chord.
         forget_note(backend, note_id)
+        write_note(backend, receipt_note_id(group_id), encode_publishes(receipts(messages)))
     return value

@@ -29,7 +29,7 @@ from ._broker import broker_of
 from ._messages import Publish, decode_publishes, encode_publishes
 from ._notes import read_note, write_note
 from ._outages import while_leased
-from ._publishing import NONCE_TAG
+from ._publishing import NONCE_TAG, receipts
 
 _CLAIMED, _CLOSED = "celery.claimed", "celery.closed"
 _COMPLETED, _WITHDRAWN = "celery.completed", "celery.withdrawn"
@@ -87,7 +87,8 @@ class _InBackend:
         return None
 
     def complete(self, outcome: Outcome) -> None:
-        self._write(Outcome(outcome.attempt, outcome.state, is_complete=True))
+        sent = receipts(outcome.publishes)
+        self._write(Outcome(outcome.attempt, outcome.state, sent, is_complete=True))
 
     def withdraw(self, outcome: Outcome) -> None:
         write_note(self._backend, f"{self._name}-{outcome.attempt}", None)

@@ -109,17 +109,23 @@ def submit(client: Client, message: Publish) -> None:
 
 
 def submit_missing(client: Client, messages: list[Publish]) -> None:
-    """Submits those that the server lacks; a listing also finds a task whose key has lapsed."""
-
-    def has_arrived(message: Publish) -> bool:
-        key = first_key(message.celery_id)
-        wanted = TaskFilter(keys=[key, f"{key}:{message.nonce}"], pools=[message.pool])
-        found = while_leased(lambda: list(client.list(wanted)))
-        return any(task.key != key or task.tags.get(NONCE_TAG) == message.nonce for task in found)
-
+    """Submits those that the server lacks."""
     for message in messages:
-        if not has_arrived(message):
+        if not has_arrived(client, message):
             submit(client, message)
+
+
+def has_arrived(client: Client, message: Publish) -> bool:
+    """Whether the server has the task; a listing also finds one whose key has lapsed."""
+    key = first_key(message.celery_id)
+    wanted = TaskFilter(keys=[key, f"{key}:{message.nonce}"], pools=[message.pool])
+    found = while_leased(lambda: list(client.list(wanted)))
+    return any(task.key != key or task.tags.get(NONCE_TAG) == message.nonce for task in found)
+
+
+def receipts(messages: list[Publish]) -> list[Publish]:
+    """The last of them without its arguments. A store that loses any of them loses that one."""
+    return [replace(last, payload="") for last in messages[-1:]]
 
 
 def _is_same_publish(client: Client, holder: TaskInfo) -> bool:

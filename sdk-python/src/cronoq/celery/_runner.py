@@ -34,7 +34,7 @@ from ._outcomes import outcomes_of
 from ._publishing import is_known_id
 from ._repeats import check_expiry, cut_off_attempt, is_at_most_once, state_reached
 from ._revoking import is_revoked, record_revoked
-from ._settling import settle, spare_published_chain
+from ._settling import fail_chord_if_lost, settle, spare_published_chain
 
 logger = SafeLogger("cronoq.celery")
 
@@ -82,6 +82,7 @@ class Runner:
         """Returns Celery's state for a task that succeeded, was retried or was ignored."""
         request = self._read(attempt)
         signals.task_received.send(sender=None, request=request)
+        fail_chord_if_lost(request)
         try:
             return self._run(attempt, request, waited_s)
         finally:

@@ -18,9 +18,9 @@ from ._marks import MARK_KIND
 from ._messages import decode_publishes, first_task_ids
 from ._notes import forget_note, read_note
 from ._outages import OUTAGES, while_leased
-from ._outbox import body_note_id, stores_result
+from ._outbox import body_note_id, receipt_note_id, stores_result
 from ._outcomes import Outcome, outcomes_of
-from ._publishing import first_key, resending, submit_missing
+from ._publishing import first_key, has_arrived, resending, submit_missing
 from ._repeats import has_successor
 
 logger = SafeLogger("cronoq.celery")
@@ -50,10 +50,18 @@ def settle(
     if is_revoked and outcome.state == states.RETRY:  # The revocation stops the retry too.
         outcomes.withdraw(outcome)
         return None
+    client = broker_of(request.app).client
     if outcome.is_complete:
+        # The backend does not go back with a store that loses commits.
+        if since is None and not all(has_arrived(client, one) for one in outcome.publishes[-1:]):
+            logger.warning(
+                "the server has lost what follows %s, which so counts as cut off", request.id
+            )
+            outcomes.withdraw(outcome)
+            return None
         return outcome
     try:
-        submit_missing(broker_of(request.app).client, outcome.publishes)
+        submit_missing(client, outcome.publishes)
     except OUTAGES:
         raise
     except CronoqError as error:  # It would have failed the attempt too.
@@ -87,6 +95,22 @@ def send_stored_body(request: Any) -> None:
         body = request.app.signature(request.chord)
         fail_chord(backend, body, exceptions.ChordError(repr(error)))
     forget_note(backend, body_note_id(request.group))
+
+
+def fail_chord_if_lost(request: Any) -> None:
+    """Ends a chord whose body the store has lost; its count would never be full again."""
+    backend = request.task.backend
+    if not request.chord or not counts_members(backend):
+        return
+    if (note := read_note(backend, receipt_note_id(request.group))) is None:
+        return
+    client, body = broker_of(request.app).client, request.app.signature(request.chord)
+    if all(has_arrived(client, one) for one in decode_publishes(note)):
+        return
+    forget_note(backend, receipt_note_id(request.group))
+    if not body.id or backend.get_state(body.id) not in states.READY_STATES:
+        error = exceptions.ChordError("the server has lost the chord's body; run the chord again")
+        fail_chord(backend, body, error)
 
 
 def fail_chord(backend: Any, body: Any, error: Exception) -> None:
