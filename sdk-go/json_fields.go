@@ -43,6 +43,7 @@ type typeInfo struct {
 	timeIndex                 []int // Of an embedded time.Time.
 	binaryIndex               []int // Of an embedded field with MarshalBinary.
 	hasPrivateData            bool
+	hiddenFields              error // Those that an embedded marshaler leaves out.
 }
 
 var typeInfos sync.Map
@@ -71,6 +72,7 @@ func infoOf(of reflect.Type) *typeInfo {
 		info.jsonFields, info.msgpackFields = fieldsOf(of, "json"), fieldsOf(of, "msgpack")
 		info.timeIndex = embeddedTime(of, nil)
 		info.binaryIndex, info.hasPrivateData = embeddedBinary(of), hasPrivateData(of)
+		info.hiddenFields = hiddenByMarshaler(of, info)
 		hasHidden := len(collectFields(of, "msgpack", nil, []reflect.Type{of})) > len(info.msgpackFields)
 		for field := range of.Fields() {
 			isNamed := !strings.HasPrefix(field.Tag.Get("json")+",", ",") || field.Tag.Get("msgpack") != ""
@@ -80,6 +82,9 @@ func infoOf(of reflect.Type) *typeInfo {
 				info.writesMsgpack, info.readsMsgpack = true, true
 			}
 		}
+	}
+	if of.Kind() == reflect.Pointer && (info.writesJSON || info.writesText) {
+		info.hiddenFields = infoOf(of.Elem()).hiddenFields
 	}
 	typeInfos.Store(of, info)
 	return info

@@ -38,6 +38,7 @@ func skippedMethodsOf(of reflect.Type) (found skippedMethods) {
 	skipped := findSkipped(placedType{of, false}, seen)
 	for part := range seen {
 		found.needsWalk = found.needsWalk || part.of.Kind() == reflect.Interface || infoOf(part.of).isOpaqueInJSON()
+		found.problem = or(found.problem, infoOf(part.of).hiddenFields)
 	}
 	found.isOpaque = infoOf(of).isOpaqueInJSON()
 	found.walkedFields = sync.OnceValue(func() []jsonField {

@@ -1,7 +1,9 @@
 package cronoq
 
 import (
+	"encoding/json"
 	"errors"
+	"math/big"
 	"net/url"
 	"sync"
 	"testing"
@@ -21,6 +23,19 @@ type titledLink struct {
 type selfWrittenLink titledLink
 
 func (l selfWrittenLink) MarshalBinary() ([]byte, error) { return []byte(l.Title), nil }
+
+type datedNote struct {
+	time.Time
+	Note string
+}
+
+type selfWrittenNote datedNote
+
+func (n selfWrittenNote) MarshalJSON() ([]byte, error) { return json.Marshal(n.Note) }
+
+type pointerWrittenNote datedNote
+
+func (n *pointerWrittenNote) MarshalJSON() ([]byte, error) { return json.Marshal(n.Note) }
 
 // A strict codec refuses a value whose fields it would drop, and any other codec still sends it.
 func TestCodecs_StrictRefusesLostFields(t *testing.T) {
@@ -58,6 +73,14 @@ func TestCodecs_StrictRefusesLostFields(t *testing.T) {
 		{map[string]any{"a": []privateMoney{{5}}}, true, true},
 		{map[int]*time.Location{1: time.UTC}, true, true},
 		{&url.URL{User: url.User("ann")}, true, false},
+		{[]datedNote{{Note: "vase"}}, true, true},
+		{&struct {
+			*big.Int
+			Currency string
+		}{big.NewInt(5), "EUR"}, true, true},
+		{&selfWrittenNote{Note: "vase"}, false, false},
+		{&pointerWrittenNote{Note: "vase"}, false, false},
+		{struct{ time.Time }{}, false, false},
 		{titledLink{link, "vase"}, false, true},
 		{struct{ titledLink }{titledLink{link, "vase"}}, false, true},
 		{[]any{selfWrittenLink{link, "vase"}, selfWrittenLink{}, struct{ *url.URL }{link}}, false, false},
@@ -83,5 +106,18 @@ func TestMsgpack_NilEmbeddedBinaryIsAnError(t *testing.T) {
 	payload, contentType, _ := codec.Encode(titledLink{URL: &url.URL{Host: "example.com"}})
 	if err := codec.Decode(payload, contentType, new(titledLink)); !errors.Is(err, ErrPayload) {
 		t.Errorf("reading: got %v", err)
+	}
+}
+
+// Protobuf delivers an empty payload as nil, and a replay must see what the first run saw.
+func TestCodecs_EmptyBytesAreNotNil(t *testing.T) {
+	for _, codec := range []Codec{JSONCodec{}, MsgpackCodec{}, TransformingCodec{}} {
+		_, contentType, _ := codec.Encode([]byte{})
+		var plain []byte
+		var held any
+		err := errors.Join(codec.Decode(nil, contentType, &plain), codec.Decode(nil, contentType, &held))
+		if inAny, _ := held.([]byte); err != nil || plain == nil || inAny == nil {
+			t.Errorf("%T: got %#v and %#v, %v", codec, plain, held, err)
+		}
 	}
 }

@@ -96,12 +96,14 @@ func (w *msgpackWriter) write(value reflect.Value, depth int) error {
 		}
 		return guardNilBinary(pointer.Elem(), w.EncodeValue)
 	case info.writesJSON:
+		w.loss = or(w.loss, info.hiddenFields)
 		w.usedJSON = w.usedJSON || !(info.writesText || info.writesBinary)
 		if info.timeIndex != nil {
 			value, _ = correctedTime(value, marshalledOf)
 		}
 		return w.writeMarshalled(value)
 	case info.writesText:
+		w.loss = or(w.loss, info.hiddenFields)
 		if info.timeIndex != nil {
 			value, _ = correctedTime(value, textOf)
 		}

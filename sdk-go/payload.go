@@ -100,15 +100,22 @@ func (c MsgpackCodec) Decode(payload []byte, contentType string, into any) error
 
 // TransformingCodec is a codec whose bytes go through transforms: the first is the innermost.
 type TransformingCodec struct {
-	// Inner makes the bytes.
+	// Inner makes the bytes; nil means JSONCodec.
 	Inner Codec
 	// Transforms wrap them.
 	Transforms []Transform
 }
 
+func (c TransformingCodec) inner() Codec {
+	if c.Inner == nil {
+		return JSONCodec{}
+	}
+	return c.Inner
+}
+
 // Encode encodes with the inner codec, then wraps.
 func (c TransformingCodec) Encode(value any) ([]byte, string, error) {
-	payload, contentType, err := c.Inner.Encode(value)
+	payload, contentType, err := c.inner().Encode(value)
 	if err != nil {
 		return nil, "", err
 	}
@@ -138,7 +145,7 @@ func (c TransformingCodec) Decode(payload []byte, contentType string, into any) 
 		}
 		payload = slices.Clip(plain) // It may be a part of the wrapped bytes.
 	}
-	return c.Inner.Decode(payload, names[0], into)
+	return c.inner().Decode(payload, names[0], into)
 }
 
 // find returns the transform for one of a payload's layers, or nil. Transforms that share a name,
@@ -284,6 +291,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 	}
 	if target := reflect.ValueOf(into); target.Kind() != reflect.Pointer || target.IsNil() {
 		return failure(ErrPayload, "cannot decode into %T: pass a non-nil pointer", into)
+	}
+	if len(payload) == 0 && contentType != "" {
+		payload = []byte{} // Protobuf makes nil of it, so a replay would differ.
 	}
 	switch into := into.(type) {
 	case *[]byte:

@@ -26,7 +26,7 @@ func checkDecodable(codec Codec, of reflect.Type) error {
 	key := decodableKey{of: of}
 	switch codec := codec.(type) {
 	case TransformingCodec:
-		return checkDecodable(codec.Inner, of)
+		return checkDecodable(codec.inner(), of)
 	case JSONCodec:
 		key.isJSON = true
 	case MsgpackCodec:
