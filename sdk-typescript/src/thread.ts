@@ -86,7 +86,8 @@ export function threadHandler(
   if (!Number.isInteger(threads) || threads < 1) {
     throw new RangeError(`threads: must be a whole number of at least 1, not ${threads}`);
   }
-  const pool = new ThreadPool(file, threads, options);
+  const url = typeof file === "string" && file.startsWith("file:") ? new URL(file) : file;
+  const pool = new ThreadPool(url, threads, options);
   let hasWarned = false;
   const handler = async (_payload: unknown, attempt: Attempt): Promise<unknown> => {
     const output = await pool.run(attempt);

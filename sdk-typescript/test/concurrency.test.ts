@@ -155,6 +155,21 @@ describe("a step's failure", () => {
     assert.equal(outcome.value(), "invoice");
   });
 
+  it("stays filtered when a library puts back the `emit` that it has saved", async () => {
+    const source = `
+      import { runHandler } from "./build/src/testing.js";
+      const saved = process.emit;
+      const run = () => runHandler((_, attempt) => void attempt.step("a", () => x).then(String));
+      await run();
+      process.emit = (...args) => saved.apply(process, args);
+      await run();
+      await new Promise(setImmediate);
+      process.emit = saved;
+      await run();`;
+    const ended = await runProgram(process.execPath, ["--input-type=module", "-e", source]);
+    assert.equal(ended.code, 0, ended.stderr);
+  });
+
   it("leaves other unhandled rejections to Node", async () => {
     const source = `
       import { runHandler } from "./build/src/testing.js";

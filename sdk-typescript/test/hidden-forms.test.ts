@@ -280,3 +280,14 @@ it("declares a bigint default only if it is an exact input", () => {
   assert.equal(shown(z.bigint().default(-(2n ** 60n))), undefined);
   assert.equal(shown(z.string().transform(BigInt).default(5n)), undefined);
 });
+
+it("restores values in arktype's unions and zod 3's sets", async () => {
+  await arrives(type({ at: "Date | Date[]" }), { at: [AT, EPOCH] });
+  const span = type({ from: "Date", to: "Date" }).or({ days: "number" });
+  await arrives(type({ span }), { span: { from: EPOCH, to: AT } });
+  await arrives(z3.object({ ids: z3.set(z3.bigint()) }), { ids: new Set([1n]) });
+});
+
+it("does not pass a default through a check that would change it", async () => {
+  await arrives(z.object({ region: z.string().toLowerCase().default("EU") }), {}, { region: "EU" });
+});

@@ -157,16 +157,20 @@ function ofZod(def: Fields): Declared {
         ...later(def["innerType"]),
         makeDefault: () => (isOlder ? called(def["defaultValue"]) : def["defaultValue"]),
         // zod 4 returns a `default` without passing it to the inner schema.
-        isInput:
-          isOlder ||
-          type === "prefault" ||
-          ZOD_SCALARS.has(String(definitionOf(def["innerType"])["type"])),
+        isInput: isOlder || type === "prefault" || keepsScalars(definitionOf(def["innerType"])),
       };
     default:
       return later(
         def["innerType"] ?? def["in"] ?? def["schema"] ?? (type === "branded" && def["type"]),
       );
   }
+}
+
+/** Checks such as `trim` change a value without changing its type. */
+function keepsScalars({ checks, type }: Fields): boolean {
+  const overwrites = (check: unknown): boolean =>
+    (check as { _zod?: { def?: Fields } })._zod?.def?.["check"] === "overwrite";
+  return ZOD_SCALARS.has(String(type)) && !(Array.isArray(checks) && checks.some(overwrites));
 }
 
 function ofValibot(schema: Fields): Declared {

@@ -104,7 +104,9 @@ function* inOtherForms(
   const allows = roundLimit(given);
   for (let round = 0; result.issues !== undefined && allows(round); round += 1) {
     const paths = new Map(
-      placesOf(ofViableMembers(result.issues, value), []).map((path) => [keyOf(path), path]),
+      placesOf(ofViableMembers(result.issues, value), [])
+        .map((path) => upToSet(value, path))
+        .map((path) => [keyOf(path), path]),
     );
     let isChanged = false;
     for (const [key, path] of paths) {
@@ -145,6 +147,12 @@ function* inOtherForms(
     }
   }
   return yield value;
+}
+
+/** zod 3 names a Set's member by its position, but the Set is converted as a whole. */
+function upToSet(value: unknown, path: Path): Path {
+  const end = path.findIndex((_, length) => types.isSet(valueAt(value, path.slice(0, length))));
+  return end < 0 ? path : path.slice(0, end);
 }
 
 /** Returns a test of whether a round may run. It measures the value only after the usual rounds. */
@@ -289,10 +297,11 @@ function placesOf(
 ): Path[] {
   return Array.from(issues).flatMap((issue) => {
     const path = [...outer, ...pathOf(issue)];
-    const { errors, issues: inner } = issue as { errors?: unknown; issues?: unknown };
+    const { code, errors, issues: inner } = issue as ZodIssue & { issues?: unknown };
     const nested = errors ?? inner;
     const members = Array.isArray(nested) ? (nested.flat() as StandardSchemaV1.Issue[]) : [];
-    const deeper = placesOf(members, path, withUnions).filter((each) => each.length > path.length);
+    const base = code === "union" ? outer : path; // arktype's inner paths begin at the root.
+    const deeper = placesOf(members, base, withUnions).filter((each) => each.length > path.length);
     return deeper.length > 0 && !withUnions ? deeper : [path, ...deeper];
   });
 }

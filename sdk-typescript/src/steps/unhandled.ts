@@ -46,13 +46,35 @@ export class Interceptor {
   }
 }
 
+type Emit = (event: string | symbol, ...args: unknown[]) => boolean;
+const filters = new WeakSet<Emit>();
+
+/** Also filters what is assigned later: signal-exit puts back an `emit` that it saved at its import. */
 function install(): void {
-  if (!isInstalled) {
-    isInstalled = true;
-    const emitter: NodeJS.EventEmitter = process;
-    const emit = emitter.emit.bind(emitter);
-    emitter.emit = (event, ...args: unknown[]) => intercepts(event, args) || emit(event, ...args);
+  if (isInstalled) {
+    return;
   }
+  isInstalled = true;
+  const emitter: NodeJS.EventEmitter = process;
+  // Another copy of the SDK may have been here.
+  const earlier = Object.getOwnPropertyDescriptor(emitter, "emit");
+  let current = filtered(emitter.emit.bind(emitter));
+  Object.defineProperty(emitter, "emit", {
+    configurable: true,
+    enumerable: true,
+    get: () => current,
+    set: (emit: Emit) => {
+      earlier?.set?.call(emitter, emit);
+      current = filters.has(emit) ? emit : filtered((earlier?.get?.call(emitter) ?? emit) as Emit);
+    },
+  });
+}
+
+function filtered(emit: Emit): Emit {
+  const filter: Emit = (event, ...args) =>
+    intercepts(event, args) || emit.call(process, event, ...args);
+  filters.add(filter);
+  return filter;
 }
 
 /** Whether an intercepted error has rejected a promise that still has no handler. */
