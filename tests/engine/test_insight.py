@@ -38,6 +38,7 @@ def load(world: World, **asked):
         ("SMTPDataError: (454, b'box 7')", "SMTPDataError: (454, b'box #')"),
         ("无法读取文件'a.csv'", "无法读取文件'#'"),
         ("ファイル「a.csv」を読み込めません", "ファイル「#」を読み込めません"),
+        ("Duplicate value N'Ann Lee'", "Duplicate value N'#'"),
         ("N'a pas pu ouvrir 'a.csv'", "N'a pas pu ouvrir '#'"),
         ("Compte » Factures : «a» manque", "Compte » Factures : «#» manque"),
         ("Datei »a.csv« fehlt in »b«", "Datei »#« fehlt in »#«"),

@@ -418,7 +418,9 @@ def of_outbox(one: admin_pb2.OutboxInfo) -> Iterator[Item]:
         which = "; the newest" if one.refused > 1 else ""
         cause = f"{which}: {one.refused_rows[0].message}" if one.refused_rows else ""
         problems.append(f"{counted(one.refused, 'row')} refused (see `cronoq outbox`){cause}")
-    if detail := one.error or " ".join(problems):
+    if one.error:
+        problems = [f"It cannot be read (see `cronoq outbox`): {one.error}"]
+    if detail := " ".join(problems):
         title = f"Outbox {one.name} holds tasks back"
         count = one.refused + (one.waiting if is_behind or one.error else 0)
         yield _critical(Condition.OUTBOX_BLOCKED, title, detail, count=count, name=one.name)

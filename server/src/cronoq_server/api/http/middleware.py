@@ -68,6 +68,7 @@ CHANGE_ID_LENGTH: Final = 64
 CLOSE: Final = (b"connection", b"close")
 PROBES: Final = ("/healthz", "/readyz")
 METRICS: Final = "/metrics"
+_NO_CONSOLE = "only the leader serves the console; if no server leads, check their store and logs"
 
 
 class Middleware:
@@ -111,7 +112,7 @@ class Middleware:
         if not self._replica.leading and path != METRICS:
             refusal = STOPPING if self._replica.stopping else NOT_LEADER
             if path == "/":
-                refusal = Refusal(refusal.reason, "only the leader serves the console")
+                refusal = Refusal(refusal.reason, _NO_CONSOLE)
             await answer(closing(answers.refusal(refusal)), scope, send)
             return
         scope[HEADERS] = headers = by_name(scope["headers"])

@@ -28,7 +28,7 @@ _LETTER = r"[^\W\u2e80-\ud7ff]"
 """Beside one, a mark is an apostrophe; but Chinese, Japanese and Korean put no space there."""
 _QUOTED = re.compile(
     rf"""
-      (?:(?<!{_LETTER})(?<!['"`]) | (?<=\bN)(?='[^'\s]*'))  # SQL Server's N'text', not French
+      (?:(?<!{_LETTER})(?<!['"`]) | (?<=[\w,=]\ N)(?=') | (?<=[=(]N)(?='))  # SQL Server's
       (?:(['"`]).*?\1|\u201c.*?\u201d|\u2018.*?\u2019|\u201e.*?[\u201c\u201d])
       (?!{_LETTER}|['"`])
     | \u00ab.*?\u00bb | \u00bb\S.*?\u00ab | \u300c.*?\u300d
