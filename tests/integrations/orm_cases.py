@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 import sqlalchemy
-from pydantic import BaseModel
+from pydantic import BaseModel, ConfigDict
 from pydantic_ai import Agent, RunContext
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from sqlalchemy import orm
 from sqlmodel import Field, Session, SQLModel, create_engine
 
-from cronoq import Attempt, JsonCodec, MsgpackCodec, PayloadError
+from cronoq import App, Attempt, JsonCodec, MsgpackCodec, PayloadError
 from cronoq.pydantic_ai import CronoqDurability, transient
 from cronoq.testing import run_task
 
@@ -30,6 +30,17 @@ class Invoice(SQLModel, table=True):
     price: Decimal
     due: date
     status: str = "new"
+
+
+class Address(BaseModel):
+    city: str
+
+
+class Letter(SQLModel, table=True):
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+    id: int = Field(primary_key=True)
+    to: Address = Field(sa_type=sqlalchemy.JSON)
+    scan: bytes
 
 
 class Parcel(BaseModel):
@@ -75,9 +86,40 @@ def test_a_committed_row_arrives_whole_and_typed(codec, engine):
         assert got.due == date(2027, 2, 1)
 
 
-def test_a_row_that_does_not_fit_its_hints_stays_as_it_was():
-    got = JsonCodec().decode(b'{"price": "1", "due": "soon"}', "", Invoice)
-    assert (got.price, got.due) == (Decimal(1), "soon")
+@pytest.mark.parametrize("payload", [b'{"price": "1", "due": "soon"}', b'{"price": "1"}'])
+def test_only_a_strict_codec_refuses_a_row_that_does_not_fit(payload):
+    assert JsonCodec().decode(payload, "", Invoice).price == Decimal(1)
+    with pytest.raises(PayloadError, match=r"Invoice\.due"):
+        JsonCodec(strict=True).decode(payload, "", Invoice)
+
+
+def test_a_row_arrives_as_a_query_would_give_it():
+    sent = Letter(id=1, to={"city": "Köln", "floor": 2}, scan=b"\xff\0")
+    got = JsonCodec().decode(*JsonCodec().encode(sent), Letter)
+    assert (got.to, got.scan) == (sent.to, sent.scan)
+
+
+def test_encoding_flushes_nothing_and_loads_no_deferred_column(engine):
+    with Session(engine) as session:
+        session.add(sent := invoice())
+        session.commit()
+        session.add(pending := invoice())
+        JsonCodec(strict=True).encode(sent)
+        assert pending in session.new
+    with Session(engine) as session:
+        row = session.get(Invoice, sent.id, options=[orm.load_only(Invoice.due)])
+        assert b"price" not in JsonCodec().encode(row)[0]
+
+
+def test_a_union_of_rows_is_refused():
+    app = App(strict_payloads=True)
+
+    @app.task
+    def file(row: Invoice | Letter) -> None:
+        pass
+
+    with pytest.raises(PayloadError, match="Invoice"):
+        file.spec(Letter(id=1, to={"city": "Köln"}, scan=b""))
 
 
 def test_a_row_that_cannot_be_loaded_is_refused(engine):
@@ -123,6 +165,16 @@ async def assign(ctx: RunContext[Deps]) -> None:
     ctx.deps.row.status = "assigned"
 
 
+async def flush(ctx: RunContext[Deps]) -> None:
+    ctx.deps.row.status = "flushed"
+    ctx.deps.session.flush()
+
+
+async def reread(ctx: RunContext[Deps]) -> str:
+    await close(ctx)
+    return ctx.deps.row.status
+
+
 async def close(ctx: RunContext[Deps]) -> None:
     ctx.deps.row.status = "closed"
     ctx.deps.session.commit()
@@ -130,17 +182,21 @@ async def close(ctx: RunContext[Deps]) -> None:
 
 @pytest.mark.parametrize("new", [invoice, lambda: Ticket(status="open")])
 @pytest.mark.parametrize(
-    ("calls", "status"),
+    ("calls", "seen", "stored"),
     [
-        ("commit", "open"),
-        ("close", "closed"),
-        ("commit read close", "closed"),
-        ("commit assign", "assigned"),
-        ("assign commit read", "assigned"),
-        ("commit read", "open"),
+        ("commit", "open", "open"),
+        ("close", "open", "open"),
+        ("commit read close", "open", "open"),
+        ("commit assign", "assigned", "assigned"),
+        ("commit flush", "flushed", "flushed"),
+        ("assign commit read", "assigned", "open"),
+        ("reread", "closed", "open"),
     ],
 )
-def test_a_replay_neither_blanks_a_row_nor_writes_what_was_only_read(new, calls, status, engine):
+def test_a_replay_neither_blanks_a_row_nor_writes_what_was_only_read(
+    new, calls, seen, stored, engine
+):
+    """Someone else reopens the row before the last replay."""
     with orm.Session(engine) as session:
         session.add(first := new())
         session.commit()
@@ -148,7 +204,7 @@ def test_a_replay_neither_blanks_a_row_nor_writes_what_was_only_read(new, calls,
     agent = Agent(
         model_that_calls(*calls.split()),
         name="a",
-        tools=[commit, read, assign, close],
+        tools=[commit, read, assign, flush, reread, close],
         capabilities=[CronoqDurability(event_stream_handler=None, strict=True)],
     )
 
@@ -156,21 +212,26 @@ def test_a_replay_neither_blanks_a_row_nor_writes_what_was_only_read(new, calls,
         with orm.Session(engine) as session:
             row = session.get(type(first), key)
             await agent.run("go", deps=Deps(session, row))
-            await task.sleep("replay", 1)
-            is_changed = sqlalchemy.inspect(row).attrs.status.history.has_changes()
-            seen = row.status
+            await task.step("reopen", reopen, session)
+            found = row.status
             session.commit()
-            return [seen, row.status, row.id == key, is_changed]
+            return [found, row.status, row.id == key]
+
+    async def reopen(session) -> None:
+        session.rollback()
+        session.execute(sqlalchemy.update(type(first)).values(status="open"))
+        session.commit()
 
     run = asyncio.run(run_task(handler))
     assert not run.message
-    assert run.value() == [status, status, True, calls.endswith("assign")]
+    assert run.value() == [seen, stored, True]
 
 
 @pytest.mark.parametrize("typed", [None, False, True])
 def test_the_model_gets_a_result_by_its_aliases(typed):
     class Price(BaseModel):
         cents: int = Field(serialization_alias="amountInCents")
+        rate: float = float("nan")
 
     async def quote() -> list[Price]:
         return [Price(cents=5)]
@@ -181,4 +242,4 @@ def test_the_model_gets_a_result_by_its_aliases(typed):
     async def handler(_: Attempt) -> str:
         return (await agent.run("go")).output
 
-    assert asyncio.run(run_task(handler)).value() == '[{"amountInCents":5}]'
+    assert asyncio.run(run_task(handler)).value() == '[{"amountInCents":5,"rate":null}]'

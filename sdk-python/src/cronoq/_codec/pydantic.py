@@ -29,7 +29,7 @@ from .keys import merge_without_loss
 from .leaves import TIMES
 from .member_order import json_validator
 from .offsets import has_offset_text, with_whole_offsets
-from .table_models import load_expired, with_typed_rows
+from .table_models import with_expired
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 from .time_units import MILLISECONDS_MARK, is_ambiguous, is_beyond_seconds
 from .unions import with_exact_members
@@ -57,9 +57,7 @@ def validator(wanted: Any, *, from_json: bool) -> Callable[[Any], Any]:
     if "validate_by_name" in pydantic.ConfigDict.__annotations__:  # since pydantic 2.11
         # Earlier SDK versions wrote field names, and a field with an AliasPath has no other key.
         validate = functools.partial(validate, by_name=True)
-    if not from_json:
-        validate = with_exact_members(validate, adapter.core_schema)
-    return with_typed_rows(validate)
+    return validate if from_json else with_exact_members(validate, adapter.core_schema)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -70,7 +68,6 @@ def _own_reader(model: type) -> Callable[[str], Any]:
 def dump_model(model: Any) -> Any:
     """Returns a model as plain values; raises ValueError if a field would lose its value."""
     warn_of_text_bytes(model.__class__)
-    WRITTEN.losses.extend(load_expired(model))
     dumped = model.model_dump(mode="json")
     if has_json_field(model.__class__) and has_parsed_string(
         model, dumped, _own_reader(model.__class__)
@@ -263,7 +260,7 @@ def _restore_instants(value: Any, dumped: Any) -> Any:
 
 
 def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[str, Any]:
-    layout = _layout(model.__class__)
+    layout, dumped = _layout(model.__class__), with_expired(model, dumped, declared)
     if declared is not model.__class__:
         layout = layout | _layout(declared)  # That class reads it.
     extra = getattr(model, "__pydantic_extra__", None) or {}

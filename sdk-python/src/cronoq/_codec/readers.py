@@ -30,6 +30,7 @@ from .pydantic import validator
 from .records import SCALARS, children_of, class_defaults, field_names, model_parts, with_defaults
 from .string_runs import untyped
 from .subclasses import base_of, from_base, keep_unknown_keys, typed_base, warn_of_plain_items
+from .table_models import convert_rows, has_table
 from .text_bytes import (
     ADVICE,
     BASE64_MARK,
@@ -132,6 +133,8 @@ def read(
         value = read_decimals(decode, payload, schema, wanted, strict=strict)
     else:
         value = _read_value(media, wanted, content_type, payload, strict=strict)
+    if mentions_model(wanted) and has_table(wanted) and (problem := convert_rows(value)):
+        refuse_or_warn(str(wanted), problem, strict=strict)
     if has_decimal_in_json_field(wanted):
         sent = None
         with contextlib.suppress(*DECODE_ERRORS):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from .pydantic import declared_class
+from .table_models import is_table
 from .type_parts import is_model, is_record, is_union, mentions_model, parts_of, unwrap
 
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
@@ -132,7 +133,7 @@ def _outer_records(hint: Any, outer: tuple[Any, ...] = ()) -> list[type]:
 
 def _may_read(reader: Any, writer: Any) -> bool:
     """False if a required field or a tag keeps a model from reading what another writes."""
-    if reader is writer or not (is_model(reader) and is_model(writer)):
+    if reader is writer or is_table(reader) or not (is_model(reader) and is_model(writer)):
         return reader is not writer
     has_aliases = any(
         field.serialization_alias or field.validation_alias
@@ -159,7 +160,10 @@ def mistaken_record(original: Any, decoded: Any, rivals: frozenset[type]) -> str
     """
     before, after = _count(original, rivals), _count(decoded, rivals)
     for was, now in zip(before - after, after - before, strict=False):
-        return f"{was.__name__} would be read as {now.__name__}; give each a Literal field as a tag"
+        remedy = (
+            "use models without a table" if is_table(now) else "give each a Literal field as a tag"
+        )
+        return f"{was.__name__} would be read as {now.__name__}; {remedy}"
     return ""
 
 

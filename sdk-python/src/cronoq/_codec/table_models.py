@@ -12,74 +12,120 @@ import dataclasses
 import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from typing import Any
+from uuid import UUID
+
+from .core_schemas import core_schema_of, nodes_in
+from .hint_cache import cached_by_hint
+from .text_bytes import WRITTEN
 
 _STATE = "_sa_instance_state"
+_OF_COLUMNS = (Decimal, date, time, timedelta, UUID, Enum, bytes)
 
 
-def with_typed_rows(validate: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Adds the conversion of their fields to a validator, if the program uses SQLModel."""
+def is_table(model: Any) -> bool:
+    """Whether a class is a table model."""
+    return hasattr(model, "__sqlmodel_relationships__") and hasattr(model, "__table__")
+
+
+@cached_by_hint(position=0)
+def has_table(wanted: Any) -> bool:
+    """Whether a hint that mentions models has a table model in it."""
     if "sqlmodel" not in sys.modules:
-        return validate
-
-    def read(payload: Any) -> Any:
-        value = validate(payload)
-        for row in _rows_in(value):
-            _convert_fields(row)
-        return value
-
-    return read
+        return False
+    return any(is_table(node.get("cls")) for node in nodes_in(dict(core_schema_of(wanted)), {}))
 
 
-def load_expired(model: Any) -> list[str]:
-    """Loads what the rows in a model lack; describes what cannot be loaded."""
-    losses = []
-    for row in _rows_in(model) if "sqlmodel" in sys.modules else ():
-        stored = vars(row)
-        names = type(row).model_fields if stored[_STATE].has_identity else ()
-        try:
+def convert_rows(value: Any) -> str:
+    """Gives the fields of decoded rows their types; describes one that does not fit, if any."""
+    problem = ""
+    for row in _rows_in(value):
+        stored, model = vars(row), row.__class__
+        for name, field in model.model_fields.items():
+            if name in row.model_fields_set:
+                if not _convert(model, stored, name):
+                    problem = f"{model.__name__}.{name} does not fit its hint"
+            elif field.is_required() and not _is_generated(model, name):
+                problem = f"{model.__name__}.{name} is missing"
+    return problem
+
+
+def with_expired(row: Any, dumped: dict[str, Any], declared: Any) -> dict[str, Any]:
+    """Loads what a commit has expired in a model, and adds it to its dump."""
+    if (state := getattr(row, "__dict__", {}).get(_STATE)) is None or not is_table(type(row)):
+        return dumped
+    fields = declared.model_fields
+    names = {name for name in state.expired_attributes if name in fields}
+    names = {name for name in names if not fields[name].exclude and name not in vars(row)}
+    if not names:
+        return dumped
+    if state.session is not None and state.async_session is None:
+        # A failure counts as a loss below.
+        with contextlib.suppress(Exception), state.session.no_autoflush:
             for name in names:
                 getattr(row, name)
-        except Exception:  # noqa: BLE001 - its session is closed or async, or the query has failed
-            missing = ", ".join(name for name in names if name not in stored)
-            losses.append(
-                f"{type(row).__name__} is sent without {missing}, which its session has expired "
-                "or not loaded; refresh it first, or set expire_on_commit=False"
-            )
-    return losses
+    if missing := ", ".join(sorted(names - vars(row).keys())):
+        WRITTEN.losses.append(
+            f"{type(row).__name__} is sent without {missing}, which its session has expired; "
+            "refresh it first, or set expire_on_commit=False"
+        )
+    return {**dumped, **row.model_dump(mode="json", include=names)}
 
 
-def _convert_fields(row: Any) -> None:
-    """A value that does not fit its hint stays, since the sender's row was not validated either."""
-    stored, model = vars(row), row.__class__
-    for name in row.model_fields_set & stored.keys():
-        with contextlib.suppress(Exception):  # Also a hint that pydantic cannot read by itself.
-            value = _field_reader(model, name)(stored[name])
-            if type(value) is not type(stored[name]) or value != stored[name]:
-                stored[name] = value
+def _is_generated(model: Any, name: str) -> bool:
+    """Whether a row may lack the field until it is inserted."""
+    column = model.__table__.columns.get(name)
+    if column is None:
+        return False
+    has_default = column.default is not None or column.server_default is not None
+    return bool(has_default or column.primary_key or column.nullable)
+
+
+def _convert(model: Any, stored: dict[str, Any], name: str) -> bool:
+    """Only to what a query would give: the model in a JSON column's hint could not be saved."""
+    if stored.get(name) is None or (read := _field_reader(model, name)) is None:
+        return True
+    try:
+        value = read(stored[name])
+    except ValueError:
+        return False
+    is_array = hasattr(getattr(model.__table__.columns.get(name), "type", None), "item_type")
+    if isinstance(value, _OF_COLUMNS) or (is_array and isinstance(value, list)):
+        stored[name] = value
+    return True
 
 
 @functools.lru_cache(maxsize=4096)
-def _field_reader(model: Any, name: str) -> Callable[[Any], Any]:
+def _field_reader(model: Any, name: str) -> Callable[[Any], Any] | None:
+    """None for a hint that pydantic cannot read without its model."""
     import pydantic
 
-    return pydantic.TypeAdapter(model.model_fields[name].annotation).validate_python
+    hint = model.model_fields[name].annotation
+    config = pydantic.ConfigDict(val_json_bytes=model.model_config.get("ser_json_bytes", "utf8"))
+    try:
+        # In a list, since a model's own adapter takes no config.
+        validate = pydantic.TypeAdapter(list[hint], config=config).validate_python  # type: ignore[valid-type]
+    except pydantic.PydanticUserError:
+        return None
+    return lambda value: validate([value])[0]
 
 
 def _rows_in(value: Any) -> Iterator[Any]:
     pending, seen = [value], set[int]()
     for part in pending:
-        if id(part) in seen:
+        if isinstance(part, str | int | float) or id(part) in seen:
             continue
         seen.add(id(part))
         if isinstance(part, list | tuple | set | frozenset | collections.deque):
             pending += part
         elif isinstance(part, Mapping):
             pending += part.values()
+        elif is_table(type(part)):
+            yield part
         elif fields := getattr(type(part), "__pydantic_fields__", None):
-            if _STATE in getattr(part, "__dict__", ()):
-                yield part
-            else:
-                pending += (getattr(part, name, None) for name in fields)
+            pending += (getattr(part, name, None) for name in fields)
         elif dataclasses.is_dataclass(part):
             pending += (getattr(part, field.name, None) for field in dataclasses.fields(part))

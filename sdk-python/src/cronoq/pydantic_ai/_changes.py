@@ -305,8 +305,7 @@ def _of_values(
         changes[tuple(path)] = change = describe((path, was, now), placed, shared)
         change |= _of_opaque(identities, change, was, now)
         if path:
-            owner = new.at(path[:-1]).value
-            change |= _rows.marks(owner, path[-1], was_there=was.value is not ABSENT)
+            change |= _rows.marks(new.at(path[:-1]).value, path[-1])
     kept = set(homes)
     for source, then, since in displaced:
         above = (source[:length] for length in range(len(source) + 1))

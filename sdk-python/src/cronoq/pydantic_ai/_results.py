@@ -35,8 +35,10 @@ def with_types(
     """Adds to the record of a call's outcome what `load_json` does not restore."""
     if not hasattr(outcome, "result"):
         return dumped
-    changed = list(_changed(outcome.result, load_json(dumped).result, ["result"]))
-    changed = [(path, one, _with_aliases(dumped, path, one, plain)) for path, one, plain in changed]
+    changed = [
+        (path, value, _with_aliases(outcome.result, dumped, path, value, plain))
+        for path, value, plain in _changed(outcome.result, load_json(dumped).result, ["result"])
+    ]
     if changed and typed is None:  # the hooks of a released program may expect JSON values
         _doubt("set typed_results=True to keep its types")
     types = []
@@ -55,14 +57,15 @@ def with_types(
     return whole
 
 
-def _with_aliases(dumped: Any, path: list[Any], value: Any, plain: Any) -> Any:
+def _with_aliases(result: Any, dumped: Any, path: list[Any], value: Any, plain: Any) -> Any:
     """Gives a place the keys that the model would get; the framework's record has field names."""
-    if not isinstance(plain, dict | list) or find(dumped, path) != plain:
+    is_metadata = path[1:2] == ["metadata"] and dataclasses.is_dataclass(result)
+    if is_metadata or not isinstance(plain, dict | list) or find(dumped, path) != plain:
         return plain
-    aliased = tool_return_ta.dump_python(value, mode="json", by_alias=True)
-    if aliased == tool_return_ta.dump_python(value, mode="json"):
+    text = tool_return_ta.dump_json(value, by_alias=True)
+    if text == tool_return_ta.dump_json(value):
         return plain
-    find(dumped, path[:-1])[path[-1]] = aliased
+    find(dumped, path[:-1])[path[-1]] = aliased = json.loads(text)
     return aliased
 
 
