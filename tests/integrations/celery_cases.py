@@ -326,6 +326,21 @@ def test_a_task_runs_again_if_the_server_has_lost_what_it_published():
     assert (runs, len(tasks_of(last))) == ([1, 1], 1)
 
 
+def test_a_chain_fails_if_the_server_has_lost_what_follows_an_at_most_once_task():
+    other = other_app(result_backend=app.conf.result_backend)
+
+    @other.task(name="charge", shared=False, at_most_once=True)
+    def charge():
+        pass
+
+    last = (charge.si().set(countdown=3600) | charge.si().set(countdown=3600))()
+    run_here(other, last.parent)
+    lose(last)
+    with pytest.raises(Permanent):
+        run_here(other, last.parent, number=2)
+    assert isinstance(last.result, WorkerLostError)
+
+
 def test_a_chord_fails_if_the_server_has_lost_its_body():
     other = other_app(result_backend=app.conf.result_backend)
 

@@ -75,7 +75,7 @@ def test_a_committed_row_arrives_whole_and_typed(codec, engine):
     with Session(engine) as session:
         session.add(sent := invoice())
         session.commit()
-        (got,) = codec.decode(*codec.encode(Parcel(invoices=[sent])), Parcel).invoices
+        _, got = codec.decode(*codec.encode(Parcel(invoices=[sent, sent])), Parcel).invoices
         assert got.model_dump() == sent.model_dump()
         assert (got.price * 2, got.status) == (19, "open")
         session.delete(sent)
@@ -95,6 +95,7 @@ def test_only_a_strict_codec_refuses_a_row_that_does_not_fit(payload):
 
 def test_a_row_arrives_as_a_query_would_give_it():
     sent = Letter(id=1, to={"city": "Köln", "floor": 2}, scan=b"\xff\0")
+    assert JsonCodec().decode(b'{"id": "5"}', "", Letter).id == 5
     got = JsonCodec().decode(*JsonCodec().encode(sent), Letter)
     assert (got.to, got.scan) == (sent.to, sent.scan)
 
@@ -124,7 +125,7 @@ def test_a_union_of_rows_is_refused():
 
 def test_a_row_that_cannot_be_loaded_is_refused(engine):
     with Session(engine) as session:
-        session.add(sent := invoice())
+        session.add(sent := Letter(id=1, to={"city": "Köln"}, scan=b""))
         session.commit()
     with pytest.raises(PayloadError, match="refresh it first"):
         JsonCodec(strict=True).encode(sent)
@@ -168,6 +169,7 @@ async def assign(ctx: RunContext[Deps]) -> None:
 async def flush(ctx: RunContext[Deps]) -> None:
     ctx.deps.row.status = "flushed"
     ctx.deps.session.flush()
+    ctx.deps.session.refresh(ctx.deps.row)
 
 
 async def reread(ctx: RunContext[Deps]) -> str:

@@ -29,7 +29,7 @@ from .keys import merge_without_loss
 from .leaves import TIMES
 from .member_order import json_validator
 from .offsets import has_offset_text, with_whole_offsets
-from .table_models import with_expired
+from .table_models import load_expired
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 from .time_units import MILLISECONDS_MARK, is_ambiguous, is_beyond_seconds
 from .unions import with_exact_members
@@ -68,6 +68,7 @@ def _own_reader(model: type) -> Callable[[str], Any]:
 def dump_model(model: Any) -> Any:
     """Returns a model as plain values; raises ValueError if a field would lose its value."""
     warn_of_text_bytes(model.__class__)
+    WRITTEN.losses.extend(load_expired(model))
     dumped = model.model_dump(mode="json")
     if has_json_field(model.__class__) and has_parsed_string(
         model, dumped, _own_reader(model.__class__)
@@ -260,7 +261,7 @@ def _restore_instants(value: Any, dumped: Any) -> Any:
 
 
 def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[str, Any]:
-    layout, dumped = _layout(model.__class__), with_expired(model, dumped, declared)
+    layout = _layout(model.__class__)
     if declared is not model.__class__:
         layout = layout | _layout(declared)  # That class reads it.
     extra = getattr(model, "__pydantic_extra__", None) or {}

@@ -20,10 +20,10 @@ from uuid import UUID
 
 from .core_schemas import core_schema_of, nodes_in
 from .hint_cache import cached_by_hint
-from .text_bytes import WRITTEN
 
 _STATE = "_sa_instance_state"
-_OF_COLUMNS = (Decimal, date, time, timedelta, UUID, Enum, bytes)
+_OF_COLUMNS = (Decimal, date, time, timedelta, UUID, Enum, bytes, int, float)
+_SCALARS = frozenset({str, int, float, bool, type(None)})
 
 
 def is_table(model: Any) -> bool:
@@ -53,26 +53,25 @@ def convert_rows(value: Any) -> str:
     return problem
 
 
-def with_expired(row: Any, dumped: dict[str, Any], declared: Any) -> dict[str, Any]:
-    """Loads what a commit has expired in a model, and adds it to its dump."""
-    if (state := getattr(row, "__dict__", {}).get(_STATE)) is None or not is_table(type(row)):
-        return dumped
-    fields = declared.model_fields
-    names = {name for name in state.expired_attributes if name in fields}
-    names = {name for name in names if not fields[name].exclude and name not in vars(row)}
-    if not names:
-        return dumped
-    if state.session is not None and state.async_session is None:
-        # A failure counts as a loss below.
-        with contextlib.suppress(Exception), state.session.no_autoflush:
-            for name in names:
-                getattr(row, name)
-    if missing := ", ".join(sorted(names - vars(row).keys())):
-        WRITTEN.losses.append(
-            f"{type(row).__name__} is sent without {missing}, which its session has expired; "
-            "refresh it first, or set expire_on_commit=False"
-        )
-    return {**dumped, **row.model_dump(mode="json", include=names)}
+def load_expired(model: Any) -> list[str]:
+    """Loads what a commit has expired in the rows of a model; describes what cannot be loaded."""
+    losses = []
+    for row in _rows_in(model) if "sqlmodel" in sys.modules else ():
+        stored, fields = vars(row), row.__class__.model_fields
+        state: Any = stored.get(_STATE)
+        expired = getattr(state, "expired_attributes", set()) & fields.keys()
+        names = {name for name in expired if not fields[name].exclude} - stored.keys()
+        if names and state.session is not None and state.async_session is None:
+            # A failure counts as a loss below.
+            with contextlib.suppress(Exception), state.session.no_autoflush:
+                for name in names:
+                    getattr(row, name)
+        if missing := ", ".join(sorted(names - stored.keys())):
+            losses.append(
+                f"{type(row).__name__} is sent without {missing}, which its session has expired; "
+                "refresh it first, or set expire_on_commit=False"
+            )
+    return losses
 
 
 def _is_generated(model: Any, name: str) -> bool:
@@ -116,16 +115,17 @@ def _field_reader(model: Any, name: str) -> Callable[[Any], Any] | None:
 def _rows_in(value: Any) -> Iterator[Any]:
     pending, seen = [value], set[int]()
     for part in pending:
-        if isinstance(part, str | int | float) or id(part) in seen:
+        if type(part) in _SCALARS or id(part) in seen:
             continue
         seen.add(id(part))
         if isinstance(part, list | tuple | set | frozenset | collections.deque):
-            pending += part
+            pending += () if _SCALARS.issuperset(map(type, part)) else part
         elif isinstance(part, Mapping):
             pending += part.values()
         elif is_table(type(part)):
             yield part
         elif fields := getattr(type(part), "__pydantic_fields__", None):
-            pending += (getattr(part, name, None) for name in fields)
+            pending += (getattr(part, "__dict__", {}).get(name) for name in fields)
+            pending.append(getattr(part, "__pydantic_extra__", None))
         elif dataclasses.is_dataclass(part):
             pending += (getattr(part, field.name, None) for field in dataclasses.fields(part))

@@ -143,12 +143,16 @@ class Runner:
             and request.task.backend.get_state(request.id) != states.SUCCESS
         )
         try:
-            outcome = settle(request, attempt, attempt.number - 1, raises_refusal=True)
+            outcome = settle(
+                request, attempt, attempt.number - 1, raises_refusal=True, may_repeat=may_repeat
+            )
         except OperationalError as error:  # A repeat would publish the earlier ones again.
             self._fail(attempt, request, error)
             raise Permanent(error_message(error)) from error
         if outcome is None:
             return None
+        if outcome.state == states.FAILURE:
+            raise Permanent(error_message(outcome.result))
         if may_call_hooks and outcome.state == states.SUCCESS and not outcome.is_complete:
             self._set_limits(request, attempt)
             try:

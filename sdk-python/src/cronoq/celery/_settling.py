@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from celery import exceptions, states
+from celery.backends.base import DisabledBackend
 from kombu.exceptions import OperationalError
 
 from cronoq import Attempt, TaskFilter, TaskInfo
@@ -19,11 +20,13 @@ from ._messages import decode_publishes, first_task_ids
 from ._notes import forget_note, read_note
 from ._outages import OUTAGES, while_leased
 from ._outbox import body_note_id, receipt_note_id, stores_result
-from ._outcomes import Outcome, outcomes_of
+from ._outcomes import Outcome, Outcomes, outcomes_of
 from ._publishing import first_key, has_arrived, resending, submit_missing
 from ._repeats import has_successor
 
 logger = SafeLogger("cronoq.celery")
+
+_LOST = "the server has lost the tasks that follow from it"
 
 
 def settle(
@@ -33,11 +36,13 @@ def settle(
     *,
     is_revoked: bool = False,
     raises_refusal: bool = False,
+    may_repeat: bool = False,
 ) -> Outcome | None:
     """Returns the outcome of an ended attempt as it was found, after completing it.
 
     If there is none, the attempts up to `last_attempt` can no longer publish what follows the task.
     An outcome of which the server refuses a task is dropped, with `OperationalError` if asked for.
+    So is one whose tasks the server has lost, if the function `may_repeat`; otherwise it fails.
     """
     if not last_attempt:
         return None
@@ -53,13 +58,13 @@ def settle(
     client = broker_of(request.app).client
     if outcome.is_complete:
         # The backend does not go back with a store that loses commits.
-        if since is None and not all(has_arrived(client, one) for one in outcome.publishes[-1:]):
-            logger.warning(
-                "the server has lost what follows %s, which so counts as cut off", request.id
-            )
+        if is_revoked or all(has_arrived(client, one) for one in outcome.publishes[-1:]):
+            return outcome
+        if may_repeat:
+            logger.warning("%s runs again: %s", request.id, _LOST)
             outcomes.withdraw(outcome)
             return None
-        return outcome
+        return _fail_lost(request, outcomes, outcome)
     try:
         submit_missing(client, outcome.publishes)
     except OUTAGES:
@@ -77,6 +82,18 @@ def settle(
             backend.mark_as_done(request.id, outcome.result, request._context, is_stored)
     outcomes.complete(outcome)
     return outcome
+
+
+def _fail_lost(request: Any, outcomes: Outcomes, outcome: Outcome) -> Outcome:
+    """Ends the chain, unless the missing task has run."""
+    backend = request.task.backend
+    is_disabled = isinstance(backend, DisabledBackend)
+    if is_disabled or backend.get_state(outcome.publishes[-1].celery_id) in states.READY_STATES:
+        return outcome
+    error = exceptions.WorkerLostError(_LOST)
+    backend.mark_as_failure(request.id, error, request=request._context)
+    outcomes.withdraw(outcome)
+    return Outcome(outcome.attempt, states.FAILURE, result=error, is_complete=True)
 
 
 def send_stored_body(request: Any) -> None:
@@ -102,7 +119,12 @@ def fail_chord_if_lost(request: Any) -> None:
     backend = request.task.backend
     if not request.chord or not counts_members(backend):
         return
-    if (note := read_note(backend, receipt_note_id(request.group))) is None:
+    try:
+        note = read_note(backend, receipt_note_id(request.group))
+    except Exception as error:  # noqa: BLE001 - the backend may be back when the member ends
+        logger.warning("cannot read the state of the chord %s: %r", request.group, error)
+        return
+    if note is None:
         return
     client, body = broker_of(request.app).client, request.app.signature(request.chord)
     if all(has_arrived(client, one) for one in decode_publishes(note)):

@@ -11,7 +11,7 @@ import threading
 import weakref
 from typing import Any
 
-_ASSIGNED = "cronoq_assigned"
+_FLUSHED = "cronoq_flushed"
 _watched: weakref.WeakSet[Any] = weakref.WeakSet()
 _watching = threading.Lock()
 
@@ -28,21 +28,28 @@ def _state_of(row: Any, name: Any) -> Any:
 
 
 def _watch(mapper: Any) -> None:
-    """Notes assignments until they expire; after a flush, nothing else tells one from a load."""
-    listen = sys.modules["sqlalchemy"].event.listen
+    """Notes the transaction of each flushed assignment, which would otherwise look like a load."""
 
-    def assigned(state: Any, _value: Any, _old: Any, event: Any) -> None:
-        state.info.setdefault(_ASSIGNED, set()).add(event.key)
-
-    def expired(state: Any, names: Any) -> None:
-        state.info[_ASSIGNED] = state.info.get(_ASSIGNED, set()) - set(names or state.manager)
+    def flushing(_mapper: Any, _connection: Any, state: Any) -> None:
+        flushed = dict.fromkeys(state.committed_state, weakref.ref(state.session.get_transaction()))
+        state.info[_FLUSHED] = _Flushed(state.info.get(_FLUSHED, {}) | flushed)
 
     with _watching:
         if mapper.class_ not in _watched:
-            for column in mapper.column_attrs:
-                listen(getattr(mapper.class_, column.key), "set", assigned, raw=True)
-            listen(mapper.class_, "expire", expired, raw=True)
+            sys.modules["sqlalchemy"].event.listen(mapper, "before_update", flushing, raw=True)
             _watched.add(mapper.class_)
+
+
+class _Flushed(dict[str, Any]):
+    """Part of a row's state, which must still pickle."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, ()
+
+
+def _is_uncommitted(state: Any, name: str) -> bool:
+    flushed_in = state.info.get(_FLUSHED, {}).get(name, lambda: None)()
+    return name in state.committed_state or (flushed_in is not None and flushed_in.is_active)
 
 
 def is_mapped(row: Any, name: Any) -> bool:
@@ -56,7 +63,7 @@ def marks(row: Any, name: Any) -> dict[str, bool]:
         return {}
     if name not in vars(row):
         return {"expired": True}
-    is_loaded = name in state.mapper.column_attrs and name not in state.info.get(_ASSIGNED, ())
+    is_loaded = name in state.mapper.column_attrs and not _is_uncommitted(state, name)
     return {"loaded": True} if is_loaded else {}
 
 
