@@ -190,6 +190,19 @@ def test_an_older_worker_replays_no_messagepack_of_protocol_8(protocol, content_
     assert world.status(world.task) == Status.RUNNING
 
 
+def test_a_record_can_exclude_older_workers():
+    """The adapter for agents of 0.5.1 would tell the model that a recorded refund has failed."""
+    world = Journals().start(protocol=8)
+    world.report(world.worker, events.Recorded(world.held, "pay", excludes_older_workers=True))
+    world.report(world.worker, Failed(world.held, "broken"))
+    world.protocol = 7
+    world.fail_over()
+    world.advance(5 * SECOND)
+    assert world.status(world.task) == Status.READY
+    world.join(protocol=8)
+    assert world.status(world.task) == Status.RUNNING
+
+
 def give_back(world):
     """The handler does not know the change, and the pause passes."""
     session = world.engine._state.tasks.live[world.task].session

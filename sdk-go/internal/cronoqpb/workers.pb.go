@@ -2872,9 +2872,11 @@ type StepRecord struct {
 	KindDefaults bool `protobuf:"varint,15,opt,name=kind_defaults,json=kindDefaults,proto3" json:"kind_defaults,omitempty"`
 	// Other steps that have begun in this attempt and have no earlier record, so that they cannot depend
 	// on this record or later ones. Naming each once is enough; at most 8 KiB. Empty: none.
-	Siblings      []string `protobuf:"bytes,16,rep,name=siblings,proto3" json:"siblings,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Siblings []string `protobuf:"bytes,16,rep,name=siblings,proto3" json:"siblings,omitempty"`
+	// Workers before version 8 would misread this record, so the task goes to none of them.
+	ExcludesOlderWorkers bool `protobuf:"varint,17,opt,name=excludes_older_workers,json=excludesOlderWorkers,proto3" json:"excludes_older_workers,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *StepRecord) Reset() {
@@ -3017,6 +3019,13 @@ func (x *StepRecord) GetSiblings() []string {
 		return x.Siblings
 	}
 	return nil
+}
+
+func (x *StepRecord) GetExcludesOlderWorkers() bool {
+	if x != nil {
+		return x.ExcludesOlderWorkers
+	}
+	return false
 }
 
 // Ends an attempt and continues the task with an empty journal and a fresh budget.
@@ -3729,7 +3738,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x0fCompleteColumns\x12\x16\n" +
 	"\x06leases\x18\x01 \x03(\x04R\x06leases\x12\x18\n" +
 	"\aoutputs\x18\x02 \x03(\fR\aoutputs\x12!\n" +
-	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\xc8\x04\n" +
+	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\"\x88\x05\n" +
 	"\n" +
 	"StepRecord\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\x12\x12\n" +
@@ -3751,7 +3760,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x06before\x18\r \x01(\tB\x04\xa0\x9f\x19\bR\x06before\x12?\n" +
 	"\ffailure_info\x18\x0e \x01(\v2\x16.cronoq.v1.FailureInfoB\x04\xa0\x9f\x19\bR\vfailureInfo\x12-\n" +
 	"\rkind_defaults\x18\x0f \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\fkindDefaults\x12$\n" +
-	"\bsiblings\x18\x10 \x03(\tB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bsiblingsB\n" +
+	"\bsiblings\x18\x10 \x03(\tB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bsiblings\x12>\n" +
+	"\x16excludes_older_workers\x18\x11 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x14excludesOlderWorkersB\n" +
 	"\n" +
 	"\b_failureB\r\n" +
 	"\v_duration_s\"\\\n" +

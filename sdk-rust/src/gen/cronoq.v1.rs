@@ -4875,6 +4875,9 @@ pub struct StepRecord {
     /// on this record or later ones. Naming each once is enough; at most 8 KiB. Empty: none.
     #[prost(string, repeated, tag="16")]
     pub siblings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Workers before version 8 would misread this record, so the task goes to none of them.
+    #[prost(bool, tag="17")]
+    pub excludes_older_workers: bool,
 }
 /// Ends an attempt and continues the task with an empty journal and a fresh budget.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1518,6 +1518,7 @@ class StepRecord(_message.Message):
     FAILURE_INFO_FIELD_NUMBER: _builtins.int
     KIND_DEFAULTS_FIELD_NUMBER: _builtins.int
     SIBLINGS_FIELD_NUMBER: _builtins.int
+    EXCLUDES_OLDER_WORKERS_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     """The lease, which stays active."""
     name: _builtins.str
@@ -1548,6 +1549,8 @@ class StepRecord(_message.Message):
     """Of a change whose answer is true: the step or wait that follows the new code. Empty: it is none."""
     kind_defaults: _builtins.bool
     """With `compensation`: whether it gets the defaults that its kind has when it is registered."""
+    excludes_older_workers: _builtins.bool
+    """Workers before version 8 would misread this record, so the task goes to none of them."""
     @_builtins.property
     def compensation(self) -> _task_pb2.TaskSpec:
         """Registers this subtask under `name`, to run if the task does not succeed (version 6). Absent:
@@ -1583,10 +1586,11 @@ class StepRecord(_message.Message):
         failure_info: _task_pb2.FailureInfo | None = ...,
         kind_defaults: _builtins.bool = ...,
         siblings: _abc.Iterable[_builtins.str] | None = ...,
+        excludes_older_workers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "compensation", b"compensation", "duration_s", b"duration_s", "failure", b"failure", "failure_info", b"failure_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "before", b"before", "compensation", b"compensation", "content_type", b"content_type", "duration_s", b"duration_s", "error_type", b"error_type", "failure", b"failure", "failure_info", b"failure_info", "kind_defaults", b"kind_defaults", "lease", b"lease", "name", b"name", "output", b"output", "overlaps", b"overlaps", "siblings", b"siblings", "tries", b"tries", "will_retry", b"will_retry", "withheld", b"withheld"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s", "_failure", b"_failure", "before", b"before", "compensation", b"compensation", "content_type", b"content_type", "duration_s", b"duration_s", "error_type", b"error_type", "excludes_older_workers", b"excludes_older_workers", "failure", b"failure", "failure_info", b"failure_info", "kind_defaults", b"kind_defaults", "lease", b"lease", "name", b"name", "output", b"output", "overlaps", b"overlaps", "siblings", b"siblings", "tries", b"tries", "will_retry", b"will_retry", "withheld", b"withheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__duration_s: _TypeAlias = _typing.Literal["duration_s"]  # noqa: Y015
     _WhichOneofArgType__duration_s: _TypeAlias = _typing.Literal["_duration_s", b"_duration_s"]  # noqa: Y015

@@ -99,6 +99,8 @@ async def run_step(
             timeout decide. The error is its cause.
     """
     outside = contextvars.copy_context()
+    # The adapter of 0.5.1 would take a record with changes of `deps` for a failed call.
+    current_attempt()._journal.excludes_older_workers = True
 
     async def call() -> Any:
         step = current_attempt()._step

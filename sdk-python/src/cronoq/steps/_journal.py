@@ -121,6 +121,7 @@ class Journal:
         called: The steps and waits that the handler has called in this attempt.
         ending: What a `Suspended` verdict reports.
         confirmed: Records of this attempt whose receipt has come.
+        excludes_older_workers: Set by an integration whose records SDKs up to 0.5.1 would misread.
         guard: Lets an integration reject what a step has done, given its name and error, or what
             the handler has done between steps, given "". It returns the verdict that it has set.
     """
@@ -139,6 +140,7 @@ class Journal:
         self.winners: dict[str, Entry] = {}
         self.changes = Changes(run.message.tried)
         self.siblings = Siblings()
+        self.excludes_older_workers = False
         self.called: set[Key] = set()
         self.calls = self.confirmed = 0
         self.dropped_wait: str | None = None
@@ -325,6 +327,7 @@ class Journal:
         with self.lock:
             record.overlaps = self._sent - confirmed_before
             record.siblings = self.siblings.take(record.name)
+            record.excludes_older_workers = self.excludes_older_workers
             if self._withheld:
                 record.withheld = sum(what == "step" for what, _ in self._withheld)
             if record.failure and not record.will_retry:

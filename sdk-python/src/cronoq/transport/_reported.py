@@ -108,6 +108,7 @@ class StepRecord(msgspec.Struct):
     failure_info: FailureInfo | None = None
     kind_defaults: bool = False
     siblings: Sequence[str] = ()
+    excludes_older_workers: bool = False
 
 
 def after_abort(outcome: Outcome) -> Outcome:

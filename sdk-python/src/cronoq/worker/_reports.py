@@ -185,6 +185,8 @@ def _fill_record(record: workers_pb2.StepRecord, lease: int, outcome: StepRecord
     record.withheld = outcome.withheld
     if outcome.siblings:
         record.siblings.extend(outcome.siblings)
+    if outcome.excludes_older_workers:
+        record.excludes_older_workers = True
     if outcome.duration_s is not None:
         record.duration_s = outcome.duration_s
     if outcome.compensation is not None:

@@ -776,7 +776,8 @@ class Recorded(msgspec.Struct, frozen=True, gc=False):
     """A step's result or `failure`, or the registration of a compensation. The attempt goes on.
 
     With `will_retry` only a try has failed. With `kind_defaults` the compensation gets the defaults
-    of its kind. `JournalEntry` describes the other attributes.
+    of its kind. With `excludes_older_workers` the task needs protocol 8 from now on. `JournalEntry`
+    describes the other attributes.
     """
 
     lease: int
@@ -795,6 +796,7 @@ class Recorded(msgspec.Struct, frozen=True, gc=False):
     failure_info: FailureInfo | None = None
     kind_defaults: bool = False
     siblings: tuple[str, ...] = ()
+    excludes_older_workers: bool = False
 
 
 class RecordRefused(msgspec.Struct, frozen=True, gc=False):

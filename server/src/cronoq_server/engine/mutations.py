@@ -203,7 +203,7 @@ class JournalState(msgspec.Struct, frozen=True, gc=False, array_like=True):
             `awaited` are written only to a store that keeps no branches.
         tried: Steps and waits that attempts have tried and that may have no entry.
         has_change: Whether it needs a worker of protocol 8: it has an entry with `before`, or a
-            step that such a worker wrote as MessagePack.
+            step that such a worker wrote as MessagePack or for no older one.
         position: Its position in its sequence, if that is not the id of its submit or redrive.
         deferred: Whether it was redriven, and waits for its turn or for cancelled work.
         dormant: Whether it is a reopened subtask that waits for its starter's turn.

@@ -752,6 +752,8 @@ export interface StepRecord {
    * on this record or later ones. Naming each once is enough; at most 8 KiB. Empty: none.
    */
   siblings: string[];
+  /** Workers before version 8 would misread this record, so the task goes to none of them. */
+  excludesOlderWorkers: boolean;
 }
 
 /** Ends an attempt and continues the task with an empty journal and a fresh budget. */
@@ -4741,6 +4743,7 @@ function createBaseStepRecord(): StepRecord {
     failureInfo: undefined,
     kindDefaults: false,
     siblings: [],
+    excludesOlderWorkers: false,
   };
 }
 
@@ -4796,6 +4799,9 @@ export const StepRecord: MessageFns<StepRecord> = {
     }
     for (const v of message.siblings) {
       writer.uint32(130).string(v!);
+    }
+    if (message.excludesOlderWorkers !== false) {
+      writer.uint32(136).bool(message.excludesOlderWorkers);
     }
     return writer;
   },
@@ -4941,6 +4947,14 @@ export const StepRecord: MessageFns<StepRecord> = {
             message.siblings.push(reader.string());
             continue;
           }
+          case 17: {
+            if (tag !== 136) {
+              break;
+            }
+
+            message.excludesOlderWorkers = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4978,6 +4992,7 @@ export const StepRecord: MessageFns<StepRecord> = {
       : undefined;
     message.kindDefaults = object.kindDefaults ?? false;
     message.siblings = object.siblings?.map((e) => e) || [];
+    message.excludesOlderWorkers = object.excludesOlderWorkers ?? false;
     return message;
   },
 };

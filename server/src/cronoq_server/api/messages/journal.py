@@ -96,6 +96,7 @@ class JournalReader:
             before=before,
             failure_info=failure_info,
             siblings=_siblings(message.siblings) if message.siblings else (),
+            excludes_older_workers=message.excludes_older_workers,
             kind_defaults=message.kind_defaults,
         )
 

@@ -35,7 +35,7 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
         return
     journal = state.use_journal(task, extended=row.state == EntryState.OPEN)
     unit.append(task, journal, row)
-    if not journal.has_change and _excludes_older_workers(session, row):
+    if not journal.has_change and _excludes_older_workers(session, report):
         journal.has_change = True
         state.renew_demand(task)
     if journal.tried and not report.will_retry:
@@ -48,11 +48,11 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
         state.totals.entries[EntryKind.STEP] += 1
 
 
-def _excludes_older_workers(session: Session, row: JournalEntry) -> bool:
+def _excludes_older_workers(session: Session, report: Recorded) -> bool:
     """SDKs up to 0.5.1 ignore a change, and may misread the MessagePack of later ones."""
-    return bool(row.before) or (
-        session.protocol >= CHANGES_PROTOCOL and row.content_type.startswith("application/msgpack")
-    )
+    is_msgpack = report.content_type.startswith("application/msgpack")
+    is_asked = bool(report.before) or report.excludes_older_workers
+    return is_asked or (is_msgpack and session.protocol >= CHANGES_PROTOCOL)
 
 
 def _row(unit: UnitOfWork, task: Task, report: Recorded, generation: int) -> JournalEntry:
