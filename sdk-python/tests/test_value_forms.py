@@ -640,3 +640,10 @@ def test_a_derived_model_in_an_untyped_field_is_not_reset(codec) -> None:
     """It differs from what was sent only in its form."""
     strict = codec(strict=True)
     assert strict.decode(*strict.encode(Shelf()), Shelf) == Shelf()
+
+
+@pytest.mark.parametrize("kind", [bytearray, memoryview])
+def test_an_optional_buffer_is_read_from_bytes(kind):
+    """Like the bare type."""
+    got = JsonCodec().decode(*JsonCodec().encode(bytearray(b"x")), kind | None)
+    assert (type(got), bytes(got)) == (kind, b"x")

@@ -42,7 +42,15 @@ from django.utils import timezone, translation
 from django.utils.module_loading import import_string
 from shop import added, tasks
 
-from cronoq import Priority, RetryPolicy, TaskFailedError, TaskFilter, TaskStatus
+from cronoq import (
+    Priority,
+    RetryPolicy,
+    ScheduleSpec,
+    TaskFailedError,
+    TaskFilter,
+    TaskSpec,
+    TaskStatus,
+)
 from cronoq.django import Backend, _reloading
 from cronoq.django._tasks_api import exceptions, task_backends
 from cronoq.django._transactions import Pending
@@ -700,6 +708,17 @@ class Processes(Case):
             asyncio.run(DjangoWorkers(task_backends["direct"])._warn_of_leftovers())
         assert "django:direct:often" in logs.output[0]
         assert sync() == {}
+
+    def test_without_a_list_of_queues_a_worker_removes_the_schedules_of_its_own(self):
+        client.put_schedule(
+            ScheduleSpec(
+                name="django:direct:gone", cron="@yearly", template=TaskSpec("x", pool="idle")
+            )
+        )
+        backend = {**settings.TASKS["direct"], "QUEUES": [], "OPTIONS": {"SCHEDULES": {}}}
+        with override_settings(TASKS={**settings.TASKS, "direct": backend}):
+            call_command("cronoq_worker", "--backend=direct", "--queue=idle", "--until-empty")
+        assert "django:direct:gone" not in [info.name for info in client.schedules()]
 
     def test_a_worker_keeps_the_schedules_of_a_similar_alias(self):
         """Their names can start with its own prefix."""

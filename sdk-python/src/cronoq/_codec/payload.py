@@ -16,7 +16,7 @@ import traceback
 import zlib
 from collections.abc import Callable, Sequence
 from datetime import MAXYEAR, MINYEAR, datetime
-from typing import Any, Protocol
+from typing import Any, Protocol, get_args
 
 import msgspec
 
@@ -47,7 +47,7 @@ from .text_bytes import (
 )
 from .time_units import MILLISECONDS_MARK
 from .times import check_offsets
-from .type_parts import allows_bytes
+from .type_parts import allows_bytes, is_union, unwrap
 
 BYTES_TYPE = "application/octet-stream"
 JSON_TYPE = "application/json"
@@ -298,8 +298,9 @@ def _decode(payload: bytes, content_type: str, wanted: Any, own_type: str, *, st
     if media == BYTES_TYPE:
         if wanted in (Any, object) or allows_bytes(wanted):
             return payload
-        if wanted is memoryview or base_of(wanted) in (bytes, bytearray):
-            return wanted(payload)
+        for member in map(unwrap, get_args(wanted) if is_union(wanted) else [wanted]):
+            if member is memoryview or base_of(member) in (bytes, bytearray):
+                return member(payload)
         raise PayloadError(f"payload is bytes, but {_name(wanted)} is wanted")
     if media.startswith("text/"):
         if allows_bytes(wanted):

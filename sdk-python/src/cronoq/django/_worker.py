@@ -76,6 +76,7 @@ class DjangoWorkers:
         self.client_token = backend.token
         self._on_connect = on_connect
         self._schedules: list[ScheduleSpec] = []
+        self._served: set[str] = set()
         self._watching: asyncio.Task[None] | None = None  # It ends with the loop.
 
     def pools(self) -> list[str]:
@@ -85,6 +86,7 @@ class DjangoWorkers:
     def worker(self, pool: str, **options: Any) -> Worker:
         """Returns a worker that takes every task of a queue."""
         backend = self._backend
+        self._served.add(pool)
         worker = Worker(
             endpoint=backend.endpoint,
             token=backend.worker_token,
@@ -134,7 +136,9 @@ class DjangoWorkers:
                 )
 
     def _is_own(self, info: ScheduleInfo) -> bool:
-        return self._backend.owns_schedule(info.name) and info.pool in self.pools()
+        """Those in other queues may be another project's."""
+        is_served = not self._backend.queues and info.pool in self._served
+        return self._backend.owns_schedule(info.name) and (is_served or info.pool in self.pools())
 
     def _admin_client(self) -> Client:
         backend = self._backend

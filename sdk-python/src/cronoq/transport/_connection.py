@@ -112,7 +112,10 @@ class Dialer:
         self._channel_options: list[tuple[str, int]] = [
             # By default, gRPC keeps dialing the old address of a server that moved for 30 s.
             ("grpc.dns_min_time_between_resolutions_ms", _ms(RESOLVE_AFTER_S)),
-            ("grpc.enable_retries", 0),
+            # Only of calls that no server has begun, as when a proxy retires its connection. A
+            # policy from DNS could repeat others.
+            ("grpc.enable_retries", 1),
+            ("grpc.service_config_disable_resolution", 1),
             ("grpc.initial_reconnect_backoff_ms", _ms(self._first_backoff_s)),
             ("grpc.keepalive_permit_without_calls", 1),
             ("grpc.keepalive_time_ms", _ms(options.keepalive.interval)),
