@@ -72,6 +72,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if os.getpid() == 1:
         # Linux drops a signal to PID 1 unless it has a handler, and the server's own comes later.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+    # gRPC would note each failed handshake past our log writer, and stall if stderr is not read.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
     given = read_arguments(arguments)

@@ -493,6 +493,7 @@ def _idempotency_key(call: HttpCall, given: str, field: str) -> str:
     header = call.headers.get("idempotency-key")
     if header is None:
         return given
+    header = header.strip(" \t")  # older versions of httptools keep it
     try:
         key = header.encode("latin-1").decode()
     except UnicodeDecodeError:

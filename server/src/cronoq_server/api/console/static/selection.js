@@ -86,7 +86,7 @@ export function selectColumn({ page, tasks, set }) {
 const note = ([task, message]) => html`<p class="note warn"><b>${task.kind}</b> ${task.key ?? `#${task.id}`}: ${message}</p>`;
 
 // A refused task is still tried, since the redrive of an earlier one may resolve its refusal.
-const unchecked = (error) => ({ isUnchecked: true, warnings: [`it could not be checked${isOutage(error) ? "" : `, since alone it is refused: ${error.message}`}`] });
+const unchecked = (error) => ({ isUnchecked: true, warnings: [isOutage(error) ? "it could not be checked" : `alone it is refused: ${error.message}`] });
 
 function RedriveWarnings({ tasks, checked }) {
   const [found] = useLoad("warnings", async (signal) => {
