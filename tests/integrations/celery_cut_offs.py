@@ -221,6 +221,20 @@ def test_after_return_follows_a_hard_limit(monkeypatch, cause, calls):
     assert ends == [end] * calls
 
 
+def test_a_death_is_recorded_although_the_server_stays_away(monkeypatch):
+    canvas = Canvas(monkeypatch, "chain")
+    attempt = canvas.attempt(canvas.parent, 1)
+
+    def give_up(*_):
+        raise Interrupted("the lease has expired")
+
+    monkeypatch.setattr(Client, "get", give_up)
+    death = SimpleNamespace(is_final=True, cause="time_limit", message="killed")
+    with on_behalf_of(attempt):
+        Runner(canvas.app, "celery@test").record_death(attempt, death)
+    assert canvas.errors == ["TimeLimitExceeded"]
+
+
 def refuse(*_):
     raise QueueFullError("full")
 

@@ -513,6 +513,7 @@ export class Journal implements DeliveryListener {
       compensation: fields.compensation,
       before: fields.before ?? "",
       siblings: this.#takeSiblings(fields.name ?? ""),
+      excludesOlderWorkers: false,
     };
     this.#records += 1;
     this.#recordedBytes +=

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from typing import Any
@@ -303,7 +304,9 @@ class Runner:
             return
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
         if settle(request, attempt, attempt.number) is None:
-            spare_published_chain(self._broker.client, request, attempt.task_id)
+            # After an outage that outlasts the lease, nobody else may record this end.
+            with contextlib.suppress(Interrupted):
+                spare_published_chain(self._broker.client, request, attempt.task_id)
             if death.cause == "time_limit":
                 limit, _ = self._limits(request)
                 error = exceptions.TimeLimitExceeded(limit)

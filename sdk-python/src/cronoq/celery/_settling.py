@@ -131,8 +131,8 @@ def fail_chord_if_lost(request: Any) -> None:
         return
     forget_note(backend, receipt_note_id(request.group))
     if not body.id or backend.get_state(body.id) not in states.READY_STATES:
-        error = exceptions.ChordError("the server has lost the chord's body; run the chord again")
-        fail_chord(backend, body, error)
+        reason = "the server has lost the chord's body; run the chord again"
+        fail_chord(backend, body, exceptions.ChordError(reason))
 
 
 def fail_chord(backend: Any, body: Any, error: Exception) -> None:
