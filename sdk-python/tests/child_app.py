@@ -120,6 +120,19 @@ def hang(how: str, attempt: Attempt):
 
 
 @task
+def hang_in_a_group():
+    async def member():
+        Path("in-a-group").touch()
+        time.sleep(FOREVER_S)  # noqa: ASYNC251 - as parsing would
+
+    async def work():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(member())
+
+    asyncio.run(work())
+
+
+@task
 async def hang_async(attempt: Attempt):
     try:
         await attempt.emit([os.getpid()])

@@ -644,6 +644,25 @@ def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
     assert worker.wait(PATIENCE_S) == 0
 
 
+def test_a_task_group_does_not_swallow_the_end_of_a_drain(site):
+    """It ignores a cancelled member, and the task would succeed without that one's work."""
+    task = site.submit("hang_in_a_group")
+    worker = site.worker("--processes 1 --drain-timeout 0s")
+    until(lambda: site.has("in-a-group"))
+    worker.terminate()
+    worker.wait(PATIENCE_S)
+    assert site.client.get(task).status is not TaskStatus.SUCCEEDED
+
+
+def test_a_handler_that_outlives_its_task_does_not_keep_a_worker_from_ending(site):
+    task = site.submit("wait_for_file", {"name": "never"})
+    worker = site.worker("--slots 1 --until-empty --drain-timeout 0s")
+    site.pids_of(task)
+    site.client.cancel(task)
+    worker.wait(PATIENCE_S)
+    assert "do not end" in site.output
+
+
 def test_without_processes_handlers_and_hooks_run_in_the_worker_until_the_pool_is_empty(site):
     tasks = [site.submit("pid") for _ in range(5)]
     site.submit("pid", delay=3600)

@@ -716,3 +716,9 @@ async def test_a_batch_warns_of_an_idempotency_key_header(web: httpx.AsyncClient
         answer = await web.post("/v1/batches", json={"tasks": [{}]}, headers=headers)
         assert answer.status_code == 200
         assert ("cronoq-warning" in answer.headers) is bool(headers)
+
+
+async def test_a_timeout_of_zero_is_refused(web):
+    """Its sender means no limit."""
+    refused = await web.post("/v1/tasks", json={"timeout_s": 0})
+    assert (refused.status_code, "leave it out" in refused.text) == (400, True)

@@ -22,7 +22,7 @@ from cronoq.celery._messages import warn_once
 from cronoq.celery._notes import read_note, write_note
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._runner import Runner
-from cronoq.errors import PermissionDeniedError, QueueFullError
+from cronoq.errors import PermissionDeniedError, QueueFullError, UnavailableError
 from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
 
@@ -226,7 +226,7 @@ def test_a_death_is_recorded_although_the_server_stays_away(monkeypatch):
     attempt = canvas.attempt(canvas.parent, 1)
 
     def give_up(*_):
-        raise Interrupted("the lease has expired")
+        raise UnavailableError("the server is away")
 
     monkeypatch.setattr(Client, "get", give_up)
     death = SimpleNamespace(is_final=True, cause="time_limit", message="killed")

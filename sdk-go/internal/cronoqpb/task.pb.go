@@ -876,8 +876,8 @@ type TaskSpec struct {
 	OnMiss MissPolicy `protobuf:"varint,12,opt,name=on_miss,json=onMiss,proto3,enum=cronoq.v1.MissPolicy" json:"on_miss,omitempty"`
 	// Expected run time in seconds, 0 to one year. Absent: learned from earlier tasks of the kind.
 	DurationHintS *float64 `protobuf:"fixed64,13,opt,name=duration_hint_s,json=durationHintS,proto3,oneof" json:"duration_hint_s,omitempty"`
-	// Longest run time of one attempt in seconds, 0 to one year; past it the attempt fails as
-	// retryable. Absent: no limit.
+	// Longest run time of one attempt in seconds, above 0 and up to one year; past it the attempt fails
+	// as retryable. Absent: no limit.
 	TimeoutS *float64 `protobuf:"fixed64,14,opt,name=timeout_s,json=timeoutS,proto3,oneof" json:"timeout_s,omitempty"`
 	// Retry policy. Absent: the pool's.
 	Retry *RetryPolicy `protobuf:"bytes,15,opt,name=retry,proto3" json:"retry,omitempty"`

@@ -480,8 +480,8 @@ pub struct TaskSpec {
     /// Expected run time in seconds, 0 to one year. Absent: learned from earlier tasks of the kind.
     #[prost(double, optional, tag="13")]
     pub duration_hint_s: ::core::option::Option<f64>,
-    /// Longest run time of one attempt in seconds, 0 to one year; past it the attempt fails as
-    /// retryable. Absent: no limit.
+    /// Longest run time of one attempt in seconds, above 0 and up to one year; past it the attempt fails
+    /// as retryable. Absent: no limit.
     #[prost(double, optional, tag="14")]
     pub timeout_s: ::core::option::Option<f64>,
     /// Retry policy. Absent: the pool's.

@@ -125,7 +125,9 @@ def _rows_in(value: Any) -> Iterator[Any]:
         elif is_table(type(part)):
             yield part
         elif fields := getattr(type(part), "__pydantic_fields__", None):
-            pending += (getattr(part, "__dict__", {}).get(name) for name in fields)
+            pending += (
+                getattr(part, name, None) for name, one in fields.items() if not one.exclude
+            )
             pending.append(getattr(part, "__pydantic_extra__", None))
         elif dataclasses.is_dataclass(part):
             pending += (getattr(part, field.name, None) for field in dataclasses.fields(part))

@@ -600,8 +600,8 @@ class TaskSpec(_message.Message):
     duration_hint_s: _builtins.float
     """Expected run time in seconds, 0 to one year. Absent: learned from earlier tasks of the kind."""
     timeout_s: _builtins.float
-    """Longest run time of one attempt in seconds, 0 to one year; past it the attempt fails as
-    retryable. Absent: no limit.
+    """Longest run time of one attempt in seconds, above 0 and up to one year; past it the attempt fails
+    as retryable. Absent: no limit.
     """
     tenant: _builtins.str
     """The tenant, for fair scheduling. Empty: the credential's tenant, or none."""

@@ -29,7 +29,7 @@ from ._chords import (
 from ._counting import count_members_once
 from ._messages import read_message, read_request, warn_once
 from ._notices import NO_BATCHES, takes_batches
-from ._outages import while_leased
+from ._outages import OUTAGES, while_leased
 from ._outbox import OUTBOX, AttemptClosed, CallbackRefusedError, Outbox, stores_result
 from ._outcomes import outcomes_of
 from ._publishing import is_known_id
@@ -304,8 +304,9 @@ class Runner:
             return
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
         if settle(request, attempt, attempt.number) is None:
-            # After an outage that outlasts the lease, nobody else may record this end.
-            with contextlib.suppress(Interrupted):
+            # This hook is killed before a long outage ends, and nobody else would record the end.
+            with contextlib.suppress(*OUTAGES):
+                self._broker.client.get(attempt.task_id)
                 spare_published_chain(self._broker.client, request, attempt.task_id)
             if death.cause == "time_limit":
                 limit, _ = self._limits(request)

@@ -85,13 +85,16 @@ def settle(
 
 
 def _fail_lost(request: Any, outcomes: Outcomes, outcome: Outcome) -> Outcome:
-    """Ends the chain, unless the missing task has run."""
-    backend = request.task.backend
-    is_disabled = isinstance(backend, DisabledBackend)
-    if is_disabled or backend.get_state(outcome.publishes[-1].celery_id) in states.READY_STATES:
+    """Fails the missing task and the chain, unless the last of those has ended."""
+    backend, missing = request.task.backend, outcome.publishes[-1].celery_id
+    chain = request._context.chain  # in reverse order
+    last = [missing, *(first_task_ids(chain[0]) if chain else ())][-1]
+    if isinstance(backend, DisabledBackend) or backend.get_state(last) in states.READY_STATES:
         return outcome
     error = exceptions.WorkerLostError(_LOST)
-    backend.mark_as_failure(request.id, error, request=request._context)
+    has_failed = outcome.state != states.SUCCESS  # An errback might undo what has succeeded.
+    failed = request.id if has_failed else missing
+    backend.mark_as_failure(failed, error, request=request._context, call_errbacks=has_failed)
     outcomes.withdraw(outcome)
     return Outcome(outcome.attempt, states.FAILURE, result=error, is_complete=True)
 

@@ -115,6 +115,7 @@ class Dialer:
             # Only of calls that no server has begun, as when a proxy retires its connection. A
             # policy from DNS could repeat others.
             ("grpc.enable_retries", 1),
+            ("grpc.per_rpc_retry_buffer_size", 8 * 1024 * 1024),
             ("grpc.service_config_disable_resolution", 1),
             ("grpc.initial_reconnect_backoff_ms", _ms(self._first_backoff_s)),
             ("grpc.keepalive_permit_without_calls", 1),

@@ -250,7 +250,7 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
     if spec.timeout is not None:
         message.timeout_s = seconds(spec.timeout)
         if message.timeout_s == 0:  # The server refuses the other values that are out of range.
-            raise InvalidFieldError("must be above 0; None means no limit")
+            raise InvalidFieldError("must be above 0; leave it out for no limit")
     if spec.retry is not None:
         fill_retry(message.retry, spec.retry)
 

@@ -141,7 +141,8 @@ class WorkerRun:
 
     @property
     def is_idle(self) -> bool:
-        return not self._tasks
+        """Also if only handlers are left whose attempts have ended; the drain limits those."""
+        return all(run.stop is not None for run in self._tasks)
 
     @property
     def is_here(self) -> bool:

@@ -37,6 +37,7 @@ class Interrupter:
         self._main = threading.get_ident()
         self._is_allowed = False
         self._pending: BaseException | None = None
+        self._struck: asyncio.Task[Any] | None = None
         signal.signal(messages.INTERRUPT_SIGNAL, lambda *_: self._raise_pending())
 
     def interrupt(self, error: BaseException) -> None:
@@ -47,7 +48,17 @@ class Interrupter:
     def _raise_pending(self) -> None:
         if self._is_allowed and (error := self._pending) is not None:
             self._pending = None
+            with contextlib.suppress(RuntimeError):  # No event loop runs.
+                self._struck = asyncio.current_task() if len(asyncio.all_tasks()) > 1 else None
             raise error
+
+    def has_cut_a_task(self) -> bool:
+        """Whether the last error has cancelled one of several asyncio tasks; forgets that.
+
+        A `TaskGroup` ignores such a member, so its caller returns without a part of its work.
+        """
+        struck, self._struck = self._struck, None
+        return struck is not None and struck.cancelled()
 
     def call(self, function: Callable[..., Any], *arguments: Any, is_allowed: bool) -> Any:
         """Calls a function with interruptions allowed or deferred."""

@@ -269,8 +269,8 @@ export interface TaskSpec {
     | number
     | undefined;
   /**
-   * Longest run time of one attempt in seconds, 0 to one year; past it the attempt fails as
-   * retryable. Absent: no limit.
+   * Longest run time of one attempt in seconds, above 0 and up to one year; past it the attempt fails
+   * as retryable. Absent: no limit.
    */
   timeoutS?:
     | number

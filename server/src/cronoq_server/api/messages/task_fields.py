@@ -136,6 +136,13 @@ def _read_resources(
     return tuple(amounts)
 
 
+def _read_timeout(value: float, field: str, _: object) -> int:
+    """Other queues take 0 for no limit; here each attempt would run, and then fail."""
+    if not (timeout := validators.duration(value, field)):
+        raise validators.invalid(field, "must be above 0; leave it out for no limit")
+    return timeout
+
+
 def _read_tags(tags: Mapping[str, str], field: str, limits: LimitsConfig) -> Pairs:
     if len(tags) > limits.max_tags:
         validators.count(set(tags) - _UNCOUNTED_TAGS, field, limits.max_tags)
@@ -195,6 +202,7 @@ KEY: Final = FieldType(
 SECONDS: Final = FieldType(
     lambda value, field, _: validators.duration(value, field), _write_seconds
 )
+TIMEOUT: Final = FieldType(_read_timeout, _write_seconds)
 INSTANT: Final = FieldType(lambda value, field, _: validators.instant(value, field))
 PRIORITY: Final = FieldType(lambda value, field, _: validators.choice(value, _PRIORITIES, field))
 MISS_POLICY: Final = FieldType(
@@ -224,7 +232,7 @@ FIELDS: Final = {
     "tolerance_s": Field("tolerance", SECONDS),
     "on_miss": Field("on_miss", MISS_POLICY),
     "duration_hint_s": Field("duration_hint", SECONDS),
-    "timeout_s": Field("timeout", SECONDS),
+    "timeout_s": Field("timeout", TIMEOUT),
     "retry": Field("retry", RETRY),
     "deps": Field("dependencies", DEPENDENCIES),
     "resources": Field("resources", AMOUNTS),
