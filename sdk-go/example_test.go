@@ -30,7 +30,7 @@ func Example() {
 	if err := worker.Start(); err != nil {
 		log.Fatal(err)
 	}
-	defer worker.Stop(ctx)
+	defer worker.Stop(context.Background()) // A context that has ended would skip the drain.
 
 	client, err := cronoq.NewClient(cronoq.ClientOptions{})
 	if err != nil {

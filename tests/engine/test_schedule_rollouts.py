@@ -41,6 +41,15 @@ def settled(world):
     return world.stored().spec, world.ask(events.GetSchedule(world.call(), "s")).has_drifted
 
 
+def test_one_name_in_two_pools_is_reported():
+    """Staging would otherwise stop the schedule of production in silence."""
+    world = Schedules()
+    start(world, NEW)
+    assert not world.ask(events.GetSchedule(world.call(), "s")).is_contested
+    connect(world, replace(NEW, template=replace(NEW.template, pool="staging")))
+    assert world.ask(events.GetSchedule(world.call(), "s")).is_contested
+
+
 def test_it_is_restored_once_after_a_lease_ttl():
     """Further workers do not prolong the wait."""
     world = reverted()

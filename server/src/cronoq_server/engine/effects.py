@@ -225,6 +225,7 @@ class ScheduleView(msgspec.Struct, frozen=True, gc=False):
 
     stored: StoredSchedule
     has_drifted: bool = False
+    is_contested: bool = False
 
 
 class HoldView(msgspec.Struct, frozen=True, gc=False):

@@ -71,7 +71,12 @@ class ScheduleDeclarers:
     def annotate(self, info: admin_pb2.RecurringInfo, view: ScheduleView) -> None:
         """Marks a schedule that runs otherwise than declared, or although nobody declares it."""
         stored = view.stored
-        if view.has_drifted:
+        if view.is_contested:
+            info.warnings.append(
+                "a worker declares this name for another pool, where it does not run; pools share "
+                "the names of schedules, so unless it is being moved, give each its own name"
+            )
+        elif view.has_drifted:
             info.warnings.append(
                 "it differs from what the connected workers declare; the next one to start puts "
                 "its own version"

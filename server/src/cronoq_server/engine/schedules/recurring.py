@@ -190,7 +190,10 @@ def _view(unit: UnitOfWork, schedule: Schedule) -> ScheduleView:
         # Only shown: another server, with other zone data, may be able to read it.
         reason = "this server cannot read its cron expression or time zone"
         stored = replace(stored, skipped_at=stored.next_at, skip_reason=reason)
-    return ScheduleView(stored, unit.state.schedules.versions.has_drifted(stored.spec))
+    versions = unit.state.schedules.versions
+    return ScheduleView(
+        stored, versions.has_drifted(stored.spec), versions.is_contested(stored.spec)
+    )
 
 
 def _save(unit: UnitOfWork, schedule: Schedule) -> None:

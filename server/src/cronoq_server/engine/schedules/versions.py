@@ -83,6 +83,11 @@ class Versions:
             return False
         return not any(_resembles(one.version.spec, stored) for one in known)
 
+    def is_contested(self, stored: ScheduleSpec) -> bool:
+        """Whether a connected worker declares a schedule of that name for another pool."""
+        specs = (one.version.spec for one in self._held.get(stored.name, ()))
+        return any(spec and spec.template.pool != stored.template.pool for spec in specs)
+
     def is_declared_in_pool(self, name: str) -> bool:
         """Whether a worker declares a schedule for its own pool."""
         return any(one.spec and one.spec.is_declared for one, _ in self._held.get(name, ()))
