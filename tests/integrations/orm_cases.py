@@ -112,6 +112,18 @@ def test_encoding_flushes_nothing_and_loads_no_deferred_column(engine):
         assert b"price" not in JsonCodec().encode(row)[0]
 
 
+def test_an_excluded_row_is_read_but_not_sent(engine):
+    class Note(BaseModel):
+        about: Invoice | None = Field(default=None, exclude=True)
+
+    with Session(engine) as session:
+        session.add(expired := invoice())
+        session.commit()
+    assert JsonCodec(strict=True).encode(Note(about=expired))[0] == b"{}"
+    got = JsonCodec().decode(b'{"about": {"price": "1", "due": "2027-02-01"}}', "", Note)
+    assert got.about.price == Decimal(1)
+
+
 def test_a_union_of_rows_is_refused():
     app = App(strict_payloads=True)
 

@@ -56,7 +56,7 @@ def convert_rows(value: Any) -> str:
 def load_expired(model: Any) -> list[str]:
     """Loads what a commit has expired in the rows of a model; describes what cannot be loaded."""
     losses = []
-    for row in _rows_in(model) if "sqlmodel" in sys.modules else ():
+    for row in _rows_in(model, is_sent=True) if "sqlmodel" in sys.modules else ():
         stored, fields = vars(row), row.__class__.model_fields
         state: Any = stored.get(_STATE)
         expired = getattr(state, "expired_attributes", set()) & fields.keys()
@@ -112,7 +112,7 @@ def _field_reader(model: Any, name: str) -> Callable[[Any], Any] | None:
     return lambda value: validate([value])[0]
 
 
-def _rows_in(value: Any) -> Iterator[Any]:
+def _rows_in(value: Any, *, is_sent: bool = False) -> Iterator[Any]:
     pending, seen = [value], set[int]()
     for part in pending:
         if type(part) in _SCALARS or id(part) in seen:
@@ -125,9 +125,8 @@ def _rows_in(value: Any) -> Iterator[Any]:
         elif is_table(type(part)):
             yield part
         elif fields := getattr(type(part), "__pydantic_fields__", None):
-            pending += (
-                getattr(part, name, None) for name, one in fields.items() if not one.exclude
-            )
+            names = (name for name, field in fields.items() if not (is_sent and field.exclude))
+            pending += (getattr(part, name, None) for name in names)
             pending.append(getattr(part, "__pydantic_extra__", None))
         elif dataclasses.is_dataclass(part):
             pending += (getattr(part, field.name, None) for field in dataclasses.fields(part))

@@ -30,6 +30,13 @@ from cronoq.transport._reported import StepRecord
 from . import _messages as messages
 
 
+def _cancel_the_others(struck: asyncio.Task[Any]) -> None:
+    """A `TaskGroup` ignores a cancelled member, and would return without a part of its work."""
+    for task in asyncio.all_tasks() if struck.cancelled() else ():
+        if not task.cancelling():
+            task.cancel()
+
+
 class Interrupter:
     """Raises exceptions in the main thread, by a signal, while a plain function runs there."""
 
@@ -37,7 +44,6 @@ class Interrupter:
         self._main = threading.get_ident()
         self._is_allowed = False
         self._pending: BaseException | None = None
-        self._struck: asyncio.Task[Any] | None = None
         signal.signal(messages.INTERRUPT_SIGNAL, lambda *_: self._raise_pending())
 
     def interrupt(self, error: BaseException) -> None:
@@ -49,16 +55,9 @@ class Interrupter:
         if self._is_allowed and (error := self._pending) is not None:
             self._pending = None
             with contextlib.suppress(RuntimeError):  # No event loop runs.
-                self._struck = asyncio.current_task() if len(asyncio.all_tasks()) > 1 else None
+                if (struck := asyncio.current_task()) is not None:
+                    struck.add_done_callback(_cancel_the_others)
             raise error
-
-    def has_cut_a_task(self) -> bool:
-        """Whether the last error has cancelled one of several asyncio tasks; forgets that.
-
-        A `TaskGroup` ignores such a member, so its caller returns without a part of its work.
-        """
-        struck, self._struck = self._struck, None
-        return struck is not None and struck.cancelled()
 
     def call(self, function: Callable[..., Any], *arguments: Any, is_allowed: bool) -> Any:
         """Calls a function with interruptions allowed or deferred."""

@@ -91,7 +91,7 @@ export function Tasks({ who, shards, hasOutboxes, values }) {
     ${!(error && !page?.tasks.length) && html`<section class="card">
       <${TaskTable} page=${page} error=${error} first=${mayChange(who) && !page?.searching && selectColumn(selection)}/>
       ${given.text.length > 0 && html`<p class="dim small">The search covers keys, kinds, tags, tenants, sequences and messages, but not payloads, outputs, logs, or failure codes and details.
-        ${/^[^=]+=/.test(given.text[0]) && html` A tag's name and value are searched apart: <a href=${to.tasks({ ...given, text: [], tag: given.text })}>filter by the tag ${given.text[0]}</a>.`}</p>`}
+        ${/^[^=]+=/.test(given.text[0]) && html` A tag's name and value are searched apart: <a href=${to.tasks({ ...given, text: [], tag: [...given.tag.filter((one) => one.split("=")[0] !== given.text[0].split("=")[0]), given.text[0]] })}>filter by the tag ${given.text[0]}</a>.`}</p>`}
       ${given.signature.length > 0 && page?.tasks.some((task) => task.starter && ENDED.includes(task.status)) && html`<p class="dim small">
         Unlike the overview's count, this list includes any subtasks that their starters forgot in a redrive.</p>`}
       <div class="pager">
