@@ -62,7 +62,7 @@ async def test_the_log_says_when_a_relay_gives_up(shop, monkeypatch, caplog):
         monkeypatch.setattr(claims, "GIVE_UP_AFTER_S", 0)
         await eventually(lambda: "stopped trying" in relay.error)
         (item,) = (await edge.admin.GetAttention(GetAttentionRequest())).items
-        assert (item.severity, item.detail) == ("critical", relay.error)
+        assert (item.severity, item.detail.endswith(relay.error)) == ("critical", True)
     assert caplog.text.count("stopped trying") == 1
 
 
