@@ -225,6 +225,53 @@ def whoami() -> list[int]:
 """
 
 
+POOLS_APP = """
+import concurrent.futures as futures, multiprocessing.pool, os
+from cronoq import App
+
+app, fork = App(), multiprocessing.get_context("fork")
+executors = [futures.ProcessPoolExecutor(1, fork) for _ in "ab"] + [futures.ThreadPoolExecutor(1)]
+pools = [fork.Pool(1), multiprocessing.pool.ThreadPool(1)]
+for used in executors[1:]:
+    used.submit(int).result()
+
+@app.task
+def pools_are_its_own() -> list[bool]:
+    groups = [one.submit(os.getpgrp).result() for one in executors]
+    return [group == os.getpid() for group in groups + [one.apply(os.getpgrp) for one in pools]]
+"""
+
+
+def test_each_forked_child_has_its_own_copy_of_the_pools_of_the_import(site):
+    """Shared ones would hang, or give a task the result of another."""
+    (site.folder / "pooled.py").write_text(POOLS_APP)
+    parent = site.worker("--processes 2 --max-tasks-per-child 4 --start-method fork", "pooled:app")
+    tasks = [site.submit("pools_are_its_own") for _ in range(12)]
+    assert [task.result(timeout=PATIENCE_S) for task in tasks] == [[True] * 5] * 12
+    parent.terminate()
+    assert parent.wait(PATIENCE_S) == 0
+    assert "Traceback" not in site.output
+
+
+PROMPTING_APP = """
+import getpass
+from cronoq import App
+
+app = App()
+
+@app.task
+def prompt() -> str:
+    return getpass.getpass()
+"""
+
+
+def test_a_prompt_on_the_terminal_fails_instead_of_freezing_the_child(site):
+    (site.folder / "prompting.py").write_text(PROMPTING_APP)
+    worker = [sys.executable, "-m", "cronoq.cli", "worker", "prompting:app", "--processes=1"]
+    site.python("-c", f"import os, pty; os.dup2(os.pipe()[0], 0); pty.spawn({worker})")
+    assert "EOFError" in site.submit("prompt").wait(timeout=PATIENCE_S).message
+
+
 def test_forked_children_import_nothing_and_keep_their_numbers(site):
     (site.folder / "forked.py").write_text(FORKED_APP)
     pools = "--pool mail=2 --pool default=1 --max-tasks-per-child 1"

@@ -6,6 +6,7 @@ Handlers run on the main thread. Another thread reads the socket, so that a hand
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import faulthandler
 import functools
 import inspect
@@ -31,6 +32,7 @@ from cronoq.worker._shutdown import ForkGuard
 
 from . import _messages as messages
 from ._host import ChildHost, Link
+from ._inherited_pools import renew_pools
 from ._options import ChildHooks, Interrupted
 
 logger = SafeLogger("cronoq.worker")
@@ -210,7 +212,17 @@ def _ignore_stop_signals() -> None:
         signal.siginterrupt(number, False)
 
 
+def _leave_terminal() -> None:
+    """Makes a password prompt fail, which would otherwise stop this background process group."""
+    import fcntl  # Windows has neither module.
+    import termios
+
+    with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        fcntl.ioctl(terminal, termios.TIOCNOTTY)
+
+
 def _prepare_process() -> None:
+    _leave_terminal()
     _ignore_stop_signals()
     ForkGuard.is_active = True
     signal.pthread_sigmask(signal.SIG_UNBLOCK, messages.STOP_SIGNALS)
@@ -237,6 +249,7 @@ def run_child(inherited: Loaded | None, descriptor: int) -> None:
     sys.argv[:], _index = start.argv, start.index
     child = None
     try:
+        renew_pools()
         child = _Child(link, inherited or pickle.loads(start.load)(), start.measures_memory)
         _ignore_stop_signals()  # The import may have set handlers that are meant for the parent.
         child.start()

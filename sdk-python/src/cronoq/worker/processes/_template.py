@@ -35,6 +35,7 @@ from typing import Final, NoReturn
 
 from cronoq.worker._descriptors import fill_standard_descriptors
 
+from ._inherited_pools import find_pools
 from ._messages import STOP_SIGNALS
 
 FORK_TIMEOUT_S: Final = 30.0
@@ -56,6 +57,7 @@ class Template:
         fill_standard_descriptors()
         self._requests, theirs = socket.socketpair()
         gc.collect()
+        find_pools()
         gc.freeze()  # A collection writes to every object, which would copy the shared pages.
         _flush_logs()
         _flush_output()
