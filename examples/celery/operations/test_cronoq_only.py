@@ -1,11 +1,12 @@
 """What has no counterpart on Redis: drains that run out of time, restarts and expired leases."""
 
 import contextlib
+import time
 
 import pytest
 from celery import chain
 from celery.exceptions import WorkerLostError
-from deployment import TIMEOUT, Deployment
+from deployment import TIMEOUT, Deployment, eventually
 from test_operations import DJANGO, check_chain, entries
 
 pytestmark = pytest.mark.long
@@ -89,6 +90,30 @@ def test_a_chain_goes_on_after_an_outage_that_outlasts_the_lease(site, mode):
     site.start_broker()
     assert site.get(result) == 3
     assert site.notes(f"runs:{first_id}") == ["run"]
+
+
+def hit_hard_limit_in_outage(site):
+    task = site.task("send_newsletter").set(time_limit=5)
+    result = task.apply_async(link_error=site.task("note", "errback", "called"))
+    site.notes(f"runs:{result.id}")
+    site.kill(site.broker)
+    eventually(result.failed)
+
+
+def test_the_errback_of_a_hard_limit_waits_out_an_outage(site):
+    site.start_worker(timeout=1)
+    hit_hard_limit_in_outage(site)
+    time.sleep(35)  # longer than a lease, and than the limit of the hook that publishes it
+    site.start_broker()
+    site.wait_for_queue()
+    assert site.notes("errback") == ["called"]
+
+
+def test_an_errback_that_waits_for_the_server_does_not_hold_a_drain(site):
+    worker = site.start_worker(timeout=1)
+    hit_hard_limit_in_outage(site)
+    worker.terminate()
+    assert worker.wait(TIMEOUT) == 0
 
 
 def test_a_drain_ends_although_the_server_is_gone(site):

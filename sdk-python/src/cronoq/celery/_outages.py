@@ -20,7 +20,9 @@ from cronoq.errors import (
     TooManyRequestsError,
     UnavailableError,
 )
-from cronoq.worker import Interrupted, is_child
+from cronoq.worker import Interrupted, is_child, set_time_limits
+from cronoq.worker.processes._host import ChildHost
+from cronoq.worker.processes._options import DEATH_HOOKS_S
 
 logger = SafeLogger("cronoq.celery")
 
@@ -59,13 +61,27 @@ def while_leased(call: Callable[[], T]) -> T:
     Raises:
         Interrupted: The attempt has to stop. Celery's tracer records nothing for it.
     """
+    if (attempt := calling_attempt()) is None:
+        return call()
     while True:
         try:
-            return call()
+            with _outside_hook_limit(attempt):
+                return call()
         except OUTAGES as error:
-            attempt = calling_attempt()
-            if attempt is None:
-                raise
             logger.warning("task %d waits for the server: %s", attempt.task_id, error)
             if attempt.wait_cancelled(_PAUSE_S):
                 raise Interrupted(attempt.cancel_reason) from error
+
+
+@contextlib.contextmanager
+def _outside_hook_limit(attempt: Attempt) -> Iterator[None]:
+    """Lets a death hook outlast any outage, except in a drain: nobody else calls the errbacks."""
+    host = attempt._host
+    if not isinstance(host, ChildHost) or host.death is None or host.is_stopping:
+        yield
+        return
+    set_time_limits(attempt)
+    try:
+        yield
+    finally:
+        set_time_limits(attempt, hard=DEATH_HOOKS_S)

@@ -304,7 +304,7 @@ class Runner:
             return
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
         if settle(request, attempt, attempt.number) is None:
-            # This hook is killed before a long outage ends, and nobody else would record the end.
+            # Callers get the failure at once, not when an outage ends.
             with contextlib.suppress(*OUTAGES):
                 self._broker.client.get(attempt.task_id)
                 spare_published_chain(self._broker.client, request, attempt.task_id)

@@ -71,6 +71,7 @@ class ChildDeath:
 
 
 Hook = Callable[[], object]
+DEATH_HOOKS_S = 30.0
 DeathHook = Callable[[Attempt, ChildDeath], object]
 
 

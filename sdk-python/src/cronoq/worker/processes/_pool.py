@@ -27,7 +27,7 @@ from cronoq.transport._reported import Failed, Nacked
 from cronoq.worker._slow_start import SLOW_START_S
 
 from . import _messages as messages
-from ._options import ChildDeath, ChildHooks, ChildOptions, parse_size
+from ._options import DEATH_HOOKS_S, ChildDeath, ChildHooks, ChildOptions, parse_size
 from ._process import ChildProcess, Process, Reaper, StartChild, describe_exit, spawn_child
 from ._relay import PoolHost, Relay
 from ._template import TemplateGoneError
@@ -36,7 +36,6 @@ logger = SafeLogger("cronoq.worker")
 
 # What a child gets for its stop hooks and its exit, seconds.
 EXIT_S = 10.0
-DEATH_HOOKS_S = 30.0
 SIGNAL_REPEAT_S = 0.05
 RESTART_BACKOFF = Backoff(initial=0.25, maximum=10.0)
 # Death hooks wait for a child until this many tries in a row have failed to start one.
@@ -178,7 +177,7 @@ class ChildPool:
             child.relay, child.job_offset = relay, child.process.sent_bytes
             child.process.send(relay.begin(next(self._jobs)))
             if relay.death is not None:
-                child.set_timer("kill", DEATH_HOOKS_S, child.kill)
+                self._set_limits(child, messages.TimeLimits(relay.job, None, DEATH_HOOKS_S))
             if self._is_draining:
                 child.process.send(messages.Draining())
         if self._queue and self.is_failing and not self.usable:
@@ -369,7 +368,10 @@ class ChildPool:
     def _end_attempt(self, relay: Relay, death: ChildDeath | None, code: int) -> None:
         """Ends the attempt of a child that has exited."""
         run = relay.run
-        if relay.outcome is None:
+        if relay.death is not None:
+            cause = f"its process {describe_exit(code)}" if death is None else death.message
+            logger.error("task %d: on_child_death was cut off: %s", run.task_id, cause)
+        elif relay.outcome is None:
             text = f"the handler's process {describe_exit(code)}"
             if run.stop is not None:
                 death = ChildDeath("stop", text if death is None else death.message, False)
