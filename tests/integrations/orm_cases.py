@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, computed_field
 from pydantic_ai import Agent, RunContext
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -122,6 +122,18 @@ def test_an_excluded_row_is_read_but_not_sent(engine):
     assert JsonCodec(strict=True).encode(Note(about=expired))[0] == b"{}"
     got = JsonCodec().decode(b'{"about": {"price": "1", "due": "2027-02-01"}}', "", Note)
     assert got.about.price == Decimal(1)
+
+
+def test_an_expired_row_in_a_computed_field_is_loaded(engine):
+    class Note(BaseModel):
+        @computed_field
+        def about(self) -> Invoice:
+            return row
+
+    with Session(engine) as session:
+        session.add(row := invoice())
+        session.commit()
+        assert b"price" in JsonCodec().encode(Note())[0]
 
 
 def test_a_union_of_rows_is_refused():

@@ -124,8 +124,11 @@ def _rows_in(value: Any, *, is_sent: bool = False) -> Iterator[Any]:
             pending += part.values()
         elif is_table(type(part)):
             yield part
-        elif fields := getattr(type(part), "__pydantic_fields__", None):
-            names = (name for name, field in fields.items() if not (is_sent and field.exclude))
+        elif (fields := getattr(type(part), "__pydantic_fields__", None)) is not None:
+            names = [name for name, field in fields.items() if not (is_sent and field.exclude)]
+            computed = getattr(type(part), "__pydantic_computed_fields__", None)
+            if is_sent and computed and has_table(type(part)):
+                names += computed
             pending += (getattr(part, name, None) for name in names)
             pending.append(getattr(part, "__pydantic_extra__", None))
         elif dataclasses.is_dataclass(part):
