@@ -9,6 +9,7 @@ from opentelemetry.sdk.trace import SpanProcessor
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from cronoq_server import cli
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.tracing import Tracing
 from cronoq_server.config import ConfigError
@@ -150,6 +151,14 @@ def test_an_invalid_variable_is_a_configuration_error(monkeypatch, name, value, 
     monkeypatch.setenv(f"OTEL_{name}", value)
     with pytest.raises(ConfigError, match=cause):
         Tracing.to_collector("http://127.0.0.1:1", "1")
+
+
+@pytest.mark.parametrize(("value", "code"), [("gzip", cli.OK), ("zip", cli.WRONG_CONFIG)])
+def test_a_check_reads_the_variables(monkeypatch, tmp_path, value, code) -> None:
+    """A deploy that has passed the check must not stop at the start."""
+    (path := tmp_path / "cronoq.toml").write_text('server.otlp_endpoint = "http://127.0.0.1:1"')
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_COMPRESSION", value)
+    assert cli.main(["--config", str(path), "--check"]) == code
 
 
 def test_a_collector_that_is_down_does_not_hold_up_the_exit() -> None:

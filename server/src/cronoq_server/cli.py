@@ -85,6 +85,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     overrides: list[str] = []
     try:
         config = configured(given, overrides)
+        if given.check and config.server.otlp_endpoint is not None:
+            from cronoq_server.api.tracing import Tracing  # slow to import
+
+            Tracing.to_collector(config.server.otlp_endpoint, "").close()  # reads the environment
     except ConfigError as error:
         print(error, file=sys.stderr)
         return WRONG_CONFIG

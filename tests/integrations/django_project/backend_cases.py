@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 import unittest
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest import mock
 
@@ -55,7 +55,13 @@ from cronoq.django import Backend, _reloading
 from cronoq.django._tasks_api import exceptions, task_backends
 from cronoq.django._transactions import Pending
 from cronoq.django._worker import DjangoWorkers
-from cronoq.errors import CronoqError, TooLargeError, UnavailableError, WaitTimeoutError
+from cronoq.errors import (
+    CronoqError,
+    InvalidFieldError,
+    TooLargeError,
+    UnavailableError,
+    WaitTimeoutError,
+)
 
 client = task_backends["default"].client
 
@@ -343,6 +349,12 @@ class ThroughOutbox(Case):
     def test_oversized_arguments_are_refused_before_the_commit(self):
         with transaction.atomic(), self.assertRaisesRegex(TooLargeError, "MAX_MESSAGE_BYTES"):
             self.using(tasks.echo).enqueue("x" * 5_000_000)
+
+    def test_a_start_out_of_range_is_refused_before_the_commit(self):
+        for year in 1969, 2261, 9999:
+            task = self.using(tasks.echo).using(run_after=datetime(year, 1, 1, tzinfo=UTC))
+            with transaction.atomic(), self.assertRaises(InvalidFieldError):
+                task.enqueue()
 
     def test_unknown_ids_and_arguments_that_are_no_json(self):
         for result_id in "nobody", "", "\0", "\ud800", "x" * 5000, 2**63, "9" * 20:

@@ -34,6 +34,7 @@ from cronoq import (
 from cronoq.app import DEFAULT_ENDPOINT, Cron
 from cronoq.app._schedules import schedule_name
 from cronoq.blocking import Client
+from cronoq.transport._convert import INSTANT_MAX, unix_ns
 
 from . import _results as results
 from ._task_options import TaskOptions, options_of
@@ -220,7 +221,9 @@ class Backend(BaseTaskBackend):
             retries=retries,
         )
         payload, content_type = results.CODEC.encode(call)
-        # The server's own refusal would come only after the commit.
+        # The server's own refusals would come only after the commit.
+        if call.run_after is not None and not 0 <= unix_ns(call.run_after) <= INSTANT_MAX:
+            raise errors.InvalidFieldError("run_after: must be from 1970 to April 2260")
         if len(payload) > (limit := self.config.max_message_bytes - _RESERVED_BYTES):
             raise errors.TooLargeError(
                 f"the arguments of {task.module_path} take {len(payload)} bytes, but "

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator, Mapping
 
 from cronoq._proto import task_pb2
+from cronoq.transport._convert import INSTANT_MAX
 
 _YEAR_S = 366 * 86400
-_INSTANT_MAX = (1 << 63) - 1 - 2 * _YEAR_S * 10**9
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -28,7 +28,7 @@ def _rules(spec: task_pb2.TaskSpec, kind_defaults: bool) -> Iterator[tuple[objec
         if field.endswith("_s"):
             yield 0 <= value <= _YEAR_S, f"{field}: must be from 0 to one year"
         elif field.endswith("_unix_ns"):
-            yield 0 <= value <= _INSTANT_MAX, f"{field}: must be from 1970 to April 2260"
+            yield 0 <= value <= INSTANT_MAX, f"{field}: must be from 1970 to April 2260"
         elif field in ("pool", "tenant"):
             yield _NAME.fullmatch(value), f"{field}: must match {_NAME.pattern}"
         elif field in ("kind", "content_type"):

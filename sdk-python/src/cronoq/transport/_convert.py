@@ -53,6 +53,8 @@ from cronoq.views import (
 SEQUENCES_SINCE = 7
 """The protocol version from which a server reads the sequence options of subtasks."""
 
+INSTANT_MAX = (1 << 63) - 1 - 2 * 366 * 86400 * 10**9
+"""The last Unix nanosecond that the server accepts; it leaves room for two delays of a year."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 # Statuses by number; a number that a newer server invents is an error that names it.
