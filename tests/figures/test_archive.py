@@ -234,3 +234,12 @@ async def test_durable_writes_to_the_file_survive_a_power_loss(tmp_path, monkeyp
     await rows.scrub()
     normal, extra = 1, 3
     assert levels == [normal, extra, extra]
+
+
+async def test_a_damaged_schema_is_an_outage(tmp_path):
+    """Any other error would end the server."""
+    rows, file = SqliteRows(tmp_path / "q.db"), tmp_path / "q.db-figures"
+    await rows.save([])
+    file.write_bytes(file.read_bytes().replace(b"CREATE TABLE", b"CREATE T\xc1BLE"))
+    with pytest.raises(Unavailable, match="figures"):
+        await rows.save([])

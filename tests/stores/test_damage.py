@@ -331,3 +331,16 @@ async def test_a_damaged_row_of_starts_runs_no_task_again(place):
     await place.spoil("cronoq_starts", "changes", "position", 1)
     found = await recovered(store, leadership)
     assert (ids(found.live), ids(found.finished)) == ([1, 200], [5, 4, 3, 2])
+
+
+@pytest.mark.parametrize("column", ["key", "kind", "tenant", "names"])
+async def test_invalid_text_stops_neither_a_recovery_nor_a_deletion(sqlite, column):
+    """SQLite stores any bytes as text."""
+    ends = [changed(number, Status.FAILED) for number in (1, 2, 5)]
+    await left_behind(sqlite, *mixed(1, 4), inserted(5), inserted(6), *ends)
+    flipped = "CAST(x'5b22e5225d' AS TEXT)"  # a JSON list, as `names` needs
+    await run_sql(sqlite, f"UPDATE cronoq_tasks SET {column} = {flipped}")
+    store, term = await opened(sqlite)
+    assert 6 in ids((await recovered(store, term)).live)
+    await store.commit(term, batch(term.position + 1, TaskDeleted(1)))
+    assert ids(await store.load_tasks([1, 5])) == [5]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 import tempfile
 from collections.abc import Iterator
@@ -67,6 +68,43 @@ async def test_acknowledged_commits_survive_a_separated_journal(path: Path, suff
             await store.commit(term, batch(2, inserted(2)))
     async with store_at(path if suffix else moved) as store:
         assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+async def test_a_removed_log_is_saved_although_a_reader_has_made_an_empty_one(path: Path) -> None:
+    """The copy shows that without the checkpoint that the last connection makes as it closes."""
+    async with store_at(path) as store:
+        term = await lead(store)
+        await store.commit(term, batch(1, inserted(1)))
+        replace_journals(path, "-wal")
+        with pytest.raises(Fenced):
+            await store.commit(term, batch(2, inserted(2)))
+        copy = shutil.copy(path, path.with_name("copy.db"))
+    async with store_at(copy) as store:
+        assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+async def test_the_loss_of_both_journals_to_another_program_is_reported(path: Path) -> None:
+    """Without shared locks, a checkpoint could overwrite that program's commits."""
+    async with store_at(path) as store:
+        term = await lead(store)
+        replace_journals(path, "-wal", "-shm")
+        with pytest.raises(Fenced, match="may be lost"):
+            await store.commit(term, batch(1, inserted(1)))
+
+
+def replace_journals(path: Path, *suffixes: str) -> None:
+    """Puts empty files in their place."""
+    for suffix in suffixes:
+        Path(f"{path}{suffix}").unlink()
+        Path(f"{path}{suffix}").touch()
+
+
+def test_a_damaged_schema_ends_the_start(path: Path) -> None:
+    """SQLite's message then has invalid UTF-8."""
+    connect(SqliteSettings(str(path))).close()
+    path.write_bytes(path.read_bytes().replace(b"CREATE TABLE", b"CREATE T\xc1BLE"))
+    with pytest.raises(Unusable, match="malformed"):
+        connect(SqliteSettings(str(path)))
 
 
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN IMMEDIATE"])

@@ -17,6 +17,7 @@ from cronoq_server.feeds.sqlite import directory_of, volume_files
 from cronoq_server.figures.sqlite import file_of
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Unavailable, Unusable
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.file import check_length, journal_paths, schema_version
 from cronoq_server.stores.sqlite.forks import mark_as_backup
 from cronoq_server.stores.sqlite.offline import open_existing
@@ -49,7 +50,7 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
             has_logs = _copy_logs(directory_of(source), directory_of(staged))
             has_figures = _copy_figures(file_of(source), file_of(staged))
             _publish(staged, target)
-    except (OSError, sqlite3.Error) as error:
+    except (OSError, *SQLITE_ERRORS) as error:
         raise Unavailable(f"{source} to {target}: {error}") from error
     return [target, *([logs] if has_logs else []), *([figures] if has_figures else [])]
 
@@ -92,7 +93,7 @@ def is_backup(file: Path) -> bool:
     try:
         with closing(open_existing(file)) as db:
             return db.execute("SELECT 1 FROM cronoq_leader WHERE is_backup").fetchone() is not None
-    except sqlite3.Error as error:
+    except SQLITE_ERRORS as error:
         raise Unusable(f"{file}: {error}") from error
 
 
@@ -110,7 +111,7 @@ def _copy_logs(source: Path, target: Path) -> bool:
         for name in names - copied:
             try:
                 _copy_file(source / name, target / name)
-            except (sqlite3.DatabaseError, Unusable) as error:
+            except (*SQLITE_ERRORS, Unusable) as error:
                 # A renamed volume can seem damaged, since its writer no longer sees this reader.
                 if os.path.lexists(source / name):
                     advice = "if it is damaged, you may delete it, and lose the logs in it"
@@ -139,7 +140,7 @@ def _copy_figures(source: Path, target: Path) -> bool:
         return False
     try:
         _copy_file(source, target)
-    except sqlite3.Error as error:
+    except SQLITE_ERRORS as error:
         raise Unavailable(f"{source}: {error}; if it is damaged, you may delete it") from error
     return True
 

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar
 from cronoq_server.feeds.archive import COLUMNS, Row, stored_id
 from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.file import journal_paths
 from cronoq_server.stores.sqlite.guard import inode_of
 from cronoq_server.stores.sqlite.scratch import provide_scratch
@@ -66,7 +67,7 @@ def _is_damaged(file: Path) -> bool:
     try:
         with closing(sqlite3.connect(file)) as connection:
             return bool(connection.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",))
-    except (sqlite3.Error, UnicodeDecodeError) as error:
+    except SQLITE_ERRORS as error:
         if _shows_damage(error):
             return True
         raise
@@ -141,7 +142,7 @@ class SqliteVolumes:
         self._is_used = True
         try:
             return await asyncio.wrap_future(self._thread.submit(work))
-        except (OSError, sqlite3.Error, UnicodeDecodeError) as error:
+        except (OSError, *SQLITE_ERRORS) as error:
             self._suspects_damage |= _shows_damage(error)
             raise Unavailable(f"{self._directory}: {error}") from error
 
@@ -242,7 +243,7 @@ class SqliteVolumes:
                 provide_scratch(connection)
                 connection.executescript(_SETUP)
                 self._inodes[volume] = {one: inode_of(one) for one in (file, *journal_paths(file))}
-            except (sqlite3.Error, UnicodeDecodeError) as error:
+            except SQLITE_ERRORS as error:
                 connection.close()
                 raise OSError(f"{file.name}: {error}") from error
             except BaseException:

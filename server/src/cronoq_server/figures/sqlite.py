@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 
 from cronoq_server.figures.rows import Change, Key, Row, conflict
 from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.offline import open_existing
 from cronoq_server.stores.sqlite.vacuum import SPARE_BYTES, vacuum
 
@@ -111,5 +112,5 @@ class SqliteRows:
             raise
         try:
             return running.result()
-        except (OSError, sqlite3.Error) as error:
+        except (OSError, *SQLITE_ERRORS) as error:
             raise Unavailable(f"{self._path}: {error}") from error

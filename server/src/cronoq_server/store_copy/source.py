@@ -12,6 +12,7 @@ from cronoq_server.engine.model import SECOND
 from cronoq_server.stores import leader_row
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.migrations import MOVED
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.file import SqliteSettings, schema_version
 from cronoq_server.stores.sqlite.lease import LeaseObserver
 from cronoq_server.stores.sqlite.offline import open_existing
@@ -24,7 +25,7 @@ def _opened(file: SqliteSettings) -> Iterator[sqlite3.Connection]:
     try:
         with closing(open_existing(file.path)) as db:
             yield db
-    except sqlite3.Error as error:
+    except SQLITE_ERRORS as error:
         raise Unusable(f"{file.path} cannot be used as a store: {error}") from error
 
 

@@ -50,6 +50,7 @@ from cronoq_server.stores.postgres.session import (
 )
 from cronoq_server.stores.postgres.session import transaction as pg_transaction
 from cronoq_server.stores.sqlite import forks as sqlite_forks
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.file import SqliteSettings, connect
 from cronoq_server.stores.sqlite.store import read_lease
 from cronoq_server.stores.sqlite.thread import transaction
@@ -91,7 +92,7 @@ async def _raise_file(settings: SqliteSettings, above: int) -> tuple[Marks, Mark
             return await _raise_row(db, settings, above)
         finally:
             db.close()
-    except sqlite3.Error as error:
+    except SQLITE_ERRORS as error:
         raise Unavailable(f"SQLite: {error}") from error
 
 

@@ -16,6 +16,7 @@ from cronoq_server.stores import StoreSettings, leader_row, migrations
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.postgres.leader import LockSession, check_compatible
 from cronoq_server.stores.postgres.session import PostgresSettings, survey
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.file import SqliteSettings
 from cronoq_server.stores.sqlite.lease import LeaseObserver, LeaseRow
 from cronoq_server.stores.sqlite.offline import open_existing
@@ -63,7 +64,7 @@ async def _check_file(settings: SqliteSettings, until: float) -> None:
             leader_row.check_shard(identity, settings.shard)
             if db.execute("SELECT 1 FROM cronoq_leader").fetchone():
                 await abandoned_lease(db, settings, until)
-    except sqlite3.Error as error:
+    except SQLITE_ERRORS as error:
         raise Unavailable(f"{settings.path}: {error}") from error
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from contextlib import closing
 
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.postgres.leader import LockSession
 from cronoq_server.stores.postgres.session import Connection, PostgresSettings, quoted
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.file import SqliteSettings, schema_version
 from cronoq_server.stores.sqlite.offline import open_existing
 
@@ -31,7 +31,7 @@ def _of_file(settings: SqliteSettings) -> int:
     try:
         with closing(open_existing(settings.path)) as db:
             return schema_version(db) if db.execute(table).fetchone() else 0
-    except sqlite3.Error as error:
+    except SQLITE_ERRORS as error:
         raise Unavailable(f"{settings.path}: {error}") from error
 
 

@@ -21,6 +21,7 @@ from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Unavailable, Unusable
 from cronoq_server.stores.migrations import INDEXES, MIGRATING, Step, pending
+from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS, lenient_text
 from cronoq_server.stores.sqlite.new_keys import Connection, NewKeys
 from cronoq_server.stores.sqlite.scratch import provide_scratch
 
@@ -92,6 +93,8 @@ def connect(settings: SqliteSettings) -> sqlite3.Connection:
     _prepare_file(path)
     try:
         return _open_writer(settings)
+    except UnicodeDecodeError as error:
+        raise Unusable(f"{path}: {lenient_text(error.object)}") from error
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) in _PERMANENT_ERRORS:
             raise Unusable(f"{path}: {error}") from error
@@ -111,7 +114,7 @@ def _open_writer(settings: SqliteSettings) -> sqlite3.Connection:
         db.execute(f"PRAGMA journal_size_limit = {_JOURNAL_BYTES}")
         db.execute("PRAGMA secure_delete = ON")  # overwrites deleted rows with zeros
         _migrate(db)
-    except (sqlite3.Error, Unusable):
+    except (*SQLITE_ERRORS, Unusable):
         db.close()
         raise
     return db
@@ -174,12 +177,13 @@ def _open(settings: SqliteSettings, mode: str) -> sqlite3.Connection:
         factory=Connection,
     )
     db.new_keys = NewKeys()
+    db.text_factory = lenient_text
     try:
         db.execute(f"PRAGMA cache_size = -{settings.cache_bytes // 1024}")
         # SQLite would prefer a temporary index on the status of all ends to a group's range of ids.
         db.execute("PRAGMA automatic_index = OFF")
         provide_scratch(db)
-    except sqlite3.Error:
+    except SQLITE_ERRORS:
         db.close()
         raise
     return db
@@ -310,7 +314,7 @@ def _migrate(db: sqlite3.Connection) -> None:
         for name, columns in INDEXES.items():
             db.execute(f"CREATE INDEX IF NOT EXISTS {name} ON {columns}")
         db.execute("COMMIT")
-    except (sqlite3.Error, Unusable):
+    except (*SQLITE_ERRORS, Unusable):
         if db.in_transaction:
             db.execute("ROLLBACK")
         raise

@@ -6,6 +6,7 @@ SQLite keeps writing to a file that was deleted or moved, and reports success.
 from __future__ import annotations
 
 import sqlite3
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -72,8 +73,20 @@ class FileGuard:
                 raise JournalLost(f"{path} was removed while in use: restart the store's servers")
 
     def has_foreign_journal(self) -> bool:
-        """Whether another process has created journal files in place of the open ones."""
+        """Whether others use journal files of their own, so that a checkpoint could corrupt.
+
+        Any reader creates an empty log. That is harmless while the index, with the locks, is ours.
+        """
+        wal, shm = journal_paths(self.path)
+        with suppress(OSError):
+            if inode_of(shm) == self._journals.get(shm) and not wal.stat().st_size:
+                return False
         return any(inode_of(path) not in (None, inode) for path, inode in self._journals.items())
+
+    def has_lost_log(self) -> bool:
+        """Whether the open write-ahead log is no longer the one at its path."""
+        wal, _ = journal_paths(self.path)
+        return inode_of(wal) != self._journals.get(wal)
 
     def _verify_database(self) -> None:
         if self._database is not None and inode_of(self.path) != self._database:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
+from cronoq_server.stores.sqlite.damage import lenient_text
 from cronoq_server.stores.sqlite.scratch import provide_scratch
 
 
@@ -13,5 +14,6 @@ def open_existing(path: str | Path) -> sqlite3.Connection:
     db = sqlite3.connect(
         f"{Path(path).absolute().as_uri()}?mode=rw", isolation_level=None, uri=True
     )
+    db.text_factory = lenient_text
     provide_scratch(db)
     return db

@@ -281,7 +281,11 @@ class SqliteStore:
         try:
             self._guard.verify()
         except (FileMoved, JournalLost) as error:
-            if not self._guard.has_foreign_journal() and (cause := _save_log(db, term)):
+            if self._guard.has_foreign_journal():
+                if self._guard.has_lost_log():
+                    loss = "another program has begun a new log, so recent commits may be lost"
+                    raise Fenced(f"{error}; {loss}") from error
+            elif cause := _save_log(db, term):
                 risk = "recent commits may be only in the write-ahead log, so keep it"
                 raise Fenced(f"{error}; {risk}: the checkpoint failed: {cause}") from error
             raise Fenced(str(error)) from error
