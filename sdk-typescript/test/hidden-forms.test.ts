@@ -239,6 +239,14 @@ it("restores values inside the members of a Set", async () => {
   await arrives(z.set(z.instanceof(Date)), new Set([AT]));
 });
 
+it("restores a Set of which only some members need another form", async () => {
+  await arrives(z.set(z.bigint()), new Set([1n, 10n ** 18n]));
+  await arrives(v.set(v.bigint()), new Set([1n, 10n ** 18n]));
+  await arrives(z.set(z.union([z.bigint(), z.string()])), new Set([1n, "Oslo"]));
+  await arrives(z.set(z.union([z.bigint(), z.date()])), new Set([1n, 10n ** 18n, AT]));
+  await arrives(z.set(z.instanceof(Buffer)), new Set([Buffer.of(1)]));
+});
+
 it("restores a Buffer for a schema that refuses other bytes", async () => {
   await arrives(z.object({ photo: z.instanceof(Buffer) }), { photo: Buffer.of(1, 2) });
 });

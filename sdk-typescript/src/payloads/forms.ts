@@ -366,15 +366,12 @@ function formsOf(value: unknown, alphabet: Alphabet, texts: ReadonlySet<string>)
     return [value.toJSON()];
   }
   if (Array.isArray(value)) {
-    // zod does not tell which member of a Set it refuses.
-    const members = value.map((item: unknown) =>
-      typeof item === "object" ? item : (formsOf(item, alphabet, texts)[0] ?? item),
+    const converted = value.map((item: unknown) =>
+      (Array.isArray(item) ? bytesOf(item) : formsOf(item, alphabet, texts)).find(
+        (form) => !types.isMap(form),
+      ),
     );
-    return [
-      ...(value.every(isByte) ? [unshared(Buffer.from(value))] : []),
-      new Set(value),
-      new Set(members),
-    ];
+    return [...bytesOf(value), ...setsOf(value, converted)];
   }
   if (!isRecord(value)) {
     return [];
@@ -382,6 +379,25 @@ function formsOf(value: unknown, alphabet: Alphabet, texts: ReadonlySet<string>)
   const { data, type } = value;
   const isBuffer = type === "Buffer" && Array.isArray(data) && data.every(isByte);
   return [isBuffer ? unshared(Buffer.from(data)) : new Map(Object.entries(value))];
+}
+
+/** zod does not tell which member of a Set it refuses, so the members are converted by their type. */
+function setsOf(members: readonly unknown[], converted: readonly unknown[]): Set<unknown>[] {
+  const present = new Set(
+    members.filter((_, at) => converted[at] !== undefined).map((it) => typeof it),
+  );
+  const choices = [...present].reduce<string[][]>(
+    (made, type) => [...made, ...made.map((others) => [...others, type])],
+    [[]],
+  );
+  return choices.map(
+    (chosen) =>
+      new Set(members.map((it, at) => (chosen.includes(typeof it) ? (converted[at] ?? it) : it))),
+  );
+}
+
+function bytesOf(items: readonly unknown[]): Uint8Array[] {
+  return items.every(isByte) ? [unshared(Buffer.from(items))] : [];
 }
 
 function isByte(item: unknown): item is number {
