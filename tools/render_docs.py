@@ -237,8 +237,8 @@ def errors() -> str:
             "nothing was executed.",
             "So does any error whose detail `executed` is `false`.",
             "An SDK sets that detail to `unknown` on a refusal that follows a lost try.",
-            "After any other UNAVAILABLE a change may have been made: try again with the same",
-            "key.",
+            "After any other UNAVAILABLE a change may have been made. Repeat a submit with the",
+            "same key. Before you repeat a redrive or a bulk call, look at its tasks.",
             "",
         ]
     )

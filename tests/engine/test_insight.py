@@ -50,6 +50,8 @@ def load(world: World, **asked):
         ("can't find \"desk lamp\" or `o'brien`", 'can\'t find "#" or `#`'),
         ("LookupError: no user 'o'brien' in 'eu'", "LookupError: no user '#' in '#'"),
         ("KeyError: 'email'", "KeyError: 'email'"),
+        ("subtask 'a' failed: KeyError: 'email'", "subtask 'a' failed: KeyError: 'email'"),
+        ("subtask 'a' failed: no product 'lamp'", "subtask 'a' failed: no product '#'"),
         ("KeyError: \"no product 'lamp'\"", "KeyError: \"no product '#'\""),
         ("AttributeError: 'A' has no 'b'", "AttributeError: 'A' has no 'b'"),
         ('card "x": {"error": "declined"}', 'card "#": {"error": "declined"}'),

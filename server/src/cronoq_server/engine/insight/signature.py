@@ -38,6 +38,8 @@ _QUOTED = re.compile(
 _CUT_URL = re.compile(r"(?<=\burl[ =]')[^'\s]+$")  # `headline` has dropped its closing quote
 _JSON = re.compile(r"""\{\s*['"]""")
 _CLASS = re.compile(r"[\w.]+: ")
+_PASSED_ON = re.compile(r"""(?:step|subtask) (['"])[^'"]*\1 \w+: """)
+"""The SDKs put this before the error of a step or subtask."""
 _ABOUT_CODE = re.compile(r"(?:Attribute|Import|ModuleNotFound|Name|Reference|Type)Error\b")
 """These errors quote names in the program, which tell causes apart."""
 _BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool) $")
@@ -99,6 +101,8 @@ def _without_values(line: str) -> str:
     `no product 'lamp'` becomes `no product '#'`, `KeyError: 'email'` stays, and
     `KeyError: "no product 'lamp'"` becomes `KeyError: "no product '#'"`.
     """
+    if prefix := _PASSED_ON.match(line):
+        return prefix[0] + _without_values(line[prefix.end() :])
     if "url" in line:
         line = _CUT_URL.sub("#'", line)
     first = _QUOTED.search(line)

@@ -37,6 +37,7 @@ LAST_YEAR = 2262
 DAY = 86_400
 
 _EPOCH = date(1970, 1, 1).toordinal()
+_ZONE = re.compile(r"tz=|\s(?:utc$|[a-z]+/[a-z])")
 _ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -305,9 +306,12 @@ def _split(expression: str) -> list[str]:
     if not expression.isascii():
         raise _UnreadableError("only ASCII characters are allowed")
     text = expression.strip().lower()
+    if _ZONE.search(text):
+        raise _UnreadableError("give the time zone in `tz`, not in the expression")
     if text.startswith("@"):
         if text not in _ALIASES:
-            raise _UnreadableError(f"unknown form {text!r}; allowed are {', '.join(_ALIASES)}")
+            allowed = f"allowed are {', '.join(_ALIASES)}, and an interval goes into `every`"
+            raise _UnreadableError(f"unknown form {text!r}; {allowed}")
         text = _ALIASES[text]
     fields = text.split()
     if len(fields) == 5:

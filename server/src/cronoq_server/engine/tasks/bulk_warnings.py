@@ -81,7 +81,7 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
     if done.may_leave_work:
         yield (
             "some subtasks may be left with failed or skipped compensations, "
-            "a hold or an unknown end; see a task's own dry run"
+            "a hold on their sequence or an unknown end; see a task's own dry run"
         )
     if event.rewind is None and done.dropped_signals:
         yield "some signals are dropped; if one had an id, send it again with a new one"

@@ -18,7 +18,7 @@ export function HoldActions({ hold, changed, isOnHead }) {
   return html`<div class="row">
     ${!isOnHead && html`<${RedriveButton} of=${`the head of ${sequence}`} id=${hold.task_id} done=${changed}/>`}
     <${Act} key=${hold.task_id} label="Release" of=${`sequence ${sequence}`} kind="danger" path="/v1/held-sequences/release" body=${{ sequence, pool, tenant, held_by: hold.task_id }} done=${done}
-      ask=${`Sequence ${sequence}${tenant ? ` of tenant ${tenant}` : ""} goes on without task ${hold.task_id}. If you redrive that task later, it runs after the others.`}/>
+      ask=${`Sequence ${sequence}${tenant ? ` of tenant ${tenant}` : ""} goes on without task ${hold.task_id}. If that task can be redriven later, it runs after the others.`}/>
   </div>`;
 }
 
