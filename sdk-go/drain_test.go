@@ -139,3 +139,29 @@ func TestRun_DoesNotStopTheNextRun(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestCancellation_OfAGRPCCallCountsAsThatOfItsContext(t *testing.T) {
+	stopped := newRunningAttempt(lease(1, "call", ""), 0, 0)
+	stopped.requestStop(stopStopped, "")
+	for code, want := range map[codes.Code]bool{codes.Canceled: true, codes.NotFound: false} {
+		err := status.Error(code, "from another service")
+		how := afterStop(stopped, failed{isPermanent: true}, Permanent("call: %w", err))
+		if reflect.DeepEqual(how, interrupted) != want {
+			t.Errorf("%v in a drain: got %+v", code, how)
+		}
+		if IsSnooze(errors.Join(&SnoozeError{}, err)) != want {
+			t.Errorf("%v beside a snooze: want %v", code, want)
+		}
+	}
+}
+
+func TestRun_DoesNotReturnTheErrorOfAnotherWorker(t *testing.T) {
+	options := WorkerOptions{Endpoint: newScriptedServer(t).endpoint, Logger: quiet, DrainTimeout: 1}
+	worker := must(NewWorker(options))
+	Handle(worker, "gate", newGate().handle)
+	ctx, cancel := context.WithCancelCause(within(t))
+	cancel(ErrGaveUp)
+	if err := worker.Run(ctx); err != nil {
+		t.Errorf("got %v", err)
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -181,10 +182,15 @@ func callError(err error, headers ...metadata.MD) *Error {
 	return made
 }
 
+var proxyOutage = regexp.MustCompile(`^unexpected HTTP status code received from server: (408|5\d\d) `)
+
 // isCutOff recognizes gRPC's texts for the ways in which a proxy ends a stream whose server has died.
 // A proxy's 400 or 403, invalid framing and the size limit have the same codes, and also neither
 // trailers nor a typed cause, so a test pins the texts.
 func isCutOff(code codes.Code, message string) bool {
+	if code == codes.Unknown {
+		return proxyOutage.MatchString(message)
+	}
 	isReset := strings.HasPrefix(message, "stream terminated by RST_STREAM")
 	if code != codes.Internal {
 		return isReset && (code == codes.ResourceExhausted || code == codes.PermissionDenied)

@@ -25,6 +25,8 @@ func TestCallError_OnlyACutAnswerIsUnavailable(t *testing.T) {
 		"no trailers":         {200, "", false, ErrUnavailable},
 		"half a message":      {200, "\x00\x00\x00\x00\x09part", false, ErrUnavailable},
 		"bad gateway":         {502, "<html>", false, ErrUnavailable},
+		"origin is down":      {521, "<html>", false, ErrUnavailable},
+		"request timeout":     {408, "", false, ErrUnavailable},
 		"bad request":         {400, "<html>", false, ErrInternal},
 		"page quotes a reset": {400, "RST_STREAM", false, ErrInternal},
 		"invalid message":     {200, "\x00\x00\x00\x00\x01\xff", false, ErrInternal},

@@ -190,9 +190,9 @@ func afterStop(of *runningAttempt, how outcome, err error) outcome {
 	switch kind := of.stop(); {
 	case kind == "":
 		return how
-	case kind == stopStopped && (isRetryable || errors.Is(err, context.Canceled)):
+	case kind == stopStopped && (isRetryable || isCancellation(err)):
 		return interrupted
-	case kind == stopExpired, errors.Is(err, context.Canceled):
+	case kind == stopExpired, isCancellation(err):
 		return failed{message: string(kind)}
 	}
 	return how

@@ -1,7 +1,6 @@
 package cronoq
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -117,7 +116,7 @@ func hasFailure(err error) bool {
 		}
 	}
 	_, isSnooze := errors.AsType[*SnoozeError](err)
-	return !isSnooze && !errors.Is(err, context.Canceled) && !errors.Is(err, ErrSuspended)
+	return !isSnooze && !isCancellation(err) && !errors.Is(err, ErrSuspended)
 }
 
 // PermanentError fails the task permanently. Made by Permanent.

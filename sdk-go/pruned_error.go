@@ -6,6 +6,9 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // Makes the errors of handlers and steps safe to examine. The functions of package errors panic at a
@@ -21,10 +24,12 @@ func pruned(err error) error {
 	return err
 }
 
-// isCancellation reports whether an error wraps context.Canceled, and false if its methods panic.
+// isCancellation reports whether an error wraps context.Canceled or gRPC's form of it, and false if its
+// methods panic.
 func isCancellation(err error) bool {
 	defer func() { _ = recover() }()
-	return errors.Is(pruned(err), context.Canceled)
+	err = pruned(err)
+	return errors.Is(err, context.Canceled) || status.Code(err) == codes.Canceled
 }
 
 // replacementOf returns a pruned copy of an error, or nil if it needs none.

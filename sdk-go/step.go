@@ -240,7 +240,7 @@ func isMisuse(err, verdict error) bool {
 
 // isOutcome reports whether a function's error is to be recorded, as a failure or as a failed try.
 func (s *openStep) isOutcome(err error, try *stepTry, contexts stepContext) bool {
-	if s.attempt.IsCancelled() && errors.Is(err, context.Canceled) {
+	if s.attempt.IsCancelled() && isCancellation(err) {
 		return false // As in a handler, even if it is wrapped in a Permanent; see afterStop.
 	}
 	ended := contexts.cancellation()

@@ -159,7 +159,10 @@ func (w *Worker) runPresent(ctx context.Context, present *workerRun) error {
 	if failure == nil {                    // A refused schedule stops the run by itself.
 		failure = present.scheduleFailure()
 	}
-	if ctx.Err() != nil && !errors.Is(failure, ErrGaveUp) {
+	present.mu.Lock()
+	defer present.mu.Unlock()
+	// In an errgroup, the context's cause may be another worker's ErrGaveUp.
+	if ctx.Err() != nil && (!errors.Is(failure, ErrGaveUp) || present.failure == nil) {
 		return nil // The end that was asked for.
 	}
 	return failure

@@ -127,6 +127,8 @@ _PROXY_ANSWERS = {
     "reset after headers": (_head(b"200") + _frame(_RESET, 0, bytes(4)), UnavailableError),
     "no trailers": (_head(b"200") + _frame(_DATA, _END_STREAM), UnavailableError),
     "bad gateway": (_head(b"502") + _frame(_DATA, _END_STREAM, b"<html>"), UnavailableError),
+    "origin is down": (_head(b"521", _END_STREAM), UnavailableError),
+    "request timeout": (_head(b"408", _END_STREAM), UnavailableError),
     "bad request": (_head(b"400", _END_STREAM), errors.InternalError),
     "too large": (_head(b"413", _END_STREAM), errors.InternalError),
 }

@@ -413,6 +413,7 @@ describe("statuses", () => {
   for (const [answer, headers, name] of [
     ["OK without a message", { "grpc-status": "0" }, "UnavailableError"],
     ["a bare 403", { ":status": 403 }, "PermissionDeniedError"],
+    ["a bare 521", { ":status": 521 }, "UnavailableError"],
   ] as const) {
     it(`that grpc-js makes of ${answer} become ${name}`, async (test) => {
       const proxy = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {

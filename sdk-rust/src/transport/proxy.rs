@@ -50,7 +50,7 @@ fn checked(response: Response<Body>) -> Response<Body> {
             status.metadata_mut().insert(UNROUTED_KEY, 1.into());
             status.into_http()
         }
-        429 | 502..=504 => {
+        408 | 429 | 500..=599 => {
             Status::unavailable(format!("a proxy answered {}", response.status())).into_http()
         }
         _ => response,

@@ -52,6 +52,8 @@ async fn a_proxy_without_its_server_is_unavailable() {
         (504, "<html>", ErrorKind::Unavailable),
         (200, "", ErrorKind::Unavailable),
         (200, "\0\0\0\0\x09part", ErrorKind::Unavailable),
+        (521, "<html>", ErrorKind::Unavailable),
+        (408, "", ErrorKind::Unavailable),
         (503, "", ErrorKind::Unavailable),
         (413, "big", ErrorKind::Internal),
         (200, "\0\0\0\0\x01\x07", ErrorKind::Internal),

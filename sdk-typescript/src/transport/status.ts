@@ -26,6 +26,9 @@ const NEVER_SENT = [
 const CONNECTION_ENDED =
   /^(Received RST_STREAM|Bandwidth exhausted|Write error|Failed to start HTTP\/2 stream)/;
 
+// Of these, grpc-js calls only 502 to 504 UNAVAILABLE.
+const PROXY_OUTAGE = /^Received HTTP status code (408|5\d\d)$/;
+
 const NO_ROUTE =
   "a proxy or web server answered HTTP 404: it has no route to a cronoq server at this endpoint";
 
@@ -53,7 +56,7 @@ function isUnrouted(status: StatusLike): boolean {
 
 /** Returns the name of a call's status code; UNAVAILABLE if it had no route or its connection ended. */
 export function codeOf(status: StatusLike): string {
-  if (isUnrouted(status)) {
+  if (isUnrouted(status) || PROXY_OUTAGE.test(status.details)) {
     return "UNAVAILABLE";
   }
   const code = codeName(status.code);

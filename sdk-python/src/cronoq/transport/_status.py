@@ -5,6 +5,7 @@ Does not import `grpc`: `_transport` must enable fork support before that first 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,6 +18,7 @@ _ERROR_DOMAIN = "cronoq"
 # gRPC derives these from the HTTP/2 error code of a stream reset. It hides whether headers or
 # trailers arrived, so a reset differs from a proxy's refusal only in its text.
 _RESET_CODES = ("INTERNAL", "RESOURCE_EXHAUSTED", "PERMISSION_DENIED")
+_PROXY_OUTAGE = re.compile(r"Stream removed|Received http2 header with status: (408|5\d\d)$")
 _NO_ROUTE = (
     "a proxy or web server answered HTTP 404: it has no route to a cronoq server at this endpoint"
 )
@@ -52,8 +54,8 @@ def call_error(call: Any) -> CronoqError:
     # Only gRPC's text tells a cut answer from a proxy's permanent 400 or 413; a test pins it.
     if not is_answer and code in _RESET_CODES and "RST_STREAM" in message:
         code = "UNAVAILABLE"  # How a proxy ends an open stream whose server has died.
-    if not is_answer and code == "UNKNOWN" and message.startswith("Stream removed"):
-        code = "UNAVAILABLE"  # No status arrived. gRPC sometimes reports a proxy's 502 like this.
+    if not is_answer and code == "UNKNOWN" and _PROXY_OUTAGE.match(message):
+        code = "UNAVAILABLE"  # No status arrived, or a proxy's 5xx that gRPC does not map.
     if not is_answer and message == "CANCELLED":
         message = "the call was cut off, as when a server stops; its outcome is unknown"
     if not is_answer and code == "DEADLINE_EXCEEDED":
