@@ -140,6 +140,21 @@ async def test_a_wait_without_await_fails_the_task(call, has_step):
         assert (outcome.is_permanent, outcome.journal) == (True, {})
 
 
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_a_wait_that_is_kept_but_never_awaited_is_reported(caplog, is_awaited):
+    """In other systems, making a child's handle starts the child."""
+
+    async def handler(task: Attempt):
+        pause = task.sleep("a", 1)
+        await task.step("b", int)
+        if is_awaited:
+            await pause
+        return 7
+
+    assert (await run_handler(handler)).value() == 7
+    assert ("'a' was never awaited" in caplog.text) is not is_awaited
+
+
 async def test_waits_that_an_error_leaves_unused_are_no_mistake():
     """A compensation still runs, and a passing error is still retried."""
 

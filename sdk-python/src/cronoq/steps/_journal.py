@@ -24,6 +24,7 @@ from cronoq.errors import UnsupportedError
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze, Suspended
 from cronoq.transport._reported import (
     Cancelled,
+    Completed,
     Failed,
     Nacked,
     Outcome,
@@ -119,6 +120,7 @@ class Journal:
         waits: Its waits likewise, except for the parts of a `first`.
         winners: The winning wait of each `first` that is over, by the name of the `first`.
         called: The steps and waits that the handler has called in this attempt.
+        unawaited: The waits that it has made, and has passed to no call.
         ending: What a `Suspended` verdict reports.
         confirmed: Records of this attempt whose receipt has come.
         excludes_older_workers: Set by an integration whose records SDKs up to 0.5.1 would misread.
@@ -144,6 +146,7 @@ class Journal:
         self.called: set[Key] = set()
         self.calls = self.confirmed = 0
         self.dropped_wait: str | None = None
+        self.unawaited: set[str] = set()
         self.guard: Callable[[str, BaseException | None], BaseException | None] | None = None
         self._newest: Key | None = None
         self._withheld: dict[Key, None] = {}
@@ -552,6 +555,15 @@ class Journal:
                 return Cancelled(reason, self.changes.tried)
             case Nacked(reason):
                 return Nacked(reason, self._unknown_change)
+            case Completed() | Restarted() if self.unawaited and not self._raised:
+                # Not an error: a handler may make a wait that only one of its branches needs.
+                logger.warning(
+                    "task %d: wait %r was never awaited, so it never began; await it, or to start "
+                    "a task without waiting, submit it in a step",
+                    self.run.task_id,
+                    min(self.unawaited),
+                )
+                return outcome
             case _:
                 return outcome
 

@@ -35,6 +35,7 @@ class Wait(Generic[T_co]):
         self._calls_before = journal.calls
         self._uses = 0
         self._won: Entry | None = None
+        journal.unawaited.add(message.name)
 
     def __del__(self) -> None:
         # A wait that was kept across a journal call is either used, or was collected for an
@@ -151,6 +152,7 @@ class _WaitCall:
         if not all(isinstance(wait, Wait) for wait in self._waits):
             raise self._journal.fail("expected sleeps, receives and subtasks, each as one argument")
         with self._journal.lock:
+            self._journal.unawaited.difference_update(wait._message.name for wait in self._waits)
             return self._result()
 
     def _result(self) -> Any:
