@@ -1,4 +1,4 @@
-"""Rows of SQLAlchemy and SQLModel in payloads and in an agent's `deps`; `test_orm.py` runs this."""
+"""ORM rows in payloads and in an agent's `deps`; `test_libraries.py` runs this."""
 
 # ruff: noqa: D101, D103
 

@@ -15,7 +15,7 @@ import sys
 import traceback
 import zlib
 from collections.abc import Callable, Sequence
-from datetime import MAXYEAR, MINYEAR, datetime
+from datetime import MAXYEAR, MINYEAR, datetime, timedelta
 from typing import Any, Protocol, get_args
 
 import msgspec
@@ -35,7 +35,7 @@ from .readers import (
     takes_no_arguments,
 )
 from .string_runs import doubtful_texts, strings_mark
-from .subclasses import base_of, to_base
+from .subclasses import base_of, has_months, to_base
 from .text_bytes import (
     BASE64_MARK,
     URL_SAFE_MARK,
@@ -376,6 +376,8 @@ def _to_plain(value: Any) -> Any:
             raise TypeError(f"NumPy's {value.dtype} has no JSON form")
         return value.tolist()
     plain = to_base(value)
+    if type(plain) is timedelta and has_months(value):
+        WRITTEN.losses.append("a duration's months and years are sent as days; send their number")
     # pandas keeps a placeholder in the base class for NaT, whose year is NaN, and for far years.
     if type(plain) is datetime and not MINYEAR <= value.year <= MAXYEAR:
         WRITTEN.losses.append(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 import types
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -103,12 +104,27 @@ def keep_unknown_keys(plain: Any, typed: Any) -> None:
                 keep_unknown_keys(sent, item)
 
 
+def is_from_pendulum(cls: type) -> bool:
+    """Whether it is, or extends, a class of pendulum."""
+    return any(base.__module__.startswith("pendulum.") for base in cls.__mro__)
+
+
+def has_months(duration: Any) -> bool:
+    """Whether `timedelta` holds only an estimate of it. An interval, with its start, is exact."""
+    is_relative = is_from_pendulum(type(duration)) and not hasattr(duration, "start")
+    return is_relative and bool(duration.years or duration.months)
+
+
 def from_base(wanted: Any, value: Any) -> Any:
     """Converts a value for msgspec, which refuses what is not of the wanted type afterwards."""
     base = base_of(wanted)
     if base is None:
         return value
     value = msgspec.convert(value, base)
+    if isinstance(value, datetime) and value.tzinfo and is_from_pendulum(wanted):
+        # Its arithmetic drops a zone of another library.
+        zone = sys.modules["pendulum"].instance(value).tzinfo
+        return wanted(*value.timetuple()[:6], value.microsecond, tzinfo=zone)
     if isinstance(value, date | time):
         return wanted.fromisoformat(value.isoformat())
     if isinstance(value, timedelta):

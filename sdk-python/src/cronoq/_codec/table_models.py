@@ -128,7 +128,9 @@ def _rows_in(value: Any, *, is_sent: bool = False) -> Iterator[Any]:
             names = [name for name, field in fields.items() if not (is_sent and field.exclude)]
             computed = getattr(type(part), "__pydantic_computed_fields__", None)
             if is_sent and computed and has_table(type(part)):
-                names += computed
+                for name in computed:
+                    with contextlib.suppress(Exception):  # The dump raises it, if it is sent.
+                        pending.append(getattr(part, name))
             pending += (getattr(part, name, None) for name in names)
             pending.append(getattr(part, "__pydantic_extra__", None))
         elif dataclasses.is_dataclass(part):

@@ -1,0 +1,15 @@
+"""The SDK with SQLAlchemy, SQLModel and pendulum, on which the project does not depend."""
+
+import os
+import shutil
+from pathlib import Path
+
+from tests.integrations.environments import ROOT, python_with, run
+
+
+def test_their_types_in_payloads_and_agents(tmp_path):
+    """See the files of cases."""
+    for name in "orm_cases.py", "pendulum_cases.py":
+        shutil.copy(Path(__file__).with_name(name), tmp_path / f"test_{name}")
+    env = os.environ | {"PYTHONPATH": str(ROOT / "sdk-python/src")}
+    run(python_with("newest"), "-m", "pytest", "--tb=short", cwd=tmp_path, env=env)
