@@ -71,3 +71,11 @@ describe("outbox text", () => {
     });
   });
 });
+
+it("warns of a codec in the place of the options", (test) => {
+  const warn = test.mock.method(process, "emitWarning", () => undefined);
+  outboxText({ kind: "a" }, { codec: new MsgpackCodec() });
+  assert.equal(warn.mock.callCount(), 0);
+  outboxText({ kind: "a" }, new MsgpackCodec() as never);
+  assert.equal(warn.mock.callCount(), 1);
+});

@@ -59,6 +59,9 @@ export function checkFields(
     throw new Refusal(problem);
   }
   warnIfUnread(given, "argument");
+  if ("codec" in shape && isObject(given) && "encode" in given && !("codec" in given)) {
+    warnOnce("a codec in the place of the options is not used; pass { codec }");
+  }
 }
 
 /** Whether one inherited field is valid beside the fields kept so far. To throw means no. */
