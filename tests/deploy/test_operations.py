@@ -151,7 +151,7 @@ async def test_the_file_shrinks(tmp_path: Path) -> None:
 
 async def test_postgres_back_up_and_restore(tmp_path: Path, cluster: Cluster) -> None:
     """The same with a dump, restored into another database."""
-    back_up, restore = blocks("A PostgreSQL schema")
+    back_up, restore, _ = blocks("A PostgreSQL schema")
     original, restored = (
         cluster.url.replace("/postgres?", f"/{name}?") for name in ("original", "restored")
     )
@@ -165,6 +165,24 @@ async def test_postgres_back_up_and_restore(tmp_path: Path, cluster: Cluster) ->
     assert "epoch 1 -> 4097" in await shell(restore, tmp_path, RESTORED_URL=restored)
     anew = configuration.replace(original, restored)
     assert await is_known(anew, lost.cursor, kept, lost.task_id) == ("cursor_unknown", [kept])
+
+
+async def test_postgres_restore_beside_an_application(tmp_path: Path, cluster: Cluster) -> None:
+    """The store goes back, and the application's table stays."""
+    back_up, _, restore = blocks("A PostgreSQL schema")
+    url = cluster.url.replace("/postgres?", "/application?")
+    await shell(f'psql -c "CREATE DATABASE application" "{cluster.url}"', tmp_path)
+    await shell(f'psql -c "CREATE SCHEMA cronoq" "{url}"', tmp_path)
+    configuration = f"[store]\nkind = 'postgres'\nurl = '{url}'\nschema = 'cronoq'\n"
+    async with serving(configuration) as edge:
+        kept = await edge.submit(kind="kept")
+        await shell(f"{back_up.strip()} --schema=cronoq", tmp_path, DATABASE_URL=url)
+    lost = await visit(configuration)
+    await shell(f'psql -c "CREATE TABLE public.orders AS SELECT 7" "{url}"', tmp_path)
+    await shell(restore, tmp_path, DATABASE_URL=url)
+    known = await is_known(configuration, lost.cursor, kept, lost.task_id)
+    assert known == ("cursor_unknown", [kept])
+    assert await shell(f'psql -Atc "TABLE orders" "{url}"', tmp_path) == "7\n"
 
 
 async def test_raising_says_what_is_in_the_way(tmp_path: Path) -> None:
