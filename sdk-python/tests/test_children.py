@@ -226,17 +226,19 @@ def whoami() -> list[int]:
 
 
 POOLS_APP = """
-import concurrent.futures as futures, multiprocessing.pool, os
+import concurrent.futures as futures, multiprocessing.pool, os, queue
 from cronoq import App
 
 app, fork = App(), multiprocessing.get_context("fork")
 executors = [futures.ProcessPoolExecutor(1, fork) for _ in "ab"] + [futures.ThreadPoolExecutor(1)]
 pools = [fork.Pool(1), multiprocessing.pool.ThreadPool(1)]
+executors[2]._work_queue = queue.LifoQueue(5)
 for used in executors[1:]:
     used.submit(int).result()
 
 @app.task
 def pools_are_its_own() -> list[bool]:
+    assert executors[2]._work_queue.maxsize == 5
     groups = [one.submit(os.getpgrp).result() for one in executors]
     return [group == os.getpid() for group in groups + [one.apply(os.getpgrp) for one in pools]]
 """

@@ -151,7 +151,7 @@ async def test_a_wait_that_is_kept_but_never_awaited_is_reported(caplog, is_awai
             await pause
         return 7
 
-    assert (await run_handler(handler)).value() == 7
+    assert (await run_handler(handler, journal={"a": None})).value() == 7
     assert ("'a' was never awaited" in caplog.text) is not is_awaited
 
 

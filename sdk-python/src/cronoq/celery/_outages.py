@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
@@ -22,7 +23,6 @@ from cronoq.errors import (
 )
 from cronoq.worker import Interrupted, is_child, set_time_limits
 from cronoq.worker.processes._host import ChildHost
-from cronoq.worker.processes._options import DEATH_HOOKS_S
 
 logger = SafeLogger("cronoq.celery")
 
@@ -64,13 +64,13 @@ def while_leased(call: Callable[[], T]) -> T:
     if (attempt := calling_attempt()) is None:
         return call()
     while True:
-        try:
-            with _outside_hook_limit(attempt):
+        with _outside_hook_limit(attempt):
+            try:
                 return call()
-        except OUTAGES as error:
-            logger.warning("task %d waits for the server: %s", attempt.task_id, error)
-            if attempt.wait_cancelled(_PAUSE_S):
-                raise Interrupted(attempt.cancel_reason) from error
+            except OUTAGES as error:
+                logger.warning("task %d waits for the server: %s", attempt.task_id, error)
+                if attempt.wait_cancelled(_PAUSE_S):
+                    raise Interrupted(attempt.cancel_reason) from error
 
 
 @contextlib.contextmanager
@@ -80,8 +80,10 @@ def _outside_hook_limit(attempt: Attempt) -> Iterator[None]:
     if not isinstance(host, ChildHost) or host.death is None or host.is_stopping:
         yield
         return
+    left_s = max(0.0, host.hooks_end_at - time.monotonic())
     set_time_limits(attempt)
     try:
         yield
     finally:
-        set_time_limits(attempt, hard=DEATH_HOOKS_S)
+        host.hooks_end_at = time.monotonic() + left_s
+        set_time_limits(attempt, hard=left_s)

@@ -12,6 +12,7 @@ import select
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -28,6 +29,7 @@ from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import StepRecord
 
 from . import _messages as messages
+from ._options import DEATH_HOOKS_S
 
 
 def _cancel_the_others(struck: asyncio.Task[Any]) -> None:
@@ -44,6 +46,7 @@ class Interrupter:
         self._main = threading.get_ident()
         self._is_allowed = False
         self._pending: BaseException | None = None
+        self._struck: asyncio.Task[Any] | None = None
         signal.signal(messages.INTERRUPT_SIGNAL, lambda *_: self._raise_pending())
 
     def interrupt(self, error: BaseException) -> None:
@@ -57,7 +60,17 @@ class Interrupter:
             with contextlib.suppress(RuntimeError):  # No event loop runs.
                 if (struck := asyncio.current_task()) is not None:
                     struck.add_done_callback(_cancel_the_others)
+                    if struck.get_loop().get_task_factory() and len(asyncio.all_tasks()) > 1:
+                        self._struck = struck
             raise error
+
+    def has_cut_a_task(self) -> bool:
+        """Whether the last error has cancelled a task that may be eager; forgets that.
+
+        Its `TaskGroup` can then end before the others are cancelled.
+        """
+        struck, self._struck = self._struck, None
+        return struck is not None and struck.cancelled()
 
     def call(self, function: Callable[..., Any], *arguments: Any, is_allowed: bool) -> Any:
         """Calls a function with interruptions allowed or deferred."""
@@ -154,6 +167,7 @@ class ChildHost:
         self.codec = codec
         self.job = job.job
         self.death = job.death
+        self.hooks_end_at = time.monotonic() + DEATH_HOOKS_S if job.death else 0.0
         self.protocol_version = job.protocol_version
         self.journal_limits = job.journal_limits
         self.max_output_bytes = job.max_output_bytes

@@ -8,6 +8,7 @@ pool, so it is initialized again in place, with the arguments that it has kept.
 from __future__ import annotations
 
 import gc
+import queue
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -43,6 +44,9 @@ def renew_pools() -> None:
 def _renew_thread_executor(base: Any, pool: Any) -> None:
     if vars(pool).get("_threads"):
         fresh = base(1)
+        if isinstance(own := pool._work_queue, queue.Queue):  # A subclass may bound or order it.
+            queue.Queue.__init__(own, own.maxsize)
+            fresh._work_queue = own
         for name in ("_work_queue", "_idle_semaphore", "_threads", "_shutdown_lock"):
             setattr(pool, name, getattr(fresh, name))
 

@@ -369,7 +369,7 @@ class ChildPool:
         """Ends the attempt of a child that has exited."""
         run = relay.run
         if relay.death is not None:
-            cause = f"its process {describe_exit(code)}" if death is None else death.message
+            cause = f"its process {describe_exit(code)}" if death is None else "it took too long"
             logger.error("task %d: on_child_death was cut off: %s", run.task_id, cause)
         elif relay.outcome is None:
             text = f"the handler's process {describe_exit(code)}"

@@ -376,7 +376,7 @@ def _of_broken_chain(one: admin_pb2.RecurringInfo) -> Item:
 
 def of_takeover(at: Instant, now: Instant) -> Item:
     """This server has taken over from an earlier leader."""
-    title, detail = "The leader changed or restarted", f"It took over {_ago(at, now)}."
+    title, detail = "The leader changed or restarted", f"This server took over {_ago(at, now)}."
     return _warning(Condition.LEADER_CHANGED, title, detail, since_unix_ns=at)
 
 
