@@ -62,6 +62,8 @@ def call_error(call: Any) -> CronoqError:
         message = f"no answer before the call's deadline ({message})"
     # What has status details came from a server, whatever its text quotes.
     executed = False if not is_answer and _was_never_sent(code, message) else None
+    if not is_answer and executed is None and message.startswith("Stream removed"):
+        message = f"the call was cut off, so its outcome is unknown: {message}"
     return error_for(code, message, reason=reason, details=details, executed=executed)
 
 
