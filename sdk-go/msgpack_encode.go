@@ -122,6 +122,9 @@ func (w *msgpackWriter) writeByKind(value reflect.Value, depth int) error {
 		return w.EncodeUint(value.Uint())
 	case kind == reflect.Float32: // As in JSON, 0.1 must not arrive as 0.10000000149.
 		shortest, err := strconv.ParseFloat(strconv.FormatFloat(value.Float(), 'g', -1, 32), 64)
+		if float32(shortest) != float32(value.Float()) { // Rounded twice, as for 7.038531e-26.
+			shortest = value.Float()
+		}
 		return or(err, w.EncodeFloat64(shortest))
 	case kind == reflect.Float64:
 		return w.EncodeFloat64(value.Float())

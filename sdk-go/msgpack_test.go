@@ -417,3 +417,12 @@ func TestInvalidTextIsNotReadAsABinaryForm(t *testing.T) {
 		}
 	}
 }
+
+func TestMsgpack_AFloat32IsNotRoundedTwice(t *testing.T) {
+	sent := float32(7.038531e-26)
+	payload, contentType, err := MsgpackCodec{}.Encode(sent)
+	var got float64
+	if err = or(err, MsgpackCodec{}.Decode(payload, contentType, &got)); err != nil || float32(got) != sent {
+		t.Errorf("got %v, %v", got, err)
+	}
+}

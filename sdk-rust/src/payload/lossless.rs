@@ -88,7 +88,10 @@ impl<S: Serializer> Serializer for Lossless<S> {
             return self.0.serialize_f32(value);
         }
         // By its shortest digits, so that 0.1 does not arrive as 0.10000000149.
-        self.0.serialize_f64(value.to_string().parse().unwrap_or(value.into()))
+        let shortest = value.to_string().parse::<f64>().ok();
+        #[allow(clippy::cast_possible_truncation)] // As a reader does; that changes 7.038531e-26.
+        let exact = shortest.filter(|wide| (*wide as f32).to_bits() == value.to_bits());
+        self.0.serialize_f64(exact.unwrap_or(value.into()))
     }
 
     fn serialize_f64(self, value: f64) -> Result<S::Ok, S::Error> {

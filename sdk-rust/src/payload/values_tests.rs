@@ -350,3 +350,10 @@ fn bool_keys_and_their_words_are_the_same_key() {
     decode::<BTreeMap<String, u8>>(&MsgpackCodec, both, "").unwrap_err();
     decode::<(bool,)>(&MsgpackCodec, b"\x91\xa4true", "").unwrap_err();
 }
+
+#[test]
+fn an_f32_is_not_rounded_twice() {
+    let written = encode(&MsgpackCodec, &f32::from_bits(0x15ae_43fd)).unwrap();
+    let read: f32 = decode(&MsgpackCodec, &written.payload, "").unwrap();
+    assert_eq!(read.to_bits(), 0x15ae_43fd);
+}

@@ -176,6 +176,7 @@ function SignalForm({ task, wait, sent }) {
       else tooLate();
     } catch (problem) {
       if (problem instanceof SyntaxError) setError(new Error(`The payload is not JSON: ${problem.message}`));
+      else if (problem.isOutcomeUnknown) sent(name, new Error(`Signal ${name} for the wait ${entryName(wait)} may have arrived, so check the journal: ${problem.message}`));
       else sent(name, new Error(`Sending signal ${name} failed: ${problem.message}`));
     }
     hasTried.current ||= !draft.current;

@@ -118,6 +118,7 @@ function Submit({ kind, done }) {
   return html`<section class="card" aria-label="Submit a task" onKeyDown=${ignoreHeldEnter}><h2>Submit a task</h2>
     <${PayloadForm} schema=${kind.payload_schema} onSubmit=${submit}>
       <${Trouble} error=${error}/>
+      ${error?.isOutcomeUnknown && html`<p class="note warn">The task may exist. Unless it had a key, look under Tasks before you submit it again.</p>`}
       ${task && html`<p class="note good" role="status">${task.duplicate ? "Nothing was submitted. This key belongs to task" : "Submitted task"} <${Named} of="task" name=${task.id}/>.</p>`}
       <div class="row"><label class="grow">Idempotency key (optional)<input name="key"/></label><button class="main" disabled=${isBusy}
         onClick=${(event) => isRepeatedClick(event) && event.preventDefault()}>Submit</button></div>
