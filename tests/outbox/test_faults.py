@@ -15,6 +15,7 @@ import pytest
 
 from cronoq import TaskUnknownError
 from cronoq_server.outbox.database import Database
+from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.stores.postgres import session
 from tests.api.conftest import ANY_PORT
 from tests.api.web import browsing
@@ -162,6 +163,18 @@ async def test_behind_a_pooler(shop, pooler, caplog):
         assert await task_keys(client) == keys
         assert await client.drop_outbox("shop", None) == 1
     assert "is down" not in caplog.text
+
+
+async def test_a_pooled_session_that_began_read_only_is_replaced(shop, pooler):
+    """A session keeps the defaults that it began with."""
+    with contextlib.closing(Database(shop.url("relay", pooler), 60)) as database:
+        await shop.admin.execute("ALTER ROLE relay SET default_transaction_read_only = on")
+        try:
+            with pytest.raises(OutboxError, match="read-only"):
+                await database.ping()
+        finally:
+            await shop.admin.execute("ALTER ROLE relay RESET default_transaction_read_only")
+        await database.ping()
 
 
 @pytest.mark.parametrize("is_pooled", [False, True])

@@ -84,6 +84,8 @@ async def _check(connection: Connection) -> None:
     if version != VERSION:
         raise OutboxError(f"its schema has version {version}, this server needs {VERSION}")
     if is_read_only:
+        # The session may stay so for its life. A pooler discards one that is left in a transaction.
+        await connection.execute("BEGIN")
         raise OutboxError("the database is read-only or a replica")
     if not has_rights:
         raise OutboxError("the role lacks grants: see `cronoq-server outbox-sql --relay ROLE`")
