@@ -164,6 +164,9 @@ func (r *feedReader) next(ctx context.Context) ([]Chunk[*pb.FeedEntry], error) {
 	}
 	r.isOver = part.GetEnded() != 0 || (len(list.Entries) == 0 && !r.options.Follow)
 	r.last, r.request.Last = part, 0
+	if 0 < r.request.Attempt && r.request.Attempt < part.GetAttempt() {
+		r.last = nil // Later attempts may be waiting too, and each would cost a polling interval.
+	}
 	if part.GetTaskId() != 0 { // Keys can be reused.
 		r.request.Task = writeRef(ByID(part.GetTaskId()))
 	}

@@ -242,12 +242,17 @@
       method: ReadFeed
       request: {task: {id: 8}, attempt: 2, after: 4}
       answer: {task_id: 8, attempt: 3, first: 1, count: 1, entries: {feed: [*one]}}
+    # Further attempts may be waiting, so it reads again before it polls.
+    - call: a
+      method: ReadFeed
+      request: {attempt: 3, after: 1}
+      answer: {task_id: 8, attempt: 3, first: 2, count: 1, entries: {feed: [*one]}}
     - call: a
       method: PollLive
       refuse: {code: UNAVAILABLE}
     - call: a
       method: ReadFeed
-      request: {attempt: 3, after: 1}
+      request: {attempt: 3, after: 2}
       answer: {task_id: 8, ended: succeeded}
     - await: read
       expect:
@@ -256,6 +261,7 @@
           - {value: 1, position: 2-3, first: false, missed: 0}
           - {position: 2-4, first: false, missed: 0}
           - {position: 3-1, first: true}
+          - {position: 3-2, first: false}
     - for_each:
         - {polled: {ended: [0], statuses: [failed]}, chunks: 1}
         - {polled: {indexes: [0], counts: [1], entries: [{feed: [*one]}], ended: [0], statuses: [succeeded]}, chunks: 2}

@@ -102,6 +102,8 @@ pub struct Feed<T> {
     entries: std::vec::IntoIter<proto::FeedEntry>,
     /// The attempt and number of the last entry to read, unless it follows.
     end: Option<(u32, u64)>,
+    /// The last part began a later attempt. Each further one would cost a polling interval.
+    has_moved: bool,
     is_over: bool,
 }
 
@@ -179,6 +181,7 @@ impl<T> Feed<T> {
             part: proto::FeedPart::default(),
             entries: Vec::new().into_iter(),
             end: None,
+            has_moved: false,
             is_over: false,
         }
     }
@@ -210,6 +213,7 @@ impl<T> Feed<T> {
         let entries = list.map_err(|_| missing("readable entries"))?.entries;
         self.is_over = part.ended != 0 || (entries.is_empty() && !self.follows);
         self.request.last = 0;
+        self.has_moved = (1..part.attempt).contains(&self.request.attempt);
         if part.task_id != 0 {
             self.request.task = Some(write_ref(part.task_id.into())); // Keys can be reused.
         }
@@ -260,8 +264,8 @@ impl<T> Stream for Feed<T> {
         while this.entries.len() == 0 && !this.is_over {
             let begin = || {
                 let (caller, after) = (&this.caller, this.request.after);
-                let polled =
-                    this.follower.as_ref().and_then(|it| it.next(caller, &this.part, after));
+                let follower = this.follower.as_ref().filter(|_| !this.has_moved);
+                let polled = follower.and_then(|it| it.next(caller, &this.part, after));
                 fetch(Arc::clone(caller), this.deadline, this.request.clone(), this.follows, polled)
                     .boxed()
             };

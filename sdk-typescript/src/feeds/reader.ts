@@ -156,6 +156,7 @@ async function* entries(
       request.task = writeRef(part.taskId); // A key may pass to another task.
     }
     request.last = 0;
+    const hasMoved = request.attempt > 0 && request.attempt < part.attempt;
     for (const attempt of part.incompleteAttempts.filter((one) => only === 0 || only === one)) {
       caller.settings.logger.warn(
         `task ${part.taskId}: the end of attempt ${attempt}'s feed may be missing`,
@@ -185,6 +186,9 @@ async function* entries(
     }
     if (part.ended !== TaskStatus.UNSPECIFIED || (!follow && part.count === 0)) {
       return;
+    }
+    if (hasMoved) {
+      part = undefined; // Later attempts may be waiting too, and each would cost a polling interval.
     }
   }
 }

@@ -189,8 +189,10 @@ async def _parts(
             is_last = bool(read.ended)
             part = Part(attempt, read.first, count, read.entries, is_last, read.missed, restarts)
             yield part
+            has_moved = 0 < request.attempt < attempt
             while (
                 poller
+                and not has_moved  # Each later attempt would cost a polling interval.
                 and not part.is_last
                 and (polled := await or_cancelled(poller.next(task_id, part)))
             ):
