@@ -81,6 +81,19 @@ async def test_a_key_that_the_encoding_lacks_is_not_in_the_outbox(shop, encoded)
         assert await client.drop_outbox("shop", ["€", "café"]) == 1
 
 
+@pytest.mark.parametrize("encoded", ["EUC_JP"], indirect=True)
+async def test_a_key_with_a_second_code_for_a_character_is_deleted(encoded):
+    """It would otherwise stay, and run again whenever its key expires."""
+    db, outbox = encoded
+    raw = "SELECT cronoq_outbox.submit(convert_from($1, getdatabaseencoding()))"
+    for task in '{"key": "№1"}', '{"key": "№2", "knid": 1}':
+        await db.execute(raw, task.encode("euc_jp"))
+    async with relaying(outbox) as (_, client):
+        await eventually(lambda: db.fetchval("SELECT count(*) = 0 FROM cronoq_outbox.tasks"))
+        assert await task_keys(client) == ["№1"]
+        assert len((await client.outboxes())[0].refused_rows) == 1
+
+
 @pytest.mark.parametrize("encoded", ["SQL_ASCII", "WIN1252"], indirect=True)
 @pytest.mark.parametrize("field", ["kind", "key", "pool"])
 async def test_a_row_without_a_utf8_form_is_refused(encoded, field, caplog):

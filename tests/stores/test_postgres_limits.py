@@ -12,8 +12,9 @@ from cronoq import Client
 from cronoq.errors import InvalidFieldError
 from cronoq_server.config import MIB, parse, within_store_limits
 from cronoq_server.engine.model import MILLISECOND, YEAR
-from cronoq_server.stores.base import FinishedQuery, Rejected, Unusable
+from cronoq_server.stores.base import FinishedQuery, Rejected, Unavailable, Unusable
 from cronoq_server.stores.postgres import reads, session
+from cronoq_server.stores.postgres.session import as_store_error
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.api.conftest import ANY_PORT, serving
@@ -177,3 +178,12 @@ async def test_slow_searches_leave_a_connection_to_payloads(postgres, monkeypatc
         may_end.set()
         await searches
     assert [len(tasks) for tasks in loaded] == [1] * 6
+
+
+@pytest.mark.parametrize(
+    ("routine", "kind"), [("GetNewTransactionId", Unavailable), ("index_form_tuple", Rejected)]
+)
+def test_the_protection_against_wraparound_is_an_outage(routine, kind):
+    """A vacuum ends it, unlike the other errors with its code."""
+    error = asyncpg.PostgresError.new({"C": "54000", "M": "in any language", "R": routine})
+    assert type(as_store_error(error)) is kind

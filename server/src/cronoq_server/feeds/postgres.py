@@ -99,17 +99,20 @@ class PostgresVolumes:
     async def rename(self, volume: int, to: int) -> None:
         """See `Volumes.rename`; does not wait for a running `pg_dump`."""
         self._newest = 0
-        await self._alter(f"ALTER TABLE {TABLE}{volume} RENAME TO {TABLE}{to}")
+        await self._alter(volume, f"ALTER TABLE {TABLE}{volume} RENAME TO {TABLE}{to}")
 
     async def drop(self, volume: int) -> None:
         """See `Volumes.drop`; does not wait for a running `pg_dump`."""
-        await self._alter(f"DROP TABLE IF EXISTS {TABLE}{volume}")
+        await self._alter(volume, f"DROP TABLE IF EXISTS {TABLE}{volume}")
 
-    async def _alter(self, statement: str) -> None:
+    async def _alter(self, volume: int, statement: str) -> None:
         async def work(connection: Connection) -> None:
             # A former leader that froze in a statement would keep its table's lock forever.
             await end_stalled(connection, _APPLICATION, self._stalled_after)
-            await connection.execute(f"BEGIN; SET LOCAL lock_timeout = 100; {statement}; COMMIT")
+            table, begin = f"{TABLE}{volume}", "BEGIN; SET LOCAL lock_timeout = 100"
+            if await connection.fetchval("SELECT to_regclass($1) IS NOT NULL", table):
+                begin += f"; LOCK {table} NOWAIT"  # Even a short wait can abort a parallel dump.
+            await connection.execute(f"{begin}; {statement}; COMMIT")
 
         await self._connection.run(work)
 

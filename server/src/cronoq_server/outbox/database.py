@@ -138,11 +138,13 @@ SELECT tx, id, key, task, {_AGE}, ctid::text, {_WRITTEN_AT} FROM (
   ) found
 ) batch WHERE bytes_before < {BATCH_BYTES} ORDER BY id
 """
+# The key as the server has read it: EUC_JP has several codes for some characters.
+_NAME: Final = "concat(id, ' ', convert_from(convert_to(key, 'UTF8'), 'UTF8'))"
 # The address finds a row at once. Id and key make sure that it is still the same row: addresses
 # are reused, and so are ids after a replica's promotion.
-_DELETE: Final = """
+_DELETE: Final = f"""
 DELETE FROM cronoq_outbox.tasks
-WHERE ctid = ANY($1::text[]::tid[]) AND concat(id, ' ', key) = ANY($2::text[])
+WHERE ctid = ANY($1::text[]::tid[]) AND {_NAME} = ANY($2::text[])
 """
 # A pooler in transaction mode can move an open connection to another instance.
 _IS_INSTANCE: Final = "extract(epoch FROM pg_postmaster_start_time())::text = $3"
@@ -160,7 +162,7 @@ _REFUSE: Final = f"""
 WITH moved AS ({_DELETE} RETURNING *)
 INSERT INTO cronoq_outbox.refused
 SELECT moved.*, ($3::text[])[n], ($4::text[])[n]
-FROM moved, array_position($2::text[], concat(id, ' ', key)) n
+FROM moved, array_position($2::text[], {_NAME}) n
 """
 _FIND: Final = """
 SELECT found.* FROM unnest($1::text[]) wanted, LATERAL (

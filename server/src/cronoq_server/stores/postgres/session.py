@@ -440,6 +440,10 @@ def _set_keepalives(connection: Connection, silent: int, target: Target) -> None
             wire.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
+_WRAPAROUND_CHECKS = ("GetNewTransactionId", "GetNewMultiXactId")
+"""They refuse all writes until a vacuum, with the SQLSTATE of a row that is too large."""
+
+
 def as_store_error(error: Exception) -> StoreError:
     """What an error of the library or of the server means for a store."""
     text = f"PostgreSQL: {error}"
@@ -458,6 +462,8 @@ def as_store_error(error: Exception) -> StoreError:
         ),
     ):
         return ConnectionLost(text)
+    if getattr(error, "server_source_function", None) in _WRAPAROUND_CHECKS:
+        return Unavailable(text)
     if isinstance(error, asyncpg.TooManyConnectionsError):
         return TooManyConnections(f"{text}; each server needs three")
     if isinstance(
