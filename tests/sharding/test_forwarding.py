@@ -438,3 +438,16 @@ async def test_a_child_shares_the_refusal_of_a_parent_that_the_router_postpones(
     response = await edge.tasks.SubmitMany(tasks_pb2.SubmitManyRequest(tasks=tasks))
     reasons = [read_status(outcome.error).reason for outcome in response.outcomes]
     assert reasons == ["cross_shard_dependency", *["predecessor_refused"] * 2]
+
+
+async def test_a_request_without_memory_is_not_forwarded_empty(cluster, monkeypatch) -> None:
+    """The owner would take it for another request, or refuse it as invalid."""
+
+    def fail(_):
+        raise MemoryError
+
+    # The test's own stub has bound the method already.
+    monkeypatch.setattr(tasks_pb2.SubmitRequest, "SerializeToString", fail)
+    request = tasks_pb2.SubmitRequest(task=spec("llm"))
+    code, reason, _ = await refused(cluster.edges["cpu"].tasks.Submit(request))
+    assert (code, reason) == (grpc.StatusCode.UNAVAILABLE, "STORE_UNAVAILABLE")

@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 
 import grpc
 import msgspec
-from google.protobuf.message import Message
+from google.protobuf.message import EncodeError, Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from cronoq_server import plain_grpc
@@ -125,6 +125,25 @@ def _options(settings: PeerSettings) -> list[tuple[str, int]]:
     ]
 
 
+class Unsent(Exception):
+    """There was no memory to serialize a request."""
+
+
+def _serialized(request: Message) -> bytes:
+    """Not left to `grpc.aio`, which logs a serializer's error and sends an empty request."""
+    try:
+        return request.SerializeToString()
+    except (EncodeError, MemoryError) as error:
+        raise Unsent from error
+
+
+def _parsed(answer: Message | None) -> Message:
+    """`grpc.aio` gives None for an answer that it could not parse."""
+    if answer is None:
+        raise _connection_closed()
+    return answer
+
+
 class Peer:
     """The servers of one other shard.
 
@@ -173,6 +192,7 @@ class Peer:
 
         Raises:
             grpc.aio.AioRpcError: The peer refused, or was lost.
+            Unsent: Nothing was sent.
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -180,11 +200,11 @@ class Peer:
             spent = loop.time() - began
             left = None if timeout_s is None else max(0.0, timeout_s - spent)
             channel = self._usable_channel()
-            ask = channel.unary_unary(method, type(request).SerializeToString, answer.FromString)
-            call = ask(request, timeout=left, metadata=metadata)
+            ask = channel.unary_unary(method, bytes, answer.FromString)
+            call = ask(_serialized(request), timeout=left, metadata=metadata)
             self._calls[call] = None
             try:
-                return await call
+                return _parsed(await call)
             except grpc.aio.AioRpcError as error:
                 if not self._is_worth_another(error, loop.time() - began):
                     raise
@@ -210,13 +230,13 @@ class Peer:
             spent = loop.time() - began
             left = None if timeout_s is None else max(0.0, timeout_s - spent)
             channel = self._usable_channel()
-            ask = channel.unary_stream(method, type(request).SerializeToString, answer.FromString)
-            call = ask(request, timeout=left, metadata=metadata)
+            ask = channel.unary_stream(method, bytes, answer.FromString)
+            call = ask(_serialized(request), timeout=left, metadata=metadata)
             self._calls[call] = None
             try:
                 async for message in call:
                     heard = True
-                    yield message
+                    yield _parsed(message)
                 return
             except grpc.aio.AioRpcError as error:
                 if heard or not self._is_worth_another(error, loop.time() - began):

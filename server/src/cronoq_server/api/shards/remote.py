@@ -32,9 +32,10 @@ from cronoq_server.api.call_context import (
 )
 from cronoq_server.api.engine_client import WAIT_TIMEOUT
 from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.runtime.allocation import OUT_OF_MEMORY
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding.answers import is_unimplemented, reason_of, refusal_of
-from cronoq_server.sharding.peers import Metadata, Peer
+from cronoq_server.sharding.peers import Metadata, Peer, Unsent
 
 WAY_BACK_S: Final = 0.05
 """What a forwarded call leaves of its caller's time for the way back."""
@@ -116,6 +117,8 @@ class RemoteShard:
             return await self._peer.call(path, request, response, self._metadata(), timeout_s)
         except grpc.aio.AioRpcError as error:
             raise self._refused(method, need, error) from error
+        except Unsent as error:
+            raise Refused(OUT_OF_MEMORY) from error
 
     async def listen(
         self, method: str, request: Message, extra_s: float | None = None
@@ -131,6 +134,8 @@ class RemoteShard:
                     yield message
         except grpc.aio.AioRpcError as error:
             raise self._refused(method, need, error) from error
+        except Unsent as error:
+            raise Refused(OUT_OF_MEMORY) from error
 
     def _timeout(self, extra_s: float | None) -> float | None:
         most_s = None if extra_s is None else extra_s + self._peer.timeout_s

@@ -129,6 +129,12 @@ async def _admit_each(
         )
 
     async def submit_part(name: str, indexes: list[int]) -> None:
+        # A loop: closures that call each other would keep the payloads until a collection.
+        while indexes:
+            indexes = await send(name, indexes)
+
+    async def send(name: str, indexes: list[int]) -> list[int]:
+        """Returns those that are to be sent again."""
         part = tasks_pb2.SubmitManyRequest(tasks=[tasks[index] for index in indexes])
         if request.kind_defaults:
             part.kind_defaults.extend(request.kind_defaults[index] for index in indexes)
@@ -145,22 +151,22 @@ async def _admit_each(
         except Refused as refused:
             outcomes.update(dict.fromkeys(indexes, _refused(refused.refusal)))
             if version and refused.refusal.reason is ErrorReason.UNSUPPORTED:
-                await submit_older(name, indexes, version, refused.refusal)
-            return
+                return refuse_newer(indexes, version, refused.refusal)
+            return []
         for index, outcome in zip(indexes, response.outcomes, strict=True):
             refusal = read_status(outcome.error) if outcome.HasField("error") else None
             outcomes[index] = (
                 outcome if refusal is None else _refused(validators.at_index(refusal, index))
             )
+        return []
 
-    async def submit_older(name: str, indexes: list[int], version: int, refusal: Refusal) -> None:
-        """Sends what an older shard may take, unless it follows a refused task of its sequence."""
+    def refuse_newer(indexes: list[int], version: int, refusal: Refusal) -> list[int]:
+        """Returns what an older shard may take, unless it follows a refusal in its sequence."""
         newer = {at: refusal for at in indexes if needs.of_task_spec(tasks[at]).version >= version}
         sequences = sequence_ids(tasks, shards.reader.default_pool)
         refusals = successors(sequences, newer, caller().tenant) | newer
         outcomes.update({index: _refused(one) for index, one in refusals.items()})
-        if others := [index for index in indexes if index not in refusals]:
-            await submit_part(name, others)
+        return [index for index in indexes if index not in refusals]
 
     await asyncio.gather(*(submit_part(name, indexes) for name, indexes in parts.items()))
     outcomes.update(unsent)
