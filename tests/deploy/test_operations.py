@@ -183,6 +183,10 @@ async def test_postgres_restore_beside_an_application(tmp_path: Path, cluster: C
     known = await is_known(configuration, lost.cursor, kept, lost.task_id)
     assert known == ("cursor_unknown", [kept])
     assert await shell(f'psql -Atc "TABLE orders" "{url}"', tmp_path) == "7\n"
+    await shell(f"{back_up.strip()} --exclude-schema='*'", tmp_path, DATABASE_URL=url)
+    with pytest.raises(AssertionError, match="cronoq_segments"):
+        await shell(restore, tmp_path, DATABASE_URL=url)
+    assert await is_known(configuration, lost.cursor, kept, lost.task_id) == known
 
 
 async def test_raising_says_what_is_in_the_way(tmp_path: Path) -> None:

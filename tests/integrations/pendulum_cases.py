@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pendulum
 import pytest
+from pydantic import create_model
 
 from cronoq import JsonCodec, PayloadError
 
@@ -20,8 +21,10 @@ def test_a_restored_time_computes_as_the_sent_one(zone):
 
 
 def test_months_are_a_loss_unless_they_lie_between_two_times():
-    with pytest.raises(PayloadError, match="months"):
-        CODEC.encode(pendulum.duration(months=1))
+    month = pendulum.duration(months=1)
+    for lossy in month, create_model("Plan", every=timedelta)(every=month):
+        with pytest.raises(PayloadError, match="months"):
+            CODEC.encode(lossy)
     between = pendulum.datetime(2027, 3, 1) - pendulum.datetime(2027, 2, 1)
     for exact in between, pendulum.duration(weeks=4):
         assert CODEC.decode(*CODEC.encode(exact), timedelta) == timedelta(days=28)

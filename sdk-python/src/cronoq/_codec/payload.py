@@ -15,7 +15,7 @@ import sys
 import traceback
 import zlib
 from collections.abc import Callable, Sequence
-from datetime import MAXYEAR, MINYEAR, datetime, timedelta
+from datetime import MAXYEAR, MINYEAR, datetime
 from typing import Any, Protocol, get_args
 
 import msgspec
@@ -376,7 +376,7 @@ def _to_plain(value: Any) -> Any:
             raise TypeError(f"NumPy's {value.dtype} has no JSON form")
         return value.tolist()
     plain = to_base(value)
-    if type(plain) is timedelta and has_months(value):
+    if has_months(value):
         WRITTEN.losses.append("a duration's months and years are sent as days; send their number")
     # pandas keeps a placeholder in the base class for NaT, whose year is NaN, and for far years.
     if type(plain) is datetime and not MINYEAR <= value.year <= MAXYEAR:

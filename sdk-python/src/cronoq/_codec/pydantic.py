@@ -29,6 +29,7 @@ from .keys import merge_without_loss
 from .leaves import TIMES
 from .member_order import json_validator
 from .offsets import has_offset_text, with_whole_offsets
+from .subclasses import has_months
 from .table_models import load_expired
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 from .time_units import MILLISECONDS_MARK, is_ambiguous, is_beyond_seconds
@@ -96,6 +97,8 @@ def _fields(value: Any) -> object:
         names = [field.name for field in _layout(value.__class__).values() if field]
         names += getattr(value, "__pydantic_extra__", None) or ()
         return {name: _fields(_field_value(value, name)) for name in names}
+    if has_months(value):
+        return value, value.years * 12 + value.months
     if isinstance(value, Mapping):
         return {key: _fields(item) for key, item in value.items()}
     return list(map(_fields, value)) if isinstance(value, list | tuple) else value
@@ -108,6 +111,8 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
         WRITTEN.texts.append(dumped)
     if type(value) in _SCALARS:
         return dumped
+    if has_months(value):
+        WRITTEN.losses.append(f"{field.name} has months or years, which are sent as days")
     if isinstance(value, float):
         return float(value) if dumped is None and not math.isfinite(value) else dumped
     if getattr(value, "__pydantic_root_model__", False):

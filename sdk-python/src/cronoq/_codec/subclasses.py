@@ -111,8 +111,10 @@ def is_from_pendulum(cls: type) -> bool:
 
 def has_months(duration: Any) -> bool:
     """Whether `timedelta` holds only an estimate of it. An interval, with its start, is exact."""
-    is_relative = is_from_pendulum(type(duration)) and not hasattr(duration, "start")
-    return is_relative and bool(duration.years or duration.months)
+    cls = type(duration)
+    if not (issubclass(cls, timedelta) and is_from_pendulum(cls)):
+        return False
+    return not hasattr(duration, "start") and bool(duration.years or duration.months)
 
 
 def from_base(wanted: Any, value: Any) -> Any:

@@ -120,7 +120,7 @@ class Journal:
         waits: Its waits likewise, except for the parts of a `first`.
         winners: The winning wait of each `first` that is over, by the name of the `first`.
         called: The steps and waits that the handler has called in this attempt.
-        unawaited: The waits that it has made, and has passed to no call.
+        unawaited: The waits that it has made since the last error, and has passed to no call.
         ending: What a `Suspended` verdict reports.
         confirmed: Records of this attempt whose receipt has come.
         excludes_older_workers: Set by an integration whose records SDKs up to 0.5.1 would misread.
@@ -482,6 +482,7 @@ class Journal:
     async def hold_back(self, error: BaseException, keys: list[Key]) -> None:
         """Waits until the caller may raise the error of a call: when no step is running."""
         self._raised.append(error)
+        self.unawaited.clear()
         if self.running.current is not None:
             return
         watch = CancelWatch(self.running)
@@ -504,6 +505,7 @@ class Journal:
     def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:
         """See `hold_back`."""
         self._raised.append(error)
+        self.unawaited.clear()
         if self.running.current is None and asyncio._get_running_loop() is None:
             self.running.idle_blocking()
         self.deliver(keys)
@@ -555,7 +557,7 @@ class Journal:
                 return Cancelled(reason, self.changes.tried)
             case Nacked(reason):
                 return Nacked(reason, self._unknown_change)
-            case Completed() | Restarted() if self.unawaited and not self._raised:
+            case Completed() | Restarted() if self.unawaited:
                 # Not an error: a handler may make a wait that only one of its branches needs.
                 logger.warning(
                     "task %d: wait %r was never awaited, so it never began; await it, or to start "
