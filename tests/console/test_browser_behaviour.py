@@ -25,9 +25,13 @@ async def test_a_repeated_change_is_made_once(visit) -> None:
     await tab.go("kind?pool=default&name=pay", "pay")
     await tab.page.get_by_role("button", name="Submit").click()
     form = tab.page.get_by_role("region", name="Submit a task")
-    assert "The change may have been made" in await form.locator(".note").inner_text()
+    assert "The change may have been made" in await form.get_by_role("alert").inner_text()
+    await tab.page.unroute("**/v1/tasks")
     async with Client(str(tab.edge.server.address)) as client:
-        assert len([task async for task in client.list()]) == 1
+        for count in 1, 2:  # Only a submit after an answer is a new task.
+            async with tab.page.expect_response("**/v1/tasks"):
+                await tab.page.get_by_role("button", name="Submit").click()
+            assert len([task async for task in client.list()]) == count
 
 
 async def test_a_held_enter_key_submits_one_task(visit) -> None:

@@ -1,7 +1,7 @@
 // The kinds of all pools, or one of them: its declaration, its pause and a form that submits a task.
-import { useState } from "../lib/preact.js";
+import { useRef, useState } from "../lib/preact.js";
 import { html } from "../markup.js";
-import { call, query } from "../api.js";
+import { call, query, randomId } from "../api.js";
 import { Content } from "../content.js";
 import { count, pairs, seconds, words } from "../format.js";
 import { useListing, usePoll, useTitle } from "../hooks.js";
@@ -100,14 +100,20 @@ function About({ kind }) {
 
 function Submit({ kind, done }) {
   const [outcome, setOutcome] = useState({});
+  // A try without an answer keeps its key, whether the browser or the user repeats it.
+  const unanswered = useRef(new Map());
   async function submit(read, form) {
     setOutcome({ isBusy: true });
     try {
       const payload = read();
-      const head = JSON.stringify({ kind: kind.name, pool: kind.pool, key: new FormData(form).get("key") || undefined });
+      const [ownKey, content] = [new FormData(form).get("key"), JSON.stringify([kind.name, kind.pool, payload])];
+      if (!unanswered.current.has(content)) unanswered.current.set(content, `console-${randomId()}`);
+      const head = JSON.stringify({ kind: kind.name, pool: kind.pool, key: ownKey || unanswered.current.get(content) });
       // The payload is joined as text, so that long numbers keep their digits.
       const json = payload === undefined ? head : `${head.slice(0, -1)},"payload":${payload}}`;
-      setOutcome({ task: await call("/v1/tasks", { method: "POST", json }) });
+      const task = await call("/v1/tasks", { method: "POST", json });
+      unanswered.current.delete(content);
+      setOutcome({ task: ownKey ? task : { id: task.id } });
       done();
     } catch (error) {
       setOutcome({ error });
@@ -118,7 +124,7 @@ function Submit({ kind, done }) {
   return html`<section class="card" aria-label="Submit a task" onKeyDown=${ignoreHeldEnter}><h2>Submit a task</h2>
     <${PayloadForm} schema=${kind.payload_schema} onSubmit=${submit}>
       <${Trouble} error=${error}/>
-      ${error?.isOutcomeUnknown && html`<p class="note warn">The task may exist. Unless it had a key, look under Tasks before you submit it again.</p>`}
+      ${error?.isOutcomeUnknown && html`<p class="note warn">The task may exist. Submitting this form again, unchanged, makes no second one.</p>`}
       ${task && html`<p class="note good" role="status">${task.duplicate ? "Nothing was submitted. This key belongs to task" : "Submitted task"} <${Named} of="task" name=${task.id}/>.</p>`}
       <div class="row"><label class="grow">Idempotency key (optional)<input name="key"/></label><button class="main" disabled=${isBusy}
         onClick=${(event) => isRepeatedClick(event) && event.preventDefault()}>Submit</button></div>
