@@ -12,10 +12,12 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from cronoq_server._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
+from cronoq_server.api.call_context import CallContext
 from cronoq_server.api.messages.read import RECEIVE_MARGIN
 from cronoq_server.engine.ids import shard_of
 from cronoq_server.sharding.answers import read_status
 from tests.api.conftest import reason_of
+from tests.api.web import browsing
 from tests.outbox.rig import eventually
 from tests.sharding.conftest import SHARDS, Cluster, by_id, by_key, get, spec
 
@@ -451,3 +453,16 @@ async def test_a_request_without_memory_is_not_forwarded_empty(cluster, monkeypa
     request = tasks_pb2.SubmitRequest(task=spec("llm"))
     code, reason, _ = await refused(cluster.edges["cpu"].tasks.Submit(request))
     assert (code, reason) == (grpc.StatusCode.UNAVAILABLE, "STORE_UNAVAILABLE")
+
+
+async def test_a_parked_submit_is_answered_although_two_hops_prolong_its_timeout() -> None:
+    """Each may make it 3 % longer."""
+    assert CallContext(remaining_s=120 * 1.03**2).parking_s() < 119
+
+
+async def test_an_unchecked_credential_need_not_be_valid_metadata(cluster: Cluster) -> None:
+    """Without authentication it means nothing."""
+    async with browsing(cluster.edges["cpu"]) as web:
+        headers = {"authorization": "Bearer é".encode()}
+        answer = await web.post("/v1/tasks", json={"pool": "llm"}, headers=headers)
+    assert answer.status_code == 201

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import math
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -21,6 +22,19 @@ from cronoq.views import StatusEvent
 SILENCE_TIMEOUT_S = 30.0
 
 
+class _Watch:
+    """Keeps the cursor outside the request: a message frees replaced values only with itself."""
+
+    def __init__(self, first: tasks_pb2.WatchRequest) -> None:
+        self.cursor = first.after_cursor
+        self._first = first
+
+    def request(self) -> tasks_pb2.WatchRequest:
+        resumed = copy.deepcopy(self._first)
+        resumed.after_cursor = self.cursor
+        return resumed
+
+
 async def watch_events(
     caller: Caller, request: tasks_pb2.WatchRequest
 ) -> AsyncIterator[StatusEvent | CancelledRead]:
@@ -29,17 +43,17 @@ async def watch_events(
     Raises:
         CronoqError: The watch was refused, or cannot go on.
     """
-    backoff = BackoffSeries(caller.options)
+    watch, backoff = _Watch(request), BackoffSeries(caller.options)
     has_batches, timeout_s = True, SILENCE_TIMEOUT_S
     began, began_unix_ns = time.monotonic(), time.time_ns()
     while True:
         last_error: CronoqError | None = None
-        cursor = request.after_cursor
+        cursor = watch.cursor
         try:
             async with aclosing(
-                _read_batches(caller, request, timeout_s)
+                _read_batches(caller, watch, timeout_s)
                 if has_batches
-                else _read_singles(caller, request)
+                else _read_singles(caller, watch)
             ) as events:
                 async for event in events:
                     if isinstance(event, StatusEvent):
@@ -54,24 +68,24 @@ async def watch_events(
             continue
         except CronoqError as error:
             # Too slow: the stream is gone, but the cursor says where this reader stands.
-            is_resumable = isinstance(error, WatchTooSlowError) and bool(request.after_cursor)
+            is_resumable = isinstance(error, WatchTooSlowError) and bool(watch.cursor)
             if not is_unavailable(error) and not is_resumable:
                 raise
             last_error = error
-        if request.after_cursor != cursor:
+        if watch.cursor != cursor:
             timeout_s = SILENCE_TIMEOUT_S
         # A stream that ends without an error ends for its server's reasons: go on likewise.
         retry_at = time.monotonic() + backoff.next_delay(last_error)
         while cancelled := await or_cancelled(asyncio.sleep(retry_at - time.monotonic())):
             yield cancelled
-        request.age_ms = 0 if request.after_cursor else math.ceil((time.monotonic() - began) * 1000)
+        request.age_ms = 0 if watch.cursor else math.ceil((time.monotonic() - began) * 1000)
         request.first_try_unix_ns = began_unix_ns
 
 
 async def _read_batches(
-    caller: Caller, request: tasks_pb2.WatchRequest, timeout_s: float
+    caller: Caller, watch: _Watch, timeout_s: float
 ) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
-    stream = caller.connection.channel().stream(WATCH_BATCHES, request, None)
+    stream = caller.connection.channel().stream(WATCH_BATCHES, watch.request(), None)
     messages = stream.messages(timeout_s)
     try:
         async for message in messages:
@@ -82,23 +96,23 @@ async def _read_batches(
                 if not item.cursor:
                     # Older servers send one cursor per message, which lies after its last event.
                     is_last = number == len(message.events)
-                    item.cursor = (is_last and message.cursor) or request.after_cursor
+                    item.cursor = (is_last and message.cursor) or watch.cursor
                 event = read_event(item)
                 yield event
                 # Moved only after the reader took the event: a break resumes before it.
                 if event.cursor:
-                    request.after_cursor = event.cursor
+                    watch.cursor = event.cursor
             if message.cursor:
-                request.after_cursor = message.cursor
+                watch.cursor = message.cursor
     finally:
         stream.cancel()
         await messages.aclose()
 
 
 async def _read_singles(
-    caller: Caller, request: tasks_pb2.WatchRequest
+    caller: Caller, watch: _Watch
 ) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
-    stream: Any = caller.connection.channel().stream(WATCH, request, None)
+    stream: Any = caller.connection.channel().stream(WATCH, watch.request(), None)
     messages = stream.messages()
     try:
         async for item in messages:
@@ -108,7 +122,7 @@ async def _read_singles(
             if item.id:  # Otherwise it is only a bookmark.
                 yield read_event(item)
             if item.cursor:
-                request.after_cursor = item.cursor
+                watch.cursor = item.cursor
     finally:
         stream.cancel()
         await messages.aclose()

@@ -40,6 +40,9 @@ from cronoq_server.sharding.peers import Metadata, Peer, Unsent
 WAY_BACK_S: Final = 0.05
 """What a forwarded call leaves of its caller's time for the way back."""
 
+TIMEOUT_MAX_S: Final = 1e8
+"""gRPC takes a deadline beyond the year 2262 for one that has passed."""
+
 METHODS: Final[dict[str, tuple[str, type[Message]]]] = {
     method.name: (
         f"/{service.full_name}/{method.name}",
@@ -142,7 +145,7 @@ class RemoteShard:
         remaining = call_context().remaining_s()
         if remaining is None:
             return most_s
-        left = max(0.0, remaining - WAY_BACK_S)
+        left = min(max(0.0, remaining - WAY_BACK_S), TIMEOUT_MAX_S)
         return left if most_s is None else min(most_s, left)
 
     def _metadata(self) -> Metadata:
@@ -156,7 +159,9 @@ class RemoteShard:
         if context.authorization is not None:
             scheme, _, token = context.authorization.partition(" ")
             # Authentication ignores white space around it, most of which gRPC refuses.
-            metadata.append(("authorization", f"{scheme} {token.strip()}".rstrip()))
+            value = f"{scheme} {token.strip()}".rstrip()
+            if value.isascii() and value.isprintable():  # Any other passed only unchecked.
+                metadata.append(("authorization", value))
         return tuple(metadata)
 
     def _refused(self, method: str, need: needs.Need, error: grpc.aio.AioRpcError) -> Refused:

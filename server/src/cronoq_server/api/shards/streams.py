@@ -225,18 +225,19 @@ async def _remote_watch(
     """
     timeout_s = SILENCE_TIMEOUT_S
     while True:
-        cursor = request.after_cursor
+        cursor = request.after_cursor  # A message frees replaced values only with itself.
         with suppress(TimeoutError):
             async with aclosing(remote.listen(method.name, request)) as batches:
                 while True:
-                    can_resume = request.bookmarks and request.after_cursor
+                    can_resume = request.bookmarks and cursor
                     async with asyncio.timeout(timeout_s if can_resume else None):
                         batch = await anext(batches, None)
                     if batch is None:
                         return
-                    request.after_cursor = batch.cursor or request.after_cursor
+                    cursor = batch.cursor or cursor
                     yield batch
         timeout_s = 2 * timeout_s if request.after_cursor == cursor else SILENCE_TIMEOUT_S
+        request.after_cursor = cursor
 
 
 @asynccontextmanager
