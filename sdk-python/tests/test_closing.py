@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import signal
+import socket
 import sys
 import threading
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -16,7 +19,7 @@ from scripted_server import PATIENCE_S, ScriptedServer
 from cronoq import Backoff, Client, TaskSpec, TlsOptions, blocking
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.client._loop_thread import LoopThread
-from cronoq.errors import ClosedError, UnsupportedError
+from cronoq.errors import ClosedError, CronoqError, UnsupportedError
 
 QUICK = Backoff(initial=0.001, maximum=0.01)
 
@@ -275,3 +278,21 @@ def test_a_blocking_iterator_continues_after_an_interrupt() -> None:
             assert list(items) == [2, 3]
     finally:
         signal.signal(signal.SIGUSR1, previous)
+
+
+async def test_a_failed_submit_frees_its_payload_without_a_collection() -> None:
+    """Large payloads would otherwise pile up during an outage."""
+
+    class Payload(list):
+        pass
+
+    alive = weakref.ref(payload := Payload())
+    with socket.socket() as unserved, contextlib.ExitStack() as restore:
+        unserved.bind(("127.0.0.1", 0))
+        gc.disable()
+        restore.callback(gc.enable)
+        async with Client(f"127.0.0.1:{unserved.getsockname()[1]}", deadline=0.2) as client:
+            with contextlib.suppress(CronoqError):
+                await client.submit("echo", payload)
+        del payload
+        assert alive() is None

@@ -293,7 +293,10 @@ class Client(FigureCalls, KindCalls):
         (place,) = await self._here().submits.submit_all((spec,), ends_at)
         handle = self._handle(place)
         if isinstance(handle, CronoqError):
-            raise handle
+            try:
+                raise handle
+            finally:
+                del place, handle  # A cycle through this frame would keep the payload.
         return handle
 
     async def submit_many(

@@ -344,6 +344,7 @@ class PoolBatcher:
                 self.expire(member)
             batch.members = []
         except CronoqError as error:
+            error.__traceback__ = None  # Its frames hold the members, which will hold the error.
             if isinstance(error, TooLargeError | BatchTooLargeError):
                 await self._find_order(batch)
             self._failed(batch, error)
