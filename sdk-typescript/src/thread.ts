@@ -58,7 +58,7 @@ export interface ThreadOptions {
   /**
    * Ends a thread whose handler was asked to stop and has not ended by then, ms. Never if not given.
    * Its slot is free once it has exited. Node cannot interrupt a synchronous native call, such as
-   * `execFileSync`, so give such a call its own timeout.
+   * `execFileSync`, so give such a call its own timeout. A thread that is loading gets at least 5 s.
    */
   readonly terminateAfterMs?: number | undefined;
   /** What each thread finds in `workerData` of node:worker_threads. */
@@ -340,6 +340,9 @@ function outputOrThrow({ outcome, trace }: ThreadEnd, attempt: Attempt): Encoded
 /** What the threads that have called `serveThread` said then. */
 const serving = new WeakMap<Thread, Serving>();
 
+/** Node leaks the descriptors of the modules that a terminated thread was reading. */
+const LOADING_MS = 5000;
+
 function runIn(
   thread: Thread,
   attempt: Attempt,
@@ -409,7 +412,8 @@ function runIn(
         );
       }
       if (terminateAfterMs !== undefined) {
-        cancelTermination = startTimer(terminate, terminateAfterMs);
+        const leastMs = serving.has(thread) ? 0 : LOADING_MS;
+        cancelTermination = startTimer(terminate, Math.max(terminateAfterMs, leastMs));
       }
     };
     // Bound, so that the spans of steps become children of this attempt's.
