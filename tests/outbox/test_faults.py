@@ -266,3 +266,14 @@ async def test_a_row_is_deleted_although_its_table_was_rewritten(shop):
         await outbox.delete([second])
         [left] = await outbox.rows([""], (0, 0), 10)
     assert (left.key, left.address) == ("c", second.address)
+
+
+async def test_a_redrive_may_take_as_long_as_its_caller_waits(shop, monkeypatch):
+    """Gigabytes of refused rows could otherwise never return."""
+
+    async def tell_timeout(self, _keys):
+        return int(self._timeout_s)
+
+    monkeypatch.setattr(Database, "retry_refused", tell_timeout)
+    async with relaying(shop.outbox()) as (_, client):
+        assert await client.retry_outbox("shop", None, call_deadline=10_000) == 3600

@@ -10,7 +10,7 @@ from typing import Final
 from cronoq_server._proto import admin_pb2, task_pb2
 from cronoq_server.api.access import audit
 from cronoq_server.api.access.auth import Operation
-from cronoq_server.api.call_context import caller
+from cronoq_server.api.call_context import call_context, caller
 from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import validators
 from cronoq_server.api.messages.read import NAMES_MAX, SpecReader
@@ -23,6 +23,7 @@ from cronoq_server.runtime.refusals import Refused
 from cronoq_server.sharding import Topology
 
 ROWS_SHOWN: Final = 20
+STATEMENT_MAX_S = 3600
 KEPT_SHOWN: Final = 500
 KEY_MAX: Final = 1024
 """The limit of `cronoq_outbox.submit`: a row may have been refused for exceeding the server's."""
@@ -108,7 +109,7 @@ class OutboxCalls:
         ) as record:
             try:
                 async with self._lock:
-                    with self._connect(outbox) as database:
+                    with self._connect(outbox, is_long=True) as database:
                         if action == "retry":
                             warnings = await self._redrive_warnings(database, keys)
                             changed = await database.retry_refused(keys)
@@ -213,8 +214,11 @@ class OutboxCalls:
             raise validators.invalid("name", f"there is no outbox {name!r}")
         return outbox
 
-    def _connect(self, outbox: Outbox) -> closing[Database]:
+    def _connect(self, outbox: Outbox, *, is_long: bool = False) -> closing[Database]:
+        """A long statement, which may move gigabytes, can take as long as its caller waits."""
         timeout_s = self._engine.limits.request_timeout_s
+        if is_long:
+            timeout_s = max(timeout_s, min(call_context().remaining_s() or 0, STATEMENT_MAX_S))
         return closing(Database(outbox.config.database(), timeout_s, outbox.relay.claim.pin.check))
 
 
