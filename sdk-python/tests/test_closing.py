@@ -294,5 +294,9 @@ async def test_a_failed_submit_frees_its_payload_without_a_collection() -> None:
         async with Client(f"127.0.0.1:{unserved.getsockname()[1]}", deadline=0.2) as client:
             with contextlib.suppress(CronoqError):
                 await client.submit("echo", payload)
+            with contextlib.suppress(CronoqError):
+                await client.submit("echo")  # The client keeps its last error.
+            with contextlib.suppress(CronoqError):
+                await client.submit_batch([TaskSpec("echo", payload)])
         del payload
         assert alive() is None

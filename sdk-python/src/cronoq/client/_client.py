@@ -276,7 +276,7 @@ class Client(FigureCalls, KindCalls):
 
         Raises:
             UnavailableError: No server answered; without a key the outcome may be unknown.
-            QueueFullError: The queue stayed full until the deadline.
+            QueueFullError: The queue stayed full until shortly before the deadline.
             InvalidRequestError: The task is refused.
             UnsupportedError: It has a sequence, and the server is too old for that.
         """

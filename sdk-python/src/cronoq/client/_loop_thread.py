@@ -94,7 +94,10 @@ class _Call(Generic[T]):
             raise
         if self._task is None or self._task.cancelled():
             raise ClosedError("the client is closed")
-        return self._task.result()
+        try:
+            return self._task.result()
+        finally:
+            self._task = None  # Its error's traceback leads here, and to the call's arguments.
 
     def _start(self) -> None:
         self._task = self._loop.create_task(self._work)

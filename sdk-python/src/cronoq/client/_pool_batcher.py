@@ -511,7 +511,7 @@ class PoolBatcher:
         try:
             task_id, member.duplicate = await sending
         except Exception as error:  # noqa: BLE001 - nobody else would answer this caller
-            member.settle(error)
+            member.settle(error.with_traceback(None) if isinstance(error, CronoqError) else error)
         except asyncio.CancelledError:
             if not call.done():
                 member.settle(client_closed())

@@ -131,22 +131,25 @@ class Caller:
         loop = asyncio.get_running_loop()
         backoff = BackoffSeries(self.options)
         last_error: CronoqError | None = None
-        while (left := ends_at - loop.time()) > 0:
-            try:
-                return await self.connection.channel().unary(method, request, left)
-            except DeadlineError:
-                if last_error is None:
-                    raise
-                raise _out_of_time(method, last_error) from last_error
-            except CronoqError as error:
-                was_lost = last_error is not None and is_lost(last_error)
-                last_error = after_lost_try(error) if was_lost else error
-                left = ends_at - loop.time()
-                if not may_repeat(error, idempotent=idempotent) or left < LAST_TRY_S:
-                    raise last_error from error.__cause__
-            # Near its end the delays shrink, so that the deadline is used up.
-            await asyncio.sleep(min(backoff.next_delay(last_error), left / 2))
-        raise _out_of_time(method, last_error)
+        try:
+            while (left := ends_at - loop.time()) > 0:
+                try:
+                    return await self.connection.channel().unary(method, request, left)
+                except DeadlineError:
+                    if last_error is None:
+                        raise
+                    raise _out_of_time(method, last_error) from last_error
+                except CronoqError as error:
+                    was_lost = last_error is not None and is_lost(last_error)
+                    last_error = after_lost_try(error) if was_lost else error
+                    left = ends_at - loop.time()
+                    if not may_repeat(error, idempotent=idempotent) or left < LAST_TRY_S:
+                        raise last_error from error.__cause__
+                # Near its end the delays shrink, so that the deadline is used up.
+                await asyncio.sleep(min(backoff.next_delay(last_error), left / 2))
+            raise _out_of_time(method, last_error)
+        finally:
+            del last_error  # A cycle through this frame would keep the request.
 
     async def call_for_sequence(
         self, method: Method[Response], request: Any, *, idempotent: bool, ends_at: float
