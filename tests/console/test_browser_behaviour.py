@@ -28,6 +28,7 @@ async def test_a_repeated_change_is_made_once(visit) -> None:
     assert "The change may have been made" in await form.get_by_role("alert").inner_text()
     await tab.page.unroute("**/v1/tasks")
     async with Client(str(tab.edge.server.address)) as client:
+        assert (await client.get(await form.locator(".warn code").inner_text())).kind == "pay"
         for count in 1, 2:  # Only a submit after an answer is a new task.
             async with tab.page.expect_response("**/v1/tasks"):
                 await tab.page.get_by_role("button", name="Submit").click()

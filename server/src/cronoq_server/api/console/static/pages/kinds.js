@@ -104,11 +104,13 @@ function Submit({ kind, done }) {
   const unanswered = useRef(new Map());
   async function submit(read, form) {
     setOutcome({ isBusy: true });
+    let key;
     try {
       const payload = read();
       const [ownKey, content] = [new FormData(form).get("key"), JSON.stringify([kind.name, kind.pool, payload])];
       if (!unanswered.current.has(content)) unanswered.current.set(content, `console-${randomId()}`);
-      const head = JSON.stringify({ kind: kind.name, pool: kind.pool, key: ownKey || unanswered.current.get(content) });
+      key = ownKey || unanswered.current.get(content);
+      const head = JSON.stringify({ kind: kind.name, pool: kind.pool, key });
       // The payload is joined as text, so that long numbers keep their digits.
       const json = payload === undefined ? head : `${head.slice(0, -1)},"payload":${payload}}`;
       const task = await call("/v1/tasks", { method: "POST", json });
@@ -116,7 +118,7 @@ function Submit({ kind, done }) {
       setOutcome({ task: ownKey ? task : { id: task.id } });
       done();
     } catch (error) {
-      setOutcome({ error });
+      setOutcome({ error, key });
     }
   }
   const { task, error, isBusy } = outcome;
@@ -124,7 +126,7 @@ function Submit({ kind, done }) {
   return html`<section class="card" aria-label="Submit a task" onKeyDown=${ignoreHeldEnter}><h2>Submit a task</h2>
     <${PayloadForm} schema=${kind.payload_schema} onSubmit=${submit}>
       <${Trouble} error=${error}/>
-      ${error?.isOutcomeUnknown && html`<p class="note warn">The task may exist. Submitting this form again, unchanged, makes no second one.</p>`}
+      ${error?.isOutcomeUnknown && html`<p class="note warn">The task may exist. Submitting again with the key <code>${outcome.key}</code> makes no second one. While you stay on this page, the unchanged form uses it.</p>`}
       ${task && html`<p class="note good" role="status">${task.duplicate ? "Nothing was submitted. This key belongs to task" : "Submitted task"} <${Named} of="task" name=${task.id}/>.</p>`}
       <div class="row"><label class="grow">Idempotency key (optional)<input name="key"/></label><button class="main" disabled=${isBusy}
         onClick=${(event) => isRepeatedClick(event) && event.preventDefault()}>Submit</button></div>
