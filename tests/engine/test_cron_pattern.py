@@ -116,6 +116,7 @@ def test_expression_is_read(expression: str, expected: list[str]) -> None:
         ("", "5 fields", "not 0"),
         ("CRON_TZ=Asia/Tokyo 0 9 * * *", "time zone", "`tz`"),
         ("0 9 * * * Europe/Berlin", "time zone", "`tz`"),
+        ("0 9 * * MON/WED", "day of week", "mon/wed"),
         ("@every 1h", "interval", "`every`"),
         ("@reboot", "'@reboot'", "@hourly"),
         ("0 0 1 *\u00a0*", "ASCII", "ASCII"),

@@ -272,6 +272,7 @@ async def test_a_redrive_may_take_as_long_as_its_caller_waits(shop, monkeypatch)
     """Gigabytes of refused rows could otherwise never return."""
 
     async def tell_timeout(self, _keys):
+        assert await client.outboxes()  # Like alerts, it does not wait for the redrive.
         return int(self._timeout_s)
 
     monkeypatch.setattr(Database, "retry_refused", tell_timeout)

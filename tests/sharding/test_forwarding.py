@@ -457,7 +457,7 @@ async def test_a_request_without_memory_is_not_forwarded_empty(cluster, monkeypa
 
 async def test_a_parked_submit_is_answered_although_two_hops_prolong_its_timeout() -> None:
     """Each may make it 3 % longer."""
-    assert CallContext(remaining_s=120 * 1.03**2).parking_s() < 119
+    assert CallContext(remaining_s=120 * 1.03**2, forwarded=True).parking_s() < 119
 
 
 async def test_an_unchecked_credential_need_not_be_valid_metadata(cluster: Cluster) -> None:

@@ -32,8 +32,8 @@ MISSING_KEY = "cronoq-unavailable-shards"
 
 MARGIN_MIN_S = 0.05
 MARGIN_MAX_S = 1.0
-PARKED_SHARE = 0.92
-"""Each of up to two hops may round a timeout up, or reuse a recent one that is 3 % longer."""
+PARKED_SHARE = 0.96
+"""Each hop may round a timeout up, or reuse a recent one that is 3 % longer."""
 
 
 class CallContext:
@@ -102,7 +102,8 @@ class CallContext:
         """How long a submit may wait for room; None = the caller set no bound."""
         if self.parked_s is not None or (within_s := self.answer_within_s()) is None:
             return self.parked_s
-        return min(within_s, PARKED_SHARE * (self.remaining_s() or 0.0))
+        hops = 2 if self.forwarded else 1
+        return min(within_s, PARKED_SHARE**hops * (self.remaining_s() or 0.0))
 
     def add_missing(self, shards: Iterable[str]) -> None:
         """Notes shards that the answer lacks; each is named once."""

@@ -48,6 +48,7 @@ class OutboxCalls:
         self._reader = reader
         self._topology = topology or Topology.single(())
         self._lock = asyncio.Lock()
+        self._long_lock = asyncio.Lock()  # Alerts and listings wait for the other one.
 
     async def list_outboxes(self, _request: task_pb2.Empty) -> admin_pb2.ListOutboxesResponse:
         """Each outbox with its counts and its newest refused rows."""
@@ -103,13 +104,16 @@ class OutboxCalls:
             raise validators.invalid("keys", "give either keys or all")
         keys = [validators.key(key, "keys", KEY_MAX) for key in request.keys] or None
         outbox = self._named(name)
+        # One statement may move gigabytes, so it can take as long as its caller waits.
+        waited_s = min(call_context().remaining_s() or 0, STATEMENT_MAX_S)
+        is_long = waited_s > self._engine.limits.request_timeout_s
         selection = {"keys": len(keys)} if keys else {}
         with audit.change(
             caller(), Operation.OUTBOXES, outbox=name, action=action, filter=selection
         ) as record:
             try:
-                async with self._lock:
-                    with self._connect(outbox, is_long=True) as database:
+                async with self._long_lock if is_long else self._lock:
+                    with self._connect(outbox, waited_s) as database:
                         if action == "retry":
                             warnings = await self._redrive_warnings(database, keys)
                             changed = await database.retry_refused(keys)
@@ -214,11 +218,8 @@ class OutboxCalls:
             raise validators.invalid("name", f"there is no outbox {name!r}")
         return outbox
 
-    def _connect(self, outbox: Outbox, *, is_long: bool = False) -> closing[Database]:
-        """A long statement, which may move gigabytes, can take as long as its caller waits."""
-        timeout_s = self._engine.limits.request_timeout_s
-        if is_long:
-            timeout_s = max(timeout_s, min(call_context().remaining_s() or 0, STATEMENT_MAX_S))
+    def _connect(self, outbox: Outbox, least_s: float = 0) -> closing[Database]:
+        timeout_s = max(self._engine.limits.request_timeout_s, least_s)
         return closing(Database(outbox.config.database(), timeout_s, outbox.relay.claim.pin.check))
 
 

@@ -37,7 +37,9 @@ LAST_YEAR = 2262
 DAY = 86_400
 
 _EPOCH = date(1970, 1, 1).toordinal()
-_ZONE = re.compile(r"tz=|\s(?:utc$|(?:africa|america|asia|australia|etc|europe|pacific|us)/)")
+_ZONE = re.compile(
+    r"tz=|\s(?:utc$|(?:africa|america|asia|australia|canada|etc|europe|pacific|us)/)"
+)
 _ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
