@@ -255,6 +255,28 @@ def test_each_forked_child_has_its_own_copy_of_the_pools_of_the_import(site):
     assert "Traceback" not in site.output
 
 
+DOOMED_WORKER = """
+import os
+from cronoq import Worker
+
+worker = Worker(endpoint=os.environ["CRONOQ_ENDPOINT"])
+worker.default_handler(lambda _: os._exit(7))
+
+@worker.on_child_death
+def die_too(*_):
+    with open("calls", "a") as file:
+        file.write("x")
+    os._exit(8)
+"""
+
+
+def test_a_death_hook_whose_child_dies_runs_once_more(site):
+    (site.folder / "doomed.py").write_text(DOOMED_WORKER)
+    site.worker("--processes 1 --start-method fork", "doomed:worker")
+    assert site.submit("any").wait(timeout=PATIENCE_S).message.endswith("code 7")
+    assert (site.folder / "calls").read_text() == "xx"
+
+
 PROMPTING_APP = """
 import getpass
 from cronoq import App

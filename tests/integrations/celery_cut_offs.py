@@ -17,6 +17,7 @@ from test_z_cronoq import client, other_app
 from cronoq import Cancel, Permanent, Retryable, TaskFilter, TaskStatus
 from cronoq.attempt import CURRENT
 from cronoq.blocking import Client
+from cronoq.celery._counting import count_members_once
 from cronoq.celery._ends import record_end
 from cronoq.celery._messages import warn_once
 from cronoq.celery._notes import read_note, write_note
@@ -64,6 +65,8 @@ class Canvas:
         self.id = parent.on_error(errback.s()).freeze().id
         if shape == "chain":
             chain(parent, group(a, b, app=self.app), app=self.app)()
+        elif shape == "chain in chord":
+            self.result = chord([chain(parent, a, app=self.app)], b, app=self.app)()
         elif shape == "body":
             chord([parent], group(a, b, app=self.app), app=self.app)()
         else:
@@ -233,6 +236,32 @@ def test_a_death_is_recorded_although_the_server_stays_away(monkeypatch):
     with on_behalf_of(attempt):
         Runner(canvas.app, "celery@test").record_death(attempt, death)
     assert canvas.errors == ["TimeLimitExceeded"]
+
+
+def test_a_death_after_a_stored_success_calls_no_errback(monkeypatch):
+    canvas = Canvas(monkeypatch, "alone")
+    canvas.run(canvas.parent)
+    canvas.end("death")
+    assert (canvas.errors, canvas.app.backend.get_state(canvas.id)) == ([], "SUCCESS")
+
+
+@pytest.mark.parametrize("cut_before", ["on_chord_part_return", "_unpack_chord_result"])
+def test_a_failure_that_is_cut_off_still_fails_the_chord_of_its_chain(monkeypatch, cut_before):
+    canvas = Canvas(monkeypatch, "chain in chord", at_most_once=True)
+    canvas.meanwhile = lambda: 1 / 0
+
+    def cut(*_, **__):
+        CURRENT.get().is_cancelled = True
+        patch.setattr(type(canvas.app.backend.client), "pipeline", cut)  # A kill cleans nothing up.
+        raise Interrupted("killed")
+
+    count_members_once(canvas.app.backend)  # It wraps these methods, so it goes first.
+    with monkeypatch.context() as patch:
+        patch.setattr(canvas.app.backend, cut_before, cut)
+        canvas.run(canvas.parent)
+    assert canvas.result.state == "PENDING"
+    canvas.end("next attempt")
+    assert (canvas.runs, canvas.result.state) == (["parent"], "FAILURE")
 
 
 def refuse(*_):

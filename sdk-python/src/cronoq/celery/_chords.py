@@ -112,6 +112,17 @@ def _send_outer_bodies(request: Any, signatures: Any) -> None:
         _send_outer_bodies(request, [body])
 
 
+def close_chords_of_chain(request: Any) -> None:
+    """A lost attempt's failure may have filled the count of a chord in which its chain ends."""
+    backend, chain = request.task.backend, request._context.chain
+    if not (chain and is_redis(backend) and backend.get_state(request.id) == states.FAILURE):
+        return
+    for group, body in {link.group: link.chord for link in chord_members(chain)}.items():
+        member = SimpleNamespace(app=request.app, task=request.task, chord=body, group=group)
+        if _is_count_full(member):
+            _send_body(member)
+
+
 def _lacks_count(request: Any) -> bool:
     backend = request.task.backend
     try:

@@ -76,7 +76,7 @@ def while_leased(call: Callable[[], T]) -> T:
 @contextlib.contextmanager
 def _outside_hook_limit(attempt: Attempt) -> Iterator[None]:
     """Lets a death hook outlast any outage, except in a drain: nobody else calls the errbacks."""
-    host = attempt._host
+    host = attempt._host if is_child() else None
     if not isinstance(host, ChildHost) or host.death is None or host.is_stopping:
         yield
         return

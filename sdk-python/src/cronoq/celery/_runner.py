@@ -21,6 +21,7 @@ from cronoq.worker import ChildDeath, Interrupted, set_time_limits
 
 from ._broker import broker_of
 from ._chords import (
+    close_chords_of_chain,
     count_if_missing,
     counted_state,
     send_body_if_due,
@@ -33,9 +34,10 @@ from ._outages import OUTAGES, while_leased
 from ._outbox import OUTBOX, AttemptClosed, CallbackRefusedError, Outbox, stores_result
 from ._outcomes import outcomes_of
 from ._publishing import is_known_id
-from ._repeats import check_expiry, cut_off_attempt, is_at_most_once, state_reached
+from ._repeats import check_expiry, cut_off_attempt, is_at_most_once, state_reached, stored_state
 from ._revoking import is_revoked, record_revoked
 from ._settling import fail_chord_if_lost, settle, spare_published_chain
+from ._unreached import chord_members
 
 logger = SafeLogger("cronoq.celery")
 
@@ -90,6 +92,7 @@ class Runner:
             if not attempt.is_cancelled:
                 if attempt.number > 1:
                     send_body_if_due(request)
+                    close_chords_of_chain(request)
                 send_body_if_uncounted(request)
 
     def _run(self, attempt: Attempt, request: Any, waited_s: float) -> dict[str, str]:
@@ -226,6 +229,9 @@ class Runner:
         message += ", and the task runs at most once; redrive it to run it again"
         if state is None:
             self._fail(attempt, request, exceptions.WorkerLostError(message))
+        elif state == states.FAILURE:
+            self._spare_chain(attempt, request)
+            _pass_on_failure(request)
         raise Permanent(message)
 
     def _read(self, attempt: Attempt) -> Any:
@@ -305,18 +311,38 @@ class Runner:
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
         if settle(request, attempt, attempt.number) is None:
             # Callers get the failure at once, not when an outage ends.
+            state = None
             with contextlib.suppress(*OUTAGES):
-                self._broker.client.get(attempt.task_id)
+                if since := self._broker.client.get(attempt.task_id).created_at:
+                    state = stored_state(request.task.backend, request.id, since)
                 spare_published_chain(self._broker.client, request, attempt.task_id)
-            if death.cause == "time_limit":
+            if state == states.SUCCESS:  # It died in a hook, after its function had returned.
+                count_members_once(request.task.backend)
+                count_if_missing(self._broker.client, request, states.SUCCESS)
+                if death.cause == "time_limit":
+                    result = request.task.backend.get_result(request.id)
+                    _call_after_return(request, states.SUCCESS, result)
+            elif death.cause == "time_limit":
                 limit, _ = self._limits(request)
                 error = exceptions.TimeLimitExceeded(limit)
                 record_failure(request, error)
-                _call_after_return(request, error)
+                _call_after_return(request, states.FAILURE, error)
             else:
                 record_failure(request, exceptions.WorkerLostError(death.message))
         send_body_if_due(request)
+        close_chords_of_chain(request)
         send_body_if_uncounted(request)
+
+
+def _pass_on_failure(request: Any) -> None:
+    """Celery stores a failure before it fails the rest of the chain, and may have been cut off."""
+    backend, context = request.task.backend, request._context
+    if context.chain and (meta := backend.get_task_meta(request.id))["status"] == states.FAILURE:
+        backend.mark_as_failure(
+            request.id, meta["result"], meta.get("traceback"), request=context, call_errbacks=False
+        )
+        for member in chord_members(context.chain):  # Celery 5.7 skips one that has its state.
+            backend.on_chord_part_return(member, states.FAILURE, meta["result"])
 
 
 def _drop_sent_callbacks(request: Any, attempt: Attempt) -> None:
@@ -344,12 +370,12 @@ def _call_success_hooks(request: Any, result: Any) -> None:
         task.request_stack.pop()
 
 
-def _call_after_return(request: Any, error: Exception) -> None:
+def _call_after_return(request: Any, state: str, result: Any) -> None:
     """Lets a base class release its lock after a hard limit, as Celery 5.7 does."""
     task = request.task
     task.request_stack.push(request._context)
     try:
-        task.after_return(states.FAILURE, error, request.id, request.args, request.kwargs, None)
+        task.after_return(state, result, request.id, request.args, request.kwargs, None)
     except Exception:  # It may need state that was lost with the child.
         logger.exception("a hook of %s has raised", request.id)
     finally:

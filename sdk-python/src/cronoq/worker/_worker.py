@@ -227,6 +227,7 @@ class Worker:
         If a child dies or is killed during an attempt, another child calls it before the attempt's
         end is reported. If children keep failing to start, or a drain ends first, the worker logs
         an error instead. The hooks have 30 s together, unless one calls `set_time_limits`.
+        If their own child dies, they run once more.
         """
         _warn_if_generator(hook)
         self._child_hooks.on_death.append(hook)

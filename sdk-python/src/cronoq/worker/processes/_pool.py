@@ -371,6 +371,10 @@ class ChildPool:
         if relay.death is not None:
             cause = f"its process {describe_exit(code)}" if death is None else "it took too long"
             logger.error("task %d: on_child_death was cut off: %s", run.task_id, cause)
+            if death is None and relay.may_repeat_hooks and run.stop is not Stop.STOPPED:
+                relay.may_repeat_hooks = False
+                self._queue.appendleft(relay)
+                return
         elif relay.outcome is None:
             text = f"the handler's process {describe_exit(code)}"
             if run.stop is not None:

@@ -46,6 +46,7 @@ class Relay:
     Attributes:
         outcome: Set once it is known; it may have to wait for the child's exit or for a hook.
         death: Set if its child has died and the hooks for that are to run.
+        may_repeat_hooks: Whether they run again if their own child dies too.
     """
 
     def __init__(self, host: PoolHost, run: RunningAttempt, entries: Sequence[Entry] | None):
@@ -53,6 +54,7 @@ class Relay:
         self.job = 0
         self.outcome: Outcome | None = None
         self.death: ChildDeath | None = None
+        self.may_repeat_hooks = True
         self._host = host
         self._entries = entries
         self._fetches: set[asyncio.Task[None]] = set()
