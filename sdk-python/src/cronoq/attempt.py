@@ -73,14 +73,13 @@ class Attempt(JournalCalls):
     the higher token is the newer.
     """
 
-    __slots__ = ("__weakref__", "_message")
+    __slots__ = ("__weakref__",)
 
     _host: Host
 
     def __init__(self, run: RunningAttempt, host: Host) -> None:
         self._run = run
         self._host = host
-        self._message = run.message
 
     def __repr__(self) -> str:
         return f"Attempt(task_id={self.task_id}, number={self.number}, kind={self.kind!r})"
@@ -93,7 +92,7 @@ class Attempt(JournalCalls):
     @property
     def number(self) -> int:
         """Number of this attempt, from 1, rising."""
-        return self._message.attempt
+        return self._run.message.attempt
 
     @property
     def fencing_token(self) -> int:
@@ -113,7 +112,7 @@ class Attempt(JournalCalls):
     @property
     def pool(self) -> str:
         """Pool the task belongs to."""
-        return self._message.pool
+        return self._run.message.pool
 
     @property
     def priority(self) -> Priority:
@@ -145,7 +144,7 @@ class Attempt(JournalCalls):
     @property
     def timeout_s(self) -> float | None:
         """Longest time of this attempt, seconds; the server ends it then."""
-        return self._message.timeout_s if self._message.HasField("timeout_s") else None
+        return self._run.message.timeout_s if self._run.message.HasField("timeout_s") else None
 
     @property
     def trace_context(self) -> Mapping[str, str]:
@@ -155,7 +154,7 @@ class Attempt(JournalCalls):
     @property
     def last_progress(self) -> Progress | None:
         """The last progress that the previous attempt reported."""
-        message = self._message
+        message = self._run.message
         has_progress = message.HasField("last_progress")
         return read_progress(message.last_progress) if has_progress else None
 
@@ -165,7 +164,7 @@ class Attempt(JournalCalls):
 
         0 stands for one that was named by key and is not stored; reading its output fails.
         """
-        return tuple(self._message.parents)
+        return tuple(self._run.message.parents)
 
     @property
     def is_cancelled(self) -> bool:
@@ -204,8 +203,8 @@ class Attempt(JournalCalls):
     def is_last(self) -> bool:
         """Whether a failure now would end the task; in a step with its own retries, that step."""
         if self._run.journal is not None:
-            return self._run.journal.is_last(self._message)
-        return self._message.HasField("last_attempt")
+            return self._run.journal.is_last(self._run.message)
+        return self._run.message.HasField("last_attempt")
 
     @property
     def is_last_known(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import copy
 import enum
 import threading
 from typing import Any
@@ -64,6 +65,7 @@ class LeaseState(msgspec.Struct, eq=False):
     threads: dict[concurrent.futures.Future[Any], RunningStep | None] | None = None
     # Those in the application's own executors, which only a stopped attempt waits for.
     executor_calls: set[concurrent.futures.Future[Any]] | None = None
+    is_detached: bool = False
 
     def __post_init__(self) -> None:
         if not self.lease:
@@ -82,6 +84,10 @@ class LeaseState(msgspec.Struct, eq=False):
             columns.fill(message, self.index)
             self.message, self.columns = message, None
         return self.message
+
+    def detach(self) -> None:
+        """Copies `message`, which keeps the payloads of all leases that came with it in memory."""
+        self.message, self.is_detached = copy.deepcopy(self.own_message()), True
 
     def wait_stop(self, timeout: float | None) -> bool:
         """Waits until the handler is asked to stop; for handlers that run in threads."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 
 from cronoq._proto import workers_pb2
 from cronoq.errors import CronoqError, UnavailableError
@@ -91,7 +92,9 @@ class JournalFetcher:
         first, *others = (run.lease for run in runs)
         request = workers_pb2.GetJournalRequest(lease=first, other_leases=others)
         parts = channel.read_stream(GET_JOURNAL, request, timeout)
+        entries = [entry for part in parts for entry in part.entries]
+        # Copies, since a long attempt's entries would keep the whole message with the others'.
         return {
-            first: [entry for part in parts for entry in part.entries],
-            **{other.lease: other.entries for part in parts for other in part.others},
+            first: list(map(deepcopy, entries)) if others else entries,
+            **{other.lease: deepcopy(other).entries for part in parts for other in part.others},
         }

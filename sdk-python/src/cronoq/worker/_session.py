@@ -79,6 +79,7 @@ NO_SLOT = "no slot became free in time"
 
 Write = Callable[[workers_pb2.WorkerMessage], None]
 Reported = tuple[RunningAttempt, Outcome | StepRecord]
+DETACH_AFTER_S = 1.0  # Short attempts are spared the copy.
 
 
 class Received:
@@ -653,6 +654,9 @@ class WorkerSession:
             self._stated_from = now
             return
         named = list(self._runs.values())
+        for run in named:
+            if not run.is_detached and now - run.arrived_at > DETACH_AFTER_S:
+                run.detach()
         if self._version < RECEIPTS_SINCE:
             self.has_progress = False
             for run in named:
