@@ -957,12 +957,14 @@ async def test_a_watch_that_is_opened_while_the_leadership_ends_is_refused(
         assert caught.value.refusal == NOT_LEADER
 
 
-def test_the_ring_is_bounded_by_the_bytes_of_its_messages() -> None:
+@pytest.mark.parametrize("field", ["message", "progress"])
+def test_the_ring_is_bounded_by_the_bytes_of_its_messages(field) -> None:
     """A cursor of the dropped events no longer resumes from it."""
     ring, message = Ring(0), "x" * 8000
+    given = {field: message if field == "message" else Progress(message.encode())}
     for position in range(1, 101):
         ring.advance(position)
-        ring.add([event(n, message=message) for n in range(100)])
+        ring.add([event(n, **given) for n in range(100)])
     first = ring.number_after(100, 0)
     assert ring.number_after(1, 0) is None
     assert first == ring.end - 100

@@ -18,7 +18,7 @@ RING_MAX = 65_536
 """Events kept."""
 
 TEXT_BYTES_MAX = 32 * 1024 * 1024
-"""Once the messages of the events take this much, the older half of them is dropped."""
+"""Once the messages and progress of the events take this much, the older half is dropped."""
 
 _REDACTED = {"key": "", "message": "", "progress": None, "failure": None}
 
@@ -31,6 +31,14 @@ def redact(entries: list[Entry], ids: Container[int]) -> None:
     for at, (position, index, event) in enumerate(entries):
         if event.task_id in ids:
             entries[at] = (position, index, replace(event, **_REDACTED))
+
+
+def _bytes_of(entries: list[Entry]) -> int:
+    return sum(
+        text_bytes(event) + (len(event.progress.content) if event.progress else 0)
+        for _, _, event in entries
+        if event.message or event.progress
+    )
 
 
 class Ring:
@@ -70,7 +78,7 @@ class Ring:
         if self._text_bytes > TEXT_BYTES_MAX:
             self._drop(len(self._entries) // 2 + 1)
         self._entries += added
-        self._text_bytes += sum([text_bytes(event) for event in events if event.message])
+        self._text_bytes += _bytes_of(added)
         if len(self._entries) > 2 * RING_MAX:
             self._drop(len(self._entries) - RING_MAX)
         return added
@@ -108,7 +116,5 @@ class Ring:
         position, index, _ = self._entries[count - 1]
         self._floor = (position, index)
         del self._entries[:count]
-        self._text_bytes = sum(
-            [text_bytes(event) for _, _, event in self._entries if event.message]
-        )
+        self._text_bytes = _bytes_of(self._entries)
         self._first += count
