@@ -238,11 +238,17 @@ def test_a_death_is_recorded_although_the_server_stays_away(monkeypatch):
     assert canvas.errors == ["TimeLimitExceeded"]
 
 
-def test_a_death_after_a_stored_success_calls_no_errback(monkeypatch):
-    canvas = Canvas(monkeypatch, "alone")
-    canvas.run(canvas.parent)
-    canvas.end("death")
-    assert (canvas.errors, canvas.app.backend.get_state(canvas.id)) == ([], "SUCCESS")
+@pytest.mark.parametrize(
+    ("shape", "age_s", "errors"), [("alone", 3600, 0), ("alone", 0, 1), ("chain", 3600, 1)]
+)
+def test_only_its_own_result_spares_a_dead_attempt_the_errbacks(monkeypatch, shape, age_s, errors):
+    """Not that of an earlier attempt, nor one that was stored without publishing the chain."""
+    canvas = Canvas(monkeypatch, shape)
+    canvas.app.backend.store_result(canvas.id, 1, "SUCCESS")
+    death = SimpleNamespace(is_final=True, cause="time_limit", message="killed")
+    with on_behalf_of(attempt := canvas.attempt(canvas.parent, 1)):
+        Runner(canvas.app, "celery@test").record_death(attempt, death, age_s)
+    assert len(canvas.errors) == errors
 
 
 @pytest.mark.parametrize("cut_before", ["on_chord_part_return", "_unpack_chord_result"])

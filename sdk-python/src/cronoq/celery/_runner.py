@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
@@ -304,19 +305,18 @@ class Runner:
             warn_once("time limits are not enforced without --processes")
         return bool(hard or soft)
 
-    def record_death(self, attempt: Attempt, death: ChildDeath) -> None:
+    def record_death(self, attempt: Attempt, death: ChildDeath, age_s: float = 0.0) -> None:
         """Tells the result backend, chords and errbacks that a task has died with its child."""
         if not death.is_final:
             return
+        began = datetime.now(UTC) - timedelta(seconds=age_s)
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
         if settle(request, attempt, attempt.number) is None:
             # Callers get the failure at once, not when an outage ends.
-            state = None
             with contextlib.suppress(*OUTAGES):
-                if since := self._broker.client.get(attempt.task_id).created_at:
-                    state = stored_state(request.task.backend, request.id, since)
+                self._broker.client.get(attempt.task_id)
                 spare_published_chain(self._broker.client, request, attempt.task_id)
-            if state == states.SUCCESS:  # It died in a hook, after its function had returned.
+            if _has_returned(request, began):  # It died in a hook.
                 count_members_once(request.task.backend)
                 count_if_missing(self._broker.client, request, states.SUCCESS)
                 if death.cause == "time_limit":
@@ -332,6 +332,13 @@ class Runner:
         send_body_if_due(request)
         close_chords_of_chain(request)
         send_body_if_uncounted(request)
+
+
+def _has_returned(request: Any, since: datetime) -> bool:
+    """What follows a task is published before its result, which `update_state` can also store."""
+    if request._context.chain or request._context.callbacks:
+        return False
+    return bool(stored_state(request.task.backend, request.id, since) == states.SUCCESS)
 
 
 def _pass_on_failure(request: Any) -> None:

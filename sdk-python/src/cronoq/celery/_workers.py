@@ -193,7 +193,8 @@ class CeleryWorkers:
         is_occurrence = attempt.kind.startswith(OCCURRENCE_PREFIX)
         if not is_occurrence and attempt.kind not in (MARK_KIND, REMINDER_KIND):
             with on_behalf_of(attempt):
-                self._runner.record_death(attempt, death)
+                age_s = time.monotonic() - attempt._run.arrived_at
+                self._runner.record_death(attempt, death, age_s)
 
     def _start_child(self) -> Awaitable[None] | None:
         if is_child():
