@@ -428,6 +428,7 @@ def test_progress_written_during_a_heartbeat_is_not_lost(
             self.progress_is_new = peer.session.has_progress = True
 
     racing = Racing()
+    run.detach()
     for name in RunningAttempt.__struct_fields__:
         if name != "progress":
             setattr(racing, name, getattr(run, name))
@@ -599,3 +600,11 @@ def test_a_server_without_sequences_gets_no_sequenced_subtask() -> None:
     kinds = [report.WhichOneof("report") for report in peer.written[0].reports.reports]
     assert kinds == ["fail", "fail", "suspend"]
     assert peer.written[0].reports.reports[0].fail.permanent
+
+
+def test_a_long_attempt_gets_its_own_copy_of_its_lease(peer: Peer) -> None:
+    """As a part of the received message, it would keep the other leases' payloads."""
+    (run,) = peer.lease(make_lease(1))
+    received = run.message
+    peer.session.tick(run.ttl / 2)
+    assert (run.message == received, run.message is received) == (True, False)

@@ -167,10 +167,12 @@ async def test_many_readers_share_polls_through_a_gap_a_retry_and_the_end(reads,
         assert await each_gets(block(task, LIVE, 7, "g")) == ("1-7", "g", 2, False)
         await writer.retry()
         assert await each_gets(block(task, LIVE, 1, "x", attempt=2)) == ("2-1", "x", 0, True)
+        # An SDK reads once more after a new attempt's first part, since others may follow.
+        assert await each_gets(block(task, LIVE, 2, "y", attempt=2)) == ("2-2", "y", 0, False)
         reads.clear()
-        await writer.send(block(task, LIVE, 2, "y", attempt=2))
+        await writer.send(block(task, LIVE, 3, "z", attempt=2))
         await writer.complete()
-        assert await each_gets() == ("2-2", "y", 0, False)
+        assert await each_gets() == ("2-3", "z", 0, False)
         assert await each_gets() is None
         assert not reads
 
