@@ -79,7 +79,7 @@ with Client(sys.argv[1]) as client:
     client.cancel(ended.id)
     events = client.watch(ids=[task.id, ended.id])
     next(events)
-    subprocess.run(["echo", "ran"], check=True, close_fds=False)
+    subprocess.run(["echo", "ran"], check=True)
     client.cancel(task.id)
     print(task.wait().status.name, os.environ["GRPC_ENABLE_FORK_SUPPORT"])
 """
@@ -297,6 +297,23 @@ def test_a_subprocess_that_runs_the_fork_handlers_gets_one_warning():
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
     assert [line[:3] for line in done.stderr.splitlines()] == ["ran", "a s", "ran", "ran"]
+
+
+@pytest.mark.parametrize(
+    ("patch", "option"),
+    [("", "preexec_fn=int"), ("from gevent import monkey; monkey.patch_all()", "")],
+    ids=["preexec_fn", "gevent"],
+)
+def test_the_threads_of_grpc_do_not_abort_a_subprocess(patch, option):
+    """They race with its closing of descriptors, so one start would prove little."""
+    script = f"""if True:
+        {patch}
+        import cronoq.transport._grpc, subprocess
+        channel = cronoq.transport._grpc.load().insecure_channel("unix:/nonexistent")
+        print({{subprocess.run(["true"], {option}).returncode for _ in range(100)}})
+    """
+    command = [sys.executable, "-Wignore", "-c", script]
+    assert subprocess.check_output(command, text=True, timeout=3 * PATIENCE_S) == "{0}\n"
 
 
 def test_a_subprocess_of_uvloop_is_recognized_however_it_is_awaited():

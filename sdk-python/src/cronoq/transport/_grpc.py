@@ -12,7 +12,7 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType, ModuleType
 from typing import Any
 
@@ -22,6 +22,7 @@ from ._gevent import is_patched
 
 _FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 _importing = threading.RLock()
+_in_child: list[Callable[[], object]] = []  # what the child of the current fork runs first
 
 
 @functools.cache
@@ -61,9 +62,14 @@ def _before_fork() -> None:
     caller = sys._getframe().f_back
     is_enabled = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "true", "yes")
     _hold_imports()
-    if is_enabled and "grpc" in sys.modules and caller and _starts_subprocess(caller):
+    if not (is_enabled and "grpc" in sys.modules and caller):
+        return
+    if _starts_subprocess(caller):
+        _in_child.append(_descriptor_unsharer())
         _spare_channels()
         _warn_of_subprocesses()
+    elif _starts_gevent_subprocess(caller):
+        _in_child.append(_descriptor_unsharer())
 
 
 def _starts_subprocess(caller: FrameType) -> bool:
@@ -77,8 +83,41 @@ def _starts_subprocess(caller: FrameType) -> bool:
     return is_awaiting or runs_loop or caller.f_globals.get("__name__") == "subprocess"
 
 
+def _starts_gevent_subprocess(caller: FrameType) -> bool:
+    frame: FrameType | None = caller
+    while frame and frame.f_globals.get("__name__") == "gevent.os":
+        frame = frame.f_back
+    return frame is not None and frame.f_globals.get("__name__") == "gevent.subprocess"
+
+
+@functools.cache
+def _descriptor_unsharer() -> Callable[[], object]:
+    """Returns a function that gives its thread a copy of the file descriptor table.
+
+    gRPC restarts its threads in every child, and they abort it if they find their descriptors
+    closed. A subprocess closes those before its `exec`; with a copy, only for itself.
+    """
+    if sys.platform != "linux":
+        return lambda: None
+    try:
+        import ctypes  # Few programs need it, and some builds lack it.
+    except ImportError:
+        return lambda: None
+    # Closing an empty range does what unshare(CLONE_FILES) does, which containers forbid.
+    close_range, unshare, beyond_all = 436, 2, 2**31 - 1
+    arguments = map(ctypes.c_long, (close_range, beyond_all, beyond_all, unshare))
+    return functools.partial(ctypes.CDLL(None).syscall, *arguments)
+
+
 def _after_fork_in_parent() -> None:
     _Channels.is_hidden = False
+    _in_child.clear()
+    _allow_imports()
+
+
+def _after_fork_in_child() -> None:
+    while _in_child:
+        _in_child.pop()()
     _allow_imports()
 
 
@@ -118,7 +157,9 @@ def _warn_of_subprocesses() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_allow_imports
+        before=_before_fork,
+        after_in_parent=_after_fork_in_parent,
+        after_in_child=_after_fork_in_child,
     )
 
 # A program that has imported gRPC before decides for itself.
