@@ -76,7 +76,7 @@ async def test_a_kind_is_paused_and_gets_a_task_from_its_form(visit, axe):
         await form.get_by_label("weight").nth(2).fill("0.5")
         await form.get_by_role("button", name="Remove lines 2").click()
         await form.get_by_label("extras").fill('{"tape": 1}')
-        await form.get_by_label("Idempotency key").fill("order-7")
+        await form.get_by_label("Idempotency key").fill(" order-7 ")  # as pasted
         await submit.click()
         await expect(form.get_by_role("status")).to_contain_text("Submitted task")
         assert await tab.barriers(axe) == []

@@ -107,7 +107,7 @@ function Submit({ kind, done }) {
     let key;
     try {
       const payload = read();
-      const [ownKey, content] = [new FormData(form).get("key"), JSON.stringify([kind.name, kind.pool, payload])];
+      const [ownKey, content] = [new FormData(form).get("key").trim(), JSON.stringify([kind.name, kind.pool, payload])];
       if (!unanswered.current.has(content)) unanswered.current.set(content, `console-${randomId()}`);
       key = ownKey || unanswered.current.get(content);
       const head = JSON.stringify({ kind: kind.name, pool: kind.pool, key });
