@@ -239,16 +239,52 @@ def test_a_death_is_recorded_although_the_server_stays_away(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("shape", "age_s", "errors"), [("alone", 3600, 0), ("alone", 0, 1), ("chain", 3600, 1)]
+    ("shape", "age_s", "errors"),
+    [("alone", 3600, 0), ("alone", 0, 1), ("chain", 3600, 1), ("body", 3600, 1)],
 )
 def test_only_its_own_result_spares_a_dead_attempt_the_errbacks(monkeypatch, shape, age_s, errors):
-    """Not that of an earlier attempt, nor one that was stored without publishing the chain."""
+    """Not that of an earlier run, nor one that was stored without what follows the task."""
     canvas = Canvas(monkeypatch, shape)
     canvas.app.backend.store_result(canvas.id, 1, "SUCCESS")
     death = SimpleNamespace(is_final=True, cause="time_limit", message="killed")
     with on_behalf_of(attempt := canvas.attempt(canvas.parent, 1)):
         Runner(canvas.app, "celery@test").record_death(attempt, death, age_s)
     assert len(canvas.errors) == errors
+    assert canvas.tasks()[1:] == []
+
+
+@pytest.mark.parametrize(("was_last", "errors"), [(False, []), (True, ["WorkerLostError"])])
+def test_an_earlier_attempts_success_counts_unless_it_was_redriven(monkeypatch, was_last, errors):
+    canvas = Canvas(monkeypatch, "alone")
+    canvas.run(canvas.parent)
+    attempt, detail = canvas.attempt(canvas.parent, 2), client.detail(canvas.parent)
+    times = {"started_at": detail.task.created_at, "ended_at": None}
+    lost = AttemptRecord(
+        number=1, worker="", outcome="failed", message="", was_last=was_last, **times
+    )
+    monkeypatch.setattr(Client, "detail", lambda *_: replace(detail, attempts=[lost]))
+    death = SimpleNamespace(is_final=True, cause="crash", message="killed")
+    with on_behalf_of(attempt):
+        Runner(canvas.app, "celery@test").record_death(attempt, death)
+    assert canvas.errors == errors
+
+
+@pytest.mark.parametrize("shape", ["alone", "chain", "body"])
+def test_a_hard_limit_in_a_success_hook_is_followed_by_after_return(monkeypatch, shape):
+    """A base class may release a lock there."""
+    returned = []
+
+    def hang(*_):
+        CURRENT.get().is_cancelled = True
+        raise Interrupted("killed")
+
+    hooks = {"on_success": hang, "after_return": lambda _, state, *__: returned.append(state)}
+    canvas = Canvas(monkeypatch, shape, **hooks)
+    canvas.run(canvas.parent)
+    death = SimpleNamespace(is_final=True, cause="time_limit", message="killed")
+    with on_behalf_of(attempt := canvas.attempt(canvas.parent, 1)):
+        Runner(canvas.app, "celery@test").record_death(attempt, death, 3600)
+    assert (returned, canvas.errors) == (["SUCCESS"], [])
 
 
 @pytest.mark.parametrize("cut_before", ["on_chord_part_return", "_unpack_chord_result"])

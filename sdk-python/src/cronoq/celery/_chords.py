@@ -53,6 +53,14 @@ def counted_state(request: Any) -> str | None:
     return next((state for _, task_id, state, _ in entries if task_id == request.id), None)
 
 
+def awaits_count(request: Any) -> bool:
+    """Whether Redis has a chord open that has not counted this member."""
+    backend = request.task.backend
+    if not request.chord or not is_redis(backend) or counted_state(request) is not None:
+        return False
+    return bool(backend.client.exists(backend.get_key_for_group(request.group, ".s")))
+
+
 def count_if_missing(client: Client, request: Any, state: str) -> None:
     """Counts a member that has stored its result, or has its chord do without the count."""
     backend = request.task.backend

@@ -22,6 +22,7 @@ from cronoq.worker import ChildDeath, Interrupted, set_time_limits
 
 from ._broker import broker_of
 from ._chords import (
+    awaits_count,
     close_chords_of_chain,
     count_if_missing,
     counted_state,
@@ -311,11 +312,14 @@ class Runner:
             return
         began = datetime.now(UTC) - timedelta(seconds=age_s)
         request = read_request(read_message(attempt.payload, self._app), self._app, self._hostname)
-        if settle(request, attempt, attempt.number) is None:
+        if (outcome := settle(request, attempt, attempt.number)) is None:
             # Callers get the failure at once, not when an outage ends.
             with contextlib.suppress(*OUTAGES):
                 self._broker.client.get(attempt.task_id)
                 spare_published_chain(self._broker.client, request, attempt.task_id)
+                # Key-value backends keep the first success of a run, with its time.
+                if first := cut_off_attempt(self._broker.client, attempt, request=request):
+                    began = min(began, first.started_at)
             if _has_returned(request, began):  # It died in a hook.
                 count_members_once(request.task.backend)
                 count_if_missing(self._broker.client, request, states.SUCCESS)
@@ -329,14 +333,16 @@ class Runner:
                 _call_after_return(request, states.FAILURE, error)
             else:
                 record_failure(request, exceptions.WorkerLostError(death.message))
+        elif outcome.state == states.SUCCESS and death.cause == "time_limit":
+            _call_after_return(request, states.SUCCESS, outcome.result)
         send_body_if_due(request)
         close_chords_of_chain(request)
         send_body_if_uncounted(request)
 
 
 def _has_returned(request: Any, since: datetime) -> bool:
-    """What follows a task is published before its result, which `update_state` can also store."""
-    if request._context.chain or request._context.callbacks:
+    """`update_state` can also store a result, but publishes no chain and counts no member."""
+    if request._context.chain or request._context.callbacks or awaits_count(request):
         return False
     return bool(stored_state(request.task.backend, request.id, since) == states.SUCCESS)
 
