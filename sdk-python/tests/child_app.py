@@ -120,16 +120,28 @@ def hang(how: str, attempt: Attempt):
 
 
 @task
-def hang_in_a_group():
+def hang_in_a_group(how: str, attempt: Attempt):
     async def member():
         Path("in-a-group").touch()
         time.sleep(FOREVER_S)  # noqa: ASYNC251 - as parsing would
 
-    async def work():
-        async with asyncio.TaskGroup() as group:
-            group.create_task(member())
+    async def commit(may_begin):
+        await may_begin.wait()
+        Path("committed").touch()
 
-    asyncio.run(work())
+    async def work():
+        if how == "eager":
+            asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        shielded = asyncio.create_task(commit(may_begin := asyncio.Event()))
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(member())
+        finally:
+            may_begin.set()
+            if how == "shield":
+                await shielded
+
+    attempt.step_blocking("work", lambda: asyncio.run(work()))
 
 
 @task

@@ -24,7 +24,7 @@ from typing import Any, Protocol
 from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import Attempt
 from cronoq.options import WorkerOptions
-from cronoq.transport._reported import Completed, Failed, Outcome
+from cronoq.transport._reported import Failed, Outcome
 from cronoq.worker._executor import observe_executors
 from cronoq.worker._handlers import Handler, Handlers
 from cronoq.worker._reports import within_limit
@@ -193,8 +193,6 @@ class _Child:
             outcome = Failed("CancelledError") if run.stop is None else run.stop.failure
         except GeneratorExit:  # As the error of an awaited future, it closes the coroutine.
             outcome = Failed("GeneratorExit")
-        if self._link.interrupter.has_cut_a_task() and run.stop and type(outcome) is Completed:
-            outcome = run.stop.failure
         return within_limit(run, outcome, host.max_output_bytes)
 
     async def _run_async(self, handler: Handler, attempt: Attempt, host: ChildHost) -> Outcome:

@@ -11,8 +11,10 @@ import os
 import select
 import signal
 import socket
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -32,11 +34,30 @@ from . import _messages as messages
 from ._options import DEATH_HOOKS_S
 
 
-def _cancel_the_others(struck: asyncio.Task[Any]) -> None:
-    """A `TaskGroup` ignores a cancelled member, and would return without a part of its work."""
-    for task in asyncio.all_tasks() if struck.cancelled() else ():
-        if not task.cancelling():
-            task.cancel()
+def _pass_on_cancellation(struck: asyncio.Task[Any], error: BaseException) -> None:
+    """Cancels the event loop's main task with the one in which an error is about to be raised.
+
+    A `TaskGroup` ignores a cancelled member, and would return without a part of its work.
+    Other tasks get the cancellation from the main one, so that `shield` holds.
+    """
+    tasks = asyncio.all_tasks()
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    frames = [frame for frame in frames if frame.f_globals.get("__package__") == "asyncio"]
+    runners = [frame for frame in frames if frame.f_code.co_name in ("run", "run_until_complete")]
+    named = [value for frame in runners for value in frame.f_locals.values()]
+    main = [task for task in tasks if any(task is value for value in named)]
+
+    def cancel() -> None:
+        for task in main or asyncio.all_tasks():
+            if task is not struck and not task.cancelling():
+                task.cancel()
+
+    # An eager task runs within `create_task`, and its group can end before any callback.
+    is_eager = any(frame.f_code.co_name == "create_task" for frame in frames)
+    if is_eager and isinstance(error, asyncio.CancelledError):
+        cancel()
+    else:
+        struck.add_done_callback(lambda _: cancel() if struck.cancelled() else None)
 
 
 class Interrupter:
@@ -46,7 +67,6 @@ class Interrupter:
         self._main = threading.get_ident()
         self._is_allowed = False
         self._pending: BaseException | None = None
-        self._struck: asyncio.Task[Any] | None = None
         signal.signal(messages.INTERRUPT_SIGNAL, lambda *_: self._raise_pending())
 
     def interrupt(self, error: BaseException) -> None:
@@ -59,18 +79,8 @@ class Interrupter:
             self._pending = None
             with contextlib.suppress(RuntimeError):  # No event loop runs.
                 if (struck := asyncio.current_task()) is not None:
-                    struck.add_done_callback(_cancel_the_others)
-                    if struck.get_loop().get_task_factory() and len(asyncio.all_tasks()) > 1:
-                        self._struck = struck
+                    _pass_on_cancellation(struck, error)
             raise error
-
-    def has_cut_a_task(self) -> bool:
-        """Whether the last error has cancelled a task that may be eager; forgets that.
-
-        Its `TaskGroup` can then end before the others are cancelled.
-        """
-        struck, self._struck = self._struck, None
-        return struck is not None and struck.cancelled()
 
     def call(self, function: Callable[..., Any], *arguments: Any, is_allowed: bool) -> Any:
         """Calls a function with interruptions allowed or deferred."""
