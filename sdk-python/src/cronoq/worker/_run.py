@@ -338,8 +338,9 @@ class WorkerRun:
                 self.report(run, Nacked("stopped before it began"))
             elif not run.journal_rows:
                 self._start(run)
-            elif entries := run.message.entries:
-                self._start(run, entries)
+            elif run.message.entries:
+                run.detach()  # Later would be too late, since the journal keeps the entries.
+                self._start(run, run.message.entries)
             else:
                 tasks[run] = None
                 to_fetch.append(run)
