@@ -92,7 +92,21 @@ func checkTextsKept(payload []byte, contentType string, into any) error {
 	}
 	found := leaves{entered: map[reflect.Value]bool{}}
 	found.add(reflect.ValueOf(into))
-	if len(base64Among(texts, found.data)) > 0 {
+	suspects := base64Among(texts, found.data)
+	if len(suspects) == 0 {
+		return nil
+	}
+	// Other fields may have the same bytes, while each such text is still a string.
+	var sent leaves
+	sent.addJSON(payload)
+	lost := map[string]int{}
+	for _, text := range sent.texts {
+		lost[text]++
+	}
+	for _, text := range found.texts {
+		lost[text]--
+	}
+	if slices.ContainsFunc(suspects, func(text string) bool { return lost[text] > 0 }) {
 		return errors.New("its sender wrote text, which would be taken for base64; send bytes, or use a string here")
 	}
 	return nil

@@ -60,3 +60,17 @@ func TestCodecs_DoNotDecodeTextBesideBytesUnnoticed(t *testing.T) {
 		t.Errorf("got %q, %v", asBytes, err)
 	}
 }
+
+func TestJSONCodec_AcceptsTextThatSpellsTheBytesOfAList(t *testing.T) {
+	const marked = jsonType + ";bytes=base64;strings=1+1"
+	var into struct {
+		Label, Image []byte
+		Text         string
+	}
+	if isDoubted(t, JSONCodec{}, []byte(`{"Label":"/+8AAQ==","Image":[0,1,2],"Text":"AAEC"}`), marked, &into) {
+		t.Error("a warning for text that stays a string")
+	}
+	if !isDoubted(t, JSONCodec{}, []byte(`{"Label":"/+8AAQ==","Image":"AAEC","Text":"AAEC"}`), marked, &into) {
+		t.Error("no warning for the copy that is decoded")
+	}
+}

@@ -159,3 +159,12 @@ def test_base64_with_plus_and_slash_causes_no_warning() -> None:
     """Python 3.15 warns of them in the URL-safe decoder, and warnings are errors here."""
     codec, sent = JsonCodec(strict=True), (b"\xfb\xef\xff", "ab+/", "abcd")
     assert codec.decode(*codec.encode(sent), tuple[bytes, str, str]) == sent
+
+
+def test_text_may_spell_the_bytes_of_a_list() -> None:
+    """Only a text that is no longer a string was taken for base64."""
+    marked, wanted = "application/json;bytes=base64;strings=1+1", tuple[bytes, bytes, str]
+    read = STRICT.decode(b'["/+8AAQ==",[0,1,2],"AAEC"]', marked, wanted)
+    assert read[1:] == (b"\0\1\2", "AAEC")
+    with pytest.raises(PayloadError, match="taken for base64"):
+        STRICT.decode(b'["/+8AAQ==","AAEC","AAEC"]', marked, wanted)

@@ -428,8 +428,10 @@ fn read_json(
     };
     match outcome {
         Ok(()) => source.end().map_err(|error| error.to_string()),
-        Err(error) => msgpack::decode_json(payload, marks, read)
-            .map_err(|later| if marks.has_text() { later } else { error.to_string() }),
+        Err(error) => msgpack::decode_json(payload, marks, read).map_err(|later| {
+            // The first error may be about base64 that the second reader has accepted.
+            if marks.has_text() || marks.has_base64 { later } else { error.to_string() }
+        }),
     }
 }
 

@@ -176,6 +176,13 @@ fn a_type_that_asks_for_bytes_gets_them_from_base64() {
 }
 
 #[test]
+fn an_error_beside_base64_is_about_the_wrong_field() {
+    let (payload, marked) = (br#"["AQID", -1]"#, "application/json;bytes=base64");
+    let error = decode::<(Vec<u8>, u32)>(&JsonCodec, payload, marked).unwrap_err();
+    assert!(error.message().contains("`-1`"), "{error}");
+}
+
+#[test]
 fn the_text_of_a_pydantic_model_is_not_taken_for_base64() {
     use std::ffi::CString;
 

@@ -205,9 +205,13 @@ def check_text_kept(
             "pydantic.Base64Bytes in the sender's model, or a str here"
         )
         refuse_or_warn(what, reason, strict=strict)
-    elif not found.isdisjoint(map(_from_base64, marked)):
-        reason = "its sender wrote text, which would be taken for base64; send bytes, or use a str"
-        refuse_or_warn(what, reason, strict=strict)
+    elif suspects := {text for text in marked if _from_base64(text) in found}:
+        # Other fields may have the same bytes, while each such text is still a string.
+        sent = collections.Counter(_strings(payload, "", is_json=is_json, are_text=False))
+        kept = collections.Counter(leaf for leaf in _leaves(value, {}) if isinstance(leaf, str))
+        if any(kept[text.decode()] < sent[text] for text in suspects):
+            reason = "its sender wrote text, which would be taken for base64"
+            refuse_or_warn(what, f"{reason}; send bytes, or use a str", strict=strict)
 
 
 def _strings(payload: bytes, content_type: str, *, is_json: bool, are_text: bool) -> list[bytes]:
@@ -225,8 +229,12 @@ def _strings(payload: bytes, content_type: str, *, is_json: bool, are_text: bool
     return found
 
 
-def bytes_in(value: Any, seen: dict[int, Any] | None = None) -> Iterator[bytes]:
+def bytes_in(value: Any) -> Iterator[bytes]:
     """The bytes at any depth of a model, another record or a collection."""
+    return (leaf for leaf in _leaves(value, {}) if type(leaf) is bytes)
+
+
+def _leaves(value: Any, seen: dict[int, Any]) -> Iterator[bytes | str]:
     parts: Collection[Any] = ()
     if isinstance(value, bytes | bytearray | memoryview):
         yield bytes(value)
@@ -240,13 +248,12 @@ def bytes_in(value: Any, seen: dict[int, Any] | None = None) -> Iterator[bytes]:
         parts = value.values()
     elif isinstance(value, list | tuple | set | frozenset | collections.deque):
         parts = value
-    seen = {} if seen is None else seen
     seen[id(value)] = value  # A validator may have given a part its parent.
     for part in parts:
-        if type(part) is bytes:
+        if type(part) is bytes or type(part) is str:
             yield part
         elif type(part) not in _SCALARS and id(part) not in seen:
-            yield from bytes_in(part, seen)
+            yield from _leaves(part, seen)
 
 
 def text_bytes_field(wanted: Any) -> str | None:
