@@ -57,6 +57,17 @@ async def test_a_task_that_ends_between_two_counts_is_in_the_total_once(visit):
         assert not waiting
 
 
+async def test_a_large_total_is_marked_as_rough_while_tasks_run(visit):
+    """No single scan corrects it."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        await client.submit_batch([TaskSpec("many")] + [TaskSpec("many", delay=3600)] * 999)
+        worker = await tab.edge.worker(kinds=["many"])
+        await worker.leases(1)
+        await tab.go("tasks?kind=many", "Tasks")
+        assert await tab.page.locator(".tabs .badge").first.inner_text() == "~1,000"
+
+
 @pytest.mark.parametrize("device", DEVICES)
 async def test_an_action_changes_the_selected_tasks_that_it_applies_to(visit, axe, device):
     """A task that has changed since it was selected is reported; a new one is left alone."""

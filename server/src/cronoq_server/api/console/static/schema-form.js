@@ -84,7 +84,9 @@ function written(shape, draft, path) {
     case "choice":
       return isEmpty && shape.choices.length > 1 ? refuse("is missing") : JSON.stringify(shape.choices[Number(text)]);
     case "time":
-      return Number.isNaN(Date.parse(text)) ? refuse("needs a date and a time") : JSON.stringify(new Date(text));
+      if (Number.isNaN(Date.parse(text))) refuse("needs a date and a time");
+      if (!text.includes(`T${new Date(text).toTimeString().slice(0, 5)}`)) refuse("is a time that your zone's clocks skip");
+      return JSON.stringify(new Date(text));
     case "integer":
       return /^-?\d+$/.test(text) ? String(BigInt(text)) : refuse("must be a whole number");
     case "number":
@@ -102,9 +104,9 @@ function written(shape, draft, path) {
 function Control({ shape, label, draft, set }) {
   if (shape.control === "none") return null;
   if (shape.control === "object" || shape.control === "list") return html`<${Group} shape=${shape} label=${label} draft=${draft} set=${set}/>`;
-  const shown = (value) => (typeof value === "string" ? value : JSON.stringify(value));
+  const shown = (value) => (typeof value === "string" && value.trim() ? value : JSON.stringify(value));
   const given = { value: draft ?? "", onInput: (event) => set(event.target.value) };
-  const placeholder = shape.default != null && !isRounded(shape.default) ? shown(shape.default) : undefined;
+  const placeholder = shape.default != null && shape.default !== "" && !isRounded(shape.default) ? shown(shape.default) : undefined;
   let input = html`<input ...${given} placeholder=${placeholder}/>`;
   // An input would drop the line breaks of pasted text.
   if (shape.control === "text" && !shape.hint) input = html`<textarea ...${given} rows=${given.value.split("\n", 8).length} placeholder=${placeholder}/>`;

@@ -50,6 +50,7 @@ export function useCounts(listing, who) {
     const all = Object.values(counts);
     counts.All = { total: sum(all.map((one) => one.total)), isPartial: all.some((one) => one.isPartial) };
     // A task that moved on between two scans is in both, so count the total in one scan if that can finish.
+    counts.All.isRough = counts.Running.total > 0;
     if (counts.Pending.total + counts.Running.total > 0 && !counts.All.isPartial && counts.All.total < COUNT_MAX) {
       const exact = await scan({ ...filter, status: Object.values(TABS).flat() }, signal, defer);
       if (!exact.isPartial) counts.All = exact;
@@ -65,8 +66,8 @@ export const tabOf = (statuses) => ALL_TABS.find(([, own]) => String([...own].so
 
 export function StatusTabs({ given, counts }) {
   return html`<div class="tabs" role="group" aria-label="Tasks by status">${ALL_TABS.map(([name, status]) => {
-    const { total, isPartial } = counts?.[name] ?? { isPartial: true };
+    const { total, isPartial, isRough } = counts?.[name] ?? { isPartial: true };
     return html`<a key=${name} href=${to.tasks({ ...given, status })} aria-current=${name === tabOf(given.status) ? "true" : undefined}>
-      ${name} ${(total > 0 || !isPartial) && html`<span class=${`badge ${status === FAILURES && total ? "bad" : ""}`}>${count(total)}${isPartial && "+"}</span>`}</a>`;
+      ${name} ${(total > 0 || !isPartial) && html`<span class=${`badge ${status === FAILURES && total ? "bad" : ""}`}>${isRough && "~"}${count(total)}${isPartial && "+"}</span>`}</a>`;
   })}</div>`;
 }

@@ -171,7 +171,7 @@ function About({ task, spec }) {
     Labels: pairs(task.labels).join(", "),
     Resources: pairs(spec.resources).length && Object.entries(spec.resources).map(([name, amount]) => html`<div>${amount} of ${named("resource", name)}</div>`),
     Timeout: length(spec.timeout_s),
-    Retries: spec.retry && retryPolicy(spec.retry),
+    "Retry policy": spec.retry && retryPolicy(spec.retry),
     "Not before": original(moment(spec.not_before_unix_ns, spec.delay_s)),
     "Longest delay": length(spec.max_delay_s),
     "Fixed start": original(start),
