@@ -20,6 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from cronoq_server.api.webhooks.early_reads import EarlyReads
 from cronoq_server.api.webhooks.endpoint import Connections, Endpoint, NoResponse, Transmission
 from cronoq_server.config import WebhookConfig
 from cronoq_server.engine import SECOND
@@ -290,6 +291,40 @@ async def test_a_413_counts_although_the_request_cannot_be_sent(
                 connections.post({}, bytes(16 << 20), 1000, Transmission()),
             )
     assert (response.status, response.body) == (413, b"too large")
+
+
+@pytest.mark.parametrize(
+    ("status", "end", "text"), [(413, "failed", "413"), (202, "retrying", "did not read")]
+)
+async def test_an_endpoint_that_answers_and_stops_reading(
+    status: int, end: str, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its error counts at the timeout. Its success does not, since it lacks the payload."""
+    has_arrived, is_over, add = asyncio.Event(), asyncio.Event(), EarlyReads.add
+
+    async def note(early: EarlyReads, received: bytes) -> None:
+        await add(early, received)
+        has_arrived.set()
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % status)
+        await is_over.wait()
+
+    monkeypatch.setattr(EarlyReads, "add", note)
+    limits = "[limits]\nmax_message_bytes = 33554432\nmax_http_body_bytes = 33554432\n"
+    async with (
+        asyncio.timeout(120),
+        listening(answer) as url,
+        served(limits + pool(url, "timeout_s = 30")) as server,
+    ):
+        try:
+            task_id = await server.submit(payload="x" * (16 << 20), retry={"initial_backoff_s": 60})
+            await has_arrived.wait()
+            await server.clock.advance(seconds=30)
+            assert text in (await server.reaches(task_id, end))["message"]
+        finally:
+            is_over.set()
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])

@@ -12,10 +12,14 @@ class EarlyReads:
 
     Attributes:
         has_overflowed: Whether the response is too large, so that the request is given up.
+        is_sending_stopped: Whether `stop_sending` has given it up.
+        wake_writer: Ends the wait of a blocked write; None without one.
     """
 
     def __init__(self) -> None:
         self.has_overflowed = False
+        self.is_sending_stopped = False
+        self.wake_writer: Callable[[], None] | None = None
         self._data = bytearray()
         self._bytes_max = 0
         self._reserve: Callable[[int], Awaitable[None]] | None = None
@@ -23,7 +27,7 @@ class EarlyReads:
     @property
     def is_clean(self) -> bool:
         """Whether the connection can take another request."""
-        return not (self._data or self.has_overflowed)
+        return not (self._data or self.has_overflowed or self.is_sending_stopped)
 
     def limit(self, bytes_max: int, reserve: Callable[[int], Awaitable[None]] | None) -> None:
         """Sets the largest output, and what makes room for a large one."""
@@ -36,6 +40,13 @@ class EarlyReads:
             await self._reserve(self._bytes_max)
         # Headers, chunks and TLS records add to the output.
         self.has_overflowed = len(self._data) > 2 * self._bytes_max + SMALL_BYTES
+
+    def stop_sending(self) -> bool:
+        """Gives up a blocked write if bytes wait to be read; returns whether it did."""
+        if self._data and self.wake_writer is not None:
+            self.is_sending_stopped = True
+            self.wake_writer()
+        return self.is_sending_stopped
 
     def take(self, bytes_max: int) -> bytes:
         """Removes and returns the first bytes."""

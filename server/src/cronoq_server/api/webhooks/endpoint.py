@@ -111,6 +111,7 @@ class Transmission:
         is_last: Whether its task has no attempt after it.
         reserve: Awaited with the most that a large response may take, before that is read.
         error_head: A response that is no success, without its body, which may never end.
+        early: What has arrived while the request was blocked.
     """
 
     awaits_tunnel: bool = False
@@ -122,6 +123,7 @@ class Transmission:
     is_last: bool = False
     reserve: Callable[[int], Awaitable[None]] | None = None
     error_head: Response | None = None
+    early: EarlyReads | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -285,6 +287,7 @@ class Connections:
 
         transport, early = connection
         early.limit(bytes_max, transmission.reserve)
+        transmission.early = early
         headers = self._headers | headers | {"content-length": str(len(body))}
         request = httpx.Request(
             "POST",

@@ -83,7 +83,7 @@ class _SocketStream(ByteStream):
         rest = memoryview(item)
         # A TLS stream would refuse to read after an error here.
         with suppress(ConnectionError):
-            while rest and not self._early.has_overflowed:
+            while rest and not (self._early.has_overflowed or self._early.is_sending_stopped):
                 try:
                     rest = rest[self._socket.send(rest) :]
                 except BlockingIOError:
@@ -96,8 +96,10 @@ class _SocketStream(ByteStream):
             self._loop.add_writer(number, is_ready.set)
             if not self._has_eof:
                 self._loop.add_reader(number, is_ready.set)
+            self._early.wake_writer = is_ready.set
             await is_ready.wait()
         finally:
+            self._early.wake_writer = None
             self._loop.remove_writer(number)
             self._loop.remove_reader(number)
         try:

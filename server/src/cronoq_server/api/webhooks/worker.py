@@ -157,6 +157,8 @@ class _Timeout:
     def _ring(self) -> None:
         now = self._clock.now()
         grace = min(now.mono - self._deadline, STALL_GRACE_MAX)
+        if (early := self._transmission.early) is not None and early.stop_sending():
+            grace = STALL_GRACE_MAX
         if grace > 0 and self._transmission.has_begun:  # a timely response may be unread
             self._alarm = self._clock.call_at(after(now, grace), lambda: _cancel(self._request))
         else:
@@ -574,6 +576,12 @@ class WebhookWorker:
         except NoResponse as error:
             result = Result.DISCONNECTED if error.was_sent else Result.UNREACHABLE
             return Outcome(result, Failed(lease.lease, str(error), still_running=error.was_sent))
+        if response.status < 300 and transmission.early and transmission.early.is_sending_stopped:
+            message = (
+                f"the endpoint answered {response.status}, but did not read the request "
+                f"within {endpoint.timeout_s:g} s"
+            )
+            return Outcome(Result.TIMED_OUT, Failed(lease.lease, message, still_running=True))
         if not self._has_warned_of_length and may_hide_cut(response):
             self._has_warned_of_length = True
             text = (
