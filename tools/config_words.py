@@ -113,7 +113,10 @@ WORDS = {
     "pools.webhook.concurrency": "requests at a time",
     "pools.webhook.timeout_s": "how long a request and its whole response may take",
     "pools.webhook.body": "`task`: JSON that describes the attempt; `payload`: the payload alone",
-    "pools.webhook.ca": "PEM file of the CA of the endpoint's certificate; public CAs if not set",
+    "pools.webhook.ca": (
+        "PEM file of the CA of the endpoint's certificate; if not set, public CAs, or those of "
+        "`SSL_CERT_FILE`"
+    ),
     "pools.webhook.proxy": "HTTP proxy for the requests; `HTTPS_PROXY` is not used",
     "pools.autoscale.target_utilization": "share of desired slots that arriving work should fill",
     "pools.autoscale.drain_time_s": "time in which a backlog should be worked off",

@@ -584,6 +584,16 @@ async def test_closing_cuts_off_what_does_not_end(stage: Stage) -> None:
     assert await busy.ended() == b""
 
 
+@pytest.mark.parametrize("value", ["", "auto"])
+async def test_a_web_servers_variable_has_no_effect(stage: Stage, monkeypatch, value) -> None:
+    """Applications share their environment files with the server."""
+    monkeypatch.setenv("WEB_CONCURRENCY", value)
+    listener = HttpListener(LOOPBACK, LimitsConfig(), stage.middleware)
+    await listener.start()
+    assert listener.address.port
+    await listener.close(0)
+
+
 async def test_address_in_use_is_named(stage: Stage) -> None:
     """Neither a second listener nor a whole second server gets the port."""
     address = stage.listener.address

@@ -109,3 +109,12 @@ Endpoint.of(WebhookConfig(url="http://127.0.0.1/"))
 assert {"httpcore", "anyio._backends._asyncio"} <= sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("name", ["SSL_CERT_FILE", "SSLKEYLOGFILE"])
+def test_a_file_that_the_environment_names_is_checked(monkeypatch, tmp_path, name) -> None:
+    """The server would stop at its start, and name no file."""
+    monkeypatch.setenv(name, str(tmp_path / "absent/file"))
+    parse(URL + SIGNED)
+    with pytest.raises(configuration.ConfigError, match=f"{name} .*absent/file"):
+        parse(URL.replace("http:", "https:") + SIGNED)

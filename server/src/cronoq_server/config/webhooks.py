@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import ssl
 from collections.abc import Iterator
 
 from cronoq_server.config import rules
 from cronoq_server.config.certificates import tls_file_problems
+from cronoq_server.config.pem import client_context
 from cronoq_server.config.sections import Config, PeerTlsConfig, PoolConfig, WebhookConfig
 from cronoq_server.config.values import Problem
 
@@ -20,6 +22,7 @@ def webhook_problems(config: Config) -> Iterator[Problem]:
             yield from _secret_problems(path, webhook)
             yield from _concurrency_problems(path, pool, config)
             yield from tls_file_problems(path, PeerTlsConfig(ca=webhook.ca))
+            yield from _environment_problems(path, webhook)
         elif webhook != WebhookConfig():
             yield Problem(f"{path}.url", "must be given, or url_env")
 
@@ -46,6 +49,23 @@ def _address_problems(path: str, webhook: WebhookConfig) -> Iterator[Problem]:
         return
     if webhook.ca is not None and not url.lower().startswith("https:"):
         yield Problem(f"{path}.ca", "has no effect, since the address is not https://")
+
+
+def _environment_problems(path: str, webhook: WebhookConfig) -> Iterator[Problem]:
+    """The TLS libraries open the files that these variables name."""
+    names = [name for name in ("SSL_CERT_FILE", "SSLKEYLOGFILE") if os.environ.get(name)]
+    if not names:
+        return
+    try:
+        if webhook.ca is not None:
+            ssl.create_default_context(capath=os.curdir)  # Another check reads its own CA.
+        elif webhook.address().lower().startswith("https:"):
+            client_context()
+        if (webhook.proxy or "").lower().startswith("https:"):
+            client_context(for_proxy=True)
+    except OSError as error:
+        named = " or ".join(f"{name} ({os.environ[name]})" for name in names)
+        yield Problem(path, f"can't use the file of the environment variable {named}: {error}")
 
 
 def _secret_problems(path: str, webhook: WebhookConfig) -> Iterator[Problem]:

@@ -57,6 +57,7 @@ class HttpListener:
             access_log=False,
             server_header=False,
             proxy_headers=False,
+            workers=1,  # Otherwise uvicorn parses WEB_CONCURRENCY, which is another program's.
             timeout_keep_alive=max(1, round(limits.idle_connection_timeout_s)),
         )
         self._config.load()
