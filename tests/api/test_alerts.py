@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from cronoq import Attempt, Client, Permanent, ScheduleSpec, TaskSpec, Worker
@@ -23,6 +24,8 @@ from cronoq_server.engine import SECOND, Now, OpenAlert
 from cronoq_server.reloading import plan
 from cronoq_server.runtime.manual_clock import ManualClock
 from cronoq_server.store_commands import raise_epoch
+from cronoq_server.stores import pages
+from cronoq_server.stores.forks import Fork, Lineage
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from tests.api.conftest import Edge, serving
 from tests.api.webhooks import servers
@@ -363,6 +366,49 @@ async def test_many_failures_of_one_kind_hide_no_other_kind(monkeypatch) -> None
         assert sorted(one["alert"]["kind"] for one in fired) == ["rare", "storm"]
 
 
+async def test_cancelled_tasks_hide_no_failure(monkeypatch, tmp_path: Path) -> None:
+    """Each page of the listing passes only a few of them. The repair clears the alert."""
+
+    async def check(watch: Watch) -> list[dict[str, Any]]:
+        with monkeypatch.context() as patch:
+            patch.setattr(pages, "SAMPLE", 2)
+            patch.setattr(pages, "LOOKED_AT_MAX", 2)
+            patch.setattr(pages, "PAGE_S", -1)
+            patch.setattr("cronoq_server.api.services.tasks.SEARCH_FOR_S", -1)
+            await watch.alerter.check()
+        return await payloads(watch.edge)
+
+    clock = ManualClock()
+    store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
+    text = POOLS + PATIENT.replace("[store]\n", store)
+    async with serving(text + "[figures]\nenabled = false", clock=clock) as edge:
+        for _ in range(12):
+            await edge.submit(kind="bill")
+            await fail(edge, "default", "bounced")
+        for _ in range(30):
+            await edge.submit(kind="reminder")
+        cancel, delete = tasks_pb2.BULK_ACTION_CANCEL, tasks_pb2.BULK_ACTION_DELETE
+        await edge.tasks.Bulk(tasks_pb2.BulkRequest(action=cancel, filter={"kinds": ["reminder"]}))
+        watch = Watch(edge, clock, "after_s = 0\nclear_after_s = 0")
+        (fired,) = await check(watch)
+        assert fired["text"].endswith("bill have failed. 12 tasks: bounced")
+        await edge.tasks.Bulk(tasks_pb2.BulkRequest(action=delete, filter={"kinds": ["bill"]}))
+        assert [one["alert"]["state"] for one in await check(watch)] == ["firing", "cleared"]
+
+
+def test_a_promotion_that_is_verified_repeats_no_alert() -> None:
+    """The term began in doubt, and the former leader has since confirmed its commits."""
+    config = AlertsConfig(after_s=0, ignore=frozenset())
+    items, now = [_failed("k", SECOND)], Now(SECOND, SECOND)
+    (fired,) = alerts.Tracker(now).changes(config, items, [], now)
+    verified = Fork(7, 2 * SECOND, "promoted", 1, 6, 5, 100)
+    lineage = Lineage(forks=(msgspec.structs.replace(verified, is_doubtful=True),))
+    for known, count in (((), 1), ((verified,), 0)):
+        lost_until = lineage.updated(known).lost_until
+        due = alerts.Tracker(now).changes(config, items, [fired.alert], now, lost_until=lost_until)
+        assert len(due) == count
+
+
 async def test_a_server_checks_by_itself_and_any_worker_gets_the_alert(tmp_path: Path) -> None:
     """The first check of a leader is at once."""
     text = f"{POOLS}[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
@@ -615,8 +661,8 @@ def test_an_alert_that_fires_again_after_a_loss_stays_critical() -> None:
     """Otherwise a receiver of only critical alerts would miss its end."""
     config, before, after = AlertsConfig(after_s=0), Now(1, 1), Now(3, 3)
     (first,) = alerts.Tracker(before).changes(config, hung("critical"), [], before)
-    tracker = alerts.Tracker(after, lost_until=2)
-    (again,) = tracker.changes(config, hung("warning"), [first.alert], after)
+    tracker = alerts.Tracker(after)
+    (again,) = tracker.changes(config, hung("warning"), [first.alert], after, lost_until=2)
     assert again.alert.severity == "critical"
 
 

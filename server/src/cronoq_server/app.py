@@ -66,7 +66,7 @@ from cronoq_server.config import (
     redirect_warnings,
     within_store_limits,
 )
-from cronoq_server.engine import Engine, Reconfigured
+from cronoq_server.engine import Engine, Instant, Reconfigured
 from cronoq_server.feeds.expiry import KnownTasks
 from cronoq_server.feeds.former import FormerAttempts
 from cronoq_server.feeds.losses import Losses
@@ -437,7 +437,10 @@ class Server:
                 timeout_s = self._config.store.commit_timeout_s
                 rewrite = partial(self._store.rewrite, self._leadership, timeout_s)
             survey, began = calls.survey(self.api.backend), self._clock.now()
-            lost_until = lineage_of(term).lost_until
+
+            def lost_until() -> Instant | None:
+                return lineage_of(term).updated(getattr(self._store, "forks", ())).lost_until
+
             alerter = Alerter(
                 survey, lambda: self._config, self._shards_answering, began, recorder, lost_until
             )

@@ -177,6 +177,12 @@ class Lineage(msgspec.Struct, frozen=True):
         """The time of the latest restore or other fork that may have lost commits."""
         return max((f.at for f in self.forks if f.loss or not f.keeps_cursors), default=None)
 
+    def updated(self, known: Iterable[Fork]) -> Lineage:
+        """With its forks as they are now known; a former leader may have ruled out a loss."""
+        by_position = {fork.position: fork for fork in known}
+        forks = tuple(by_position.get(fork.position, fork) for fork in self.forks)
+        return msgspec.structs.replace(self, forks=forks)
+
     def lease_floor(self, epoch: int, position: int) -> int:
         """An id above the leases of all earlier terms, also of lost ones; 0 before the first fork.
 

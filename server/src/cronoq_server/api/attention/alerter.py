@@ -62,7 +62,7 @@ class Alerter:
         shards_answering: Callable[[], Mapping[str, bool]],
         began: Now,
         figures: Recorder,
-        lost_until: Instant | None = None,
+        lost_until: Callable[[], Instant | None] = lambda: None,
     ) -> None:
         """`config` returns the settings as last reloaded."""
         self._survey = survey
@@ -70,7 +70,8 @@ class Alerter:
         self._config = config
         self._figures = figures
         self._shards_answering = shards_answering
-        self._tracker = Tracker(began, lost_until)
+        self._tracker = Tracker(began)
+        self._lost_until = lost_until
         self._checking = asyncio.Lock()
         self._succeeded_when_down: dict[str, int] = {}
 
@@ -171,6 +172,7 @@ class Alerter:
             more_failures=found.more_failures,
             outranked=found.outranked,
             resources=found.resources,
+            lost_until=self._lost_until(),
         ):
             await self._apply(change, config, pool)
 
@@ -201,13 +203,19 @@ class Alerter:
                 FAILURES_MAX,
                 with_outboxes=first is None or first.name == config.server.shard,
                 groups_retries=False,
+                is_own_shard=True,
             )
             if found.more_failures:
                 await self._add_hidden_kinds(found, since, excluded)
             if any(pool.name == excluded for pool in pools):
                 context.who = Principal("alerts", pools=frozenset({excluded}))
                 own = await self._survey.take(
-                    excluded, since, FAILURES_MAX, with_outboxes=False, groups_retries=False
+                    excluded,
+                    since,
+                    FAILURES_MAX,
+                    with_outboxes=False,
+                    groups_retries=False,
+                    is_own_shard=True,
                 )
                 found.items += [
                     one for one in own.items if await self._is_other(one, config, excluded)

@@ -57,9 +57,7 @@ class Change(NamedTuple):
 class Tracker:
     """What one leadership has seen of conditions. Which alerts are open is the engine's to know."""
 
-    def __init__(self, began: Now, lost_until: Instant | None = None) -> None:
-        """`lost_until` also covers a loss without a notice: after `raise-epoch`, or dismissed."""
-        self._lost_until = lost_until or 0
+    def __init__(self, began: Now) -> None:
         self._began = began
         self._inherited: set[str] | None = None
         self._present_since: dict[str, Now] = {}
@@ -77,6 +75,7 @@ class Tracker:
         more_failures: bool = False,
         outranked: Container[tuple[str, str]] = (),
         resources: Mapping[str, str] | None = None,
+        lost_until: Instant | None = None,
     ) -> list[Change]:
         """What is due after one survey. A change that is not made is due again after the next.
 
@@ -88,9 +87,10 @@ class Tracker:
             more_failures: Whether it stopped before it had seen all failures.
             outranked: Conditions, each with its pool, that fire no alert but keep one open.
             resources: For each value of a resource that an item names, that resource.
+            lost_until: Also covers a loss without a notice: after `raise-epoch`, or dismissed.
         """
         present: dict[str, tuple[OpenAlert, list[Item]]] = {}
-        lost_at = self._lost_until
+        lost_at = lost_until or 0
         for item in items:
             if item.condition == Condition.STORE_LOSS:
                 lost_at = max(lost_at, item.since_unix_ns)

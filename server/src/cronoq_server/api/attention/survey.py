@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
@@ -14,9 +17,11 @@ from cronoq_server.api.attention import conditions
 from cronoq_server.api.attention.conditions import Condition, Item
 from cronoq_server.api.call_context import call_context, caller, current, missing_shards
 from cronoq_server.api.engine_client import EngineClient
-from cronoq_server.api.messages import validators
-from cronoq_server.api.services.insight import list_failures
-from cronoq_server.engine import SECOND, Instant, resource_of
+from cronoq_server.api.messages import validators, write
+from cronoq_server.api.services.insight import FAILURES, list_failures
+from cronoq_server.engine import SECOND, Instant, TaskFilter, resource_of
+from cronoq_server.runtime.latest_failures import latest_failures
+from cronoq_server.stores.base import StoreError
 
 SHARD_IDS: Final = 1 << 56
 SPAN_MIN_S: Final = 60
@@ -134,6 +139,7 @@ class Survey:
         *,
         with_outboxes: bool,
         groups_retries: bool = True,
+        is_own_shard: bool = False,
     ) -> Findings:
         """Checks one pool, or with an empty name all of the caller's pools and the servers.
 
@@ -143,6 +149,7 @@ class Survey:
             failures_max: How many of the newest failures are counted.
             with_outboxes: Whether the caller may see outboxes.
             groups_retries: Whether retrying tasks are grouped by cause, and not only by pool.
+            is_own_shard: Whether all pools are in this server's store, and all tenants count.
         """
         found, now = Findings(), self.engine.wall()
         items, empty = found.items, task_pb2.Empty()
@@ -174,7 +181,14 @@ class Survey:
         if Operation.LIST_TASKS in PERMISSIONS[caller().role]:
             holds = await _listed(self.list_held, "sequences", pool, found)
             items += (conditions.of_hold(hold, now) for hold in holds)
-            await self._add_failures(found, pool, since, failures_max)
+            failures, found.more_failures = await self._failures(pool, since, failures_max)
+            is_cut_short = found.more_failures and sum(f.count for f in failures) < failures_max
+            if is_cut_short and is_own_shard:
+                names = tuple(one.name for one in pools)
+                with suppress(StoreError, TimeoutError):  # The other conditions must go on.
+                    latest = await self._latest_failures(pool, names, since, failures_max)
+                    failures, found.more_failures = latest or (failures, True)
+            items += failures
             if retries and groups_retries:
                 retries = await self._by_cause(retries, pool)
         else:
@@ -225,7 +239,8 @@ class Survey:
                 page.next_after = edge
         return page
 
-    async def _add_failures(self, found: Findings, pool: str, since: Instant, most: int) -> None:
+    async def _failures(self, pool: str, since: Instant, most: int) -> tuple[list[Item], bool]:
+        """The groups of the newest failed tasks, and whether there may be more."""
         groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
         varied: set[tuple[str, str]] = set()
         after = total = pages = 0
@@ -253,13 +268,39 @@ class Survey:
                 break
             if not after % SHARD_IDS:  # the next shard's failures may be newer
                 total = pages = 0
-        found.more_failures, now = is_partial, self.engine.wall()
-        found.items += (
-            conditions.of_failures(
-                group, varied, now, pool, is_retrying=False, is_partial=is_partial
-            )
-            for group in groups.values()
-        )
+        return self._items(groups.values(), varied, pool, is_partial=is_partial), is_partial
+
+    async def _latest_failures(
+        self, pool: str, pools: tuple[str, ...], since: Instant, most: int
+    ) -> tuple[list[Item], bool] | None:
+        """The same by their ends; None if the store has no such order."""
+        store = self.engine.leader().store
+        if not store.capabilities.searches:
+            return None
+
+        async def read(_: tasks_pb2.ListTasksRequest) -> tasks_pb2.ListTasksResponse:
+            async with asyncio.timeout(self.engine.limits.request_timeout_s):
+                wanted = TaskFilter(pools=pools, statuses=FAILURES, ended_since=since)
+                return write.list_response(await latest_failures(store, wanted, most), sys.maxsize)
+
+        varied: set[tuple[str, str]] = set()
+        page = await list_failures(read, tasks_pb2.ListTasksRequest(), varied)
+        is_partial = bool(page.next_after)
+        return self._items(page.groups, varied, pool, is_partial=is_partial), is_partial
+
+    def _items(
+        self,
+        groups: Iterable[tasks_pb2.FailureGroup],
+        varied: set[tuple[str, str]],
+        pool: str,
+        *,
+        is_partial: bool,
+    ) -> list[Item]:
+        now = self.engine.wall()
+        return [
+            conditions.of_failures(one, varied, now, pool, is_retrying=False, is_partial=is_partial)
+            for one in groups
+        ]
 
     async def failures_of(self, kind: str, since: Instant) -> list[Item]:
         """Some of the newest failures of one kind."""
@@ -276,11 +317,7 @@ class Survey:
             page = await list_failures(self._unforgotten, request, varied)
             if page.groups or not (after := page.next_after):
                 break
-        now, is_partial = self.engine.wall(), bool(page.next_after)
-        return [
-            conditions.of_failures(group, varied, now, "", is_retrying=False, is_partial=is_partial)
-            for group in page.groups
-        ]
+        return self._items(page.groups, varied, "", is_partial=bool(page.next_after))
 
     async def _by_cause(self, totals: list[Item], pool: str) -> list[Item]:
         """Groups one page, since finding all would scan the backlog; the totals cover the rest."""
