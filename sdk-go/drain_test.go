@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -46,6 +47,29 @@ func TestDrain_ReportsWhatBecameOfEachAttempt(t *testing.T) {
 	expected := DrainReport{Finished: []uint64{101}, Interrupted: []uint64{102}, Returned: []uint64{103}}
 	if got := <-report; !reflect.DeepEqual(got, expected) {
 		t.Errorf("got %+v", got)
+	}
+}
+
+func TestWaitReady_MayPrecedeTheStartOfRun(t *testing.T) {
+	server := newScriptedServer(t)
+	worker, err := NewWorker(WorkerOptions{Endpoint: server.endpoint, ConnectTimeout: time.Minute})
+	if err != nil {
+		t.Fatal(err)
+	}
+	Handle(worker, "k", func(context.Context, int) (int, error) { return 0, nil })
+	ctx, cancel := context.WithCancel(within(t))
+	defer cancel()
+	ready := make(chan error, 1)
+	go func() {
+		go func() { _ = worker.Run(ctx) }()
+		ready <- worker.WaitReady(ctx)
+	}()
+	stream := server.next(t)
+	stream.next()
+	answer := &pb.Registered{Slots: 1, ProtocolVersion: protocolVersion}
+	stream.send(&pb.ServerMessage{Message: &pb.ServerMessage_Registered{Registered: answer}})
+	if err := <-ready; err != nil {
+		t.Error(err)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"os/signal"
 	"sync"
 	"syscall"
+	"time"
 )
 
 // Worker runs the handlers that were given to it by [Handle] for the tasks of one pool. A broken
@@ -23,6 +24,8 @@ type Worker struct {
 	stopHealth func()
 	// hasEarlyStop is whether Stop was called before the first start.
 	hasEarlyStop bool
+	// firstStart is closed by the first start.
+	firstStart chan struct{}
 }
 
 // NewWorker makes a worker; it does nothing before Run or Start. It fails when an option is out of
@@ -33,7 +36,7 @@ func NewWorker(options WorkerOptions) (*Worker, error) {
 		return nil, err
 	}
 	handlers := &handlerSet{byKind: map[string]handler{}}
-	return &Worker{options: filled, connection: connection, handlers: handlers}, nil
+	return &Worker{options: filled, connection: connection, handlers: handlers, firstStart: make(chan struct{})}, nil
 }
 
 // String names endpoint, pool and slots; a token is never shown.
@@ -71,6 +74,9 @@ func (w *Worker) Start() error {
 	if err != nil {
 		return err
 	}
+	if !w.handlers.isFixed {
+		close(w.firstStart)
+	}
 	w.handlers.isFixed, w.stopHealth = true, stopHealth
 	w.present = newWorkerRun(w.options, w.connection, w.handlers)
 	w.present.lacksSchedules.Store(len(w.schedules) > 0)
@@ -82,8 +88,14 @@ func (w *Worker) Start() error {
 }
 
 // WaitReady waits until the worker receives work. It fails with ErrGaveUp when it never will, with
-// ErrClosed when it is stopped, and when the context ends.
+// ErrClosed when it is stopped, and when the context ends. It may follow `go worker.Run(ctx)`: a worker
+// that has never started gets its ConnectTimeout to do so.
 func (w *Worker) WaitReady(ctx context.Context) error {
+	select {
+	case <-w.firstStart:
+	case <-ctx.Done():
+	case <-time.After(w.connection.connectTimeout):
+	}
 	present, err := w.current()
 	if err != nil {
 		return err

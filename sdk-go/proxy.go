@@ -1,0 +1,75 @@
+package cronoq
+
+import (
+	"bufio"
+	"context"
+	"encoding/base64"
+	"fmt"
+	"net"
+	"net/http"
+	"net/url"
+
+	"google.golang.org/grpc"
+)
+
+// Connections through the proxy that HTTPS_PROXY names. gRPC's own would wait for the answer to
+// CONNECT without a time limit, and not try again meanwhile.
+
+// proxyOptions returns the options that reach an endpoint through its proxy; none without one.
+func proxyOptions(to endpoint) []grpc.DialOption {
+	proxy, err := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: "https", Host: to.target()}})
+	if err != nil || proxy == nil { // gRPC reports that error with each call.
+		return nil
+	}
+	return []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, target string) (net.Conn, error) {
+		return openTunnel(ctx, proxy, target)
+	})}
+}
+
+// openTunnel connects to a target through a proxy, until the context ends.
+func openTunnel(ctx context.Context, proxy *url.URL, target string) (net.Conn, error) {
+	address := net.JoinHostPort(proxy.Hostname(), or(proxy.Port(), "443")) // gRPC's default.
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	reader := bufio.NewReader(conn)
+	err = requestTunnel(conn, reader, proxy.User, target)
+	if !stop() {
+		err = fmt.Errorf("no answer to CONNECT: %w", ctx.Err())
+	}
+	if err != nil {
+		_ = conn.Close()
+		return nil, fmt.Errorf("proxy %s: %w", address, err)
+	}
+	return tunnel{conn, reader}, nil
+}
+
+func requestTunnel(conn net.Conn, reader *bufio.Reader, user *url.Userinfo, target string) error {
+	request := &http.Request{
+		Method: http.MethodConnect, URL: &url.URL{Host: target},
+		Header: http.Header{"User-Agent": {"grpc-go/" + grpc.Version}},
+	}
+	if user != nil {
+		password, _ := user.Password()
+		credentials := base64.StdEncoding.EncodeToString([]byte(user.Username() + ":" + password))
+		request.Header.Set("Proxy-Authorization", "Basic "+credentials)
+	}
+	if err := request.Write(conn); err != nil {
+		return err
+	}
+	response, err := http.ReadResponse(reader, request) // Its body is the tunnel, so it stays open.
+	if err == nil && response.StatusCode != http.StatusOK {
+		err = fmt.Errorf("CONNECT was answered with %s", response.Status)
+	}
+	return err
+}
+
+// tunnel is a connection whose first bytes may have arrived with the proxy's answer.
+type tunnel struct {
+	net.Conn
+	reader *bufio.Reader
+}
+
+func (t tunnel) Read(into []byte) (int, error) { return t.reader.Read(into) }
