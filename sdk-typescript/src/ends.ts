@@ -37,7 +37,7 @@ export class Retryable extends Error {
     withFailure(this, failure);
     const wait = options.retryAfterMs;
     if (wait !== undefined && !Number.isFinite(wait)) {
-      throw new RangeError(`retryAfterMs: must be finite, got ${wait}`);
+      throw new RangeError(`retryAfterMs: must be a finite number, got the ${typeof wait} ${wait}`);
     }
     this.retryAfterMs = wait && Math.max(0, wait);
   }
@@ -58,7 +58,9 @@ export class Snooze extends Retryable {
    */
   constructor(delayMs: number, reason = "", options: ErrorOptions = {}) {
     if (!Number.isFinite(delayMs)) {
-      throw new RangeError(`delayMs: must be finite, got ${delayMs}`);
+      throw new RangeError(
+        `delayMs: must be a finite number, got the ${typeof delayMs} ${delayMs}`,
+      );
     }
     super(reason, { ...options, retryAfterMs: delayMs });
     this.name = "Snooze";

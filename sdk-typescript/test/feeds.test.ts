@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { EventEmitter, getEventListeners, once } from "node:events";
 import { Readable } from "node:stream";
 import { it } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { Client, Worker } from "../src/index.js";
 import { startTestServer } from "../src/testing.js";
@@ -102,4 +103,25 @@ it("an idle watch or feed ends when its stream is destroyed", async () => {
     }
   }
   assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+it("a chunk that is refused ends no process, and is named only if nobody awaits it", async () => {
+  await using server = await soon(startTestServer());
+  const { endpoint } = server;
+  const warnings: string[] = [];
+  const warn = (text: string): void => void warnings.push(text);
+  await using client = new Client({ endpoint, logger });
+  await using worker = new Worker({ endpoint, logger: { ...logger, warn } });
+  worker.handler("stream", async (_payload, attempt) => {
+    await assert.rejects(attempt.emit("x".repeat(70_000)), /too large/);
+    void attempt.emit("x".repeat(80_000));
+    await nextTurn();
+    return "done";
+  });
+  worker.start();
+  assert.equal(await soon((await client.submit("stream", null)).result()), "done");
+  assert.match(
+    warnings.join(),
+    /^task \d+: a chunk .* was dropped: chunk too large \(80002 > 65536\)$/,
+  );
 });

@@ -46,6 +46,16 @@ export class Interceptor {
   }
 }
 
+/** Hides an error that is about to be thrown, and calls `warn` if nothing handles it in this turn. */
+export function warnIfUnhandled(error: object, warn: () => void): void {
+  new Interceptor().add(error);
+  void nextTurn().then(() => {
+    if (isUnhandled(error)) {
+      warn();
+    }
+  });
+}
+
 type Emit = (event: string | symbol, ...args: unknown[]) => boolean;
 const filters = new WeakSet<Emit>();
 

@@ -2,7 +2,7 @@
 
 import { types } from "node:util";
 
-import { OutputUnavailableError, PayloadError, TooLargeError } from "../errors.js";
+import { CronoqError, OutputUnavailableError, PayloadError, TooLargeError } from "../errors.js";
 import { failureField } from "../failure-info.js";
 import { CHUNK_BYTES_MAX } from "../feeds/writer.js";
 import { Priority as WirePriority } from "../gen/cronoq/v1/task.js";
@@ -11,6 +11,7 @@ import type { WithSchema } from "../payloads/schema.js";
 import { LogLevel, Priority, type TaskStatus } from "../spec.js";
 import { JournalCalls } from "../steps/calls.js";
 import { usedJournal } from "../steps/journal.js";
+import { warnIfUnhandled } from "../steps/unhandled.js";
 import { tagsOf, traceContextOf } from "../transport/columns.js";
 import {
   checkedId,
@@ -231,15 +232,28 @@ export class Attempt extends JournalCalls {
 
   /**
    * Sends a chunk of live output to the readers of `Client.follow`, encoded like an output. Waits up
-   * to 5 s while the server is behind. Sends nothing while the handler is replaying its journal.
+   * to 5 s while the server is behind. Sends nothing while the handler is replaying its journal. If the
+   * promise is dropped, as by an event listener, a refused chunk only causes a warning.
    *
    * @throws {PayloadError} The value cannot be encoded.
    * @throws {TooLargeError} It takes more than 64 KiB.
    */
   async emit(value: unknown): Promise<void> {
-    const chunk = encodeOutput(this.#host.codec, value);
-    if (chunk.payload.length > CHUNK_BYTES_MAX) {
-      throw new TooLargeError(`chunk too large (${chunk.payload.length} > ${CHUNK_BYTES_MAX})`);
+    let chunk;
+    try {
+      chunk = encodeOutput(this.#host.codec, value);
+      if (chunk.payload.length > CHUNK_BYTES_MAX) {
+        throw new TooLargeError(`chunk too large (${chunk.payload.length} > ${CHUNK_BYTES_MAX})`);
+      }
+    } catch (error) {
+      if (error instanceof CronoqError) {
+        warnIfUnhandled(error, () => {
+          const text = `a chunk of live output was dropped: ${error.message}`;
+          this.#host.logger.warn(`task ${this.taskId}: ${text}`);
+          this.log(text, "warning");
+        });
+      }
+      throw error;
     }
     if (!this.#run.isReplaying) {
       await this.#host.emit(this.#run, chunk);
