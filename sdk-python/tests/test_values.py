@@ -1,5 +1,6 @@
 """A value arrives equal, or is refused when it is encoded."""
 
+import collections
 import dataclasses
 import json
 import math
@@ -169,3 +170,30 @@ def test_a_secret_beneath_an_unrelated_serializer_is_a_loss():
     assert b"***" in JsonCodec(strict=True).encode(Keys(keys=[Key(pin="*" * 10)]))[0]
     with pytest.raises(PayloadError, match="keys holds a secret"):
         JsonCodec(strict=True).encode(Keys(keys=[Key(pin=pydantic.SecretStr("1"))]))
+
+
+class Messages(collections.UserList, list):
+    """Like Django's `ErrorList`."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Review:
+    """A record around such a list."""
+
+    errors: Any
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """Another kind of record."""
+
+    reviews: tuple[Review, ...]
+    notes: list[str]
+
+
+@each_codec
+def test_a_list_that_keeps_its_items_in_an_attribute_arrives_whole(codec):
+    """The built-in list that it also extends is empty."""
+    value = Verdict((Review({"amount": Messages(["too high"])}),), [])
+    sent = codec.decode(*codec.encode(value), Any)
+    assert sent == {"reviews": [{"errors": {"amount": ["too high"]}}], "notes": []}
+    assert type(value.reviews[0].errors["amount"]) is Messages

@@ -22,6 +22,7 @@ import django
 
 django.setup()
 
+from django import forms
 from django.conf import settings
 from django.core import checks
 from django.core.cache import cache
@@ -43,6 +44,8 @@ from django.utils.module_loading import import_string
 from shop import added, tasks
 
 from cronoq import (
+    JsonCodec,
+    MsgpackCodec,
     Priority,
     RetryPolicy,
     ScheduleSpec,
@@ -50,6 +53,8 @@ from cronoq import (
     TaskFilter,
     TaskSpec,
     TaskStatus,
+    TransformingCodec,
+    ZlibTransform,
 )
 from cronoq.django import Backend, _reloading
 from cronoq.django._tasks_api import exceptions, task_backends
@@ -839,6 +844,25 @@ class Command(Case):
             assert client.submit("shop.tasks.purge", payload).result()["return_value"] == value
         end = client.submit("shop.tasks.purge", {"args": [], "days": 30}).wait()
         assert (end.status, "'days' belongs in" in end.message) == (TaskStatus.FAILED, True)
+
+    def test_other_sdks_forms_of_arguments_are_read(self):
+        packed = TransformingCodec(MsgpackCodec(), [ZlibTransform(min_bytes=0)])
+        for codec, value, days in (
+            (JsonCodec(), None, 7),
+            (MsgpackCodec(), {"days": 30}, 30),
+            (packed, {"days": "x" * 2000}, "x" * 2000),
+        ):
+            payload, content_type = codec.encode(value)
+            handle = client.submit("shop.tasks.purge", payload, content_type=content_type)
+            assert handle.result(timeout=60)["return_value"] == [days, 0]
+            assert tasks.purge.get_result(str(handle.id)).return_value == [days, 0]
+
+    def test_form_errors_keep_their_messages(self):
+        class Claim(forms.Form):
+            amount = forms.IntegerField()
+
+        payload, _ = JsonCodec().encode(Claim({"amount": "x"}).errors)
+        assert payload == b'{"amount":["Enter a whole number."]}'
 
     def test_only_a_task_without_a_key_is_read_by_its_id(self):
         handle = client.submit("shop.tasks.own_status", {})

@@ -123,12 +123,12 @@ def _parts_of(values: list[Any], kind: Any) -> Iterable[Any]:
         return map(str, values)
     if issubclass(kind, str):
         return map(str.__str__, values)
-    names = _written_attributes(kind)
+    names = written_attributes(kind)
     return chain.from_iterable(map(getattr, values, repeat(name), repeat(None)) for name in names)
 
 
 @functools.lru_cache(maxsize=1024)
-def _written_attributes(kind: type) -> tuple[str, ...]:
+def written_attributes(kind: type) -> tuple[str, ...]:
     if issubclass(kind, enum.Enum):
         return ("value",)
     if dataclasses.is_dataclass(kind):

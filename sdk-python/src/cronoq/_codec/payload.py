@@ -48,6 +48,7 @@ from .text_bytes import (
 from .time_units import MILLISECONDS_MARK
 from .times import check_offsets
 from .type_parts import allows_bytes, is_union, unwrap
+from .user_lists import has_user_list, with_plain_lists
 
 BYTES_TYPE = "application/octet-stream"
 JSON_TYPE = "application/json"
@@ -114,6 +115,8 @@ class _ValueCodec:
         marks.clear()
         try:
             payload = self._encode(value)
+            if has_user_list(value, payload, is_json=self._encode is _encode_json):
+                return _ValueCodec.encode(self, with_plain_lists(value))
             while losses:
                 refuse_or_warn(type(value).__name__, losses.pop(), strict=self.strict)
             return payload, self.content_type + self._parameters(value, payload, marks)

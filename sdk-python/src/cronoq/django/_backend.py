@@ -336,7 +336,7 @@ class Backend(BaseTaskBackend):
     def _read_task(self, key: str) -> Any:
         detail = self._detail(key)
         info = detail.task
-        call = results.read_call(detail.spec.payload)
+        call = results.read_call(detail.spec.payload, detail.spec.content_type)
         result = results.load_result(self.alias, key, info.kind, info.pool, call)
         results.apply_detail(result, detail)
         if info.status is TaskStatus.SUCCEEDED:
@@ -352,7 +352,8 @@ class Backend(BaseTaskBackend):
             return None
         task, message = json.loads(row[0]), row[1]
         try:
-            call = results.read_call(base64.b64decode(task["payload_base64"]))
+            payload = base64.b64decode(task["payload_base64"])
+            call = results.read_call(payload, task.get("content_type") or "")
             result = results.load_result(self.alias, key, task["kind"], task["pool"], call)
         except (KeyError, ImportError, errors.PayloadError):  # not written by this backend
             return None

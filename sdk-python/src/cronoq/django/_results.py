@@ -12,13 +12,23 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from cronoq import JsonCodec, PayloadError, Priority, TaskDetail, TaskStatus
+from cronoq import (
+    JsonCodec,
+    PayloadError,
+    Priority,
+    TaskDetail,
+    TaskStatus,
+    TransformingCodec,
+    ZlibTransform,
+)
+from cronoq._codec.payload import MSGPACK_TYPE, TRANSFORM_MARK, plain_type
 from cronoq.views import AttemptRecord
 
 from ._imports import count_waits
 from ._tasks_api import base
 
 CODEC = JsonCodec()
+_ANY_CODEC = TransformingCodec(CODEC, [ZlibTransform()])
 UNKNOWN_WORKER = "unknown"
 _REPORTED = re.compile(r"([\w.<>]+): [^\n]*\n\n(.*)", re.DOTALL)
 _CANCELS = ("cancelled_by_worker", "cancelled_by_client")
@@ -40,16 +50,21 @@ class NotATaskError(ImportError):
     """The kind names something that is not decorated with `@task`."""
 
 
-def read_call(payload: bytes) -> Call:
+def read_call(payload: bytes, content_type: str) -> Call:
     """Decodes a call, or a plain object of keyword arguments.
 
     Raises:
         PayloadError: It is neither, or has fields that would be dropped.
     """
-    fields = CODEC.decode(payload or b"{}", "application/json", dict[str, msgspec.Raw])
+    # Any other type is read as JSON, since a sender of raw bytes may name none.
+    if TRANSFORM_MARK in content_type or plain_type(content_type) == MSGPACK_TYPE:
+        payload, _ = CODEC.encode(_ANY_CODEC.decode(payload, content_type, Any))
+    if payload.strip() in (b"", b"null"):
+        return Call()
+    fields = CODEC.decode(payload, "application/json", dict[str, msgspec.Raw])
     if "enqueued_at" not in fields:  # else a backend wrote it, which may be newer than this one
         if not fields.keys() & {"args", "kwargs"}:
-            return Call(kwargs=CODEC.decode(payload or b"{}", "application/json", dict[str, Any]))
+            return Call(kwargs=CODEC.decode(payload, "application/json", dict[str, Any]))
         if unknown := sorted(fields.keys() - Call.__struct_fields__):
             raise PayloadError(f'beside "args" or "kwargs", {unknown[0]!r:.80} belongs in "kwargs"')
     call: Call = CODEC.decode(payload, "application/json", Call)

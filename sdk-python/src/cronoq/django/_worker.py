@@ -234,7 +234,7 @@ class DjangoWorkers:
     def _load(self, attempt: Attempt) -> tuple[results.Call, Any]:
         backend, key = self._backend, attempt.key or str(attempt.task_id)
         try:
-            call = results.read_call(attempt.payload)
+            call = results.read_call(attempt.payload, attempt.content_type)
         except PayloadError as error:
             raise Permanent(error_message(error)) from error
         try:
