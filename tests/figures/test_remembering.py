@@ -508,6 +508,32 @@ async def test_a_subtask_that_expired_is_warned_of_and_recovers_when_forgotten()
         assert (group.failed, group.redriven, group.recovered) == (1, 1, 1)
 
 
+async def test_deleting_a_repaired_task_does_not_bring_back_its_subtasks_failure(tmp_path):
+    """Only the starter's journal tells that the subtask was forgotten."""
+    config = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
+    async with serving(config) as edge, Client(str(edge.server.address)) as client:
+        worker, broken = Worker(endpoint=str(edge.server.address)), True
+
+        @worker.handler("hotel")
+        async def hotel(_: Attempt) -> None:
+            if broken:
+                raise Permanent("sold out")
+
+        @worker.handler("trip")
+        async def trip(task: Attempt) -> None:
+            await task.subtask("hotel")
+
+        async with worker:
+            root = await client.submit("trip")
+            await client.wait(root)
+            assert {one.kind for one in (await client.attention()).items} == {"trip", "hotel"}
+            broken = False
+            await client.redrive(root, from_start=True)
+            await client.wait(root)
+        await client.delete(root)
+        assert not (await client.attention()).items
+
+
 async def test_a_forgotten_compensation_that_failed_still_needs_attention():
     """It is still owed."""
     async with scene() as now, shop_of(now.edge) as shop:

@@ -19,16 +19,21 @@ from cronoq_server.stores.base import FinishedQuery, Store
 
 
 async def forgotten_among(store: Store, starters: Mapping[int, int]) -> set[int]:
-    """Which of some subtasks are forgotten; `starters` has the starter of each."""
+    """Which of some subtasks are forgotten; `starters` has the starter of each.
+
+    Below a starter that is gone, all count as forgotten: nothing tells, and none can be redriven.
+    """
     found: set[int] = set()
     links = {task_id: (task_id, starter) for task_id, starter in starters.items()}
     while links:  # one level of their trees at a time
-        journals, above = await _read_starters(store, {starter for _, starter in links.values()})
+        ids = {starter for _, starter in links.values()}
+        journals, above, gone = await _read_starters(store, ids)
         kept = {one: await _subtasks(store, one, journal) for one, journal in journals.items()}
         found.update(
             task_id
             for task_id, (child, starter) in links.items()
-            if starter in journals and _has_forgotten(journals[starter], kept[starter], child)
+            if starter in gone
+            or (starter in journals and _has_forgotten(journals[starter], kept[starter], child))
         )
         links = {
             task_id: (starter, above[starter])
@@ -40,7 +45,7 @@ async def forgotten_among(store: Store, starters: Mapping[int, int]) -> set[int]
 
 async def forgotten_by(store: Store, ids: Collection[int]) -> AsyncIterator[StoredTask]:
     """All that these tasks have forgotten."""
-    journals, _ = await _read_starters(store, ids)
+    journals, _, _ = await _read_starters(store, ids)
     level: list[int] = []
     for starter, journal in journals.items():
         assert journal.forgotten is not None
@@ -63,8 +68,8 @@ async def forgotten_by(store: Store, ids: Collection[int]) -> AsyncIterator[Stor
 
 async def _read_starters(
     store: Store, ids: Collection[int]
-) -> tuple[dict[int, JournalState], dict[int, int]]:
-    """The journals of those that have forgotten subtasks, and the starters of the ended ones."""
+) -> tuple[dict[int, JournalState], dict[int, int], set[int]]:
+    """The journals of those that have forgotten subtasks, the ended ones' starters, the gone."""
     journals: dict[int, JournalState | None] = {}
     above: dict[int, int] = {}
     async for part in finished_parts(store, ids):
@@ -76,7 +81,9 @@ async def _read_starters(
     for at in range(0, len(live), SUBTASKS_AT_ONCE):
         changes = await last_changes(store, live[at : at + SUBTASKS_AT_ONCE])
         journals |= {one: change.journal for one, change in changes.items()}
-    return {one: state for one, state in journals.items() if state and state.forgotten}, above
+    gone = set(ids) - journals.keys() if store.capabilities.remembers else set()
+    forgetful = {one: state for one, state in journals.items() if state and state.forgotten}
+    return forgetful, above, gone
 
 
 async def _subtasks(store: Store, task_id: int, journal: JournalState | None) -> set[int] | None:
