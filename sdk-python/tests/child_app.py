@@ -140,8 +140,13 @@ def hang_in_a_group(how: str, attempt: Attempt):
             may_begin.set()
             if how == "shield":
                 await shielded
+        Path("went-on").touch()
 
-    attempt.step_blocking("work", lambda: asyncio.run(work()))
+    async def nested():
+        async with asyncio.TaskGroup() as outer:
+            outer.create_task(work())
+
+    attempt.step_blocking("work", lambda: asyncio.run(nested() if how == "nested" else work()))
 
 
 @task

@@ -715,7 +715,9 @@ def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
     assert worker.wait(PATIENCE_S) == 0
 
 
-@pytest.mark.parametrize("how", ["plain", "shield", *["eager"] * (sys.version_info >= (3, 12))])
+@pytest.mark.parametrize(
+    "how", ["plain", "nested", "shield", *["eager"] * (sys.version_info >= (3, 12))]
+)
 def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
     """It ignores a cancelled member, and the step would be recorded without that one's work."""
     task = site.submit("hang_in_a_group", {"how": how})
@@ -726,6 +728,7 @@ def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
     assert site.client.get(task).status is not TaskStatus.SUCCEEDED
     assert not site.client.detail(task).entries
     assert how != "shield" or site.has("committed")
+    assert how == "eager" or not site.has("went-on")
 
 
 def test_a_handler_that_outlives_its_task_does_not_keep_a_worker_from_ending(site):

@@ -11,10 +11,8 @@ import os
 import select
 import signal
 import socket
-import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -31,33 +29,8 @@ from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import StepRecord
 
 from . import _messages as messages
+from ._cancellation import pass_on_cancellation
 from ._options import DEATH_HOOKS_S
-
-
-def _pass_on_cancellation(struck: asyncio.Task[Any], error: BaseException) -> None:
-    """Cancels the event loop's main task with the one in which an error is about to be raised.
-
-    A `TaskGroup` ignores a cancelled member, and would return without a part of its work.
-    Other tasks get the cancellation from the main one, so that `shield` holds.
-    """
-    tasks = asyncio.all_tasks()
-    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
-    frames = [frame for frame in frames if frame.f_globals.get("__package__") == "asyncio"]
-    runners = [frame for frame in frames if frame.f_code.co_name in ("run", "run_until_complete")]
-    named = [value for frame in runners for value in frame.f_locals.values()]
-    main = [task for task in tasks if any(task is value for value in named)]
-
-    def cancel() -> None:
-        for task in main or asyncio.all_tasks():
-            if task is not struck and not task.cancelling():
-                task.cancel()
-
-    # An eager task runs within `create_task`, and its group can end before any callback.
-    is_eager = any(frame.f_code.co_name == "create_task" for frame in frames)
-    if is_eager and isinstance(error, asyncio.CancelledError):
-        cancel()
-    else:
-        struck.add_done_callback(lambda _: cancel() if struck.cancelled() else None)
 
 
 class Interrupter:
@@ -79,7 +52,7 @@ class Interrupter:
             self._pending = None
             with contextlib.suppress(RuntimeError):  # No event loop runs.
                 if (struck := asyncio.current_task()) is not None:
-                    _pass_on_cancellation(struck, error)
+                    pass_on_cancellation(struck, error)
             raise error
 
     def call(self, function: Callable[..., Any], *arguments: Any, is_allowed: bool) -> Any:
