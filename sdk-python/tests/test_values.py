@@ -197,3 +197,19 @@ def test_a_list_that_keeps_its_items_in_an_attribute_arrives_whole(codec):
     sent = codec.decode(*codec.encode(value), Any)
     assert sent == {"reviews": [{"errors": {"amount": ["too high"]}}], "notes": []}
     assert type(value.reviews[0].errors["amount"]) is Messages
+
+
+@each_codec
+def test_such_a_list_arrives_whole_from_a_model_and_spares_other_user_lists(codec):
+    """A `UserList` that is a record is written as one."""
+
+    class Form(BaseModel):
+        errors: dict
+
+    @dataclasses.dataclass
+    class Bag(collections.UserList):
+        data: list
+
+    value = [Form(errors={"amount": Messages(["too high"])}), Bag([1]), []]
+    sent = codec.decode(*codec.encode(value), Any)
+    assert sent == [{"errors": {"amount": ["too high"]}}, {"data": [1]}, []]

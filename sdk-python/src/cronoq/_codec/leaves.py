@@ -105,10 +105,15 @@ def may_have_bytes(value: Any, packed: bytes | None) -> bool:
     except (TypeError, OverflowError):  # It has a model, or another value that needs a conversion.
         return True
     # MessagePack's markers of binary, which numbers and text may have by chance.
-    level = [value] if 0xC4 in packed or 0xC5 in packed or 0xC6 in packed else []
+    return (0xC4 in packed or 0xC5 in packed or 0xC6 in packed) and not is_plain(value)
+
+
+def is_plain(value: Any) -> bool:
+    """Whether a value without a cycle has only text, numbers and built-in collections."""
+    level = [value]
     while level and _PLAIN.issuperset(map(type, level)):
         level = gc.get_referents(*level)
-    return bool(level)
+    return not level
 
 
 def _parts_of(values: list[Any], kind: Any) -> Iterable[Any]:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from .leaves import by_class, written_attributes
+from .leaves import by_class, is_plain, written_attributes
 
 _EMPTY_PACKED = 0x90
 
@@ -21,7 +21,8 @@ def has_user_list(value: Any, encoded: bytes, *, is_json: bool) -> bool:
     return (
         (b"[]" in encoded if is_json else _EMPTY_PACKED in encoded)
         and any(issubclass(cls, list) for cls in UserList.__subclasses__())
-        and any(issubclass(cls, UserList) for cls, _ in by_class(value))
+        and not is_plain(value)
+        and _contains_one(value)
     )
 
 
@@ -31,7 +32,7 @@ def with_plain_lists(value: Any) -> Any:
         return {key: with_plain_lists(item) for key, item in dict.items(value)}
     if isinstance(value, list | tuple):
         return list(map(with_plain_lists, value))
-    if not any(issubclass(cls, UserList) for cls, _ in by_class(value)):
+    if not _contains_one(value):
         return value
     record = copy.copy(value)
     if isinstance(value, msgspec.Struct):
@@ -41,3 +42,7 @@ def with_plain_lists(value: Any) -> Any:
         for name in written_attributes(value.__class__):
             object.__setattr__(record, name, with_plain_lists(getattr(value, name)))
     return record
+
+
+def _contains_one(value: Any) -> bool:
+    return any(issubclass(cls, UserList) and issubclass(cls, list) for cls, _ in by_class(value))

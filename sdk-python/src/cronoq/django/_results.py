@@ -57,7 +57,7 @@ def read_call(payload: bytes, content_type: str) -> Call:
         PayloadError: It is neither, or has fields that would be dropped.
     """
     # Any other type is read as JSON, since a sender of raw bytes may name none.
-    if TRANSFORM_MARK in content_type or plain_type(content_type) == MSGPACK_TYPE:
+    if payload and (TRANSFORM_MARK in content_type or plain_type(content_type) == MSGPACK_TYPE):
         payload, _ = CODEC.encode(_ANY_CODEC.decode(payload, content_type, Any))
     if payload.strip() in (b"", b"null"):
         return Call()
