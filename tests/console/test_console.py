@@ -182,6 +182,16 @@ async def test_schedules_are_paged_and_searched(visit: Callable[..., Any]) -> No
     assert not tab.complaints
 
 
+async def test_a_schedule_is_found_behind_names_that_contain_its_own(visit) -> None:
+    """They fill the first page of the search."""
+    tab: Visit = await visit("[limits]\nmax_list = 2\n")
+    for name in ("a-report", "b-report", "report"):
+        await put(tab.edge, name)
+    await tab.go("schedules?open=report", "Schedule report")
+    await expect(tab.page.locator("td[data-label=Name]")).to_have_text(["report"])
+    assert not tab.complaints
+
+
 async def test_a_task_is_found_by_its_status_and_put_back(visit: Callable[..., Any]) -> None:
     """Filter, open, retry: what an operator does at night."""
     tab: Visit = await visit(CONFIG)

@@ -65,9 +65,21 @@ export function usePoll(path, everyMs) {
 
 const PAGE_SIZE = 500;
 
-// One page of "schedules" or "workers".
-export function useListing(of, filter, everyMs) {
-  return usePoll(`/v1/${of}${query({ ...filter, limit: PAGE_SIZE })}`, everyMs);
+// One page of "schedules", "workers" or "kinds". With a name, all of that name: the server searches only for parts.
+export function useListing(of, filter, everyMs, name) {
+  const pathOf = (more) => `/v1/${of}${query({ ...filter, ...more, limit: PAGE_SIZE })}`;
+  return useLoad(JSON.stringify([pathOf(), name]), async (signal) => {
+    if (!name) return call(pathOf(), { signal });
+    const found = { [of]: [], unavailable_shards: [] };
+    let after = null;
+    do {
+      const page = await call(pathOf({ text: name, after }), { signal });
+      found[of].push(...page[of].filter((one) => one.name === name));
+      found.unavailable_shards = [...new Set([...found.unavailable_shards, ...(page.unavailable_shards ?? [])])];
+      after = page.next_after;
+    } while (after);
+    return found;
+  }, everyMs, POLL_REST_MAX_MS);
 }
 
 // Ids are consecutive, except for large jumps between leaders and between shards.

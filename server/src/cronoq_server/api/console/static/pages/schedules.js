@@ -78,8 +78,8 @@ export function Schedules({ who, values }) {
   const open = values.get("open") ?? "";
   const pool = values.get("pool") ?? "";
   const filter = { open, pool, text: values.get("text") ?? "", after: values.get("after") };
-  const [view, error, again] = useListing("schedules", { pool, text: open || filter.text, after: filter.after }, 5000);
-  const rows = view?.schedules.filter((one) => !open || one.name === open);
+  const [view, error, again] = useListing("schedules", { pool, text: filter.text, after: filter.after }, 5000, open);
+  const rows = view?.schedules;
   const lastRuns = useLastRuns(rows, seesAll(who));
   const why = open && rows?.length > 0 && missed(rows[0]);
   const title = open ? `Schedule ${open}` : "Schedules";

@@ -12,7 +12,7 @@ const RUNNING_MAX = 10_000;
 export function Workers({ who, values }) {
   const [name, pool] = [values.get("name"), values.get("pool")];
   const filter = { name, pool, text: values.get("text") ?? "", after: values.get("after") };
-  const [view, error] = useListing("workers", { pool, text: name ?? filter.text, after: filter.after }, 3000);
+  const [view, error] = useListing("workers", { pool, text: filter.text, after: filter.after }, 3000, name);
   const [running, tasksError] = useTasks(name && seesAll(who) && { pool, status: "running" }, RUNNING_MAX, 5000);
   const [all] = usePoll("/v1/pools", 3000);
   const matches = (one) => (!pool || one.pool === pool) && (name ? one.name === name : includesInAnyCase(one.name, filter.text));
@@ -23,7 +23,7 @@ export function Workers({ who, values }) {
     ${!name && html`<${Find} label="Part of a worker's name" text=${filter.text} address=${(text) => `#/workers${query({ pool, text })}`}/>`}
     <${Trouble} error=${error ?? tasksError}/>
     <${Missing} shards=${view?.unavailable_shards}/>
-    <section class="card"><${WorkerTable} missing=${view?.unavailable_shards} workers=${view?.workers.filter((one) => !name || one.name === name)}/>
+    <section class="card"><${WorkerTable} missing=${view?.unavailable_shards} workers=${view?.workers}/>
       <${Pager} path="workers" filter=${filter} next=${view?.next_after}/></section>
     <${LostWorkers} pools=${all?.pools} matches=${matches}/>
     ${running && html`<section class="card"><h2>Running now</h2><${TaskTable} page=${{ ...running, tasks: running.tasks.filter((task) => task.worker === name) }} error=${tasksError}/></section>`}`;
