@@ -644,3 +644,20 @@ async def test_the_silence_timeout_is_raised_around_a_large_message(edge, size, 
     assert before.silence_timeout_ms == timeout_ms
     assert (await worker.stream.read()).silence_timeout_ms == 15_000
     await worker.close()
+
+
+@pytest.mark.parametrize(
+    ("keepalives", "drains", "is_kept"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+async def test_a_half_close_without_a_drain_is_a_break(edge, keepalives, drains, is_kept):
+    """WP-37; Node sends one before it resets a stream."""
+    worker = await edge.worker(keepalives=keepalives)
+    task_id = await edge.submit(retry={"max_attempts": 1})
+    (lease,) = await worker.leases(1)
+    await worker.say(heartbeats={"number": 1, "leases": [lease.lease], "last_lease": lease.lease})
+    if drains:
+        await worker.say(set_slots={"slots": 0})
+    await worker.close()
+    await edge.submit()  # It is committed after the end of the session.
+    assert (await edge.status(task_id) == task_pb2.TASK_STATUS_RUNNING) is is_kept

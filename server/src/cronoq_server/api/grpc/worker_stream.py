@@ -246,6 +246,7 @@ class WorkerStream:
         self._is_waiting = False
         self._unwritten: list[int] = []
         self._is_half_closed = False
+        self._is_draining = not self._registration.slots
 
     async def run(self) -> None:
         """Reads and writes until either side is done.
@@ -265,7 +266,8 @@ class WorkerStream:
             await asyncio.wait((reader, writer), return_when=asyncio.FIRST_COMPLETED)
             if reader.done() and not reader.cancelled() and reader.exception() is None:
                 await asyncio.sleep(BREAK_NOTICE_S)
-                clean = True
+                # Node half-closes a stream that it cancels, and a proxy may pass that on alone.
+                clean = self._is_draining or not self._registration.keepalives
         finally:
             session.lost(clean, self._unwritten)
             self._release_admission()
@@ -327,7 +329,8 @@ class WorkerStream:
                 await self._intake.take(message.feeds)
             elif which == "set_slots":
                 (self._quarantine or session).set_slots(message.set_slots.slots)
-                self._intake.set_draining(not message.set_slots.slots)
+                self._is_draining = not message.set_slots.slots
+                self._intake.set_draining(self._is_draining)
             elif which == "next_message_bytes":
                 await self._await_admission(message.next_message_bytes)
             elif which == "register":
