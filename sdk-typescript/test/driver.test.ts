@@ -224,6 +224,18 @@ describe("runTask", () => {
     assert.deepEqual(run.subtasks, [{ name: "double", kind: "double", payload: 4 }]);
   });
 
+  it("ends the log of a failed attempt with its error, as a worker does", async () => {
+    const run = await execute((attempt) => {
+      attempt.log("start");
+      return Promise.reject(new Permanent("declined"));
+    });
+    assert.deepEqual(
+      run.logs.map(({ level }) => level),
+      ["info", "error"],
+    );
+    assert.match(run.logs[1]?.text ?? "", /declined/);
+  });
+
   it("exposes a variable that only a step's function sets", async () => {
     const handler = async (attempt: Attempt): Promise<string> => {
       let payment = "lost";

@@ -20,9 +20,10 @@ import { checkedId, numberOf, unixNs, writeMap } from "../transport/convert.js";
 import { copyOf } from "../util/bytes.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import type { FailureInfo } from "../views.js";
+import { traceOf } from "../util/thrown.js";
 import type { Progress } from "../views.js";
 import { Attempt, type Interceptor } from "../worker/attempt.js";
-import { Handler, type HandlerFunction } from "../worker/handlers.js";
+import { Handler, isLoggedFailure, type HandlerFunction } from "../worker/handlers.js";
 import { type Host, JOURNAL_DEFAULTS, type JournalLimits } from "../worker/host.js";
 import type { Outcome } from "../worker/outcome.js";
 import { type RunningAttempt, Stop } from "../worker/running-attempt.js";
@@ -140,7 +141,12 @@ export class FakeHost<T> implements Host {
     addAbortCallback(signal, onAbort);
     const called = new Handler(as ?? schema, handler, this.codec, interceptors ?? [], SILENT);
     try {
-      return await called.run(new Attempt(run, this), run);
+      const logged = this.written.logs.length;
+      const outcome = await called.run(new Attempt(run, this), run);
+      if (this.written.logs.length > logged && isLoggedFailure(run, outcome)) {
+        this.log(run, traceOf(run.thrown ?? outcome.message), "error"); // WP-61
+      }
+      return outcome;
     } finally {
       removeAbortCallback(signal, onAbort);
     }

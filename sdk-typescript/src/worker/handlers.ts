@@ -503,3 +503,12 @@ export class Handlers {
     return this.#default === undefined ? [...this.#byKind.keys()].sort() : [];
   }
 }
+
+/** Whether an attempt's log ends with its error: not after a snooze, or a stop that it obeyed. */
+export function isLoggedFailure(
+  run: RunningAttempt,
+  outcome: Outcome,
+): outcome is Extract<Outcome, { type: "failed" }> {
+  const hasObeyed = run.isStopped() && isAbort(run.thrown);
+  return outcome.type === "failed" && outcome.snoozed !== true && !hasObeyed;
+}

@@ -26,7 +26,7 @@ import { Attempt } from "./attempt.js";
 import { Backlog } from "./backlog.js";
 import { WorkerConnection, type Listener } from "./connection.js";
 import { Declarations } from "./declarations.js";
-import { type Handler, type Handlers, isAbort, leftRunning } from "./handlers.js";
+import { type Handler, type Handlers, isLoggedFailure, leftRunning } from "./handlers.js";
 import type { Host, JournalLimits } from "./host.js";
 import {
   type Failed,
@@ -354,9 +354,7 @@ export class WorkerRun implements Listener, Host {
     if (outcome.type === "failed" && outcome.snoozed !== true) {
       this.#logFailure(run, outcome);
     }
-    const hasObeyed = run.isStopped() && isAbort(run.thrown);
-    const hasFailed = ended.type === "failed" && ended.snoozed !== true && !hasObeyed;
-    if (hasFailed && (capture.current !== undefined || feeds.hasLogged(run))) {
+    if (isLoggedFailure(run, ended) && (capture.current !== undefined || feeds.hasLogged(run))) {
       feeds.log(run, traceOf(run.thrown ?? ended.message), "error"); // WP-61
     }
     run.end();
