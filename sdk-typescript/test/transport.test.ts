@@ -1,6 +1,8 @@
 /** Tests TLS, certificate rotation and time limits of connections. */
 
 import assert from "node:assert/strict";
+import { subscribe, unsubscribe } from "node:diagnostics_channel";
+import { once } from "node:events";
 import {
   copyFileSync,
   mkdtempSync,
@@ -10,6 +12,7 @@ import {
   utimesSync,
   writeFileSync,
 } from "node:fs";
+import { request } from "node:http";
 import http2 from "node:http2";
 import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
 import { tmpdir } from "node:os";
@@ -33,6 +36,7 @@ import { clientSettings } from "../src/options.js";
 import { Connection, Dialer } from "../src/transport/channel.js";
 import { Endpoint } from "../src/transport/endpoint.js";
 import { callError, readErrorInfo, statusError } from "../src/transport/status.js";
+import { boundTunnels } from "../src/transport/tunnels.js";
 import {
   CERTS,
   Deferred,
@@ -571,4 +575,55 @@ describe("a keepalive timeout beyond the range of timers", () => {
     await until(() => longest() > 2 ** 30);
     assert.equal(longest(), 2 ** 31 - 1);
   });
+});
+
+describe("a tunnel", () => {
+  for (const answer of ["", "HTTP/1.1 503 Unavailable\r\nContent-Length: 0\r\n\r\n"]) {
+    it(`is closed if the proxy ${answer === "" ? "is silent" : "refuses it"}`, async (t) => {
+      const closed = new Deferred<unknown>();
+      const proxy = createServer((socket) => {
+        socket.once("data", () => socket.write(answer));
+        socket.on("error", () => undefined).on("close", closed.resolve);
+      }).listen(0, "127.0.0.1");
+      t.after(() => proxy.close());
+      await once(proxy, "listening");
+      const path = `queue.test:${answer.length + 1}`; // Only the proxy sees this name.
+      boundTunnels(path, answer === "" ? 1 : 2 ** 30);
+      const { port } = proxy.address() as AddressInfo;
+      request({ host: "127.0.0.1", port, method: "CONNECT", path })
+        .on("connect", () => undefined)
+        .on("error", closed.resolve)
+        .end();
+      await soon(closed.promise);
+    });
+  }
+});
+
+it("a closed client leaves no socket to a peer that has stopped reading", async (t) => {
+  const [answered, accepted] = [new Deferred<void>(), new Deferred<Socket>()];
+  const peer = createServer({ allowHalfOpen: true }, (socket) => {
+    socket.on("error", () => undefined);
+    socket.write(Buffer.from([0, 0, 0, 4, 0, 0, 0, 0, 0])); // Empty HTTP/2 settings.
+    socket.on("data", (data) => {
+      if (data.includes("marker")) {
+        answered.resolve();
+      }
+    });
+    accepted.resolve(socket);
+  }).listen(0, "127.0.0.1");
+  t.after(() => peer.close());
+  await once(peer, "listening");
+  const own = new Deferred<Socket>();
+  const note = (message: unknown): void => {
+    own.resolve((message as { socket: Socket }).socket);
+  };
+  subscribe("net.client.socket", note);
+  t.after(() => unsubscribe("net.client.socket", note));
+  const client = new Client({ endpoint: `127.0.0.1:${(peer.address() as AddressInfo).port}` });
+  const refused = assert.rejects(client.get("marker"), ClosedError);
+  await soon(answered.promise);
+  const closed = once(await own.promise, "close");
+  client.close();
+  await soon(Promise.all([refused, closed]));
+  (await accepted.promise).destroy();
 });

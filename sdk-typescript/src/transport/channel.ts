@@ -43,6 +43,7 @@ import {
   mayBeSecurityReset,
   type StatusLike,
 } from "./status.js";
+import { boundTunnels } from "./tunnels.js";
 import { lacksCall, needInPath, pathFor, tooOld } from "./versions.js";
 
 const UNLIMITED = -1;
@@ -55,6 +56,8 @@ const LEAVE_AFTER_MS = 100;
 const IDLE_TIMEOUT_MS = 60_000;
 // After this long without a call, the server's close may be lying unread in the socket.
 const QUIET_MS = 500;
+// Time for the last frames of a closed channel to leave.
+const LINGER_MS = 1000;
 // Longer times than this overflow a timer.
 const TIMER_MAX_MS = 2 ** 31 - 1;
 // The TLS server name in place of an IP address, since grpc-js cannot omit it (RFC 6761, 6.4).
@@ -107,6 +110,9 @@ export class Dialer {
       ? this.certificates.credentials(address)
       : credentials.createInsecure();
     const sockets = new Sockets();
+    if (!endpoint.isLoopback) {
+      boundTunnels(endpoint.target.replaceAll(/[[\]]/g, ""), this.#settings.connectTimeoutMs);
+    }
     const client = new Client(endpoint.target, untilClosed(secrets, sockets), {
       ...(address === undefined ? {} : { "grpc.ssl_target_name_override": NO_SERVER_NAME }),
       "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
@@ -158,6 +164,12 @@ class Sockets {
       if (secured === undefined || secured.bytesRead === 0) {
         (secured ?? socket).destroy();
       }
+    }
+  }
+
+  destroy(): void {
+    for (const [socket, secured] of this.#open) {
+      (secured ?? socket).destroy();
     }
   }
 }
@@ -380,6 +392,17 @@ export class Channel {
         call.cancel();
       }
     }
+    if (reason !== undefined || this.isIdle) {
+      // A write that the peer does not take would keep the process alive.
+      setTimeout(() => {
+        this.cut();
+      }, LINGER_MS).unref();
+    }
+  }
+
+  /** Breaks the connection without a word. Node half-closes a stream that is only cancelled. */
+  cut(): void {
+    this.#sockets.destroy();
   }
 
   // Made for each call, since grpc-js adds to what it is given.

@@ -245,18 +245,23 @@ export class WorkerConnection {
       let initial: Metadata | undefined;
       let isRegistered = false;
       let cancelReason: string | undefined;
-      // RR-08: a connection that does not come about in time is none.
+      // WP-37: after a half-close, the server could fail the running attempts.
+      const cut = (reason: string): void => {
+        cancelReason = reason;
+        channel.cut();
+        stream.cancel();
+      };
+      // RR-08: a connection that does not come about in time is none. After a proxy's GOAWAY the
+      // channel is not connected either, while the stream works.
       const connecting = setTimeout(() => {
-        if (!channel.isConnected) {
-          cancelReason = `no connection to ${endpoint} within ${this.#connectTimeoutMs} ms`;
-          stream.cancel();
+        if (!isRegistered && !channel.isConnected) {
+          cut(`no connection to ${endpoint} within ${this.#connectTimeoutMs} ms`);
         }
       }, clamped(this.#connectTimeoutMs));
       const expire = (): void => {
         if (!isRegistered) {
           this.#registerTimeoutMs = Math.min(2 * this.#registerTimeoutMs, REGISTER_TIMEOUT_MAX_MS);
-          cancelReason = "no answer";
-          stream.cancel();
+          cut("no answer");
         }
       };
       const registering = setTimeout(
@@ -269,8 +274,7 @@ export class WorkerConnection {
         }
       }, NO_ANSWER_MS);
       const watchdog = new SilenceWatchdog(() => {
-        cancelReason = "the server went silent";
-        stream.cancel(); // After a half-close, the server would fail the running attempts.
+        cut("the server went silent");
       });
       stream.on("metadata", (received: Metadata) => {
         initial = received;
