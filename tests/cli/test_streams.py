@@ -11,6 +11,7 @@ import sys
 
 import pytest
 
+from cronoq import Attempt, Client, Worker
 from cronoq.cli import _complete_short_writes
 from cronoq.cli import app as cli
 from cronoq.cli.inputs import payload_of
@@ -102,7 +103,9 @@ def test_an_interrupt_ends_the_wait_for_input(start, monkeypatch, capsys):
     assert "were sent" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("line", ["output {}", "output --json {}", "list"])
+@pytest.mark.parametrize(
+    "line", ["output {}", "output --json {}", "list", "get {}", "wait {}", "submit k"]
+)
 async def test_a_reader_may_stop_early(terminal: Terminal, line):  # noqa: F811
     """As `head` does; that is no failure of the task or the command."""
     task, worker = await terminal.edge.submit(), await terminal.edge.worker()
@@ -119,6 +122,25 @@ async def test_a_reader_may_stop_early(terminal: Terminal, line):  # noqa: F811
             subprocess.run, command + line.format(task).split(), stdout=pipe, stderr=subprocess.PIPE
         )
     assert (ended.returncode, b"Broken" in ended.stderr) == (0, False)
+
+
+async def test_a_reader_of_a_log_may_stop_early(terminal: Terminal):  # noqa: F811
+    """The exit code stays that of the task."""
+    worker = Worker(endpoint=terminal.endpoint)
+
+    @worker.handler("chatty")
+    async def chatty(attempt: Attempt) -> None:
+        attempt.log("a line")
+
+    async with worker, Client(terminal.endpoint) as client:
+        await (task := await client.submit("chatty")).wait()
+    command = [sys.executable, "-m", "cronoq.cli", "--endpoint", terminal.endpoint]
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    with os.fdopen(write_end, "wb") as pipe:
+        line = [*command, "logs", str(task.id)]
+        ended = await asyncio.to_thread(subprocess.run, line, stdout=pipe, stderr=subprocess.PIPE)
+    assert (ended.returncode, ended.stderr) == (0, b"")
 
 
 @pytest.mark.parametrize("is_ndjson", [False, True])

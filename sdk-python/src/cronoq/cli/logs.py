@@ -23,7 +23,7 @@ from cronoq.transport._calls import Caller
 from .client_warnings import showing_warnings
 from .inputs import target, words
 from .root import FAILED, app, session
-from .show import Output, content, json_escaped, portable_json, printable
+from .show import Output, content, json_escaped, portable_json, printable, until_reader_leaves
 
 STYLES = {"debug": "dim", "info": "", "warning": "yellow", "error": "red"}
 NO_LINES = "no log lines; workers capture them with cronoq.LogHandler() or write with attempt.log()"
@@ -77,12 +77,15 @@ def logs(
             lenient = dataclasses.replace(client.options, codec=_AnyContent())
             caller = Caller(lenient, client._caller.connection)
             chunks = read_chunks(caller, task_id, Any, **options)
-            found = await _show_chunks(here.output, GuardedGenerator(chunks))
+            showing = _show_chunks(here.output, GuardedGenerator(chunks))
         else:
             if last and lowest is not Level.DEBUG:
                 whole = client.logs(task_id, attempt=attempt or 0)
                 options.update(last=0, after=await _before_last(whole, lowest, last))
-            found = await _show_lines(here.output, client.logs(task_id, **options), lowest)
+            showing = _show_lines(here.output, client.logs(task_id, **options), lowest)
+        found = True
+        with until_reader_leaves():
+            found = await showing
         info = await client.get(task_id)
         if not found and not here.output.as_json:
             if info.attempt < (attempt or 1):

@@ -148,7 +148,9 @@ class Output:
             return
         table = Table(box=None, pad_edge=False, header_style="bold")
         for name in head:
-            table.add_column(name, no_wrap=name in ("id", "pool", "status", "state"))
+            table.add_column(
+                name, no_wrap=name in ("id", "pool", "status", "state"), overflow="fold"
+            )
         for row in rows:
             table.add_row(*map(_styled, row))
         self.console.print(table)

@@ -155,10 +155,11 @@ def submit(
         handle = await client.submit(spec)
         await KindHints(client, here.output).check([spec])
         if not wait:
-            if here.output.as_json:
-                here.output.value({"id": handle.id, "duplicate": handle.duplicate})
-            else:
-                here.output.say(f"{handle.id}{' (was there)' if handle.duplicate else ''}")
+            with until_reader_leaves():
+                if here.output.as_json:
+                    here.output.value({"id": handle.id, "duplicate": handle.duplicate})
+                else:
+                    here.output.say(f"{handle.id}{' (was there)' if handle.duplicate else ''}")
             return 0
         return ended(here.output, await client.wait(handle.id))
 
@@ -179,7 +180,8 @@ def _json_output(result: TaskResult) -> object:
 def ended(output: Output, result: TaskResult) -> int:
     """Shows how a task ended; 0 if it succeeded."""
     if output.as_json:
-        output.value({**msgspec.structs.asdict(result), "output": _json_output(result)})
+        with until_reader_leaves():
+            output.value({**msgspec.structs.asdict(result), "output": _json_output(result)})
     elif result.status is GOOD:
         write_output(result)
     else:
@@ -206,6 +208,7 @@ def write_output(result: TaskResult) -> None:
 
 
 @app.command()
+@until_reader_leaves()
 def get(
     context: typer.Context,
     task: TaskName,
@@ -321,14 +324,15 @@ def wait(
     except WaitTimeoutError:
         here.output.errors.print(f"{task} has not ended within {timeout:g} s")
         raise typer.Exit(UNAVAILABLE) from None
-    if here.output.as_json:
-        here.output.value(msgspec.structs.replace(result, output=None))
-    else:
-        here.output.say(
-            f"{result.status.name.lower()}{': ' if result.message else ''}{result.message}"
-        )
-        for line in failure_lines(result.failure):
-            here.output.say(line)
+    with until_reader_leaves():
+        if here.output.as_json:
+            here.output.value(msgspec.structs.replace(result, output=None))
+        else:
+            here.output.say(
+                f"{result.status.name.lower()}{': ' if result.message else ''}{result.message}"
+            )
+            for line in failure_lines(result.failure):
+                here.output.say(line)
     raise typer.Exit(0 if result.status is GOOD else FAILED)
 
 
