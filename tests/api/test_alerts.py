@@ -14,6 +14,7 @@ import pytest
 from cronoq import Attempt, Client, Permanent, ScheduleSpec, TaskSpec, Worker
 from cronoq_server import config as configuration
 from cronoq_server._proto import admin_pb2, attention_pb2, task_pb2, tasks_pb2
+from cronoq_server._proto.attention_pb2 import GetAttentionRequest
 from cronoq_server.api import calls
 from cronoq_server.api.attention import alerter, alerts, conditions, survey
 from cronoq_server.api.attention.alerter import Alerter
@@ -368,6 +369,7 @@ async def test_many_failures_of_one_kind_hide_no_other_kind(monkeypatch) -> None
 
 async def test_cancelled_tasks_hide_no_failure(monkeypatch, tmp_path: Path) -> None:
     """Each page of the listing passes only a few of them. The repair clears the alert."""
+    listed = []
 
     async def check(watch: Watch) -> list[dict[str, Any]]:
         with monkeypatch.context() as patch:
@@ -376,6 +378,7 @@ async def test_cancelled_tasks_hide_no_failure(monkeypatch, tmp_path: Path) -> N
             patch.setattr(pages, "PAGE_S", -1)
             patch.setattr("cronoq_server.api.services.tasks.SEARCH_FOR_S", -1)
             await watch.alerter.check()
+            listed[:] = (await watch.edge.admin.GetAttention(GetAttentionRequest())).items
         return await payloads(watch.edge)
 
     clock = ManualClock()
@@ -392,8 +395,27 @@ async def test_cancelled_tasks_hide_no_failure(monkeypatch, tmp_path: Path) -> N
         watch = Watch(edge, clock, "after_s = 0\nclear_after_s = 0")
         (fired,) = await check(watch)
         assert fired["text"].endswith("bill have failed. 12 tasks: bounced")
+        assert [one.count for one in listed if one.kind == "bill"] == [12]
         await edge.tasks.Bulk(tasks_pb2.BulkRequest(action=delete, filter={"kinds": ["bill"]}))
         assert [one["alert"]["state"] for one in await check(watch)] == ["firing", "cleared"]
+
+
+@pytest.mark.parametrize("supersedes", [True, False])
+async def test_a_debounce_does_not_put_off_the_alert_of_a_pool_without_workers(supersedes) -> None:
+    """Its task is ready only now and then. A task that is new work does start the time anew."""
+    clock = ManualClock()
+    async with serving(POOLS + PATIENT, clock=clock) as edge:
+        watch = Watch(edge, clock, "after_s = 30")
+        mode = "SUPERSEDE_WAITING" if supersedes else "SUPERSEDE_UNSPECIFIED"
+        task_id = 0
+        for _ in range(3):
+            earlier, task_id = task_id, await edge.submit(sequence="s", supersede=mode, delay_s=5)
+            if earlier and not supersedes:
+                await cancel(edge, earlier)
+            await watch.after(0)
+            await clock.advance(seconds=20)
+            fired = await watch.after(0)
+        assert [one["alert"]["condition"] for one in fired] == ["pool_without_workers"] * supersedes
 
 
 def test_a_promotion_that_is_verified_repeats_no_alert() -> None:

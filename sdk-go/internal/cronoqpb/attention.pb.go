@@ -33,7 +33,8 @@ type GetAttentionRequest struct {
 	Pool string `protobuf:"bytes,1,opt,name=pool,proto3" json:"pool,omitempty"`
 	// How far back failures and skipped occurrences count, in seconds, 60 to 31 days. 0: a day.
 	SpanS uint32 `protobuf:"varint,2,opt,name=span_s,json=spanS,proto3" json:"span_s,omitempty"`
-	// How many of each shard's newest failed tasks are counted, up to 50000. 0: 500.
+	// How many of each shard's newest failed tasks are counted, up to 50000. It also bounds the search
+	// among cancelled tasks. 0: 500, with the longest search.
 	MaxFailures   uint32 `protobuf:"varint,3,opt,name=max_failures,json=maxFailures,proto3" json:"max_failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -944,7 +944,7 @@ class Client:
         *,
         pool: str = "",
         span: Seconds = 86400,
-        max_failures: int = 500,
+        max_failures: int | None = None,
         call_deadline: Seconds | None = None,
     ) -> Attention:
         """Returns what needs a person: failures by cause, and whatever keeps tasks from running.
@@ -952,7 +952,8 @@ class Client:
         Args:
             pool: Only what concerns this pool.
             span: How far back failures and skipped occurrences count; a minute to 31 days.
-            max_failures: How many of the newest failed tasks are counted, up to 50 000.
+            max_failures: How many of the newest failed tasks are counted, up to 50 000. It also
+                bounds the search among cancelled tasks. By default 500, with the longest search.
             call_deadline: How long the call may take.
         """
         return self._thread.run(

@@ -11,7 +11,8 @@ pub struct GetAttentionRequest {
     /// How far back failures and skipped occurrences count, in seconds, 60 to 31 days. 0: a day.
     #[prost(uint32, tag="2")]
     pub span_s: u32,
-    /// How many of each shard's newest failed tasks are counted, up to 50000. 0: 500.
+    /// How many of each shard's newest failed tasks are counted, up to 50000. It also bounds the search
+    /// among cancelled tasks. 0: 500, with the longest search.
     #[prost(uint32, tag="3")]
     pub max_failures: u32,
 }

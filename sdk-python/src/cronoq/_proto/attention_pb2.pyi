@@ -35,7 +35,9 @@ class GetAttentionRequest(_message.Message):
     span_s: _builtins.int
     """How far back failures and skipped occurrences count, in seconds, 60 to 31 days. 0: a day."""
     max_failures: _builtins.int
-    """How many of each shard's newest failed tasks are counted, up to 50000. 0: 500."""
+    """How many of each shard's newest failed tasks are counted, up to 50000. It also bounds the search
+    among cancelled tasks. 0: 500, with the longest search.
+    """
     def __init__(
         self,
         *,

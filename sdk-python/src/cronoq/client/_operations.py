@@ -626,7 +626,7 @@ class Operations:
         *,
         pool: str = "",
         span: Seconds = 86_400,
-        max_failures: int = 500,
+        max_failures: int | None = None,
         call_deadline: Seconds | None = None,
     ) -> Attention:
         """Returns what needs a person: failures by cause, and whatever keeps tasks from running.
@@ -634,13 +634,14 @@ class Operations:
         Args:
             pool: Only what concerns this pool.
             span: How far back failures and skipped occurrences count; a minute to 31 days.
-            max_failures: How many of the newest failed tasks are counted, up to 50 000.
+            max_failures: How many of the newest failed tasks are counted, up to 50 000. It also
+                bounds the search among cancelled tasks. By default 500, with the longest search.
             call_deadline: How long the call may take.
         """
         span_s = checked_seconds("span", span)
         if not 60 <= span_s <= 31 * 86_400:
             raise InvalidFieldError(f"span: must be from a minute to 31 days, not {span_s:g} s")
-        if not 1 <= max_failures <= 50_000:
+        if max_failures is not None and not 1 <= max_failures <= 50_000:
             raise InvalidFieldError(f"max_failures: must be from 1 to 50000, not {max_failures}")
         request = attention_pb2.GetAttentionRequest(
             pool=pool, span_s=round(span_s), max_failures=max_failures

@@ -22,7 +22,10 @@ export interface GetAttentionRequest {
   pool: string;
   /** How far back failures and skipped occurrences count, in seconds, 60 to 31 days. 0: a day. */
   spanS: number;
-  /** How many of each shard's newest failed tasks are counted, up to 50000. 0: 500. */
+  /**
+   * How many of each shard's newest failed tasks are counted, up to 50000. It also bounds the search
+   * among cancelled tasks. 0: 500, with the longest search.
+   */
   maxFailures: number;
 }
 

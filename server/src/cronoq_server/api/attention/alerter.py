@@ -173,6 +173,7 @@ class Alerter:
             outranked=found.outranked,
             resources=found.resources,
             lost_until=self._lost_until(),
+            dormant=found.dormant,
         ):
             await self._apply(change, config, pool)
 

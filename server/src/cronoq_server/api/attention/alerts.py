@@ -61,6 +61,7 @@ class Tracker:
         self._began = began
         self._inherited: set[str] | None = None
         self._present_since: dict[str, Now] = {}
+        self._dormant_since: dict[str, Now] = {}
         self._critical_since: dict[str, Instant] = {}
         self._absent_since: dict[str, Instant] = {}
         self._last_failure: dict[str, Instant] = {}
@@ -76,6 +77,7 @@ class Tracker:
         outranked: Container[tuple[str, str]] = (),
         resources: Mapping[str, str] | None = None,
         lost_until: Instant | None = None,
+        dormant: Iterable[str] = (),
     ) -> list[Change]:
         """What is due after one survey. A change that is not made is due again after the next.
 
@@ -88,6 +90,7 @@ class Tracker:
             outranked: Conditions, each with its pool, that fire no alert but keep one open.
             resources: For each value of a resource that an item names, that resource.
             lost_until: Also covers a loss without a notice: after `raise-epoch`, or dismissed.
+            dormant: Pools without workers that have tasks, but no ready one.
         """
         present: dict[str, tuple[OpenAlert, list[Item]]] = {}
         lost_at = lost_until or 0
@@ -97,7 +100,7 @@ class Tracker:
             if item.condition not in config.ignore:
                 alert = _alert_of(item, resources or {})
                 present.setdefault(alert.id, (alert, []))[1].append(item)
-        self._present_since = {key: self._present_since.get(key, now) for key in present}
+        self._note_present(present, dormant, now)
         open_ids = {alert.id for alert in opened}
         self._inherited = open_ids & (open_ids if self._inherited is None else self._inherited)
         # An alert from before a loss may have cleared in the lost commits, so it fires again.
@@ -149,6 +152,21 @@ class Tracker:
             if now.mono - since >= config.clear_after_s * SECOND:
                 due.append(Change(alert, False))
         return due
+
+    def _note_present(
+        self, present: Mapping[str, tuple[OpenAlert, list[Item]]], dormant: Iterable[str], now: Now
+    ) -> None:
+        """A debounce delays a ready task again, which must not restart its pool's `after_s`."""
+        earlier = self._dormant_since | self._present_since
+        resumed = {
+            key: since
+            for key, since in self._dormant_since.items()
+            if key in present and present[key][1][0].since_unix_ns <= since.wall
+        }
+        known = resumed | self._present_since
+        self._present_since = {key: known.get(key, now) for key in present}
+        keys = {_id_of(Condition.POOL_WITHOUT_WORKERS, pool, "", "") for pool in dormant}
+        self._dormant_since = {key: earlier[key] for key in keys & earlier.keys()}
 
     def _escalations(
         self,

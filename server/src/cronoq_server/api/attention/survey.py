@@ -62,6 +62,7 @@ class Findings:
         outranked: Conditions, each with its pool, that hold even if no item names them.
         resources: For each listed value of a resource, that resource.
         succeeded: For each pool, its successes under this leader.
+        dormant: Pools without workers that have tasks, but no ready one.
     """
 
     items: list[Item] = field(default_factory=list)
@@ -70,6 +71,7 @@ class Findings:
     outranked: set[tuple[str, str]] = field(default_factory=set)
     resources: dict[str, str] = field(default_factory=dict)
     succeeded: dict[str, int] = field(default_factory=dict)
+    dormant: set[str] = field(default_factory=set)
 
 
 @dataclass(frozen=True)
@@ -114,6 +116,7 @@ class Survey:
             pool,
             since,
             request.max_failures or FAILURES_PAGE,
+            reach=request.max_failures or FAILURES_MAX,
             with_outboxes=Operation.OUTBOXES in PERMISSIONS[who.role] and who.pools is None,
         )
         missing = self._missing_shards(pool)
@@ -140,6 +143,7 @@ class Survey:
         with_outboxes: bool,
         groups_retries: bool = True,
         is_own_shard: bool = False,
+        reach: int = 0,
     ) -> Findings:
         """Checks one pool, or with an empty name all of the caller's pools and the servers.
 
@@ -150,6 +154,7 @@ class Survey:
             with_outboxes: Whether the caller may see outboxes.
             groups_retries: Whether retrying tasks are grouped by cause, and not only by pool.
             is_own_shard: Whether all pools are in this server's store, and all tenants count.
+            reach: The listing gets the pages for this many failures, if that is more.
         """
         found, now = Findings(), self.engine.wall()
         items, empty = found.items, task_pb2.Empty()
@@ -167,6 +172,8 @@ class Survey:
             unserved = [group for group in load.unserved if group.pool == one.name]
             is_down = one.name in outages
             found.succeeded[one.name] = one.succeeded
+            if any(one.pending_by_class) and not one.ready and not one.capacity:
+                found.dormant.add(one.name)
             lasting = conditions.outranked(one, is_down=is_down, has_unserved=bool(unserved))
             found.outranked.update((condition, one.name) for condition in lasting)
             if is_down:
@@ -181,7 +188,8 @@ class Survey:
         if Operation.LIST_TASKS in PERMISSIONS[caller().role]:
             holds = await _listed(self.list_held, "sequences", pool, found)
             items += (conditions.of_hold(hold, now) for hold in holds)
-            failures, found.more_failures = await self._failures(pool, since, failures_max)
+            pages = 2 * -(-max(failures_max, reach) // FAILURES_PAGE)
+            failures, found.more_failures = await self._failures(pool, since, failures_max, pages)
             is_cut_short = found.more_failures and sum(f.count for f in failures) < failures_max
             if is_cut_short and is_own_shard:
                 names = tuple(one.name for one in pools)
@@ -239,7 +247,9 @@ class Survey:
                 page.next_after = edge
         return page
 
-    async def _failures(self, pool: str, since: Instant, most: int) -> tuple[list[Item], bool]:
+    async def _failures(
+        self, pool: str, since: Instant, most: int, pages_max: int
+    ) -> tuple[list[Item], bool]:
         """The groups of the newest failed tasks, and whether there may be more."""
         groups: dict[tuple[str, str], tasks_pb2.FailureGroup] = {}
         varied: set[tuple[str, str]] = set()
@@ -262,7 +272,7 @@ class Survey:
                     _merge(known, group)
             after, pages = page.next_after, pages + 1
             # A page may be short or empty, so the number of pages is bounded as well.
-            if after % SHARD_IDS and (total >= most or pages >= 2 * -(-most // FAILURES_PAGE)):
+            if after % SHARD_IDS and (total >= most or pages >= pages_max):
                 after, is_partial = after - after % SHARD_IDS, True
             if not after:
                 break

@@ -33,8 +33,14 @@ class AttentionQuery(msgspec.Struct, forbid_unknown_fields=True):
         ),
     ] = survey.SPAN_DEFAULT_S
     max_failures: Annotated[
-        int, Meta(ge=1, le=survey.FAILURES_MAX, description="How many failures are counted.")
-    ] = survey.FAILURES_PAGE
+        int,
+        Meta(
+            ge=0,
+            le=survey.FAILURES_MAX,
+            description="How many failures are counted; it also bounds the search among cancelled "
+            "tasks. 0: 500, with the longest search.",
+        ),
+    ] = 0
 
 
 class AttentionItem(Answer, kw_only=True):

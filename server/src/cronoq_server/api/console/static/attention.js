@@ -113,7 +113,8 @@ function restoreModals() {
 export function Attention({ values, pool }) {
   const hours = PERIODS.find(([one]) => String(one) === values.get("hours"))?.[0] ?? 24;
   const asked = { pool, span_s: hours * 3600 };
-  const [found, error, again] = usePoll(`/v1/attention${query(asked)}`, 3000);
+  // A stated number keeps the frequent poll from searching far.
+  const [found, error, again] = usePoll(`/v1/attention${query({ ...asked, max_failures: FAILURES_PAGE })}`, 3000);
   const [all, countError] = useAllFailures(found?.more_failures && `/v1/attention${query({ ...asked, max_failures: FAILURES_MAX })}`);
   useLayoutEffect(restoreModals);
   const failures = (all ?? found)?.items.filter(isFailed) ?? [];
