@@ -126,7 +126,8 @@ def hang_in_a_group(how: str, attempt: Attempt):
         time.sleep(FOREVER_S)  # noqa: ASYNC251 - as parsing would
 
     async def commit(may_begin):
-        await may_begin.wait()
+        async with asyncio.TaskGroup() as unrelated:
+            await unrelated.create_task(may_begin.wait())
         Path("committed").touch()
 
     async def work():

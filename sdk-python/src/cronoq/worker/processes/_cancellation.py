@@ -1,15 +1,17 @@
 """Stops the event loop of a plain handler when an interruption strikes one of its tasks.
 
 `Interrupted` cancels that task alone. A `TaskGroup` ignores a cancelled member, so its owner would
-go on without a part of its work. Therefore the loop's main task and the owners of groups are
-cancelled too. They pass it on to the others as usual, so that `shield` holds.
+go on without a part of its work. Therefore the loop's main task is cancelled too, and the owner of
+each group whose member is. They pass it on as usual, so that `shield` holds.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import traceback
+from collections.abc import Iterable
 from typing import Any
 
 
@@ -19,28 +21,41 @@ def pass_on_cancellation(struck: asyncio.Task[Any], error: BaseException) -> Non
     frames = [frame for frame in frames if frame.f_globals.get("__package__") == "asyncio"]
     runners = [frame for frame in frames if frame.f_code.co_name in ("run", "run_until_complete")]
     named = [value for frame in runners for value in frame.f_locals.values()]
-    main = [task for task in asyncio.all_tasks() if any(task is value for value in named)]
+    tasks = asyncio.all_tasks() | {struck}
+    main = [task for task in tasks if any(task is value for value in named)]
+    owners = {task: _group_owners(task) for task in tasks}
 
-    def cancel() -> None:
-        for task in asyncio.all_tasks():
-            is_wanted = not main or task in main or _may_own_group(task)
-            if is_wanted and task is not struck and not task.cancelling():
+    def cancel(chosen: Iterable[asyncio.Task[Any]]) -> None:
+        for task in chosen:
+            if task is not struck and not task.cancelling():
                 task.cancel()
 
+    def follow(member: asyncio.Task[Any]) -> None:
+        if member.cancelled() and struck.cancelled():
+            cancel(owners[member])
+            if member is struck:
+                cancel(main or asyncio.all_tasks())
+
+    for task in tasks:
+        task.add_done_callback(follow)
     # An eager task runs within `create_task`, and its group can end before any callback.
     is_eager = any(frame.f_code.co_name == "create_task" for frame in frames)
     if is_eager and isinstance(error, asyncio.CancelledError):
-        cancel()
-    else:
-        struck.add_done_callback(lambda _: cancel() if struck.cancelled() else None)
+        cancel(task for task in tasks if getattr(task.get_coro(), "cr_running", False))
+        cancel(main or tasks)
 
 
-def _may_own_group(task: asyncio.Task[Any]) -> bool:
-    """Looks at the variables of its coroutines; by name, so that anyio's groups count too."""
-    coroutine: Any = task.get_coro()
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        names = {type(value).__name__ for value in frame.f_locals.values()}
-        if "TaskGroup" in names or coroutine.cr_running:
-            return True
-        coroutine = coroutine.cr_await
-    return False
+def _group_owners(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
+    """Only a member's callback knows its group: as its `self`, or with anyio in its closure."""
+    found = []
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        known = [getattr(callback, "__self__", None)]
+        for cell in getattr(callback, "__closure__", None) or ():
+            with contextlib.suppress(ValueError):  # It is empty.
+                known.append(cell.cell_contents)
+        for group in known:
+            if isinstance(group, asyncio.TaskGroup):
+                found.append(getattr(group, "_parent_task", None))
+            elif type(group).__name__ == "TaskGroup":
+                found.append(getattr(getattr(group, "cancel_scope", None), "_host_task", None))
+    return [owner for owner in found if owner is not None]
