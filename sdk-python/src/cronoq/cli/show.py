@@ -55,6 +55,7 @@ STYLES = {
     TaskStatus.CANCELLED: "yellow",
     TaskStatus.SKIPPED: "yellow",
 }
+_COPIED = ("signature", "example")  # Columns that are of use only whole.
 
 
 @contextmanager
@@ -149,7 +150,9 @@ class Output:
         table = Table(box=None, pad_edge=False, header_style="bold")
         for name in head:
             table.add_column(
-                name, no_wrap=name in ("id", "pool", "status", "state"), overflow="fold"
+                name,
+                no_wrap=name in ("id", "pool", "status", "state"),
+                overflow="fold" if name in _COPIED else "ellipsis",
             )
         for row in rows:
             table.add_row(*map(_styled, row))
