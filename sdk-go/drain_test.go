@@ -89,6 +89,17 @@ func TestStop_DuringRegistrationEndsWaitReadyAndStillDrains(t *testing.T) {
 	}
 }
 
+func TestStop_DrainsAlthoughTheRegistrationIsNotAnswered(t *testing.T) {
+	server := newScriptedServer(t)
+	worker := startWorker(t, WorkerOptions{Endpoint: server.endpoint}, nil)
+	stream := server.next(t)
+	stream.next()
+	go worker.Stop(within(t))
+	if message := stream.next(); message.GetSetSlots() == nil {
+		t.Errorf("got %v", message)
+	}
+}
+
 func TestWorker_CancelsHandlersWhenItGivesUp(t *testing.T) {
 	server, gate := newScriptedServer(t), newGate()
 	isCancelled := make(chan bool, 1)

@@ -391,9 +391,13 @@ func (c *workerConnection) close() {
 
 // halfClose ends this side of the stream permanently; the server ends the other.
 func (c *workerConnection) halfClose() {
+	isRegistering := c.session.awaitsRegistration()
 	c.mu.Lock()
 	c.isOver = true
 	if c.sendQueue != nil {
+		if isRegistering { // A slow server must not take this end for a break.
+			c.sendQueue.put(&pb.WorkerMessage{Message: &pb.WorkerMessage_SetSlots{SetSlots: &pb.SetSlots{}}})
+		}
 		c.sendQueue.close()
 	}
 	c.mu.Unlock()

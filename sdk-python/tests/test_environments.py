@@ -203,6 +203,18 @@ async def test_a_stop_during_registration_gives_up_the_slots_first(server, monke
     await stopping
 
 
+async def test_a_stop_that_outlasts_the_registration_still_drains(server, monkeypatch):
+    """A slow server reads both messages later."""
+    monkeypatch.setattr(_worker_run, "STOP_GRACE_S", 0)
+    worker = make_worker(server.endpoint)
+    worker.start()
+    stream = await server.stream()
+    stopping = asyncio.create_task(worker.stop())
+    assert (await stream.expect("set_slots")).slots == 0
+    stream.end()
+    await stopping
+
+
 async def test_signals_work_on_a_loop_without_signal_handlers(monkeypatch):
     """As on Windows; the previous handler is restored."""
 

@@ -41,7 +41,8 @@ const (
 //
 // Calls for workers.
 type WorkersClient interface {
-	// One session of a worker. Register comes first; half-closing the stream ends the session.
+	// One session of a worker. Register comes first; half-closing the stream ends the session,
+	// but with `keepalives` only at zero slots.
 	Work(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WorkerMessage, ServerMessage], error)
 	// Fetches the output of a task that a leased one depends on.
 	GetOutput(ctx context.Context, in *GetOutputRequest, opts ...grpc.CallOption) (*Output, error)
@@ -105,7 +106,8 @@ type Workers_GetJournalClient = grpc.ServerStreamingClient[Journal]
 //
 // Calls for workers.
 type WorkersServer interface {
-	// One session of a worker. Register comes first; half-closing the stream ends the session.
+	// One session of a worker. Register comes first; half-closing the stream ends the session,
+	// but with `keepalives` only at zero slots.
 	Work(grpc.BidiStreamingServer[WorkerMessage, ServerMessage]) error
 	// Fetches the output of a task that a leased one depends on.
 	GetOutput(context.Context, *GetOutputRequest) (*Output, error)

@@ -176,7 +176,13 @@ impl WorkerConnection {
 
     /// Ends this side of the stream; the server ends the other (WP-44).
     pub(crate) fn half_close(&mut self) {
-        self.send_queue = None;
+        if let Some(send_queue) = self.send_queue.take()
+            && self.register_by.is_some()
+        {
+            // A slow server must not take this end for a break.
+            let none = proto::worker_message::Message::SetSlots(proto::SetSlots { slots: 0 });
+            let _ = send_queue.send(proto::WorkerMessage { message: Some(none) });
+        }
     }
 
     /// Ends everything now.

@@ -59,7 +59,8 @@ class WorkersServicer(object):
     """
 
     def Work(self, request_iterator, context):
-        """One session of a worker. Register comes first; half-closing the stream ends the session.
+        """One session of a worker. Register comes first; half-closing the stream ends the session,
+        but with `keepalives` only at zero slots.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

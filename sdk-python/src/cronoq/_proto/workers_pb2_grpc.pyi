@@ -26,7 +26,9 @@ class WorkersStub:
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Work: _aio.StreamStreamMultiCallable[_workers_pb2.WorkerMessage, _workers_pb2.ServerMessage]
-    """One session of a worker. Register comes first; half-closing the stream ends the session."""
+    """One session of a worker. Register comes first; half-closing the stream ends the session,
+    but with `keepalives` only at zero slots.
+    """
     GetOutput: _aio.UnaryUnaryMultiCallable[_workers_pb2.GetOutputRequest, _workers_pb2.Output]
     """Fetches the output of a task that a leased one depends on."""
     GetJournal: _aio.UnaryStreamMultiCallable[_workers_pb2.GetJournalRequest, _task_pb2.Journal]
@@ -40,7 +42,9 @@ class WorkersServicer:
         request_iterator: _abc.AsyncIterator[_workers_pb2.WorkerMessage],
         context: _aio.ServicerContext[_workers_pb2.WorkerMessage, _workers_pb2.ServerMessage],
     ) -> _abc.AsyncIterator[_workers_pb2.ServerMessage]:
-        """One session of a worker. Register comes first; half-closing the stream ends the session."""
+        """One session of a worker. Register comes first; half-closing the stream ends the session,
+        but with `keepalives` only at zero slots.
+        """
 
     def GetOutput(
         self,

@@ -441,6 +441,8 @@ class WorkerConnection:
         self._timer_wake.set()
         send_queue = self._send_queue
         if send_queue is not None:
+            if self.is_registering:  # A slow server must not take this end for a break.
+                send_queue.put(workers_pb2.WorkerMessage(set_slots=workers_pb2.SetSlots(slots=0)))
             send_queue.put(None)
 
     def abandon(self) -> None:

@@ -94,6 +94,19 @@ fn a_signal_after_the_drain_ends_a_stuck_process() {
 }
 
 #[tokio::test]
+async fn a_stop_drains_although_the_registration_is_not_answered() {
+    let mut server = ScriptedServer::start().await;
+    let worker = echoing(&server);
+    worker.start().unwrap();
+    let mut stream = server.stream().await;
+    let serve = async {
+        assert!(matches!(stream.next().await, Some(FromWorker::SetSlots(_))));
+        stream.finish().await;
+    };
+    tokio::join!(soon(worker.stop()), serve);
+}
+
+#[tokio::test]
 async fn a_stop_during_registration_still_drains() {
     let mut server = ScriptedServer::start().await;
     let worker = echoing(&server);

@@ -5588,7 +5588,10 @@ export const FeedBlock: MessageFns<FeedBlock> = {
 /** Calls for workers. */
 export type WorkersService = typeof WorkersService;
 export const WorkersService = {
-  /** One session of a worker. Register comes first; half-closing the stream ends the session. */
+  /**
+   * One session of a worker. Register comes first; half-closing the stream ends the session,
+   * but with `keepalives` only at zero slots.
+   */
   work: {
     path: "/cronoq.v1.Workers/Work" as const,
     requestStream: true as const,
@@ -5621,7 +5624,10 @@ export const WorkersService = {
 } as const;
 
 export interface WorkersServer extends UntypedServiceImplementation {
-  /** One session of a worker. Register comes first; half-closing the stream ends the session. */
+  /**
+   * One session of a worker. Register comes first; half-closing the stream ends the session,
+   * but with `keepalives` only at zero slots.
+   */
   work: handleBidiStreamingCall<WorkerMessage, ServerMessage>;
   /** Fetches the output of a task that a leased one depends on. */
   getOutput: handleUnaryCall<GetOutputRequest, Output>;
@@ -5630,7 +5636,10 @@ export interface WorkersServer extends UntypedServiceImplementation {
 }
 
 export interface WorkersClient extends Client {
-  /** One session of a worker. Register comes first; half-closing the stream ends the session. */
+  /**
+   * One session of a worker. Register comes first; half-closing the stream ends the session,
+   * but with `keepalives` only at zero slots.
+   */
   work(): ClientDuplexStream<WorkerMessage, ServerMessage>;
   work(options: Partial<CallOptions>): ClientDuplexStream<WorkerMessage, ServerMessage>;
   work(metadata: Metadata, options?: Partial<CallOptions>): ClientDuplexStream<WorkerMessage, ServerMessage>;

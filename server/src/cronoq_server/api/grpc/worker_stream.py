@@ -7,8 +7,9 @@ Rules a change must keep:
    `PORTION_BYTES` of payloads.
 3. What was read before the stream broke counts. Leases that were not handed to the transport go
    back at once; those that were may have arrived, whatever became of the stream.
-4. Half-closing is a clean end: no lease is written after it. Any other end of a version 4
-   stream is a break that the worker may resume from; version 3 cannot, so it always ends clean.
+4. No lease is written after a half-close. That is a clean end, but with `keepalives` only after a
+   drain. Any other end of a version 4 stream is a break that the worker may resume from; version 3
+   cannot, so it always ends clean.
 5. A worker that breaks the protocol is told why, and its stream ends.
 """
 
