@@ -190,6 +190,7 @@ type Replies = VecDeque<Box<dyn Any + Send>>;
 
 #[derive(Default)]
 struct Script {
+    withheld: HashMap<&'static str, CancellationToken>,
     /// Answers by method, in order; the last one stays.
     replies: HashMap<&'static str, Replies>,
     requests: HashMap<&'static str, Vec<Box<dyn Any + Send>>>,
@@ -310,6 +311,11 @@ impl ScriptedServer {
         script.replies.entry(method).or_default().push_back(Box::new(answer));
     }
 
+    /// Leaves the next call of a method without even headers; the token tells when it has come.
+    pub(crate) fn withhold(&self, method: &'static str) -> CancellationToken {
+        self.service.script().withheld.entry(method).or_default().clone()
+    }
+
     /// The requests of a method so far; each is returned once.
     pub(crate) fn requests<Q: 'static>(&self, method: &'static str) -> Vec<Q> {
         let requests = self.service.script().requests.remove(method).unwrap_or_default();
@@ -394,6 +400,11 @@ macro_rules! script {
                 &self,
                 request: Request<proto::$request>,
             ) -> Result<Response<$answer>, Status> {
+                let withheld = self.script().withheld.remove(stringify!($method));
+                if let Some(has_come) = withheld {
+                    has_come.cancel();
+                    std::future::pending::<()>().await;
+                }
                 self.answer(stringify!($method), request)
             })*
         }

@@ -530,7 +530,10 @@ impl SharedWaits {
             ..Default::default()
         };
         let ends_at = began_at + slice + SLICE_ROOM;
-        let mut answers = self.caller.open(rpc!(tasks, wait_many), request).await?;
+        // A stream is open only once its first answer has come.
+        let opening = self.caller.open(rpc!(tasks, wait_many), request);
+        let Ok(opened) = tokio::time::timeout_at(ends_at, opening).await else { return Ok(false) };
+        let mut answers = opened?;
         let mut has_failed_part = false;
         while let Ok(next) = tokio::time::timeout_at(ends_at, answers.next()).await {
             let Some(mut message) = next? else { break };

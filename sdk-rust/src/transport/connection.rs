@@ -11,8 +11,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -24,6 +23,7 @@ use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Notify;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{AsciiMetadataValue, KeyAndValueRef, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -63,6 +63,31 @@ pub(crate) async fn dial(options: &ConnectOptions, endpoint: &Endpoint) -> Resul
     }
 }
 
+/// Dials for a client, which cannot repeat every call that may have been sent.
+///
+/// A balancer without a server still answers the TLS handshake, so there a health call goes first.
+async fn dial_confirmed(options: &ConnectOptions) -> Result<Channel> {
+    let channel = dial(options, &options.endpoint).await?;
+    if options.endpoint.is_encrypted { confirm(channel, options).await } else { Ok(channel) }
+}
+
+/// Any answer will do, also a refusal.
+async fn confirm(channel: Channel, options: &ConnectOptions) -> Result<Channel> {
+    let check = async {
+        let mut client = tonic::client::Grpc::new(channel.clone());
+        client.ready().await.map_err(|error| Status::from_error(error.into()))?;
+        let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
+        client.unary(Request::new(()), path, tonic_prost::ProstCodec::<(), ()>::default()).await
+    };
+    match tokio::time::timeout(options.connect_timeout, check).await {
+        Ok(Err(status)) if is_broken_connection(&status) => {
+            Err(unreachable(&options.endpoint, &root_text(&status)).caused_by(status))
+        }
+        Ok(_) => Ok(channel),
+        Err(_) => Err(unreachable(&options.endpoint, "no answer in time")),
+    }
+}
+
 fn unreachable(endpoint: &Endpoint, why: &str) -> Error {
     let text = format!("cannot connect to {endpoint}: {why}");
     Error::from_code(Code::Unavailable, None, &text).never_executed()
@@ -87,7 +112,9 @@ async fn connect(
     let first_byte = Arc::new(FirstByte::default());
     let connector = one_connection(endpoint.clone(), Arc::clone(&first_byte));
     let channel = made.connect_with_connector(tower::service_fn(connector)).await?;
-    first_byte.received().await;
+    if !first_byte.received().await {
+        return Err(Spent.into());
+    }
     Ok(channel)
 }
 
@@ -165,18 +192,22 @@ pub(super) async fn connect_any<S, F: Future<Output = io::Result<S>>>(
 /// Whether the peer has sent anything.
 #[derive(Default)]
 struct FirstByte {
-    has_come: AtomicBool,
+    has_come: OnceLock<bool>,
     news: Notify,
 }
 
 impl FirstByte {
-    fn come(&self) {
-        self.has_come.store(true, Ordering::Release);
+    fn note(&self, has_come: bool) {
+        self.has_come.get_or_init(|| has_come);
         self.news.notify_one();
     }
 
-    async fn received(&self) {
-        while !self.has_come.load(Ordering::Acquire) {
+    /// False if the stream has ended without one.
+    async fn received(&self) -> bool {
+        loop {
+            if let Some(has_come) = self.has_come.get() {
+                return *has_come;
+            }
             self.news.notified().await;
         }
     }
@@ -194,11 +225,12 @@ impl AsyncRead for FirstByteStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
         let polled = Pin::new(&mut self.socket).poll_read(context, buffer);
         if polled.is_ready()
             && let Some(first_byte) = self.first_byte.take()
         {
-            first_byte.come();
+            first_byte.note(buffer.filled().len() > before);
         }
         polled
     }
@@ -432,7 +464,7 @@ impl Connection {
         let connection = Arc::clone(self);
         // Spawned, so that it ends with its runtime; polling it from another runtime would panic.
         let task = tokio::spawn(async move {
-            let dialling = dial(&connection.options, &connection.options.endpoint);
+            let dialling = dial_confirmed(&connection.options);
             let dialled = if_slow(dialling, SLOW_CONNECT, || connection.log_failure(NO_ANSWER_YET))
                 .await
                 .inspect_err(|error| connection.log_failure(error.message()));
@@ -494,6 +526,31 @@ mod tests {
 
     use super::*;
     use crate::options::{ClientOptions, TlsOptions};
+
+    /// A balancer without a server closes at once, or after the greeting that stands in for TLS here.
+    #[tokio::test]
+    async fn a_peer_that_closes_before_any_answer_was_not_reached() {
+        use tokio::io::AsyncWriteExt;
+
+        let options_for = |endpoint| {
+            ConnectOptions::of_client(&ClientOptions { endpoint, ..Default::default() }).unwrap()
+        };
+        for greeting in [&[][..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let options = options_for(listener.local_addr().unwrap().to_string());
+            let close = async { listener.accept().await.unwrap().0.write_all(greeting).await };
+            let reach = async {
+                let channel = dial(&options, &options.endpoint).await?;
+                assert!(!greeting.is_empty());
+                confirm(channel, &options).await
+            };
+            let error = tokio::join!(close, reach).1.unwrap_err();
+            assert!(error.message().starts_with("cannot connect"), "{error}");
+        }
+        let server = crate::scripted::ScriptedServer::start().await;
+        let options = options_for(server.endpoint());
+        confirm(dial(&options, &options.endpoint).await.unwrap(), &options).await.unwrap();
+    }
 
     /// During a rotation a file can be missing, or the key can be that of another certificate.
     #[tokio::test]

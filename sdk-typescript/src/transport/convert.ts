@@ -267,7 +267,7 @@ function writePayload(spec: TaskSpec, codec: Codec, isTemplate: boolean): Encode
 export function writeSpec(spec: TaskSpec, codec: Codec, isTemplate = false): wire.TaskSpec {
   checkFields(spec, TASK_SPEC); // An option that is null is absent.
   if (spec.timeoutMs === 0) {
-    throw new InvalidFieldError("timeoutMs: must be above 0; leave it out for the pool's default");
+    throw new InvalidFieldError("timeoutMs: must be above 0; leave it out for no limit");
   }
   const { contentType, payload } = writePayload(spec, codec, isTemplate);
   return {

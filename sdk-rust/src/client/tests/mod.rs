@@ -501,6 +501,23 @@ async fn waits_take_keys_and_timeouts() {
     assert_eq!(soon(waiting).await.unwrap().unwrap_err().reason(), Some(ErrorReason::WaitTimeout));
 }
 
+/// A proxy may keep the stream of a dead server open, and answer the pings itself.
+#[tokio::test]
+async fn a_wait_without_any_answer_is_made_again() {
+    let server = ScriptedServer::start().await;
+    let has_come = server.withhold("wait_many");
+    let status = TaskStatus::Succeeded.number();
+    let result = proto::TaskResult { id: 1, status, ..Default::default() };
+    server.reply("wait_many", Ok(endless(vec![results(vec![result])])));
+    let client = client_of(&server);
+    let waiting = tokio::spawn(async move { client.wait(1).await });
+    soon(has_come.cancelled()).await;
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(91)).await;
+    tokio::time::resume();
+    assert_eq!(soon(waiting).await.unwrap().unwrap().id, 1);
+}
+
 /// A timeout of zero returns the result of an ended task, and fails for a live one.
 #[tokio::test]
 async fn a_zero_timeout_polls() {
