@@ -469,6 +469,20 @@ def test_a_task_that_was_given_back_may_still_go_to_an_older_worker():
     assert world.held(world.join(protocol=7)) == [waiting]
 
 
+@pytest.mark.parametrize("arrives", [True, False])
+def test_so_may_one_that_was_on_its_way_to_a_stopping_worker_without_prefetch(arrives):
+    """EN-406: as when workers are rolled back."""
+    world = Ahead(most=0)
+    task = world.add(spec(step_key_prefix="sabc"))
+    world.finish()
+    world.step(SlotsSet(world.worker, 0))
+    if arrives:
+        world.give_back(task)
+    else:
+        world.step(events.WorkerLost(world.worker, clean=True))
+    assert world.held(world.join(protocol=7)) == [task]
+
+
 def test_a_give_back_uses_no_attempt_or_rejection_and_keeps_the_place():
     """EN-406: more often than a task may be rejected, and across a failover."""
     world, _, waiting = with_one_waiting(retry=RetryPolicy(max_attempts=2))

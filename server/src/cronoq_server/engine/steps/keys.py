@@ -71,6 +71,12 @@ def choose_keys(state: State, task: Task, session: Session) -> None:
         state.renew_demand(task)
 
 
+def binds_keys(task: Task, session: Session) -> bool:
+    """Whether the running attempt is the one that has ruled out older workers."""
+    has_prefix = bool(task.spec.step_key_prefix)
+    return has_prefix and task.attempt == 1 and session.protocol >= KEY_PREFIX_PROTOCOL
+
+
 def restore_keys(state: State, task: Task, change: StatusChanged) -> None:
     """Applies that choice to a recovered or redriven task, before its status is decided."""
     if change.journal is not None and change.journal.has_id_keys:

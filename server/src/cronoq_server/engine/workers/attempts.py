@@ -63,6 +63,7 @@ from cronoq_server.engine.workers.aborted import (
 from cronoq_server.engine.workers.numbering import skip_past
 from cronoq_server.engine.workers.unstarted import (
     has_start_limit,
+    is_undo_wanted,
     restore_start_limits,
     send_limit,
     undo_start,
@@ -372,7 +373,7 @@ def give_back(
     if not (attempt.released or is_refused) and has_start_limit(task):
         attempt.is_returned = True
         return
-    wants_undo = session.prefetch or session.reports_requests or has_start_limit(task)
+    wants_undo = session.reports_requests or is_undo_wanted(task, session)
     may_undo = wants_undo and attempt.released and not is_refused
     if attempt.lease not in session.waiting:
         task.own_offers().counted_until = unit.now.mono if is_refused else attempt.began

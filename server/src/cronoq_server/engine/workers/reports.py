@@ -53,7 +53,7 @@ from cronoq_server.engine.workers.attempts import (
 from cronoq_server.engine.workers.numbering import skip_past
 from cronoq_server.engine.workers.prefetch import note_reports, samples
 from cronoq_server.engine.workers.snoozing import snooze
-from cronoq_server.engine.workers.unstarted import has_start_limit
+from cronoq_server.engine.workers.unstarted import is_undo_wanted
 
 NACKS_MAX = 5
 """An attempt may be refused this often; the next refusal fails it."""
@@ -246,7 +246,7 @@ def _step_backoff(unit: UnitOfWork, task: Task, retry: StepRetry) -> Duration:
 
 def _may_return(session: Session, attempt: Attempt) -> bool:
     """Whether an `unstarted` nack is told apart from a rejection."""
-    return bool(session.prefetch) or has_start_limit(attempt.task)
+    return is_undo_wanted(attempt.task, session)
 
 
 def _unstarted(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:

@@ -1,6 +1,7 @@
 """Undoes the start of an attempt whose lease came back unused.
 
-That is done if its worker prefetches or is a webhook, or if the task must not start late.
+That is done if its worker prefetches or is a webhook, if the task must not start late, or if its
+worker drains and the start would keep older workers away.
 
 The engine takes `task.attempt > 0` to mean that a task has started, so the number goes back too.
 No handler has seen it, and the next lease has it again; lease ids only rise.
@@ -18,10 +19,11 @@ attempt stays open and is offered again, as after any other nack.
 
 from __future__ import annotations
 
-from cronoq_server.engine.core.records import Task, TimerKind
+from cronoq_server.engine.core.records import Session, Task, TimerKind
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.model import SECOND, Instant, MissPolicy
 from cronoq_server.engine.schedules.starts import hold_if_on_time, start_missed
+from cronoq_server.engine.steps.keys import binds_keys
 from cronoq_server.engine.tasks.missing import expire
 from cronoq_server.engine.workers.prefetch import has_fixed_start
 
@@ -32,6 +34,13 @@ SEND_GRACE = SECOND
 def has_start_limit(task: Task) -> bool:
     """Whether a leased task would have ended, had it got no lease in time."""
     return task.attempt == 1 and (task.expires_at is not None or _ends_on_miss(task))
+
+
+def is_undo_wanted(task: Task, session: Session) -> bool:
+    """Whether it matters that a lease which a worker gives back was never started."""
+    # A first start can keep older workers away, and those may be replacing this one.
+    is_replaced = session.is_draining and binds_keys(task, session)
+    return bool(session.prefetch) or has_start_limit(task) or is_replaced
 
 
 def send_limit(task: Task, wall: Instant) -> Instant | None:
