@@ -34,7 +34,7 @@ from .table_models import load_expired
 from .text_bytes import ANY_FIELD, WRITTEN, note_written, warn_of_text_bytes
 from .time_units import MILLISECONDS_MARK, is_ambiguous, is_beyond_seconds
 from .unions import with_exact_members
-from .user_lists import with_plain_lists
+from .user_lists import is_user_list, with_plain_lists
 
 _MASK = "*" * 10
 _SCALARS = frozenset({str, int, bool, type(None)})
@@ -121,7 +121,7 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             field = dataclasses.replace(field, models=root.models)
         return _restore(value.root, dumped, field)
     if isinstance(dumped, list):
-        if not dumped and isinstance(value, list) and isinstance(value, collections.UserList):
+        if not dumped and is_user_list(value.__class__):
             return with_plain_lists(value)
         if isinstance(value, _COLLECTIONS) and len(value) == len(dumped):
             return [_restore(item, part, field) for item, part in zip(value, dumped, strict=True)]

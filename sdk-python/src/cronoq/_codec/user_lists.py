@@ -16,11 +16,16 @@ from .leaves import by_class, is_plain, written_attributes
 _EMPTY_PACKED = 0x90
 
 
+def is_user_list(cls: type) -> bool:
+    """Whether a class extends both."""
+    return list in cls.__mro__ and UserList in cls.__mro__
+
+
 def has_user_list(value: Any, encoded: bytes, *, is_json: bool) -> bool:
     """Whether an encoded value has one. Most values and programs are spared the search."""
     return (
         (b"[]" in encoded if is_json else _EMPTY_PACKED in encoded)
-        and any(issubclass(cls, list) for cls in UserList.__subclasses__())
+        and any(map(is_user_list, UserList.__subclasses__()))
         and not is_plain(value)
         and _contains_one(value)
     )
@@ -45,4 +50,4 @@ def with_plain_lists(value: Any) -> Any:
 
 
 def _contains_one(value: Any) -> bool:
-    return any(issubclass(cls, UserList) and issubclass(cls, list) for cls, _ in by_class(value))
+    return any(is_user_list(cls) for cls, _ in by_class(value))

@@ -644,7 +644,7 @@ class Operations:
         if max_failures is not None and not 1 <= max_failures <= 50_000:
             raise InvalidFieldError(f"max_failures: must be from 1 to 50000, not {max_failures}")
         request = attention_pb2.GetAttentionRequest(
-            pool=pool, span_s=round(span_s), max_failures=max_failures
+            pool=pool, span_s=round(span_s), max_failures=max_failures or 0
         )
         answer = await self._caller.call(
             _admin.GET_ATTENTION, request, idempotent=True, ends_at=self._ends_at(call_deadline)
