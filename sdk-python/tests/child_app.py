@@ -127,7 +127,9 @@ def hang_in_a_group(how: str, attempt: Attempt):
 
     async def commit(may_begin):
         async with asyncio.TaskGroup() as unrelated:
+            heartbeat = unrelated.create_task(asyncio.sleep(FOREVER_S))
             await unrelated.create_task(may_begin.wait())
+            heartbeat.cancel()
         Path("committed").touch()
 
     async def work():
@@ -139,7 +141,7 @@ def hang_in_a_group(how: str, attempt: Attempt):
                 group.create_task(member())
         finally:
             may_begin.set()
-            if how == "shield":
+            if how in ("shield", "nested"):
                 await shielded
         Path("went-on").touch()
 

@@ -727,7 +727,7 @@ def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
     worker.wait(PATIENCE_S)
     assert site.client.get(task).status is not TaskStatus.SUCCEEDED
     assert not site.client.detail(task).entries
-    assert how != "shield" or site.has("committed")
+    assert how not in ("shield", "nested") or site.has("committed")
     assert how == "eager" or not site.has("went-on")
 
 

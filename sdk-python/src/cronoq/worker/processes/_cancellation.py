@@ -1,8 +1,8 @@
 """Stops the event loop of a plain handler when an interruption strikes one of its tasks.
 
 `Interrupted` cancels that task alone. A `TaskGroup` ignores a cancelled member, so its owner would
-go on without a part of its work. Therefore the loop's main task is cancelled too, and the owner of
-each group whose member is. They pass it on as usual, so that `shield` holds.
+go on without a part of its work. Therefore the cancellation goes up from owner to owner, and at
+last to the loop's main task. These pass it on as usual, so that `shield` holds.
 """
 
 from __future__ import annotations
@@ -25,16 +25,21 @@ def pass_on_cancellation(struck: asyncio.Task[Any], error: BaseException) -> Non
     main = [task for task in tasks if any(task is value for value in named)]
     owners = {task: _group_owners(task) for task in tasks}
 
+    cancelled = {struck}
+
     def cancel(chosen: Iterable[asyncio.Task[Any]]) -> None:
         for task in chosen:
             if task is not struck and not task.cancelling():
+                cancelled.add(task)
                 task.cancel()
 
     def follow(member: asyncio.Task[Any]) -> None:
-        if member.cancelled() and struck.cancelled():
+        if not (member.cancelled() and struck.cancelled()):
+            return
+        if member in cancelled:  # One level at a time, or a second cancel would cut its cleanup.
+            cancel(owners[member] or main or asyncio.all_tasks())
+        elif not member.cancelling():  # Otherwise the program has cancelled it itself.
             cancel(owners[member])
-            if member is struck:
-                cancel(main or asyncio.all_tasks())
 
     for task in tasks:
         task.add_done_callback(follow)
