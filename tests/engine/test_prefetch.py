@@ -470,16 +470,31 @@ def test_a_task_that_was_given_back_may_still_go_to_an_older_worker():
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-def test_so_may_one_that_was_on_its_way_to_a_stopping_worker_without_prefetch(arrives):
-    """EN-406: as when workers are rolled back."""
+@pytest.mark.parametrize("is_occurrence", [False, True])
+def test_so_may_one_that_was_on_its_way_to_a_stopping_worker(arrives, is_occurrence):
+    """EN-406: also without prefetch, as when workers are rolled back."""
     world = Ahead(most=0)
-    task = world.add(spec(step_key_prefix="sabc"))
+    start = {"start_at": world.wall} if is_occurrence else {}
+    task = world.add(spec(step_key_prefix="sabc", **start))
     world.finish()
     world.step(SlotsSet(world.worker, 0))
     if arrives:
         world.give_back(task)
     else:
         world.step(events.WorkerLost(world.worker, clean=True))
+    assert world.held(world.join(protocol=7)) == [task]
+
+
+def test_so_may_one_whose_start_was_not_yet_committed_when_its_worker_closed():
+    """EN-406."""
+    world = Ahead(most=0)
+    task = world.add(spec(step_key_prefix="sabc"))
+    world.releases = False
+    world.finish()
+    world.step(SlotsSet(world.worker, 0))
+    world.step(events.WorkerLost(world.worker, clean=True))
+    world.releases = True
+    world.release(world.taken[-1].step.number)
     assert world.held(world.join(protocol=7)) == [task]
 
 

@@ -62,8 +62,8 @@ from cronoq_server.engine.workers.aborted import (
 )
 from cronoq_server.engine.workers.numbering import skip_past
 from cronoq_server.engine.workers.unstarted import (
-    has_start_limit,
     is_undo_wanted,
+    needs_undo,
     restore_start_limits,
     send_limit,
     undo_start,
@@ -364,13 +364,13 @@ def give_back(
 ) -> None:
     """An attempt that never ran: its task takes its old place, and gets the same number again.
 
-    With `is_refused`, its handler may have been called. A lease whose task must not start late
+    With `is_refused`, its handler may have been called. A lease whose start must be undone
     stays with its session until it is released.
     """
     task = attempt.task
     # A commit keeps only a task's last change. If it had both start and give-back, a caller could
     # be shown an attempt that the store never held.
-    if not (attempt.released or is_refused) and has_start_limit(task):
+    if not (attempt.released or is_refused) and needs_undo(task, session):
         attempt.is_returned = True
         return
     wants_undo = session.reports_requests or is_undo_wanted(task, session)
@@ -378,7 +378,7 @@ def give_back(
     if attempt.lease not in session.waiting:
         task.own_offers().counted_until = unit.now.mono if is_refused else attempt.began
     end_attempt(unit, session, attempt)
-    if not (may_undo and undo_start(unit, task)):
+    if not (may_undo and undo_start(unit, task, session)):
         task.own_offers().same_attempt = True
     unit.transition(task, _GIVEN_BACK)
     unit.changed[task.id] = task  # or the next leader would take the attempt for running

@@ -38,9 +38,15 @@ def has_start_limit(task: Task) -> bool:
 
 def is_undo_wanted(task: Task, session: Session) -> bool:
     """Whether it matters that a lease which a worker gives back was never started."""
-    # A first start can keep older workers away, and those may be replacing this one.
-    is_replaced = session.is_draining and binds_keys(task, session)
-    return bool(session.prefetch) or has_start_limit(task) or is_replaced
+    return bool(session.prefetch) or needs_undo(task, session)
+
+
+def needs_undo(task: Task, session: Session) -> bool:
+    """Whether a start that stayed would lift a limit, or keep a stopping worker's successor away.
+
+    After a rollback, that successor is an older worker.
+    """
+    return has_start_limit(task) or (session.is_draining and binds_keys(task, session))
 
 
 def send_limit(task: Task, wall: Instant) -> Instant | None:
@@ -54,13 +60,13 @@ def _ends_on_miss(task: Task) -> bool:
     return task.miss_at is not None and task.spec.on_miss in (MissPolicy.SKIP, MissPolicy.FAIL)
 
 
-def undo_start(unit: UnitOfWork, task: Task) -> bool:
+def undo_start(unit: UnitOfWork, task: Task, session: Session) -> bool:
     """Makes a task whose lease has ended what it was before; returns whether that is possible."""
     state = unit.state
     offers, journal = task.offers, state.steps.journals.get(task.id)
     if task.history or (offers is not None and offers.is_repeat):
         return False
-    if has_fixed_start(task.spec) and not has_start_limit(task):
+    if has_fixed_start(task.spec) and not needs_undo(task, session):
         return False
     # A new leader knows repeats only of tasks with a limit, but these cases show an earlier run.
     has_run = task.attempt > 1 if journal is None else journal.progressed
