@@ -82,6 +82,8 @@ async def _read_starters(
         changes = await last_changes(store, live[at : at + SUBTASKS_AT_ONCE])
         journals |= {one: change.journal for one, change in changes.items()}
     gone = set(ids) - journals.keys() if store.capabilities.remembers else set()
+    async for part in finished_parts(store, list(gone)):  # It may have ended between the reads.
+        gone -= {task.task_id for task in part.values()}
     forgetful = {one: state for one, state in journals.items() if state and state.forgotten}
     return forgetful, above, gone
 

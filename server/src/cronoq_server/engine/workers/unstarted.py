@@ -14,7 +14,8 @@ No handler has seen it, and the next lease has it again; lease ids only rise.
 
 A stopping worker also gives back leases that were meant for a free slot. The lease of a retry has
 dropped its message, and one may have met a fixed start that may run late. Such an
-attempt stays open and is offered again, as after any other nack.
+attempt stays open and is offered again, as after any other nack; for the fixed start, see
+`needs_undo`.
 """
 
 from __future__ import annotations
