@@ -4,6 +4,7 @@ import asyncio
 import logging
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from types import SimpleNamespace
 
 import asyncpg
 import pytest
@@ -15,8 +16,10 @@ from cronoq_server._proto import tasks_pb2
 from cronoq_server.assembly import store_settings
 from cronoq_server.backup import back_up
 from cronoq_server.engine import SECOND, SnapshotQuery
+from cronoq_server.engine.mutations import JournalState
 from cronoq_server.engine.placement import placement
 from cronoq_server.figures import recorder
+from cronoq_server.runtime import forgotten
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.stores.base import Fenced, Unavailable
 from tests.api.conftest import ANY_PORT, serving
@@ -532,6 +535,28 @@ async def test_deleting_a_repaired_task_does_not_bring_back_its_subtasks_failure
             await client.wait(root)
         await client.delete(root)
         assert not (await client.attention()).items
+
+
+@pytest.mark.parametrize(("subtask", "is_forgotten"), [(2, True), (3, False)])
+async def test_a_starter_that_ends_between_two_reads_counts(
+    monkeypatch, subtask, is_forgotten
+):
+    """The first read finds it neither among the ended tasks nor among the live ones."""
+    change = SimpleNamespace(journal=JournalState(0, 0, forgotten=(2, 2)))
+    starter = SimpleNamespace(task_id=1, change=change, spec=SimpleNamespace(starter=0))
+    ended = {}
+
+    async def finished_parts(_store, ids):
+        yield {one: ended[one] for one in ids if one in ended}
+
+    async def last_changes(_store, _ids):
+        ended[1] = starter
+        return {}
+
+    monkeypatch.setattr(forgotten, "finished_parts", finished_parts)
+    monkeypatch.setattr(forgotten, "last_changes", last_changes)
+    store = SimpleNamespace(capabilities=SimpleNamespace(remembers=True))
+    assert bool(await forgotten.forgotten_among(store, {subtask: 1})) is is_forgotten
 
 
 async def test_a_forgotten_compensation_that_failed_still_needs_attention():

@@ -72,18 +72,21 @@ async def _read_starters(
     """The journals of those that have forgotten subtasks, the ended ones' starters, the gone."""
     journals: dict[int, JournalState | None] = {}
     above: dict[int, int] = {}
-    async for part in finished_parts(store, ids):
-        for task in part.values():
-            journals[task.task_id] = None if task.change is None else task.change.journal
-            if task.spec.starter and not is_compensation(task.spec):
-                above[task.task_id] = task.spec.starter
+
+    async def read_finished(wanted: Collection[int]) -> None:
+        async for part in finished_parts(store, wanted):
+            for task in part.values():
+                journals[task.task_id] = None if task.change is None else task.change.journal
+                if task.spec.starter and not is_compensation(task.spec):
+                    above[task.task_id] = task.spec.starter
+
+    await read_finished(ids)
     live = [one for one in ids if one not in journals]
     for at in range(0, len(live), SUBTASKS_AT_ONCE):
         changes = await last_changes(store, live[at : at + SUBTASKS_AT_ONCE])
         journals |= {one: change.journal for one, change in changes.items()}
+    await read_finished([one for one in live if one not in journals])  # It may have just ended.
     gone = set(ids) - journals.keys() if store.capabilities.remembers else set()
-    async for part in finished_parts(store, list(gone)):  # It may have ended between the reads.
-        gone -= {task.task_id for task in part.values()}
     forgetful = {one: state for one, state in journals.items() if state and state.forgotten}
     return forgetful, above, gone
 
