@@ -18,6 +18,8 @@ import threading
 import time
 from pathlib import Path
 
+import anyio
+
 from cronoq import App, Attempt, Cancel, Interrupted, LogHandler, Permanent, Snooze, Worker
 from cronoq.worker import ChildDeath, is_child, set_time_limits
 from cronoq.worker.processes import _pool
@@ -149,7 +151,35 @@ def hang_in_a_group(how: str, attempt: Attempt):
         async with asyncio.TaskGroup() as outer:
             outer.create_task(work())
 
-    attempt.step_blocking("work", lambda: asyncio.run(nested() if how == "nested" else work()))
+    async def awaited():
+        try:
+            await asyncio.create_task(work())
+        finally:
+            await asyncio.sleep(0)
+            Path("committed").touch()
+
+    async def queued():
+        async def consume():
+            try:
+                await work()
+            finally:
+                queue.task_done()
+
+        (queue := asyncio.Queue()).put_nowait(None)
+        consumer = asyncio.create_task(consume())
+        await queue.join()
+        consumer.cancel()
+
+    async def with_anyio():
+        async with anyio.create_task_group() as group:
+            group.start_soon(anyio.sleep, FOREVER_S)
+            group.start_soon(member)
+
+    if how == "no-step":
+        asyncio.run(queued())
+    else:
+        mains = {"nested": nested, "awaited": awaited, "queue": queued, "anyio": with_anyio}
+        attempt.step_blocking("work", lambda: asyncio.run(mains.get(how, work)()))
 
 
 @task

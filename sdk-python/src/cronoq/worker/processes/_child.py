@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import faulthandler
-import functools
 import inspect
 import io
 import os
@@ -186,9 +185,8 @@ class _Child:
             if handler.is_async:
                 outcome = self._loop.run_until_complete(self._run_async(handler, attempt, host))
             else:
-                guard = functools.partial(self._link.interrupter.call, is_allowed=True)
                 # No copy of the context: Django keeps its cache connections there.
-                outcome = handler.run_blocking(attempt, run, guard)
+                outcome = handler.run_blocking(attempt, run, self._link.interrupter.call_handler)
         except asyncio.CancelledError:
             outcome = Failed("CancelledError") if run.stop is None else run.stop.failure
         except GeneratorExit:  # As the error of an awaited future, it closes the coroutine.

@@ -29,7 +29,7 @@ from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import StepRecord
 
 from . import _messages as messages
-from ._cancellation import pass_on_cancellation
+from ._cancellation import TaskInterruption
 from ._options import DEATH_HOOKS_S
 
 
@@ -40,6 +40,7 @@ class Interrupter:
         self._main = threading.get_ident()
         self._is_allowed = False
         self._pending: BaseException | None = None
+        self._in_task: TaskInterruption | None = None
         signal.signal(messages.INTERRUPT_SIGNAL, lambda *_: self._raise_pending())
 
     def interrupt(self, error: BaseException) -> None:
@@ -52,8 +53,24 @@ class Interrupter:
             self._pending = None
             with contextlib.suppress(RuntimeError):  # No event loop runs.
                 if (struck := asyncio.current_task()) is not None:
-                    pass_on_cancellation(struck, error)
+                    self._in_task = TaskInterruption(struck, error)
             raise error
+
+    def raise_unnoticed(self) -> None:
+        """Raises an interruption again that an event loop has swallowed."""
+        last = self._in_task
+        if last is not None and threading.get_ident() == self._main and last.is_unnoticed():
+            self._in_task = None
+            raise last.error
+
+    def call_handler(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Calls a handler with interruptions allowed."""
+        try:
+            result = self.call(function, *arguments, is_allowed=True)
+            self.raise_unnoticed()
+            return result
+        finally:
+            self._in_task = None
 
     def call(self, function: Callable[..., Any], *arguments: Any, is_allowed: bool) -> Any:
         """Calls a function with interruptions allowed or deferred."""
@@ -185,6 +202,7 @@ class ChildHost:
         return journal.version_needed if journal is not None and is_usable else 0
 
     def record(self, _run: RunningAttempt, record: StepRecord) -> None:
+        self.link.interrupter.raise_unnoticed()
         request = self.link.expect_reply(lambda _: record.on_durable())
         portable = replace(record, on_durable=None)
         self.link.send(messages.Record(self.job, request, portable, self.version_needed))
