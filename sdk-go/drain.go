@@ -54,6 +54,9 @@ func (w *workerRun) shorten(drain time.Duration) {
 	defer w.changed()
 	defer w.mu.Unlock()
 	endsAt := monotonic() + drain
+	if !w.isStopping || endsAt < w.drainEndsAt {
+		w.connection.limitDelays(endsAt)
+	}
 	if !w.isStopping {
 		w.isStopping = true
 		w.drainEndsAt = endsAt

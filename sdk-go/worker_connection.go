@@ -64,14 +64,16 @@ type workerConnection struct {
 	wake       chan struct{} // The connection's goroutine has something to look at.
 	resetTimer chan struct{} // The heartbeat timer may be due sooner.
 
-	mu        sync.Mutex
-	isClosing bool
-	isOver    bool
-	isEnded   bool
-	sendQueue *queue[*pb.WorkerMessage]
-	cancel    context.CancelFunc
-	conn      *grpc.ClientConn
-	token     string // What the present stream carries.
+	mu           sync.Mutex
+	drainEndsAt  instant // Zero until a stop.
+	isDelayStale bool    // The drain's end has changed since the last decision.
+	isClosing    bool
+	isOver       bool
+	isEnded      bool
+	sendQueue    *queue[*pb.WorkerMessage]
+	cancel       context.CancelFunc
+	conn         *grpc.ClientConn
+	token        string // What the present stream carries.
 }
 
 // processStart is the origin of the SDK's monotonic clock.
@@ -129,6 +131,12 @@ func (c *workerConnection) mayEnd() bool {
 
 func (c *workerConnection) decide(what event) decision {
 	c.policy.timeLeft = c.session.timeLeft(c.clock())
+	c.mu.Lock()
+	c.isDelayStale = false
+	if c.drainEndsAt != 0 {
+		c.policy.timeLeft = min(c.policy.timeLeft, max(c.drainEndsAt-c.clock(), time.Nanosecond))
+	}
+	c.mu.Unlock()
 	next := c.policy.decide(what, c.clock())
 	if named, isRedirect := what.(redirected); isRedirect {
 		refused := ""
@@ -149,7 +157,10 @@ func (c *workerConnection) await(until instant) event {
 		select {
 		case <-timer.C:
 		case <-c.wake:
-			if c.mayEnd() {
+			c.mu.Lock()
+			isStale := c.isDelayStale
+			c.mu.Unlock()
+			if c.mayEnd() || (isStale && !c.session.isSettled()) {
 				left = 0
 			}
 		}
@@ -379,6 +390,14 @@ func (c *workerConnection) hasEnded() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.isEnded
+}
+
+// limitDelays is RR-23: it ends a pending delay, and fits the later ones into the drain.
+func (c *workerConnection) limitDelays(drainEndsAt instant) {
+	c.mu.Lock()
+	c.drainEndsAt, c.isDelayStale = drainEndsAt, true
+	c.mu.Unlock()
+	notify(c.wake)
 }
 
 // close lets the connection end once the session owes the server nothing.

@@ -304,6 +304,74 @@
     - end: s
     - await: stop
 
+- name: stop-ends-the-delay
+  title: A stop ends the delay before the next connection, so that an owed report is delivered
+  levels: [resume]
+  rules: [RR-23]
+  languages: [python, go, typescript, rust]
+  because: The rule only recommends this.
+  steps:
+    - worker: {backoff_initial: 86400, backoff_max: 86400, drain_timeout: 15}
+    - stream: a
+      accept: {}
+    - lease: s
+      leases: [{lease: 1}]
+    - reports: s
+      expect: [{complete: {lease: 1}}]
+      confirm: false
+    - end: s
+      code: UNAVAILABLE
+    - fact: disconnected
+    - send: stop_worker
+      as: stop
+    - stream: a
+      accept: {adopted: [1]}
+    - reports_and_slots: s
+      expect: [{complete: {lease: 1}}]
+    - half_closed: s
+    - end: s
+    - await: stop
+
+- name: drain-limits-the-backoff
+  title: The end of a drain limits the backoff
+  levels: [resume]
+  rules: [RR-23]
+  languages: [python, go, typescript, rust]
+  because: The rule only recommends this limit.
+  steps:
+    - worker: {backoff_initial: 0.005, backoff_max: 3600, drain_timeout: 10}
+    - stream: a
+      accept: {lease_ttl_s: 86400}
+    - lease: s
+      leases: [{lease: 1, lease_ttl_s: 0.3}]
+    - reports: s
+      expect: [{}]
+      confirm: false
+    - end: s
+      code: UNAVAILABLE
+    # These double the bound to an hour, while the lease's TTL keeps the delays short.
+    - refuse: a
+      times: 20
+      code: UNAVAILABLE
+    - stream: a
+      accept: {adopted: [1], lease_ttl_s: 86400}
+    - reports: s
+      expect: [{}]
+      confirm: false
+    - send: stop_worker
+      as: stop
+    - read: s
+      like: {set_slots: {slots: 0}}
+    - end: s
+      code: UNAVAILABLE
+    - stream: a
+      accept: {adopted: [1]}
+    - reports_and_slots: s
+      expect: [{}]
+    - half_closed: s
+    - end: s
+    - await: stop
+
 - name: owes-nothing
   title: A stopping worker that owes nothing does not connect again
   levels: [resume]

@@ -148,6 +148,13 @@ impl WorkerConnection {
         self.state = State::Waiting(until);
     }
 
+    /// Ends a pending `wait`.
+    pub(crate) fn end_wait(&mut self) {
+        if let State::Waiting(until) = &mut self.state {
+            *until = Moment::ZERO;
+        }
+    }
+
     /// Begins a stream on a fresh connection, with `first` as its first message.
     pub(crate) fn open(
         &mut self,

@@ -105,6 +105,8 @@ export class WorkerConnection {
   readonly #declarations: Declarations;
   readonly #outputTurns = new Turns(OUTPUTS_AT_ONCE);
   #isClosing = false;
+  #drainEndsAt = Infinity;
+  #isDelayStale = false;
   #stream: WorkStream | undefined;
   #channel: Channel | undefined;
   #heartbeatTimer: NodeJS.Timeout | undefined;
@@ -189,8 +191,10 @@ export class WorkerConnection {
   }
 
   #next(event: ReconnectEvent): Decision {
-    this.#policy.timeLeftMs = this.#session.timeLeftMs(monotonicMs());
-    const decision = this.#policy.decide(event, monotonicMs());
+    const now = monotonicMs();
+    this.#isDelayStale = false;
+    this.#policy.timeLeftMs = Math.min(this.#session.timeLeftMs(now), this.#drainEndsAt - now);
+    const decision = this.#policy.decide(event, now);
     if (event.type === "redirected") {
       const refused = "refused" in decision ? decision.refused : "";
       this.#listener.redirected(event.endpoint, refused);
@@ -208,7 +212,7 @@ export class WorkerConnection {
           resolve();
         };
       });
-      left = until - monotonicMs();
+      left = this.#isDelayStale && !this.#session.isSettled ? 0 : until - monotonicMs();
     }
     return { type: "elapsed" };
   }
@@ -456,6 +460,13 @@ export class WorkerConnection {
   }
 
   // --- stopping ---------------------------------------------------------------------------------
+
+  /** RR-23: ends a pending delay, and fits the later ones into the drain. */
+  limitDelays(drainEndsAt: number): void {
+    this.#drainEndsAt = drainEndsAt;
+    this.#isDelayStale = true;
+    this.#wake();
+  }
 
   /** Lets the connection end once the session owes the server nothing; returns at once. */
   close(): void {

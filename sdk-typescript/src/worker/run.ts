@@ -415,6 +415,9 @@ export class WorkerRun implements Listener, Host {
   /** WP-40: stops once; the shortest timeout wins. */
   stop(drainTimeoutMs: number): Promise<void> {
     const endsAt = monotonicMs() + drainTimeoutMs;
+    if (this.#stopping === undefined || endsAt < this.#drainEndsAt) {
+      this.#connection.limitDelays(endsAt);
+    }
     if (this.#stopping === undefined) {
       this.#drainEndsAt = endsAt;
       this.#stopping = this.#stop();

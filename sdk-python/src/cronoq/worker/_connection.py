@@ -166,6 +166,8 @@ class WorkerConnection:
         self._wake = threading.Event()
         self._timer_wake = threading.Event()
         self._is_closing = False
+        self._drain_ends_at = math.inf
+        self._is_delay_stale = False
         self._is_over = False
         self.is_ended = False
         self.is_registering = False
@@ -228,8 +230,10 @@ class WorkerConnection:
         return self._is_over or (self._is_closing and not self._session.owes_server)
 
     def _next(self, event: Event) -> Decision:
-        self._policy.time_left = self._session.time_left(self._clock())
-        decision = self._policy.decide(event, self._clock())
+        self._is_delay_stale = False
+        now = self._clock()
+        self._policy.time_left = min(self._session.time_left(now), self._drain_ends_at - now)
+        decision = self._policy.decide(event, now)
         if isinstance(event, Redirected):
             refused = decision.refused if isinstance(decision, Connect | Delay) else ""
             self._listener.redirected(event.endpoint, refused)
@@ -239,7 +243,7 @@ class WorkerConnection:
         while (left := until - self._clock()) > 0:
             if self._wake.wait(left):
                 self._wake.clear()
-                if self._may_end():
+                if self._may_end() or (self._is_delay_stale and self._session.owes_server):
                     break
         return Elapsed()
 
@@ -428,6 +432,12 @@ class WorkerConnection:
             self._timer_wake.set()
 
     # --- stopping -------------------------------------------------------------------------------
+
+    def limit_delays(self, drain_s: float) -> None:
+        """RR-23: ends a pending delay, and fits the later ones into a drain of this length."""
+        self._drain_ends_at = self._clock() + drain_s
+        self._is_delay_stale = True
+        self._wake.set()
 
     def close(self) -> None:
         """Lets the connection end once the session owes the server nothing; returns at once."""

@@ -545,6 +545,8 @@ class WorkerRun:
 
     def _begin_stop(self, drain_timeout: float) -> asyncio.Task[None]:
         ends_at = self._loop.time() + drain_timeout
+        if self._stopping is None or ends_at < self._drain_ends_at:
+            self.connection.limit_delays(drain_timeout)
         if self._stopping is None:
             self._drain_ends_at = ends_at
             self._stopping = self._loop.create_task(self._stop())
@@ -585,6 +587,7 @@ class WorkerRun:
         if seconds(self._options.drain_timeout) >= FOREVER_S:
             # The server may have been stopped for good, as in a shutdown of the whole machine.
             self._drain_ends_at = min(self._drain_ends_at, self._loop.time() + RECEIPTS_GRACE_S)
+            self.connection.limit_delays(self._drain_ends_at - self._loop.time())
         self._drain_ends_at = max(self._drain_ends_at, self._loop.time() + STOP_GRACE_S)
         self.connection.close()
         # Leases may be under way already. The server takes them back unused only after

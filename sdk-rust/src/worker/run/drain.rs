@@ -23,6 +23,9 @@ impl WorkerRun {
                 let now = self.now();
                 let ends_at = now.saturating_add(drain);
                 let has_failed = self.state.borrow().failure.is_some();
+                if drain < self.phase_left(now) && !self.session.is_settled() {
+                    self.connection.end_wait(); // RR-23
+                }
                 if self.phase == Phase::Running {
                     self.session.drain(); // WP-40
                     self.slots.give_back_all();
@@ -47,6 +50,17 @@ impl WorkerRun {
             Phase::Flushing(until) => Phase::Flushing(until.min(ends_at)),
             other => other,
         };
+    }
+
+    /// RR-23: the time into which the delays between connections must fit.
+    pub(super) fn phase_left(&self, now: Moment) -> Duration {
+        match self.phase {
+            Phase::Running => Duration::MAX,
+            Phase::Draining(until) | Phase::Cancelling(until) | Phase::Settling(until) => {
+                until.saturating_sub(now)
+            }
+            _ => Duration::ZERO,
+        }
     }
 
     /// Goes from phase to phase as far as it can.

@@ -347,7 +347,7 @@ impl WorkerRun {
             Event::Redirected { endpoint } => Some(endpoint.clone()),
             _ => None,
         };
-        self.policy.time_left = self.session.time_left(now);
+        self.policy.time_left = self.session.time_left(now).min(self.phase_left(now));
         let decision = self.policy.decide(event, now);
         if let Some(endpoint) = named {
             self.note_redirect(endpoint, &decision);
