@@ -169,6 +169,15 @@ async def test_a_put_warns_if_it_resumes_a_stopped_schedule(client, caplog):
     assert "unless redriven" in caplog.text
 
 
+@pytest.mark.parametrize("timing", [{"cron": "@daily"}, {"every": 86_400}])
+@pytest.mark.parametrize(("year", "warns"), [(2020, True), (2200, False)])
+async def test_a_put_warns_if_no_occurrence_is_left(client, caplog, timing, year, warns):
+    """SC-61."""
+    end = datetime(year, 1, 1, tzinfo=UTC)
+    await client.put_schedule(ScheduleSpec(name="s", template=TaskSpec("k"), end_at=end, **timing))
+    assert ("no occurrence is left" in caplog.text) is warns
+
+
 async def test_a_workers_put_leaves_a_schedule_stopped(edge, client):
     """EN-122: also if the definition differs, as an encrypted payload always does."""
 

@@ -212,11 +212,13 @@ class OperatorCalls:
             )
         record()
         stored = new_schedule(spec, calendar, self._engine.wall()).stored
-        if spec.every and spec.zone != "UTC":
-            # Whether it counts local days depends on the schedule that it replaced.
+        if spec.every and (spec.zone != "UTC" or spec.end_at is not None):
+            # Its timing depends on the schedule that it replaced.
             with suppress(Refused):  # the put has succeeded, even if it is removed at once
                 stored = await self._stored(named)
         warnings = schedule_warnings(stored)
+        if spec.end_at is not None and stored.next_at is None and not stored.paused:
+            warnings.append("no occurrence is left before the schedule's end")
         if done.shares_keys:
             warnings.append(
                 f"another schedule also makes its keys from {spec.template.key or spec.name!r}, so "
