@@ -101,7 +101,7 @@ async def test_held_sequences_are_redriven_and_released(visit, axe, device):
         await me.open_first_task()
         await me.sees("behind-hold", "Its sequence is held", f"Its head{b1.id}", "1 task behind it")
         assert not await tab.barriers(axe)
-        await me.click("Release sequence account/b", "button")
+        await me.click("Release sequence account/b of tenant acme", "button")
         await page.get_by_role("dialog").get_by_role("button", name="Release").click()
         await b2.result()
         await expect(me.main).not_to_contain_text("Its sequence is held")

@@ -15,9 +15,12 @@ const isParent = ({ task }, child) => child.task.starter === task.id || child.pa
 
 // `tasks` are oldest first, but a batch or an awaited key can make a parent younger than its child.
 // Sequences keep their order, unless a reused key has put a parent behind its child.
-export async function parentsFirst(tasks) {
+export async function parentsFirst(tasks, isStopped) {
   const left = [];
-  for (const task of tasks) left.push(await read(task));
+  for (const task of tasks) {
+    if (isStopped()) return tasks;
+    left.push(await read(task));
+  }
   const hasNoParent = (one) => !left.some((other) => other !== one && isParent(other, one));
   const isHead = (one) => !one.sequence || left.find((other) => other.sequence === one.sequence) === one;
   const ordered = [];

@@ -14,7 +14,7 @@ const singly = (tasks) => tasks.map((task) => [task]);
 
 // Tasks are started oldest first, so that sequences keep their order.
 const oldestFirst = (tasks) => singly(tasks.toReversed());
-const inRedriveOrder = async (tasks) => singly(tasks.length > 1 ? await parentsFirst(tasks.toReversed()) : tasks);
+const inRedriveOrder = async (tasks, isStopped) => singly(tasks.length > 1 ? await parentsFirst(tasks.toReversed(), isStopped) : tasks);
 
 // A shard's tasks are cancelled in one call, so that the end of one does not start another.
 function byShard(tasks) {
@@ -130,7 +130,7 @@ export function SelectionActions({ selection, done }) {
     let ordered = [];
     show();
     try {
-      ordered = await batches(tasks);
+      ordered = await batches(tasks, () => openTasks.current !== tasks);
     } catch (error) {
       result.problems = tasks.map((task) => [task, error.message]);
     }

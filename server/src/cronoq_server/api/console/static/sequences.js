@@ -10,15 +10,16 @@ import { RedriveButton } from "./redrive.js";
 // A task's own page has a Redrive button already.
 export function HoldActions({ hold, changed, isOnHead }) {
   const { sequence, pool, tenant } = hold;
+  const name = `${sequence}${tenant ? ` of tenant ${tenant}` : ""}`;
   // Another task may come to hold the sequence. Once the page knows that, the key closes the dialog.
   function done({ released }) {
     if (!released) throw new Error(`Task ${hold.task_id} no longer holds this sequence, so nothing was released.`);
     changed?.();
   }
   return html`<div class="row">
-    ${!isOnHead && html`<${RedriveButton} of=${`the head of ${sequence}`} id=${hold.task_id} done=${changed}/>`}
-    <${Act} key=${hold.task_id} label="Release" of=${`sequence ${sequence}`} kind="danger" path="/v1/held-sequences/release" body=${{ sequence, pool, tenant, held_by: hold.task_id }} done=${done}
-      ask=${`Sequence ${sequence}${tenant ? ` of tenant ${tenant}` : ""} goes on without task ${hold.task_id}. If that task can be redriven later, it runs after the others.`}/>
+    ${!isOnHead && html`<${RedriveButton} of=${`the head of ${name}`} id=${hold.task_id} done=${changed}/>`}
+    <${Act} key=${hold.task_id} label="Release" of=${`sequence ${name}`} kind="danger" path="/v1/held-sequences/release" body=${{ sequence, pool, tenant, held_by: hold.task_id }} done=${done}
+      ask=${`Sequence ${name} goes on without task ${hold.task_id}. If that task can be redriven later, it runs after the others.`}/>
   </div>`;
 }
 
