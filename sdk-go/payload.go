@@ -47,7 +47,8 @@ type Transform interface {
 	Name() string
 	// Wrap returns the wrapped bytes, or false to leave this payload alone.
 	Wrap(payload []byte) ([]byte, bool, error)
-	// Unwrap returns the original bytes.
+	// Unwrap returns the original bytes. An error fails the task for good, unless it is a
+	// [Retryable], as while a key service is down.
 	Unwrap(payload []byte) ([]byte, error)
 }
 
@@ -236,6 +237,15 @@ func payloadError(err error) error {
 	made := failure(ErrPayload, "%s", err)
 	made.cause = err
 	return made
+}
+
+// outageIn returns the Retryable of a codec that cannot decode at the moment, or nil.
+func outageIn(err error, what string) error {
+	var retryable *RetryableError
+	if !errors.As(err, &retryable) {
+		return nil
+	}
+	return fmt.Errorf("%s cannot be unwrapped: %w", what, retryable)
 }
 
 // isSealed reports whether a payload has a transform that the codec cannot undo, as without its key.

@@ -275,6 +275,9 @@ func (j *journal) decodeWait(wait settledWait) (err error) {
 	if err == nil {
 		return nil
 	}
+	if outage := outageIn(err, fmt.Sprintf("the result of %q", wait.key.name)); outage != nil {
+		return j.decide(outage)
+	}
 	if kind == EntryReceive && isSealed(j.attempt.host.codec(), wait.entry.GetContent(), wait.entry.GetContentType()) {
 		return j.decide(Permanent("the signal for '%s' cannot be unwrapped: %w; "+
 			"a redrive keeps it, unless it goes back to this wait", wait.key.name, err))

@@ -119,7 +119,7 @@ pub use options::{
 pub use payload::read_typed::ReadTyped;
 pub use payload::{
     Codec, Encoded, JsonCodec, MsgpackCodec, Payload, Slot, StrictCodec, Transform,
-    TransformingCodec, Value, ZlibTransform, payload_error,
+    TransformingCodec, Value, ZlibTransform, payload_error, transform_unavailable,
 };
 pub use schedule::NewSchedule;
 pub use sequence::SequenceOptions;

@@ -9,6 +9,7 @@ mod failures;
 mod schedules;
 mod sequences;
 mod steps;
+mod transforms;
 mod typed;
 
 use std::path::{Path, PathBuf};

@@ -182,6 +182,12 @@ export function endOf(thrown: unknown): End | undefined {
     )[0];
 }
 
+/** Returns the `Retryable` of a codec that cannot decode at the moment. */
+export function outageIn(error: unknown): Retryable | undefined {
+  const end = endOf(error);
+  return end !== undefined && kindOfEnd(end) === "retryable" ? (end as Retryable) : undefined;
+}
+
 function endsIn(thrown: unknown): { ends: End[]; hasFailure: boolean } {
   const ends: End[] = [];
   const depths = new Map([[thrown, 0]]);

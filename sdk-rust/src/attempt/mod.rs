@@ -302,6 +302,10 @@ impl Attempt {
     ) -> Result<T, JournalError> {
         payload::decode(self.host.codec(), &entry.content, &entry.content_type).map_err(|error| {
             let (journal, name) = (self.run.journal(), &entry.name);
+            if error.is_unavailable() {
+                let message = format!("the result of {name:?} cannot be unwrapped: {error}");
+                return journal.decide(HandlerError::retryable(message).0);
+            }
             let what = if entry.kind() == EntryKind::Receive {
                 if payload::is_sealed(self.host.codec(), &entry.content, &entry.content_type) {
                     return journal.fail(format!(

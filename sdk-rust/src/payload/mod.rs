@@ -98,13 +98,20 @@ pub trait Transform: Send + Sync + 'static {
     /// Returns the wrapped bytes, or `None` to leave this payload alone.
     fn wrap(&self, payload: &[u8]) -> Result<Option<Vec<u8>>>;
 
-    /// Returns the original bytes.
+    /// Returns the original bytes. An error fails the task for good, unless it is a
+    /// [`transform_unavailable`].
     fn unwrap(&self, payload: &[u8]) -> Result<Vec<u8>>;
 }
 
 /// An error for bytes and values that do not match, for codecs and transforms of your own.
 pub fn payload_error(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Payload, message)
+}
+
+/// An error for a transform that cannot unwrap at the moment, as while a key service is down.
+/// A worker retries the attempt.
+pub fn transform_unavailable(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Unavailable, message)
 }
 
 /// JSON for values, bytes as they are.
@@ -482,6 +489,9 @@ pub(crate) fn decode<T: DeserializeOwned + 'static>(
             Ok(())
         };
         codec.decode(payload, content_type, Slot::Typed(&mut read)).map_err(|error| {
+            if error.is_unavailable() {
+                return error;
+            }
             payload_error(format!("cannot decode {}: {error}", type_name::<T>())).caused_by(error)
         })?;
     }

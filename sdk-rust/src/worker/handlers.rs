@@ -247,6 +247,7 @@ async fn call(
     let called = attempt.capture_logs(called);
     match AssertUnwindSafe(called).catch_unwind().await {
         Ok(Ok(ended)) => meaning_of(run, ended),
+        Ok(Err(outage)) if outage.is_unavailable() => Outcome::retryable(outage.message()),
         Ok(Err(unreadable)) => Outcome::permanent(unreadable.message()), // WP-14
         Err(thrown) => {
             let text = format!("panic: {}", text_of(thrown.as_ref()));

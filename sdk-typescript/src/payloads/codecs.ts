@@ -80,7 +80,7 @@ export interface Transform {
   readonly name: string;
   /** Returns the wrapped bytes, or undefined to leave this payload alone. */
   wrap(payload: Uint8Array): Uint8Array | undefined;
-  /** Returns the original bytes; throws PayloadError when they cannot be had. */
+  /** Returns the original bytes. An error fails the task for good, unless it is a `Retryable`. */
   unwrap(payload: Uint8Array): Uint8Array;
 }
 

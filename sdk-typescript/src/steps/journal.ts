@@ -13,6 +13,7 @@ import {
   isSnooze,
   kindOfEnd,
   longestDelayMs,
+  outageIn,
   Permanent,
   Reject,
   Suspended,
@@ -432,9 +433,20 @@ export class Journal implements DeliveryListener {
     as: Parser<unknown> | undefined,
     codec: Codec = this.host.codec,
   ): unknown {
-    return this.orFail(`the result of '${entry.name}' is not decodable`, () =>
-      decodeResult(codec, entry.content, entry.contentType, as),
-    );
+    try {
+      return decodeResult(codec, entry.content, entry.contentType, as);
+    } catch (error) {
+      this.#retryOutage(error);
+      this.fail(`the result of '${entry.name}' is not decodable: ${textOf(error)}`);
+    }
+  }
+
+  /** A codec's `Retryable` fails only the attempt. */
+  #retryOutage(error: unknown): void {
+    const outage = outageIn(error);
+    if (outage !== undefined) {
+      throw this.decide(outage);
+    }
   }
 
   /** The same with a Standard Schema, whose own error fails only the attempt. */
@@ -443,6 +455,7 @@ export class Journal implements DeliveryListener {
     try {
       return await decodeValidated(this.host.codec, { payload, contentType }, schema);
     } catch (error) {
+      this.#retryOutage(error);
       if (error instanceof PayloadError) {
         this.fail(`the result of '${name}' is not decodable: ${textOf(error)}`);
       }
@@ -455,6 +468,7 @@ export class Journal implements DeliveryListener {
     try {
       return decodeResult(this.host.codec, entry.content, entry.contentType, as);
     } catch (error) {
+      this.#retryOutage(error);
       if (isSealed(this.host.codec, entry.content, entry.contentType)) {
         this.fail(
           `the signal for '${entry.name}' cannot be unwrapped: ${textOf(error)}; ` +

@@ -22,6 +22,7 @@ import { needOfTaskSpec } from "../gen/needs.js";
 import {
   BYTES_TYPE,
   type Codec,
+  decodeResult,
   type Encoded,
   encodeOutput,
   NO_PAYLOAD,
@@ -235,10 +236,12 @@ class StepTry {
       value === undefined ? NO_PAYLOAD : encodeOutput(codec, value),
     );
     journal.checkSize(`step '${name}': result`, payload.length);
-    return [
-      journal.decode(withBuffer({ name, content: payload, contentType }), as, codec),
-      { contentType, payload },
-    ];
+    const { content } = withBuffer({ name, content: payload, contentType });
+    // Also a `Retryable` fails the task, since a retry would repeat the step's effect.
+    const decoded = journal.orFail(`the result of '${name}' is not decodable`, () =>
+      decodeResult(codec, content, contentType, as),
+    );
+    return [decoded, { contentType, payload }];
   }
 
   /** Records what there is to record; returns the error for the handler. */

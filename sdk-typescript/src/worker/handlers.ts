@@ -15,6 +15,7 @@ import {
   kindOfEnd,
   longestDelayMs,
   messageOfEnd,
+  outageIn,
   type Retryable,
 } from "../ends.js";
 import { PayloadError } from "../errors.js";
@@ -398,6 +399,9 @@ export class Handler {
 
 /** WP-14. An asynchronous validator's own error may be temporary. */
 function refusedPayload(error: unknown): Outcome {
+  if (outageIn(error) !== undefined) {
+    return delayed(failed(textOf(error)), longestDelayMs(error));
+  }
   return error instanceof PayloadError ? failedPermanently(textOf(error)) : failed(describe(error));
 }
 
