@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from unittest.mock import Mock
 
 import pytest
 from opentelemetry.sdk.trace import SpanProcessor
@@ -140,6 +141,14 @@ def test_the_specified_compressions_are_accepted(monkeypatch, name, value) -> No
     monkeypatch.setenv(f"OTEL_EXPORTER_{name}_COMPRESSION", value)
     monkeypatch.setenv(f"OTEL_EXPORTER_{name}_TIMEOUT", "")
     Tracing.to_collector("http://127.0.0.1:1", "1").close()
+
+
+def test_the_environment_can_turn_the_exporter_off(monkeypatch) -> None:
+    """As with other services that share the variable."""
+    monkeypatch.setenv("OTEL_TRACES_EXPORTER", "none")
+    monkeypatch.setattr("cronoq_server.api.tracing.OTLPSpanExporter", exporter := Mock())
+    Tracing.to_collector("http://127.0.0.1:1", "1").close()
+    exporter.assert_not_called()
 
 
 @pytest.mark.parametrize(

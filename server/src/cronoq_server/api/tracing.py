@@ -58,6 +58,8 @@ class Tracing:
         for name, value in list(os.environ.items()):
             if name.startswith("OTEL_") and not value.strip():
                 del os.environ[name]  # the specification takes it for unset; the library fails
+        if os.environ.get("OTEL_TRACES_EXPORTER", "").strip().lower() == "none":
+            return cls(SpanProcessor(), version)
         is_insecure = endpoint.startswith("http://")
         try:
             exporter = OTLPSpanExporter(endpoint, insecure=is_insecure, compression=_compression())
