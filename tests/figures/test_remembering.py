@@ -538,9 +538,7 @@ async def test_deleting_a_repaired_task_does_not_bring_back_its_subtasks_failure
 
 
 @pytest.mark.parametrize(("subtask", "is_forgotten"), [(2, True), (3, False)])
-async def test_a_starter_that_ends_between_two_reads_counts(
-    monkeypatch, subtask, is_forgotten
-):
+async def test_a_starter_that_ends_between_two_reads_counts(monkeypatch, subtask, is_forgotten):
     """The first read finds it neither among the ended tasks nor among the live ones."""
     change = SimpleNamespace(journal=JournalState(0, 0, forgotten=(2, 2)))
     starter = SimpleNamespace(task_id=1, change=change, spec=SimpleNamespace(starter=0))

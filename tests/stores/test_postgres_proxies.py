@@ -1,6 +1,7 @@
 """Poolers and proxies: those that keep sessions are used, and the others refused."""
 
 import asyncio
+from contextlib import suppress
 
 import asyncpg
 import pytest
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 from cronoq import Client
 from cronoq_server import Pool, PostgresStore, Scheduler
 from cronoq_server.engine.model import SECOND
+from cronoq_server.feeds.postgres import PostgresVolumes
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.postgres import proxies
 from cronoq_server.stores.postgres.session import connect, quoted, routes_differ, session_name
@@ -151,12 +153,32 @@ async def test_a_server_runs_through_a_session_pooler(cluster):
 
 
 async def test_reads_share_their_sessions_when_the_pool_is_full(postgres, cluster):
-    """A pooler lets a connection wait instead of refusing it."""
+    """A pooler lets a connection wait instead of refusing it, and no read waits as long."""
+    with pgbouncer(cluster, default_pool_size=3, query_wait_timeout=0) as port:
+        store = postgres.open_with(url=at(port), session_timeout=3600 * SECOND)
+        await store.commit(await lead(store), batch(1, inserted(1)))
+        for _ in range(2):
+            async with asyncio.timeout(60):
+                found = await asyncio.gather(*(store.load_tasks([1]) for _ in range(4)))
+            assert [ids(tasks) for tasks in found] == [[1]] * 4
+
+
+@pytest.mark.parametrize("lost", ["_writer", "_reader"])
+async def test_logs_give_their_session_back_when_the_pool_is_full(postgres, cluster, lost):
+    """Their connection has waited longest, and so gets the session that the store loses."""
     with pgbouncer(cluster, default_pool_size=3) as port:
         store = postgres.open_with(url=at(port), session_timeout=3 * SECOND)
-        await store.commit(await lead(store), batch(1, inserted(1)))
-        found = await asyncio.gather(*(store.load_tasks([1]) for _ in range(3)))
-        assert [ids(tasks) for tasks in found] == [[1]] * 3
+        term = await lead(store)
+        getattr(store, lost).drop()
+        logs = PostgresVolumes(store._settings)
+        await logs.sizes()
+        async with asyncio.timeout(60):
+            while True:
+                with suppress(Unavailable):
+                    await store.load_tasks([1])
+                    await store.commit(term, batch(1, inserted(1)))
+                    break
+        await logs.close()
 
 
 async def test_a_leader_that_vanishes_behind_a_pooler_loses_the_lock(postgres, cluster):

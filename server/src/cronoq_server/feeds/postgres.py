@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from cronoq_server.engine import SECOND
 from cronoq_server.feeds.archive import COLUMNS, Row
+from cronoq_server.stores.postgres.pool import shortage_of
 from cronoq_server.stores.postgres.reads import PLANNING
 from cronoq_server.stores.postgres.session import (
     Connection,
@@ -47,7 +48,11 @@ class PostgresVolumes:
     def __init__(self, settings: PostgresSettings) -> None:
         self._schema = settings.schema
         self._stalled_after = settings.commit_timeout
-        self._connection = ManagedConnection(lambda: _connect(settings))
+        shortage = shortage_of(settings)
+        self._connection = ManagedConnection(
+            lambda: shortage.open_optional(lambda: _connect(settings))
+        )
+        shortage.optional.add(self._connection)
         self._newest = 0
 
     async def prepare(self) -> None:

@@ -18,7 +18,6 @@ import os
 import secrets
 import socket
 import ssl
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -542,17 +541,26 @@ class ManagedConnection:
                     raise Unavailable(str(error)) from error
                 raise
 
-    async def _attempt(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+    async def open(self) -> None:
+        """Connects ahead of the next work."""
+        async with self._lock:
+            await self._opened()
+
+    async def _opened(self) -> Connection:
         if not self._closed and not self.is_open:
             self.drop()
             self._connection = await self._open()
         if self._closed or self._connection is None:  # also if closed while it was connecting
             self.drop()
             raise Unavailable("this store was closed")
+        return self._connection
+
+    async def _attempt(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+        connection = await self._opened()
         is_clean = False
         try:
-            with reporting_loss(self._connection):
-                result = await work(self._connection)
+            with reporting_loss(connection):
+                result = await work(connection)
             is_clean = self.has_worked = True
             return result
         except (*FAULTS, UnicodeError, OverflowError) as error:
@@ -575,77 +583,6 @@ class ManagedConnection:
         """Closes it permanently."""
         self._closed = True
         self.drop()
-
-
-class ConnectionPool:
-    """A pool of connections, opened on demand; of several, slow work leaves one to the rest."""
-
-    def __init__(self, open_connection: Callable[[], Awaitable[Connection]], count: int) -> None:
-        assert count > 0, count
-        self._connections = [ManagedConnection(open_connection) for _ in range(count)]
-        self._slow: Counter[ManagedConnection] = Counter()  # running and queued
-        self._turn = 0
-        self._is_refused = False
-
-    async def run(self, work: Callable[[Connection], Awaitable[T]], *, is_slow: bool = False) -> T:
-        """Runs an operation on the first free connection, or round-robin if all are busy.
-
-        If the database has no room for another connection, those that are open are shared until
-        all are idle again. Raises as `ManagedConnection.run` does.
-        """
-        if not any(connection.is_busy for connection in self._connections):
-            self._is_refused = False
-        try:
-            try:
-                return await self._run(work, is_slow)
-            except TooManyConnections:
-                if not any(connection.is_open for connection in self._connections):
-                    raise
-                self._is_refused = True
-                return await self._run(work, is_slow)
-        except Unusable as error:
-            if any(connection.has_worked for connection in self._connections):
-                raise Unavailable(str(error)) from error
-            raise
-
-    async def _run(self, work: Callable[[Connection], Awaitable[T]], is_slow: bool) -> T:
-        connection = self._next(is_slow)
-        self._slow[connection] += is_slow
-        try:
-            return await connection.run(work)
-        finally:
-            self._slow[connection] -= is_slow
-
-    def _next(self, is_slow: bool) -> ManagedConnection:
-        usable = self._connections
-        if self._is_refused:
-            usable = [connection for connection in usable if connection.is_open] or usable
-        quick = [connection for connection in usable if not self._slow[connection]]
-        if not is_slow:
-            usable = quick or usable
-        elif len(quick) == 1:
-            usable = [connection for connection in usable if connection not in quick] or usable
-        for connection in usable:
-            if not connection.is_busy:
-                return connection
-        self._turn = (self._turn + 1) % len(usable)
-        return usable[self._turn]
-
-    def shrink(self) -> None:
-        """Closes the idle connections but the first, which leaves room for others."""
-        for connection in self._connections[1:]:
-            if not connection.is_busy:
-                connection.drop()
-
-    def drop(self) -> None:
-        """Closes all, whatever they are doing; the next work opens others."""
-        for connection in self._connections:
-            connection.drop()
-
-    def close(self) -> None:
-        """Closes all permanently."""
-        for connection in self._connections:
-            connection.close()
 
 
 @asynccontextmanager

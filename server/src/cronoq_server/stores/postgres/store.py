@@ -89,6 +89,7 @@ from cronoq_server.stores.postgres.leader import (
 )
 from cronoq_server.stores.postgres.ledger import Ledger, Segments
 from cronoq_server.stores.postgres.partitions import index_failures, unindexed
+from cronoq_server.stores.postgres.pool import ConnectionPool, shortage_of
 from cronoq_server.stores.postgres.preflight import (
     check_policies,
     check_privileges,
@@ -109,7 +110,6 @@ from cronoq_server.stores.postgres.rows import (
 from cronoq_server.stores.postgres.servers import report_server
 from cronoq_server.stores.postgres.session import (
     Connection,
-    ConnectionPool,
     ManagedConnection,
     Pooled,
     PostgresSettings,
@@ -196,7 +196,8 @@ class PostgresStore:
         self._session = LockSession(settings)
         # Stopping a commit's wait for a standby would show it to readers before it is replicated.
         self._writer = ManagedConnection(self._connect, stops_statements=False)
-        self._reader = ConnectionPool(self._connect, settings.connections_max - 2)
+        self._shortage = shortage_of(settings)
+        self._reader = ConnectionPool(self._connect, settings.connections_max - 2, self._shortage)
         self._cache = OutputCache(cache_bytes)
         self._term: PostgresLeadership | None = None
         self._segments: Segments | None = None
@@ -550,6 +551,7 @@ class PostgresStore:
             self._lose(term)
             raise
         except TooManyConnections:
+            self._shortage.begin()
             self._reader.shrink()
             raise
         term.seen.position, term.seen.top = batch.position, term.ledger.top
