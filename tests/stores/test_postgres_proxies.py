@@ -181,6 +181,20 @@ async def test_logs_give_their_session_back_when_the_pool_is_full(postgres, clus
         await logs.close()
 
 
+async def test_reads_give_their_sessions_back_to_the_lock(postgres, cluster):
+    """They have filled the pool while the server did not lead."""
+    with pgbouncer(cluster, default_pool_size=3) as port:
+        store = postgres.open_with(url=at(port), session_timeout=3 * SECOND)
+        await store.release_leadership(await lead(store))
+        for connection in store._reader._connections[:2]:
+            await connection.open()
+        async with asyncio.timeout(60):
+            while True:
+                with suppress(Unavailable):
+                    if await acquire(store):
+                        break
+
+
 async def test_a_leader_that_vanishes_behind_a_pooler_loses_the_lock(postgres, cluster):
     """The pooler keeps its session open and answers PostgreSQL's keepalives."""
     with pgbouncer(cluster) as port:

@@ -292,6 +292,8 @@ class PostgresStore:
             term = await self._acquire(holder, now)
         except StoreError as error:
             self._preflight_due = 0
+            if isinstance(error, TooManyConnections):
+                self._make_room()
             if self._has_worked and isinstance(error, Misconfigured):
                 raise Unavailable(str(error)) from error
             raise
@@ -505,7 +507,12 @@ class PostgresStore:
         if term is self._term:
             self._term = None
             self._preflight_due = 0
+            self._reader.shrink()  # or a read that waits in a pooler takes the lock's session
             self._session.close()
+
+    def _make_room(self) -> None:
+        self._shortage.begin()
+        self._reader.shrink()
 
     def _assert_current(self, term: PostgresLeadership) -> None:
         if term is self._term and self._instance in self._route.superseded:
@@ -551,8 +558,7 @@ class PostgresStore:
             self._lose(term)
             raise
         except TooManyConnections:
-            self._shortage.begin()
-            self._reader.shrink()
+            self._make_room()
             raise
         term.seen.position, term.seen.top = batch.position, term.ledger.top
         self._cache.put(batch.outputs.values())
