@@ -175,10 +175,17 @@ def hang_in_a_group(how: str, attempt: Attempt):
             group.start_soon(anyio.sleep, FOREVER_S)
             group.start_soon(member)
 
-    if how == "no-step":
+    async def suppressed():
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.create_task(member())
+
+    if how in ("no-step", "no-result"):
         asyncio.run(queued())
+        if how == "no-result":
+            raise Permanent("nothing was done")
     else:
         mains = {"nested": nested, "awaited": awaited, "queue": queued, "anyio": with_anyio}
+        mains["suppressed"] = suppressed
         attempt.step_blocking("work", lambda: asyncio.run(mains.get(how, work)()))
 
 

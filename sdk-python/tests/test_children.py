@@ -717,7 +717,7 @@ def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
 
 @pytest.mark.parametrize(
     "how",
-    ["plain", "nested", "shield", "awaited", "queue", "anyio", "no-step"]
+    ["plain", "nested", "shield", "awaited", "queue", "anyio", "suppressed", "no-step", "no-result"]
     + ["eager"] * (sys.version_info >= (3, 12)),
 )
 def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
@@ -727,7 +727,7 @@ def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
     until(lambda: site.has("in-a-group"))
     worker.terminate()
     worker.wait(PATIENCE_S)
-    assert site.client.get(task).status is not TaskStatus.SUCCEEDED
+    assert not site.client.get(task).status.is_terminal
     assert not site.client.detail(task).entries
     assert how not in ("shield", "nested", "awaited") or site.has("committed")
     assert how == "eager" or not site.has("went-on")

@@ -4,8 +4,9 @@
 go on without a part of its work. Therefore the cancellation goes up from owner to owner, and at
 last to the loop's main task. These pass it on as usual, so that `shield` holds.
 
-The main task may still end first, as when it joins a queue whose consumer was struck. Its result
-must not count then, so the error is raised again before a step or the handler reports.
+The main task may still end first, as when it joins a queue whose consumer was struck, or suppress
+the cancellation. Its result must not count then, so the error is raised again before a step or the
+handler reports.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class TaskInterruption:
             return False
         if asyncio._get_running_loop() is not None and asyncio.current_task() not in self._main:
             return False
-        return not any(task in self._cancelled or task.cancelled() for task in self._main)
+        return not any(task.cancelled() for task in self._main)
 
     def _cancel(self, chosen: Iterable[asyncio.Task[Any]]) -> None:
         for task in chosen:

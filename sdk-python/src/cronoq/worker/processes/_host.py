@@ -67,6 +67,10 @@ class Interrupter:
         """Calls a handler with interruptions allowed."""
         try:
             result = self.call(function, *arguments, is_allowed=True)
+        except Exception:
+            self.raise_unnoticed()
+            raise
+        else:
             self.raise_unnoticed()
             return result
         finally:
