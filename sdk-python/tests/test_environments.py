@@ -409,6 +409,19 @@ async def test_a_handlers_bug_fails_a_test_on_a_manual_clock(cronoq_server, monk
                 await task.result(timeout=PATIENCE_S)
 
 
+def test_a_cancel_of_all_asyncio_tasks_is_explained(caplog: pytest.LogCaptureFixture) -> None:
+    """Its traceback shows only the worker."""
+
+    async def serve() -> None:
+        for task in asyncio.all_tasks():
+            task.cancel()
+        await asyncio.Event().wait()
+
+    with pytest.raises(asyncio.CancelledError):
+        run_loop(serve())
+    assert "asyncio.all_tasks()" in caplog.text
+
+
 def test_a_task_that_holds_up_the_exit_is_named(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

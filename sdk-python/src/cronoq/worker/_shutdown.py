@@ -99,13 +99,19 @@ async def _warning_of_slow_exit(main: Coroutine[Any, Any, None]) -> None:
 
 
 def run_loop(main: Coroutine[Any, Any, None]) -> None:
-    """Runs a worker's event loop, and logs where a `sys.exit` that ends it was called."""
+    """Runs a worker's event loop, and logs why if the program ends it."""
     # As descriptor 2, the loop's wake-up socket would take error output for signal numbers.
     fill_standard_descriptors()
     try:
         asyncio.run(_warning_of_slow_exit(main))
     except SystemExit:
         logger.warning("the worker stopped, since sys.exit ended its event loop", exc_info=True)
+        raise
+    except asyncio.CancelledError:
+        logger.error(
+            "the worker stopped, since its asyncio task was cancelled; handlers share its event "
+            "loop, and must not cancel all of asyncio.all_tasks()"
+        )
         raise
 
 
