@@ -5,6 +5,7 @@ from typing import Annotated
 
 import pydantic
 import pytest
+from typing_extensions import TypedDict
 
 from cronoq import App, Attempt, JsonCodec, MsgpackCodec, PayloadError
 from cronoq._codec.schemas import schema_of
@@ -80,3 +81,39 @@ def test_a_dataclass_is_declared_with_the_aliases_of_each_use(is_result):
     definitions = schema_of(Order, is_result=is_result)["$defs"]
     assert list(definitions["Size"]["properties"]) == ["length"]
     assert list(definitions["Quote"]["properties"]["SIZE"]["properties"]) == ["LENGTH"]
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(strict=True), MsgpackCodec(strict=True)])
+def test_an_extra_key_may_be_the_name_of_an_aliased_field(codec):
+    """As in documents that have both `_id` and `id`."""
+
+    class Document(pydantic.BaseModel, extra="allow"):
+        id: str = pydantic.Field(alias="_id")
+
+    keys = {"_id": "65af", "id": "legacy-7"}
+    sent = codec.encode(document := Document.model_validate(keys))
+    assert codec.decode(*sent, dict) == keys
+    assert codec.decode(*sent, Document) == document
+
+
+def test_a_payload_schema_has_the_keys_that_plain_records_are_written_with():
+    """They inherit the model's aliases, but a generated handler must read what an app sends."""
+
+    @dataclasses.dataclass
+    class Flags:
+        dry_run: bool = False
+
+    class Limits(TypedDict):
+        rows: int
+
+    class Job(pydantic.BaseModel, alias_generator=str.upper):
+        flags: Flags
+        limits: Limits
+
+    codec, job = JsonCodec(), Job(FLAGS=Flags(dry_run=True), LIMITS={"ROWS": 1})
+    written = codec.decode(*codec.encode(job), dict)
+    assert written == {"FLAGS": {"dry_run": True}, "LIMITS": {"rows": 1}}
+    assert codec.decode(*codec.encode(written), Job) == job
+    schema = str(schema_of(Job))
+    assert ("'dry_run'" in schema, "'rows'" in schema) == (True, True)
+    assert ("DRY_RUN" in schema, "ROWS" in schema) == (False, False)

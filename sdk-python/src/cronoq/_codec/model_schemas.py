@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
+import math
 from typing import Any
 
 from pydantic import BaseModel, PydanticInvalidForJsonSchema
@@ -37,6 +38,13 @@ def _by_written_keys(node: Any) -> Any:
         return {**part, "schema": copied(part["schema"])} if "schema" in part else part
 
     return copied(node) if (is_aliased or is_plain) and not node.get("root_model") else node
+
+
+def _by_names(node: Any) -> Any:
+    """A plain record is written by its names, and also read by them."""
+    is_plain = not hasattr(node.get("cls"), "__pydantic_fields__")
+    is_aliased = node.get("config", {}).get("serialize_by_alias")
+    return _by_written_keys(node) if is_plain and not is_aliased else node
 
 
 def _is_renamed(node: Node) -> bool:
@@ -75,6 +83,21 @@ class PayloadSchema(GenerateJsonSchema):
             if any("validation_alias" in field for field in fields):
                 schema = {key: part for key, part in schema.items() if key != "ref"}
         return super().generate_inner(schema)
+
+    def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
+        """See `_by_names`."""
+        return super().dataclass_schema(_by_names(schema))
+
+    def typed_dict_schema(self, schema: Any) -> JsonSchemaValue:
+        """See `_by_names`."""
+        return super().typed_dict_schema(_by_names(schema))
+
+    def default_schema(self, schema: Any) -> JsonSchemaValue:
+        """JSON has no infinity, and a default of null would mean something else."""
+        described = super().default_schema(schema)
+        if isinstance(default := schema.get("default"), float) and not math.isfinite(default):
+            described.pop("default", None)
+        return described
 
     def set_schema(self, schema: Any) -> JsonSchemaValue:
         """See `IS_SET`."""

@@ -8,6 +8,7 @@ imported only if the program has imported it.
 from __future__ import annotations
 
 import collections
+import copy
 import dataclasses
 import decimal
 import enum
@@ -280,6 +281,12 @@ def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[
             if key not in extra and _has_offset(part):  # A computed field.
                 restored[key] = _restore_instants(_field_value(model, key), part)
         elif (field := layout[key]) is not None:
+            if key in extra and field.key != key:  # The extra has replaced the field in the dump.
+                restored[key] = _restore(extra[key], part, _Field(key, key))
+                own = _without_extras(model).model_dump(mode="json", include={field.name})
+                if key not in own:
+                    continue
+                part = own[key]
             value = None if field.has_serializer else getattr(model, field.name)
             restored[field.key] = _restore(value, part, field)
             if field.has_serializer and _has_offset(part):
@@ -295,6 +302,12 @@ def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[
     if decorators and decorators.model_serializers and _is_masked(model, dumped):
         WRITTEN.losses.append(f"{type(model).__name__} holds a secret that arrives as asterisks")
     return restored
+
+
+def _without_extras(model: Any) -> Any:
+    bare = copy.copy(model)
+    object.__setattr__(bare, "__pydantic_extra__", {})
+    return bare
 
 
 def _is_masked(value: Any, dumped: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Mapping
 from typing import Any, Never, NoReturn, get_args
 
@@ -74,7 +75,9 @@ def _sort_default_sets(part: Any, definitions: Mapping[str, Schema]) -> None:
         for member in part:
             _sort_default_sets(member, definitions)
     elif isinstance(part, dict):
-        if "default" in part:
+        if isinstance(part.get("default"), float) and not math.isfinite(part["default"]):
+            del part["default"]  # It would be declared as null.
+        elif "default" in part:
             part["default"] = _with_sorted_sets(part["default"], [part], definitions)
         for keyword in ("items", "prefixItems", "anyOf", "oneOf"):
             _sort_default_sets(part.get(keyword), definitions)

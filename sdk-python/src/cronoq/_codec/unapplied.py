@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import sys
 import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Reversible
@@ -15,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from .type_parts import is_record, is_union, mentions_model, parts_of, record_types
+from .type_parts import is_record, is_typed_dict, is_union, mentions_model, parts_of, record_types
 
 _META_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 _CONSTRAINT_MODULES = ("annotated_types", "pydantic.types", "pydantic.functional_validators")
@@ -42,11 +43,19 @@ def unapplied_in_type(wanted: Any, *, is_json: bool) -> str | None:
                 items = (item for hint in typing.get_args(part) for item in parts_of(hint))
                 if not all(_arrives_untyped(item, is_json=is_json) for item in items):
                     return f"the item type of {part} is not applied; use list or Sequence"
-            elif is_record(part) or typing.is_typeddict(part):
+            elif _has_extra_items(part):
+                return f"the extra items of {part.__name__} are dropped; use a dict or a BaseModel"
+            elif is_record(part) or is_typed_dict(part):
                 hints += typing.get_type_hints(part, include_extras=True).values()
     if any(_is_pydantic_constraint(extra) for hint in hints for extra in _extras_of(hint)):
         return "pydantic's constraints and validators are not applied outside a BaseModel"
     return None
+
+
+def _has_extra_items(hint: Any) -> bool:
+    items = getattr(hint, "__extra_items__", None) if is_typed_dict(hint) else None
+    modules = typing, sys.modules.get("typing_extensions")
+    return items not in (None, typing.Never, *(getattr(m, "NoExtraItems", None) for m in modules))
 
 
 def unapplied_in_parameters(
@@ -92,7 +101,7 @@ def _layers(function: Any) -> Iterator[Any]:
 def _arrives_untyped(hint: Any, *, is_json: bool) -> bool:
     """Whether one level of a type needs no conversion from what the format has."""
     cls = typing.get_origin(hint) or hint
-    if not isinstance(cls, type) or cls is Any or is_union(hint) or typing.is_typeddict(cls):
+    if not isinstance(cls, type) or cls is Any or is_union(hint) or is_typed_dict(cls):
         return True
     return (cls is bytes and not is_json) or any(isinstance(one, cls) for one in _JSON_VALUES)
 
