@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"context"
+	"fmt"
 
 	"google.golang.org/protobuf/proto"
 
@@ -31,7 +32,7 @@ func (j *journal) compensate(ctx context.Context, name string, spec *TaskSpec) (
 	defer j.failOnPanic(&err, step.fail)
 	task, err := writeSpec(spec, j.attempt.host.codec())
 	if err != nil {
-		return step.fail(Permanent("compensation %q: %w", name, err))
+		return step.fail(codecFailure(err, fmt.Sprintf("compensation %q", name)))
 	}
 	limits := j.attempt.host.journalLimits()
 	if need := task.Need(); need.Version > limits.subtaskVersion {

@@ -138,7 +138,7 @@ func execute(found handler, attempt *Attempt, interceptors []Interceptor, report
 func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome {
 	act, err := found(attempt)
 	if err != nil { // WP-14
-		if outage := outageIn(err, "the payload"); outage != nil {
+		if outage := outageIn(err, "the payload cannot be unwrapped"); outage != nil {
 			return afterStop(attempt.run, outcomeOf(outage), outage)
 		}
 		return failed{message: err.Error(), isPermanent: true}

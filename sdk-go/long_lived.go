@@ -59,7 +59,7 @@ func (j *journal) restart(ctx context.Context, payload any) (err error) {
 	case err != nil:
 		return err
 	case invalid != nil:
-		return j.decideLocked(Permanent("restart: payload not encodable: %w", invalid))
+		return j.decideLocked(codecFailure(invalid, "restart: payload not encodable"))
 	case len(next.payload) > limits.maxBytes:
 		return j.decideLocked(Permanent("restart: payload too large (%d > %d)", len(next.payload), limits.maxBytes))
 	}

@@ -41,14 +41,14 @@ type Codec interface {
 }
 
 // Transform wraps bytes on their way out and unwraps them on their way in: compression, encryption.
-// It must not change the bytes that it is given, which may be read again.
+// It must not change the bytes that it is given, which may be read again. In a worker, its error
+// fails the task for good, but a [Retryable] only the attempt, except at a new result or output.
 type Transform interface {
 	// Name is what the content type calls it; the reader finds its transform by this name.
 	Name() string
 	// Wrap returns the wrapped bytes, or false to leave this payload alone.
 	Wrap(payload []byte) ([]byte, bool, error)
-	// Unwrap returns the original bytes. An error fails the task for good, unless it is a
-	// [Retryable], as while a key service is down.
+	// Unwrap returns the original bytes.
 	Unwrap(payload []byte) ([]byte, error)
 }
 
@@ -239,13 +239,18 @@ func payloadError(err error) error {
 	return made
 }
 
-// outageIn returns the Retryable of a codec that cannot decode at the moment, or nil.
+// outageIn returns the Retryable of a codec that is down at the moment, or nil.
 func outageIn(err error, what string) error {
 	var retryable *RetryableError
 	if !errors.As(err, &retryable) {
 		return nil
 	}
-	return fmt.Errorf("%s cannot be unwrapped: %w", what, retryable)
+	return fmt.Errorf("%s: %w", what, retryable)
+}
+
+// codecFailure fails the attempt after an outage, and otherwise the task.
+func codecFailure(err error, what string) error {
+	return or(outageIn(err, what), Permanent("%s: %w", what, err))
 }
 
 // isSealed reports whether a payload has a transform that the codec cannot undo, as without its key.

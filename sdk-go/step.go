@@ -184,7 +184,7 @@ func (j *journal) resolveStep(ctx context.Context, call stepCall) (isFailure boo
 	}
 	defer j.failOnPanic(&err, j.decide)
 	if err := call.decode(entry.GetContent(), entry.GetContentType()); err != nil {
-		return false, j.decide(or(outageIn(err, fmt.Sprintf("the result of %q", call.name)), err))
+		return false, j.decide(or(outageIn(err, fmt.Sprintf("the result of %q cannot be unwrapped", call.name)), err))
 	}
 	return false, nil
 }

@@ -197,7 +197,7 @@ func (j *journal) await(ctx context.Context, waits []*waitState) (over []settled
 			return nil, err
 		}
 		if each.invalid != nil {
-			return nil, j.decideLocked(Permanent("%s: %w", key, each.invalid))
+			return nil, j.decideLocked(codecFailure(each.invalid, fmt.Sprint(key)))
 		}
 		if err := j.checkKind(key, kindOfWait(each.message), ""); err != nil {
 			return nil, err
@@ -275,7 +275,7 @@ func (j *journal) decodeWait(wait settledWait) (err error) {
 	if err == nil {
 		return nil
 	}
-	if outage := outageIn(err, fmt.Sprintf("the result of %q", wait.key.name)); outage != nil {
+	if outage := outageIn(err, fmt.Sprintf("the result of %q cannot be unwrapped", wait.key.name)); outage != nil {
 		return j.decide(outage)
 	}
 	if kind == EntryReceive && isSealed(j.attempt.host.codec(), wait.entry.GetContent(), wait.entry.GetContentType()) {

@@ -182,7 +182,7 @@ export function endOf(thrown: unknown): End | undefined {
     )[0];
 }
 
-/** Returns the `Retryable` of a codec that cannot decode at the moment. */
+/** Returns the `Retryable` of a codec that is down at the moment. */
 export function outageIn(error: unknown): Retryable | undefined {
   const end = endOf(error);
   return end !== undefined && kindOfEnd(end) === "retryable" ? (end as Retryable) : undefined;

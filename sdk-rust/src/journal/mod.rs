@@ -282,6 +282,15 @@ impl Journal {
         self.decide(Ending::permanent(message))
     }
 
+    /// Fails the task for a codec's error, but only the attempt for a transform's outage.
+    pub(crate) fn fail_encoding(&self, what: &str, error: &crate::errors::Error) -> JournalError {
+        let message = format!("{what}: {error}");
+        if error.is_unavailable() {
+            return self.decide(crate::HandlerError::retryable(message).0);
+        }
+        self.fail(message)
+    }
+
     pub(crate) fn refuse_option(&self, call: Call<'_>, problem: &str) -> JournalError {
         self.state().refuse_option(call, problem)
     }

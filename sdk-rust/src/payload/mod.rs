@@ -91,6 +91,8 @@ pub trait Codec: Send + Sync + 'static {
 }
 
 /// Wraps bytes on their way out and unwraps them on their way in: compression, encryption.
+///
+/// In a worker, its error fails the task for good, unless it is a [`transform_unavailable`].
 pub trait Transform: Send + Sync + 'static {
     /// What the content type calls it; the reader finds its transform by this name.
     fn name(&self) -> &str;
@@ -98,8 +100,7 @@ pub trait Transform: Send + Sync + 'static {
     /// Returns the wrapped bytes, or `None` to leave this payload alone.
     fn wrap(&self, payload: &[u8]) -> Result<Option<Vec<u8>>>;
 
-    /// Returns the original bytes. An error fails the task for good, unless it is a
-    /// [`transform_unavailable`].
+    /// Returns the original bytes.
     fn unwrap(&self, payload: &[u8]) -> Result<Vec<u8>>;
 }
 
@@ -108,8 +109,8 @@ pub fn payload_error(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Payload, message)
 }
 
-/// An error for a transform that cannot unwrap at the moment, as while a key service is down.
-/// A worker retries the attempt.
+/// An error for a transform that cannot work at the moment, as while a key service is down.
+/// A worker retries the attempt, except at a new result or output.
 pub fn transform_unavailable(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Unavailable, message)
 }

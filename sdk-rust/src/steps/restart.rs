@@ -68,7 +68,7 @@ impl Attempt {
         let problem = match payload {
             Ok(encoded) if encoded.payload.len() <= limit => return journal.restart(self, encoded),
             Ok(encoded) => format!("too large ({} > {limit})", encoded.payload.len()),
-            Err(error) => format!("not encodable: {error}"),
+            Err(error) => return journal.fail_encoding("restart: payload not encodable", &error),
         };
         journal.fail(format!("restart: payload {problem}"))
     }

@@ -120,7 +120,9 @@ impl Attempt {
                 return Ok(());
             };
             let record = write_task(&spec, self.host.codec())
-                .map_err(|error| journal.fail(format!("compensation {:?}: {error}", step.name)))
+                .map_err(|error| {
+                    journal.fail_encoding(&format!("compensation {:?}", step.name), &error)
+                })
                 .and_then(|spec| {
                     let version = self.host.limits().subtask_version;
                     if let Some(problem) = crate::journal::unsupported(spec.need(), version) {

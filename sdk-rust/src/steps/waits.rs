@@ -104,6 +104,12 @@ impl Attempt {
         let (written, spec) = (write_task(&task, self.host.codec()), task.spec);
         let kind_defaults = spec.asks_for_kind_defaults();
         let name = if spec.kind.is_empty() { "default".to_owned() } else { spec.kind };
+        if let Err(outage) = &written
+            && outage.is_unavailable()
+        {
+            // This verdict comes before that of the problem, which the wait gives when it is awaited.
+            let _ = self.run.journal().fail_encoding(&format!("subtask {name:?}"), outage);
+        }
         let problem = written.as_ref().err().map(|error| format!("subtask {name:?}: {error}"));
         let read: Read<T> = Box::new(|attempt, entries| match &entries[0] {
             entry if entry.state() == EntryState::Done => attempt.decode_entry(entry),

@@ -74,13 +74,17 @@ export interface Codec {
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown;
 }
 
-/** Wraps bytes on their way out and unwraps them on their way in: compression, encryption. */
+/**
+ * Wraps bytes on their way out and unwraps them on their way in: compression, encryption. In a
+ * worker, its error fails the task for good, but a `Retryable` only the attempt, except at a new
+ * result or output.
+ */
 export interface Transform {
   /** What the content type calls it; the reader finds its transform by this name. */
   readonly name: string;
   /** Returns the wrapped bytes, or undefined to leave this payload alone. */
   wrap(payload: Uint8Array): Uint8Array | undefined;
-  /** Returns the original bytes. An error fails the task for good, unless it is a `Retryable`. */
+  /** Returns the original bytes; throws PayloadError when they cannot be had. */
   unwrap(payload: Uint8Array): Uint8Array;
 }
 

@@ -253,7 +253,7 @@ export class JournalCalls {
   compensate(name: string, task: CompensationSpec): Promise<void> {
     return this.#call((journal) => {
       const label = `compensation '${textOf(name)}'`;
-      const started = journal.orFail(label, () =>
+      const started = journal.orRetry(label, () =>
         startedOf(journal, label, task, this.#host.codec),
       );
       return compensate(journal, name, started);
@@ -279,7 +279,7 @@ export class JournalCalls {
       // A random default would otherwise differ in each attempt.
       const schema = this.#run.payloadSchema;
       const filled = schema ? restartWithDefaults(payload, schema, this.#host.codec) : payload;
-      const encoded = journal.orFail("restart: payload not encodable", () =>
+      const encoded = journal.orRetry("restart: payload not encodable", () =>
         filled === undefined ? NO_PAYLOAD : encodeOutput(this.#host.codec, filled),
       );
       journal.checkSize("restart: payload", encoded.payload.length);
@@ -346,7 +346,7 @@ export class JournalCalls {
   ): Wait<unknown> {
     const [kind, schema] = isDefinition(task) ? [task.kind, task.schemas.result] : [task];
     const label = `subtask '${textOf(kind)}'`;
-    return this.#journal.orFail(label, () => {
+    return this.#journal.orRetry(label, () => {
       warnIfUnread(options, "options");
       const {
         as = options.as,

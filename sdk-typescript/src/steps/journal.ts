@@ -16,6 +16,7 @@ import {
   outageIn,
   Permanent,
   Reject,
+  Retryable,
   Suspended,
 } from "../ends.js";
 import { PayloadError, UnsupportedError } from "../errors.js";
@@ -436,16 +437,27 @@ export class Journal implements DeliveryListener {
     try {
       return decodeResult(codec, entry.content, entry.contentType, as);
     } catch (error) {
-      this.#retryOutage(error);
+      this.#retryOutage(`the result of '${entry.name}' cannot be unwrapped`, error);
       this.fail(`the result of '${entry.name}' is not decodable: ${textOf(error)}`);
     }
   }
 
   /** A codec's `Retryable` fails only the attempt. */
-  #retryOutage(error: unknown): void {
+  #retryOutage(what: string, error: unknown): void {
     const outage = outageIn(error);
     if (outage !== undefined) {
-      throw this.decide(outage);
+      const { message, retryAfterMs } = outage;
+      throw this.decide(new Retryable(`${what}: ${message}`, { retryAfterMs }));
+    }
+  }
+
+  /** Like `orFail`, where no effect would repeat in a retry. */
+  orRetry<T>(what: string, make: () => T): T {
+    try {
+      return make();
+    } catch (error) {
+      this.#retryOutage(what, error);
+      this.fail(`${what}: ${textOf(error)}`);
     }
   }
 
@@ -455,7 +467,7 @@ export class Journal implements DeliveryListener {
     try {
       return await decodeValidated(this.host.codec, { payload, contentType }, schema);
     } catch (error) {
-      this.#retryOutage(error);
+      this.#retryOutage(`the result of '${entry.name}' cannot be unwrapped`, error);
       if (error instanceof PayloadError) {
         this.fail(`the result of '${name}' is not decodable: ${textOf(error)}`);
       }
@@ -468,7 +480,7 @@ export class Journal implements DeliveryListener {
     try {
       return decodeResult(this.host.codec, entry.content, entry.contentType, as);
     } catch (error) {
-      this.#retryOutage(error);
+      this.#retryOutage(`the result of '${entry.name}' cannot be unwrapped`, error);
       if (isSealed(this.host.codec, entry.content, entry.contentType)) {
         this.fail(
           `the signal for '${entry.name}' cannot be unwrapped: ${textOf(error)}; ` +

@@ -11,7 +11,6 @@ import type { Codec } from "../payloads/codecs.js";
 import { validatedLater } from "../payloads/outgoing.js";
 import type { TaskSpec } from "../spec.js";
 import { writeSpec } from "../transport/convert.js";
-import { textOf } from "../util/thrown.js";
 import type { Journal, Validate } from "./journal.js";
 
 /** A task as a message, and what to call before it is sent. */
@@ -39,16 +38,20 @@ export function startedOf(journal: Journal, label: string, task: TaskSpec, codec
   };
   const refuse = (error: unknown): never => {
     if (error instanceof PayloadError) {
-      journal.fail(`${label}: ${textOf(error)}`);
+      journal.orRetry(label, () => {
+        throw error;
+      });
     }
     throw journal.decide(error);
   };
   const validate: Validate = () => {
-    const valid = journal.orFail(label, check);
+    const valid = journal.orRetry(label, check);
     if (valid instanceof Promise) {
       return valid.then(accept).catch(refuse);
     }
-    accept(valid);
+    journal.orRetry(label, () => {
+      accept(valid);
+    });
     return undefined;
   };
   return { message, kindDefaults, validate };

@@ -207,10 +207,10 @@ def _unwrap(transform: Transform, payload: bytes) -> bytes:
     return transform.unwrap(payload)
 
 
-def is_from_unwrap(error: Exception) -> bool:
-    """Whether a transform's `unwrap` has raised it."""
-    codes = (frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__))
-    return _unwrap.__code__ in codes
+def is_from_transform(error: BaseException) -> bool:
+    """Whether a transform's `wrap` or `unwrap` has raised it."""
+    codes = {frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)}
+    return _unwrap.__code__ in codes or TransformingCodec._wrap.__code__ in codes
 
 
 def is_sealed(codec: Codec, payload: bytes, content_type: str) -> bool:

@@ -28,6 +28,7 @@ from ._execution import CALL_ERRORS, ChangedExecution, CompensationExecution, St
 from ._journal import NAME_RULE, WORKFLOWS_SINCE, Journal, JournalHost, is_name
 from ._lease import FIRST_USE
 from ._options import INFER, Inferred, Step
+from ._outages import outage_in
 from ._running import RunningAttempt
 from ._waits import AllWaits, FirstWait, Wait, WaitError, Winner
 
@@ -598,6 +599,8 @@ class JournalCalls:
         try:
             fill_spec(message, spec, self._journal.codec)
         except CronoqError as error:
+            if outage := outage_in(error, what):
+                raise self._journal.decide(outage) from error
             raise self._journal.fail(f"{what}: {error}") from error
         if message.key or message.deps:
             raise self._journal.fail(f"{what}: a subtask has no key and no dependencies")

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from cronoq._codec.payload import TRANSFORM_MARK, Codec, is_from_unwrap, is_sealed, transformed
+from cronoq._codec.payload import TRANSFORM_MARK, Codec, is_from_transform, is_sealed, transformed
 from cronoq._proto import task_pb2, workers_pb2
 from cronoq._safe_logger import SafeLogger
 from cronoq.errors import UnsupportedError
@@ -44,6 +44,7 @@ from ._meaning import (
     meaning_of,
     reason_of,
 )
+from ._outages import outage_in
 from ._result_order import ResultOrder
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
@@ -281,14 +282,10 @@ class Journal:
             return self.codec.decode(entry.content, entry.content_type, as_type)
         except Exception as error:
             what = f"the result of {entry.name!r}"
-            if isinstance(error, ConnectionError | TimeoutError | Retryable) and is_from_unwrap(
-                error
-            ):
-                raise self.decide(
-                    Retryable(f"{what} cannot be unwrapped: {reason_of(error)}")
-                ) from error
+            if outage := outage_in(error, f"{what} cannot be unwrapped"):
+                raise self.decide(outage) from error
             if entry.kind == task_pb2.ENTRY_KIND_RECEIVE and self.verdict is None:
-                if is_from_unwrap(error) or is_sealed(
+                if is_from_transform(error) or is_sealed(
                     self.codec, entry.content, entry.content_type
                 ):
                     raise self.fail(
@@ -314,6 +311,8 @@ class Journal:
             else:
                 content, media = self.codec.encode(value)
         except Exception as error:
+            if not step and (outage := outage_in(error, f"{what} not encodable")):
+                raise self.decide(outage) from error
             raise self.fail(f"{what} not encodable: {reason_of(error)}", step) from error
         if type(content) is not bytes or type(media) is not str or not media.isascii():
             raise self.fail(f"{what} not encodable: the codec gave no bytes", step)

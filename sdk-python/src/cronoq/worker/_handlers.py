@@ -31,6 +31,7 @@ from cronoq.errors import PayloadError
 from cronoq.steps._anyio_threads import warn_if_abandoned
 from cronoq.steps._attempt_threads import threads_ended
 from cronoq.steps._meaning import describe, drop_tracebacks, reason_of
+from cronoq.steps._outages import outage_in
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport._reported import Completed, Failed, Outcome
 
@@ -94,6 +95,10 @@ class Handler:
         except BaseException as error:
             if _must_propagate(error):
                 raise
+            if outage := outage_in(error, "the payload cannot be unwrapped"):
+                ended = outcome_of_error(outage, attempt, run)
+                assert isinstance(ended, Failed)
+                return ended
             logger.exception("the codec failed")
             return Failed(f"payload not decodable: {describe(error)}", permanent=True)
         arguments[self._payload_at] = payload
