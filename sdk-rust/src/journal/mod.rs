@@ -286,7 +286,7 @@ impl Journal {
     pub(crate) fn fail_encoding(&self, what: &str, error: &crate::errors::Error) -> JournalError {
         let message = format!("{what}: {error}");
         if error.is_unavailable() {
-            return self.decide(crate::HandlerError::retryable(message).0);
+            return self.decide(HandlerError::retryable(message).0);
         }
         self.fail(message)
     }
