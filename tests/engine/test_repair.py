@@ -488,6 +488,27 @@ def test_rewind_warns_of_a_step_that_it_cannot_place(is_named):
     assert all(warning.endswith(": debit") for warning in single.warnings)
 
 
+@pytest.mark.parametrize("has_record", [False, True])
+def test_rewind_warns_of_an_unfinished_sibling_whose_key_changes(has_record):
+    """EN-174: the debit was interrupted, or waits for its next try."""
+    world = Journals().start(protocol=8, retry=ONCE)
+    world.record("order")
+    world.record("label", siblings=("debit",))
+    if has_record:
+        world.record("debit", failure="down", will_retry=True, tries=1, overlaps=1)
+    world.give_up()
+    found = tuple(world.ledger.find([world.task], []).values())
+    bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
+
+    assert not world.redrive(dry_run=True).warnings
+    assert not world.redrive(Rewind("order"), dry_run=True).warnings
+    (single,) = world.redrive(Rewind("label"), dry_run=True).warnings
+    many = world.ask(replace(bulk, histories=world.ledger.histories(), rewind=Rewind("label")))
+
+    assert single.endswith("new idempotency keys: debit")
+    assert len(many.warnings) == 1
+
+
 def test_rewind_warns_of_a_sibling_that_no_record_had_room_for():
     """EN-173: one step of a wide fan-out succeeds per attempt; the last was not named at first."""
     names = tuple(f"{index:0255}" for index in range(35))

@@ -82,6 +82,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
         may_repeat_failure: Whether one is about a kept failure that may end a task.
         may_repeat_sibling: Whether one is about steps that may have begun beside the named entry.
         may_keep_follower: Whether one is about kept steps that may have used a forgotten result.
+        has_unfinished_sibling: Whether one is about unfinished steps that get new keys.
         may_have_fallback: Whether one is about an unrecorded fallback of a forgotten failure.
         has_full_journal: Whether one is about a journal that may lack room for another step.
         has_late_subtask: Whether one is about a subtask that loses its place in a sequence.
@@ -103,6 +104,7 @@ class Redriven(msgspec.Struct, frozen=True, gc=False):
     may_repeat_failure: bool = False
     may_repeat_sibling: bool = False
     may_keep_follower: bool = False
+    has_unfinished_sibling: bool = False
     may_have_fallback: bool = False
     has_full_journal: bool = False
     has_late_subtask: bool = False

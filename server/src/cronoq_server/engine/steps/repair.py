@@ -54,6 +54,7 @@ class Repair(msgspec.Struct, frozen=True):
         doubtful_failure: The name of a kept failure that the handler may not have acted on.
         possible_siblings: Finished steps that are forgotten, but may have begun beside the entry.
         possible_followers: Finished steps that are kept, but may have used a forgotten outcome.
+        unfinished_siblings: Steps without an outcome that began before or beside the entry.
         possible_fallbacks: Steps without a record that may have reacted to a forgotten failure.
     """
 
@@ -71,6 +72,7 @@ class Repair(msgspec.Struct, frozen=True):
     possible_siblings: tuple[str, ...] = ()
     possible_followers: tuple[str, ...] = ()
     possible_fallbacks: tuple[str, ...] = ()
+    unfinished_siblings: tuple[str, ...] = ()
 
 
 def not_redrivable(task_id: int, cause: str, message: str) -> Refusal:
@@ -151,6 +153,7 @@ def plan_repair(
         possible_siblings=_possible_siblings(journal, calls, named, rewind.entry) if rewind else (),
         possible_followers=_possible_followers(journal, named),
         possible_fallbacks=_possible_fallbacks(journal, calls, unnamed, end),
+        unfinished_siblings=_unfinished_siblings(calls, named, rewind.entry) if rewind else (),
     )
 
 
@@ -318,6 +321,20 @@ def _possible_siblings(
             continue
         if key != named and (key in rewound or _recorded_in(entry) > attempt):
             (local[_recorded_in(entry)] if entry.siblings == SIBLINGS_UNKNOWN else others).add(key)
+    return tuple(found)
+
+
+def _unfinished_siblings(
+    calls: dict[Key, JournalEntry], rewound: set[Key], name: str
+) -> tuple[str, ...]:
+    """A rewind changes their keys too, although it does not list them as forgotten."""
+    found: dict[str, None] = {}
+    for key, entry in calls.items():
+        if key not in rewound and entry.kind == EntryKind.STEP and entry.state == EntryState.OPEN:
+            found[entry.name] = None
+        if key not in rewound or key == (True, name):
+            others = entry.siblings.split("\n")
+            found.update((one, None) for one in others if one and (True, one) not in calls)
     return tuple(found)
 
 

@@ -63,7 +63,7 @@ def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[s
     elif unchecked:
         yield "some parents are not found, so their outcomes cannot be read"
     if precedes_chain(state, dict(stored.spec.tags).get(SCHEDULE_TAG, ""), stored.task_id):
-        yield "some chains were repaired, so later occurrences may have run, and go on regardless"
+        yield "some chains were repaired, so later occurrences may have run first"
     if loses_place(state, stored):
         yield "some tasks run after any newer task of their sequence, and may overwrite its work"
 
@@ -100,6 +100,8 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
             "some finished steps may have begun beside the entry, "
             "but run again with new idempotency keys"
         )
+    if done.has_unfinished_sibling:
+        yield "some unfinished steps may have taken effect, and run again with new idempotency keys"
     if done.may_keep_follower:
         yield (
             "some finished steps are kept since they once ran beside the entry, "

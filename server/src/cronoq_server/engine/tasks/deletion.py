@@ -9,6 +9,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.effects import Done
 from cronoq_server.engine.events import Delete, ForgetBuckets, ForgetCustomer, ReplaceKeys, Scope
+from cronoq_server.engine.filters import SCHEDULE_TAG
 from cronoq_server.engine.insight.queries import is_hidden
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.engine.mutations import TaskDeleted
@@ -82,7 +83,9 @@ def _pinned(state: State, task_id: int, scope: Scope) -> str:
     child, count = state.graph.live_child(task_id), state.graph.pinned[task_id]
     if scope is not None and state.tasks.live[child].spec.pool not in scope:
         return f"a task that has not ended depends on task {task_id}"
-    named = f"task {child} ({state.tasks.live[child].spec.kind})"
+    spec = state.tasks.live[child].spec
+    schedule = dict(spec.tags).get(SCHEDULE_TAG)
+    named = f"task {child} ({spec.kind}{f', queued by schedule {schedule!r}' if schedule else ''})"
     if count > 1:
         return f"{named} and others that have not ended depend on task {task_id}"
     return f"{named}, which has not ended, depends on task {task_id}; cancel it or let it end"

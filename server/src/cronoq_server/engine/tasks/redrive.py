@@ -226,6 +226,7 @@ def redrive_stored(
         may_repeat_failure=bool(kept_failure),
         may_repeat_sibling=bool(repair.possible_siblings),
         may_keep_follower=bool(repair.possible_followers),
+        has_unfinished_sibling=bool(repair.unfinished_siblings),
         may_have_fallback=bool(fallback),
     )
     if not dry_run:
@@ -258,6 +259,11 @@ def _order_warnings(repair: Repair) -> Iterator[str]:
         yield (
             "the journal does not show whether these steps began beside the entry or after it; "
             f"they run again with new idempotency keys: {listed(names)}"
+        )
+    if names := list(repair.unfinished_siblings):
+        yield (
+            "these unfinished steps may have taken effect, and run again with new idempotency "
+            f"keys: {listed(names)}"
         )
     if names := list(repair.possible_followers):
         yield (
