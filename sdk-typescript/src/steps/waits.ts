@@ -203,7 +203,8 @@ function awaited(journal: Journal, waits: unknown, call: string): LazyWait<unkno
     !waits.every((wait): wait is LazyWait<unknown> => wait instanceof LazyWait)
   ) {
     journal.fail(
-      `${call}() takes an array of sleeps, receives and subtasks; combine steps with Promise's own methods`,
+      `${call}() takes an array of sleeps, receives and subtasks; ` +
+        "combine steps with Promise's own methods, and put a nested all() into a subtask",
     );
   }
   for (const { message } of waits) {
