@@ -90,7 +90,11 @@ def test_an_extra_key_may_be_the_name_of_an_aliased_field(codec):
     class Document(pydantic.BaseModel, extra="allow"):
         id: str = pydantic.Field(alias="_id")
 
-    keys = {"_id": "65af", "id": "legacy-7"}
+        @pydantic.model_serializer(mode="wrap")
+        def write(self, handler):
+            return handler(self) | {"title": self.title.strip()}
+
+    keys = {"_id": "65af", "id": "legacy-7", "title": "Dune"}
     sent = codec.encode(document := Document.model_validate(keys))
     assert codec.decode(*sent, dict) == keys
     assert codec.decode(*sent, Document) == document
@@ -117,3 +121,32 @@ def test_a_payload_schema_has_the_keys_that_plain_records_are_written_with():
     schema = str(schema_of(Job))
     assert ("'dry_run'" in schema, "'rows'" in schema) == (True, True)
     assert ("DRY_RUN" in schema, "ROWS" in schema) == (False, False)
+
+
+def test_a_model_that_reads_no_names_keeps_the_aliases_of_its_plain_records():
+    """Its own `__init__` validates anew, so the names that this SDK writes are lost on it."""
+
+    @dataclasses.dataclass
+    class Flags:
+        dry_run: bool = False
+
+    class Job(pydantic.BaseModel, alias_generator=str.upper):
+        flags: Flags
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    assert "DRY_RUN" in str(schema_of(Job))
+    JsonCodec(strict=True).encode(Job(FLAGS=Flags()))
+    with pytest.raises(PayloadError, match="validate_by_name"):
+        JsonCodec(strict=True).encode(Job(FLAGS=Flags(dry_run=True)))
+
+
+def test_an_extra_key_that_replaces_a_field_is_refused():
+    """A field with an `AliasPath` has only its name as a key."""
+
+    class Document(pydantic.BaseModel, extra="allow"):
+        id: str = pydantic.Field(validation_alias=pydantic.AliasPath("meta", "id"))
+
+    with pytest.raises(PayloadError, match="collides"):
+        JsonCodec(strict=True).encode(Document.model_validate({"meta": {"id": "a"}, "id": "b"}))

@@ -25,9 +25,24 @@ def test_a_model_inside_is_read(codec, base):
 
     class Line(base):
         item: Item
+        label: bytes
 
-    line = Line(item=Item(sku="x"))
+    line = Line(item=Item(sku="x"), label=b"hello")
     assert codec.decode(*codec.encode(line), Line) == line
+
+
+def test_an_inner_model_with_bytes_is_refused():
+    """It could take another language's base64 for text."""
+
+    class File(pydantic.BaseModel):
+        body: bytes
+
+    class Download(NamedTuple):
+        file: File
+
+    codec = JsonCodec()
+    with pytest.raises(PayloadError, match="File has bytes"):
+        codec.decode(*codec.encode(Download(File(body=b"a"))), Download)
 
 
 def test_extra_items_are_not_dropped_in_silence():

@@ -12,6 +12,7 @@ from pydantic import BaseModel, PydanticInvalidForJsonSchema
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
 from .core_schemas import IS_SET, Node, definitions_of, nodes_in
+from .pydantic import ignores_names
 
 # With these, a computed value is written in another form than its type validates.
 _OWN_FORMS = frozenset({"validation_alias", "serialization_alias", "serialization"})
@@ -40,13 +41,6 @@ def _by_written_keys(node: Any) -> Any:
     return copied(node) if (is_aliased or is_plain) and not node.get("root_model") else node
 
 
-def _by_names(node: Any) -> Any:
-    """A plain record is written by its names, and also read by them."""
-    is_plain = not hasattr(node.get("cls"), "__pydantic_fields__")
-    is_aliased = node.get("config", {}).get("serialize_by_alias")
-    return _by_written_keys(node) if is_plain and not is_aliased else node
-
-
 def _is_renamed(node: Node) -> bool:
     """Whether it is a model whose keys `dump_model` changes."""
     fields = getattr(node.get("cls"), "__pydantic_fields__", {})
@@ -69,6 +63,8 @@ def _as_serialized(described: JsonSchemaValue, node: Node) -> JsonSchemaValue:
 class PayloadSchema(GenerateJsonSchema):
     """Describes what a model reads."""
 
+    _reads_names = True
+
     def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
         """See the base class."""
         self._referenced = definitions_of(schema)
@@ -84,13 +80,28 @@ class PayloadSchema(GenerateJsonSchema):
                 schema = {key: part for key, part in schema.items() if key != "ref"}
         return super().generate_inner(schema)
 
+    def model_schema(self, schema: Any) -> JsonSchemaValue:
+        """See `ignores_names`."""
+        before = self._reads_names
+        self._reads_names = before and not ignores_names(schema["cls"])
+        try:
+            return super().model_schema(schema)
+        finally:
+            self._reads_names = before
+
+    def _by_names(self, node: Any) -> Any:
+        """A plain record is written by its names, and usually also read by them."""
+        is_plain = not hasattr(node.get("cls"), "__pydantic_fields__")
+        is_aliased = node.get("config", {}).get("serialize_by_alias")
+        return _by_written_keys(node) if is_plain and self._reads_names and not is_aliased else node
+
     def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
         """See `_by_names`."""
-        return super().dataclass_schema(_by_names(schema))
+        return super().dataclass_schema(self._by_names(schema))
 
     def typed_dict_schema(self, schema: Any) -> JsonSchemaValue:
         """See `_by_names`."""
-        return super().typed_dict_schema(_by_names(schema))
+        return super().typed_dict_schema(self._by_names(schema))
 
     def default_schema(self, schema: Any) -> JsonSchemaValue:
         """JSON has no infinity, and a default of null would mean something else."""

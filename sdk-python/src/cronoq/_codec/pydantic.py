@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from .core_schemas import core_schema_of, nodes_in
 from .json_fields import PARSED_MARK, has_json_field, has_parsed_string
 from .keys import merge_without_loss
 from .leaves import TIMES
@@ -281,9 +282,11 @@ def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[
             if key not in extra and _has_offset(part):  # A computed field.
                 restored[key] = _restore_instants(_field_value(model, key), part)
         elif (field := layout[key]) is not None:
-            if key in extra and field.key != key:  # The extra has replaced the field in the dump.
+            if key in extra:  # It has replaced the field in the dump.
+                WRITTEN.losses.append(f"{field.name} collides with an extra key of that name")
+            if key in extra and field.key != key:
                 restored[key] = _restore(extra[key], part, _Field(key, key))
-                own = _without_extras(model).model_dump(mode="json", include={field.name})
+                own = _without_extra(model, key).model_dump(mode="json")
                 if key not in own:
                     continue
                 part = own[key]
@@ -298,15 +301,20 @@ def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[
                     f"{field.name} has an AliasPath, and its model's own __init__ does not read it "
                     "by name; set validate_by_name"
                 )
+    if _misses_plain_records(model.__class__):
+        WRITTEN.losses.append(
+            f"{type(model).__name__} has its own __init__, which reads the dataclasses and typed "
+            "dicts in it only by their aliases; set validate_by_name"
+        )
     decorators = getattr(type(model), "__pydantic_decorators__", None)
     if decorators and decorators.model_serializers and _is_masked(model, dumped):
         WRITTEN.losses.append(f"{type(model).__name__} holds a secret that arrives as asterisks")
     return restored
 
 
-def _without_extras(model: Any) -> Any:
+def _without_extra(model: Any, key: str) -> Any:
     bare = copy.copy(model)
-    object.__setattr__(bare, "__pydantic_extra__", {})
+    del bare.__pydantic_extra__[key]
     return bare
 
 
@@ -397,12 +405,24 @@ def _layout(model: Any) -> dict[str, _Field | None]:
         hint = Any if info.metadata or _sees_raw_input(model) else info.annotation
         aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
         has_only_paths = all(getattr(alias, "path", [key]) != [key] for alias in aliases)
-        is_unreadable = has_only_paths and _ignores_names(model)
+        is_unreadable = has_only_paths and ignores_names(model)
         layout[dumped_key] = _Field(name, key, has_serializer, models_in(hint), is_unreadable)
     return layout
 
 
-def _ignores_names(model: Any) -> bool:
+@functools.lru_cache(maxsize=1024)
+def _misses_plain_records(model: Any) -> bool:
+    """They inherit a model's aliases, but are written by their names."""
+    if not ignores_names(model) or not model.model_config.get("alias_generator"):
+        return False
+    return any(
+        node["type"] in ("dataclass", "typed-dict")
+        and not hasattr(node.get("cls"), "__pydantic_fields__")
+        for node in nodes_in(core_schema_of(model), {})
+    )
+
+
+def ignores_names(model: Any) -> bool:
     """A model's own `__init__` validates anew, without the reader's `by_name`."""
     if not getattr(model, "__pydantic_custom_init__", False):
         return False

@@ -467,6 +467,8 @@ def _decoder(media: str, wanted: Any) -> Reader:
     module = msgspec.json if media == _JSON else msgspec.msgpack
 
     def restore(hint: Any, value: Any) -> Any:
+        if is_model(hint):
+            return _read_inner_model(module.encode(value), media, hint)
         if (base := typed_base(hint)) is None:
             return from_base(hint, value)
         cls = typing.get_origin(hint) or hint
@@ -484,6 +486,19 @@ def _decoder(media: str, wanted: Any) -> Reader:
 
     decode: Reader = module.Decoder(wanted, dec_hook=restore).decode
     return decode
+
+
+def _read_inner_model(payload: bytes, media: str, model: type) -> Any:
+    """Reads a model in a record that `parts_of` does not enter, such as a named tuple.
+
+    The rest of that record stays with msgspec, which has always read it. The model's part has
+    lost its content type and exact digits, which bytes and decimals need.
+    """
+    if _text_bytes_field(model) or _has_encoded_field(model) or decimal_schema(model):
+        raise TypeError(
+            f"{model.__name__} has bytes or decimals, so it must be in a dataclass or a model"
+        )
+    return read(payload, media, model)
 
 
 # --- unions of dataclasses ----------------------------------------------------------------------

@@ -49,7 +49,7 @@ def parts_of(hint: Any, seen: set[type] | None = None) -> Iterator[Any]:
     origin = typing.get_origin(hint)
     inner = [] if origin is Literal else list(typing.get_args(hint))
     cls = origin or hint
-    has_fields = dataclasses.is_dataclass(cls) or is_typed_dict(cls) or _is_named_tuple(cls)
+    has_fields = dataclasses.is_dataclass(cls) or typing.is_typeddict(cls)
     if isinstance(cls, type) and cls not in seen and (has_fields or _is_struct(cls)):
         seen.add(cls)
         if origin is not None:
@@ -66,10 +66,6 @@ def parts_of(hint: Any, seen: set[type] | None = None) -> Iterator[Any]:
 def is_typed_dict(hint: Any) -> bool:
     """Unlike `typing.is_typeddict`, this also knows those of typing_extensions."""
     return isinstance(hint, type) and issubclass(hint, dict) and hasattr(hint, "__total__")
-
-
-def _is_named_tuple(hint: Any) -> bool:
-    return isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields")
 
 
 def _is_struct(cls: type) -> bool:

@@ -54,6 +54,8 @@ def unapplied_in_type(wanted: Any, *, is_json: bool) -> str | None:
 
 def _has_extra_items(hint: Any) -> bool:
     items = getattr(hint, "__extra_items__", None) if is_typed_dict(hint) else None
+    if typing.get_args(items) == (typing.Never,):  # `ReadOnly[Never]`
+        return False
     modules = typing, sys.modules.get("typing_extensions")
     return items not in (None, typing.Never, *(getattr(m, "NoExtraItems", None) for m in modules))
 
