@@ -309,6 +309,19 @@ def test_shards_know_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert config.server.shutdown_grace_s == 120
 
 
+def test_tokens_may_share_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As during a rotation."""
+    second = (
+        f"--set=auth.tokens[1].name=ops,auth.tokens[1].role=admin,auth.tokens[1].value={TOKEN}2"
+    )
+    documents = render(*BASE, second)
+    ((_, container),) = pods(documents)
+    names = [variable["name"] for variable in container["env"]]
+    assert len(names) == len(set(names))
+    tokens = read_config(documents, container, tmp_path, monkeypatch).auth.tokens
+    assert [token.name for token in tokens] == ["ops", "ops"]
+
+
 def test_hide_contents_reaches_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only for the credential that has it."""
     viewers = [

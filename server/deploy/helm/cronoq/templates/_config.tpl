@@ -2,12 +2,12 @@
 {{- define "cronoq.toml" -}}
 {{- $root := . -}}
 {{ .Values.config | trim }}
-{{- range .Values.auth.tokens }}
+{{- range include "cronoq.tokens" . | fromJsonArray }}
 
 [[auth.tokens]]
 name = {{ .name | toJson }}
 role = {{ .role | toJson }}
-token_env = {{ include "cronoq.tokenVariable" . | toJson }}
+token_env = {{ .variable | toJson }}
 {{- with .pools }}
 pools = {{ toJson . }}
 {{- end }}

@@ -22,12 +22,12 @@
 {{- if .Values.auth.insecureNoAuth }}
 - {name: CRONOQ_SERVER__INSECURE_NO_AUTH, value: "true"}
 {{- end }}
-{{- range .Values.auth.tokens }}
-- name: {{ include "cronoq.tokenVariable" . }}
+{{- range include "cronoq.tokens" . | fromJsonArray }}
+- name: {{ .variable }}
   valueFrom:
     secretKeyRef:
       name: {{ default $secret .existingSecret }}
-      key: {{ if .existingSecret }}{{ default "token" .key }}{{ else }}{{ printf "token-%s" .name }}{{ end }}
+      key: {{ if .existingSecret }}{{ default "token" .key }}{{ else }}{{ .ownKey }}{{ end }}
 {{- end }}
 {{- if .Values.tls.existingSecret }}
 - {name: CRONOQ_SERVER__TLS__CERT, value: /etc/cronoq/tls/tls.crt}

@@ -60,7 +60,19 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace 
 {{- end -}}
 {{- end -}}
 
-{{/* The environment variable that holds a token. */}}
-{{- define "cronoq.tokenVariable" -}}
-TOKEN_{{ .name | upper | replace "-" "_" }}
+{{/*
+The tokens as a JSON list, each with its environment `variable` and its `ownKey` in the chart's
+Secret. During a rotation two share a name, so the later one gets a suffix that no name can have.
+*/}}
+{{- define "cronoq.tokens" -}}
+{{- $tokens := list -}}
+{{- $counts := dict -}}
+{{- range .Values.auth.tokens -}}
+{{- $count := add1 (default 0 (get $counts .name)) -}}
+{{- $_ := set $counts .name $count -}}
+{{- $suffix := ternary "" (printf "_v%d" $count) (eq $count 1) -}}
+{{- $variable := printf "TOKEN_%s%s" (.name | upper | replace "-" "_") $suffix -}}
+{{- $tokens = append $tokens (merge (dict "variable" $variable "ownKey" (printf "token-%s%s" .name $suffix)) .) -}}
+{{- end -}}
+{{- toJson $tokens -}}
 {{- end -}}

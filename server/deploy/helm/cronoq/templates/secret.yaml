@@ -2,9 +2,9 @@
 {{- if and (eq .Values.store.kind "postgres") .Values.store.database.url }}
 {{- $_ := set $data "url" (.Values.store.database.url | b64enc) }}
 {{- end }}
-{{- range .Values.auth.tokens }}
+{{- range include "cronoq.tokens" . | fromJsonArray }}
 {{- if .value }}
-{{- $_ := set $data (printf "token-%s" .name) (.value | b64enc) }}
+{{- $_ := set $data .ownKey (.value | b64enc) }}
 {{- end }}
 {{- end }}
 {{- if $data }}
