@@ -13,7 +13,14 @@ from cronoq_server.engine.model import SECOND
 from cronoq_server.feeds.postgres import PostgresVolumes
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.postgres import proxies
-from cronoq_server.stores.postgres.session import connect, quoted, routes_differ, session_name
+from cronoq_server.stores.postgres.hosts import FormerPrimary
+from cronoq_server.stores.postgres.session import (
+    connect,
+    open_session,
+    quoted,
+    routes_differ,
+    session_name,
+)
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.api.conftest import serving
@@ -193,6 +200,25 @@ async def test_reads_give_their_sessions_back_to_the_lock(postgres, cluster):
                 with suppress(Unavailable):
                     if await acquire(store):
                         break
+
+
+async def test_a_pooled_session_on_a_former_primary_is_ended(postgres, cluster):
+    """The pooler would hand it to a standby, which would lead there."""
+    with pgbouncer(cluster, default_pool_size=1) as port:
+        proxies.verified.add(url := at(port))
+        settings = replace(postgres.settings, url=url)
+        session = await open_session(settings, url, "test")
+        backend = await session.connection.fetchval("SELECT pg_backend_pid()")
+        await session.connection.close()
+        session.route.superseded.add(session.instance)
+        try:
+            with pytest.raises(FormerPrimary):
+                await open_session(settings, url, "test")
+        finally:
+            session.route.superseded.clear()
+        session = await open_session(settings, url, "test")
+        assert await session.connection.fetchval("SELECT pg_backend_pid()") != backend
+        await session.connection.close()
 
 
 async def test_a_leader_that_vanishes_behind_a_pooler_loses_the_lock(postgres, cluster):

@@ -6,9 +6,13 @@ prepare no statement, and set nothing but a variable that no other program reads
 
 from __future__ import annotations
 
+import asyncio
 import secrets
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
+
+import asyncpg
 
 from cronoq_server.stores.postgres.hosts import WITHHELD
 
@@ -29,6 +33,17 @@ async def holds(connection: Any, condition: str) -> bool:
 async def is_proxied(connection: Any) -> bool:
     """Whether the backend key came from something other than the session's own process."""
     return not await holds(connection, f"pg_backend_pid() = {connection.get_server_pid()}")
+
+
+async def evict(connection: Any, timeout_s: float) -> None:
+    """Ends a pooler's session on a former primary, which it would hand out again and again.
+
+    Another server could otherwise lead there without ever seeing the new primary.
+    """
+    with suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
+        async with asyncio.timeout(timeout_s):
+            if await is_proxied(connection):
+                await connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
 
 
 async def is_forwarded(connection: Any) -> bool:

@@ -31,7 +31,7 @@ from cronoq_server.engine.model import MILLISECOND, SECOND, Duration
 from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Misconfigured, Rejected, StoreError, Unavailable, Unusable
 from cronoq_server.stores.postgres import policies, proxies
-from cronoq_server.stores.postgres.hosts import Instance, Reached, Route, route_to
+from cronoq_server.stores.postgres.hosts import FormerPrimary, Instance, Reached, Route, route_to
 from cronoq_server.stores.postgres.inheritance import keep_from_children
 from cronoq_server.stores.postgres.login import log_in
 from cronoq_server.stores.postgres.streaming import StreamingConnection
@@ -317,6 +317,9 @@ async def _attempt(settings: PostgresSettings, target: Target, name: str, dsn: s
         try:
             async with asyncio.timeout(silent):
                 return Reached(connection, await route_to(target).identify(connection, target))
+        except FormerPrimary:
+            await proxies.evict(connection, silent)
+            raise
         except TimeoutError as error:
             raise TooManyConnections(
                 "PostgreSQL did not answer on a new connection; a pooler must reach the database, "
