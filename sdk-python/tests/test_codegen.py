@@ -312,6 +312,22 @@ def test_a_new_kind_does_not_take_over_a_name(language):
 
 
 @pytest.mark.parametrize("language", WRITERS)
+def test_a_new_type_does_not_take_over_a_name(language):
+    """Otherwise a reader of the old kind's result would get zeros, and still compile."""
+
+    def kind(name: str, field: str) -> KindSchemas:
+        fields = {field: {"type": "integer"}}
+        result = {"title": "Receipt", "type": "object", "properties": fields}
+        return KindSchemas("p", name, "", None, result)
+
+    assert re.search(r"\bReceipt\b", generate([kind("sell", "cents")], language).source)
+    source = generate([kind("sell", "cents"), kind("refund", "refunded")], language).source
+    assert not re.search(r"\bReceipt\b", source)
+    assert "SellResult" in source
+    assert "RefundResult" in source
+
+
+@pytest.mark.parametrize("language", WRITERS)
 def test_a_type_keeps_the_letters_that_its_reference_lacks(language):
     """Both libraries refer to `Übersetzung` as `_bersetzung`."""
     for made in (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from typing import ClassVar
 
 from .model import Definition, Enumeration, Named, Record, TupleOf, Type, Union, Unsupported
@@ -54,6 +55,10 @@ class Writer(ABC):
         # Kinds choose their names before types do.
         kinds = [(one.kind.pool, one.kind.name) for one in definitions]
         names = [self._scope.take(name) for name in kind_names(kinds, self._kind_name)]
+        # A name that two types want goes to neither, or a new kind could take it from an old one.
+        for name, count in Counter(self._type_name(of.names[0]) for of in declared).items():
+            if count > 1 and name not in self._scope:
+                self._scope.take(name)
         for of in sorted(declared, key=lambda of: of.rank):
             self._assigned[of] = self._take_name(of)
         return self._file(list(map(self._kind, names, definitions)))
