@@ -51,7 +51,7 @@ class Stage:
             self,
             Authenticator(config.auth),
             config,
-            lambda _: False,
+            lambda path: path == "/console/main.js",
             budget.process_budget(),
         )
         self.listener = HttpListener(LOOPBACK, LimitsConfig(**limits), self.middleware)
@@ -140,11 +140,12 @@ async def test_standby_refuses_and_closes(stage: Stage) -> None:
     assert stage.asked == 0
 
 
-async def test_what_is_open_is_served_by_a_standby(stage: Stage) -> None:
-    """Figures are told whatever the role, on a connection that is then closed all the same."""
+@pytest.mark.parametrize("path", ["/metrics", "/console/main.js"])
+async def test_what_is_open_is_served_by_a_standby(stage: Stage, path: str) -> None:
+    """Metrics and the console's files need no leader; the connection is closed all the same."""
     line = await stage.line()
-    line.send("GET", "/metrics")
-    assert (await line.answer()).body == b"/metrics"
+    line.send("GET", path)
+    assert (await line.answer()).body == path.encode()
     assert await line.ended() == b""
 
 

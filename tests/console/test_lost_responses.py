@@ -236,6 +236,21 @@ async def test_a_page_whose_read_is_refused_says_that_it_may_be_out_of_date(visi
     assert note == "no leader. This page may be out of date."
 
 
+async def test_a_change_that_reaches_a_standby_is_sent_again(visit):
+    """A balancer may choose any replica for each connection."""
+    tab = await visit()
+    task = await tab.edge.submit()
+    await tab.go("tasks", "Tasks")
+    refusal = {"error": {"reason": "not_leader", "message": "no leader"}}
+    await tab.page.route(
+        "**/v1/bulk", lambda route: route.fulfill(status=503, json=refusal), times=3
+    )
+    body = {"action": "cancel", "ids": [str(task)]}
+    send = """async (body) =>
+        (await import("./console/api.js")).call("/v1/bulk", { method: "POST", body })"""
+    assert (await tab.page.evaluate(send, body))["changed"] == 1
+
+
 @pytest.mark.parametrize("suffix", ["", "/redrive"], ids=["read", "change"])
 async def test_an_outage_stops_a_redrive_of_selected_tasks(visit, suffix):
     """Later tasks of a sequence would otherwise overtake those that the outage hit."""

@@ -1,6 +1,6 @@
 """Checks each request before routing: leadership, host, credentials and body.
 
-The order matters: probes are served to everyone; a standby serves nothing else; foreign hosts are
+The order matters: probes are served to everyone; a standby serves no data; foreign hosts are
 refused; the caller is authenticated; only then is the body read, within its limits.
 """
 
@@ -68,6 +68,7 @@ CHANGE_ID_LENGTH: Final = 64
 CLOSE: Final = (b"connection", b"close")
 PROBES: Final = ("/healthz", "/readyz")
 METRICS: Final = "/metrics"
+_CONSOLE_START = "/console-data/server"
 _NO_CONSOLE = "only the leader serves the console; if no server leads, check their store and logs"
 
 
@@ -109,9 +110,10 @@ class Middleware:
                 send,
             )
             return
-        if not self._replica.leading and path != METRICS:
+        # A balancer may send the console's files to any replica, and a browser retries none.
+        if not self._replica.leading and path != METRICS and not self._is_public(path):
             refusal = STOPPING if self._replica.stopping else NOT_LEADER
-            if path == "/":
+            if path == _CONSOLE_START:
                 refusal = Refusal(refusal.reason, _NO_CONSOLE)
             await answer(closing(answers.refusal(refusal)), scope, send)
             return

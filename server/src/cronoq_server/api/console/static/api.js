@@ -87,6 +87,7 @@ export class Refused extends Error {
 const STALE = "This page may be out of date.";
 const READ_TIMEOUT_MS = 12_000;
 const CHANGE_TIMEOUT_MS = 60_000;
+const STANDBY_TRIES = 8;
 const STREAMED_ABOVE_BYTES = 4096;
 
 // A hung server keeps its connections open. Giving up closes this one, so that a load balancer
@@ -104,7 +105,14 @@ export async function call(path, options = {}) {
   };
   restartTimer();
   try {
-    return await send(path, { ...options, signal: control.signal }, restartTimer);
+    for (let tries = 1; ; tries++) {
+      try {
+        return await send(path, { ...options, signal: control.signal }, restartTimer);
+      } catch (error) {
+        // A standby has executed nothing and closed its connection, so a balancer chooses again.
+        if (error.reason !== "not_leader" || tries === STANDBY_TRIES) throw error;
+      }
+    }
   } catch (error) {
     if (error instanceof Refused || options.signal?.aborted) throw error;
     const cause = control.signal.aborted ? "does not answer" : "can't be reached";
