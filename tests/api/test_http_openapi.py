@@ -183,6 +183,21 @@ async def test_no_field_has_several_types(routes: list[Route]) -> None:
             assert "object" not in [one.get("type") for one in options], (name, field)
 
 
+async def test_a_list_that_may_be_absent_is_nullable_without_a_default(routes: list[Route]) -> None:
+    """Generated Java would otherwise send an empty list, which selects no task."""
+    ids = openapi.document("1", routes)["components"]["schemas"]["BulkOrder"]["properties"]["ids"]
+    assert (ids["type"], "default" in ids) == (["array", "null"], False)
+
+
+async def test_the_nulls_of_a_generated_client_count_as_absent(web: httpx.AsyncClient) -> None:
+    """It sends them for the fields that its caller has not set."""
+    submitted = await web.post("/v1/tasks", json={"payload": None, "payload_text": "hi"})
+    detail = await web.get(f"/v1/tasks/{submitted.json()['id']}/detail")
+    assert detail.json()["spec"]["payload_text"] == "hi"
+    cancelled = await web.post("/v1/bulk", json={"action": "cancel", "ids": None})
+    assert cancelled.json()["changed"] == 1
+
+
 @pytest.mark.parametrize(
     ("path", "name", "is_allowed"),
     [

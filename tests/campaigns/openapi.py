@@ -21,10 +21,11 @@ GENERATOR = "org.openapitools:openapi-generator-cli:7.16.0"
 MAVEN = ("mvn", "--batch-mode", "--quiet")
 DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1"
 CONFIG = '[server]\ngrpc_addr = "127.0.0.1:0"\n'
-EXPECTED = "invoice ready 5 1"
-"""What each program prints: the task's kind, status and payload, and how many it cancelled."""
+EXPECTED = "invoice ready 5 2 cancelled"
+"""What each program prints: a task's kind, status and payload, how many it cancelled, its end."""
 
 JAVA = """
+import java.nio.file.Files;
 import java.util.List;
 import java.util.Map;
 import org.openapitools.client.ApiClient;
@@ -39,11 +40,15 @@ public class Shop {
     var order = new NewTask().kind("invoice").payload(Map.of("cents", 5));
     String id = tasks.submitTask(order, null, null, null, null, null).getId();
     Task task = tasks.getTask(id);
-    var payload = (Map<?, ?>) tasks.getTaskDetail(id).getSpec().getPayload();
+    var payload = (Map<?, ?>) tasks.getTaskDetail(id, null).getSpec().getPayload();
     var filter = new TaskFilter().kinds(List.of("invoice"));
     var cancel = new BulkOrder().action(BulkOrder.ActionEnum.CANCEL).filter(filter);
-    System.out.printf("%s %s %s %s%n", task.getKind(), task.getStatus(), payload.get("cents"),
-        tasks.changeTasks(cancel).getChanged());
+    var text = new NewTask().kind("invoice").payloadText(new NewTaskPayloadText("5"));
+    tasks.submitTask(text, null, null, null, null, null);
+    var changed = tasks.changeTasks(cancel).getChanged();
+    var ended = Files.readString(tasks.waitForTasks(new WaitOrder().ids(List.of(id))).toPath());
+    System.out.printf("%s %s %s %s %s%n", task.getKind(), task.getStatus(), payload.get("cents"),
+        changed, ended.contains("cancelled") ? "cancelled" : ended);
   }
 }
 """
@@ -58,8 +63,11 @@ async function main(): Promise<void> {
   const task = await tasks.getTask({ id });
   const { spec } = await tasks.getTaskDetail({ id });
   const bulkOrder = { action: "cancel" as const, filter: { kinds: ["invoice"] } };
+  await tasks.submitTask({ newTask: { kind: "invoice", payloadText: "5" } });
   const { changed } = await tasks.changeTasks({ bulkOrder });
-  console.log(`${task.kind} ${task.status} ${spec?.payload.cents} ${changed}`);
+  const ended = await (await tasks.waitForTasks({ waitOrder: { ids: [id] } })).text();
+  const end = ended.includes("cancelled") ? "cancelled" : ended;
+  console.log(`${task.kind} ${task.status} ${spec?.payload.cents} ${changed} ${end}`);
 }
 
 void main();

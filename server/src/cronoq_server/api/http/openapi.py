@@ -53,6 +53,8 @@ DESCRIPTION: Final = (
     "durations are seconds."
 )
 _WHOLE: Final = msgspec.json.schema(names.Whole)["anyOf"]
+_BYTES: Final = {"type": "string", "format": "binary"}
+"""With any other schema, a generated client drops such a body, or parses it as JSON."""
 _VARIABLE: Final = re.compile(r"\{(\w+)\}")
 
 
@@ -63,7 +65,7 @@ def document(version: str, routes: Sequence[Route]) -> dict[str, Any]:
         shapes.update(dict.fromkeys(_shapes(route)))
     _, schemas = msgspec.json.schema_components(list(shapes), ref_template=REFERENCE)
     schemas = _with_string_ids(schemas)
-    _flatten_nullable_maps(schemas)
+    _flatten_nullable_collections(schemas)
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
@@ -110,14 +112,20 @@ def _with_string_ids(schema: Any) -> Any:
     return result
 
 
-def _flatten_nullable_maps(schemas: dict[str, Any]) -> None:
-    """For a map within `anyOf`, OpenAPI Generator writes Java that does not compile."""
+def _flatten_nullable_collections(schemas: dict[str, Any]) -> None:
+    """For a map within `anyOf`, OpenAPI Generator writes Java that does not compile.
+
+    For a list there, or one with a default of null, its Java sends an empty list where
+    the caller gave none.
+    """
     for schema in schemas.values():
         for part in schema.get("properties", {}).values():
             options = [one for one in part.get("anyOf", ()) if one != {"type": "null"}]
-            if len(options) == 1 and options[0].get("type") == "object":
+            if len(options) == 1 and options[0].get("type") in ("object", "array"):
                 del part["anyOf"]
-                part.update(options[0], type=["object", "null"])
+                part.update(options[0], type=[options[0]["type"], "null"])
+                if options[0]["type"] == "array":
+                    part.pop("default", None)
 
 
 def _shapes(route: Route) -> list[type]:
@@ -140,7 +148,10 @@ def _operation(route: Route) -> dict[str, Any]:
         content: dict[str, Any] = {"schema": _schema(route.body)}
         if route.example is not None:
             content["example"] = route.example
-        described["requestBody"] = {"required": True, "content": {"application/json": content}}
+        described["requestBody"] = {
+            "required": not route.body_is_optional,
+            "content": {"application/json": content},
+        }
     return described
 
 
@@ -155,13 +166,13 @@ def refusals(route: Route) -> list[int]:
 def _answer(answer: Answers) -> dict[str, Any]:
     described: dict[str, Any] = {"description": answer.text}
     if answer.shape is not None:
-        schema = _schema(answer.shape) if answer.media == "application/json" else {"type": "string"}
+        schema = _schema(answer.shape) if answer.media == "application/json" else _BYTES
         content: dict[str, Any] = {"schema": schema}
         if answer.example is not None and answer.media == "application/json":
             content["example"] = answer.example
         described["content"] = {answer.media: content}
     elif answer.media != "application/json":
-        described["content"] = {answer.media: {}}
+        described["content"] = {answer.media: {"schema": _BYTES}}
     return described
 
 

@@ -54,6 +54,8 @@ def read(
     """
     forms = {"payload_text": text is not None, "payload_base64": encoded is not None}
     given = [name for name, is_given in forms.items() if is_given]
+    if given and not isinstance(value, UnsetType) and bytes(value) == b"null":
+        value = UNSET  # Generated clients send null for a field that their caller has not set.
     if not isinstance(value, UnsetType):
         given.insert(0, "payload")
     if len(given) > 1:

@@ -465,7 +465,7 @@ async def _change_tasks(call: HttpCall) -> Response:
         dry_run=order.dry_run,
         force=order.force,
     )
-    if order.ids is not msgspec.UNSET:
+    if order.ids is not None:
         request.selection.SetInParent()  # An empty list must not select every task.
         request.selection.ids.extend(
             names.whole(one, "ids", validators.ID_MAX) for one in order.ids
