@@ -13,7 +13,7 @@ type BulkOptions struct {
 	Limit int
 	// After: only tasks with a higher id.
 	After uint64
-	// DryRun counts, but changes nothing.
+	// DryRun counts, but changes nothing: Changed stays zero.
 	DryRun bool
 	// Force makes a BulkCancel skip compensations.
 	Force bool

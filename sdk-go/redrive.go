@@ -77,7 +77,7 @@ type RedriveManyOptions struct {
 	From string
 	// FromStart is as in RedriveOptions.
 	FromStart bool
-	// DryRun counts, but changes nothing.
+	// DryRun counts, but changes nothing: Changed stays zero.
 	DryRun bool
 	// Limit is the most tasks to change; 0 is all that match.
 	Limit int

@@ -25,6 +25,6 @@ web.get("/counts/:key", async (request, response) => {
 
 const server = web.listen(process.env.PORT ?? 3000, "127.0.0.1");
 process.once("SIGTERM", async () => {
-  server.close(() => client.close());
-  await worker.stop();
+  await Promise.all([new Promise((done) => server.close(done)), worker.stop()]);
+  client.close(); // Last, since requests and handlers may use it.
 });

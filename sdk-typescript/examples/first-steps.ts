@@ -70,5 +70,5 @@ const handles = await client.submitBatch([
 console.log(await handles.at(-1)?.result()); // 30
 // docs: end
 
-client.close();
 await worker.stop();
+client.close();

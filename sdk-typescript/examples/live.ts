@@ -29,5 +29,5 @@ for await (const line of client.logs(task)) {
 }
 // docs: end
 console.log(text);
-client.close();
 await worker.stop();
+client.close();

@@ -32,5 +32,5 @@ const { supersededBy } = await first.wait(); // The id of the second.
 await last.result();
 console.log(supersededBy === second.id);
 await second.cancel();
-client.close();
 await worker.stop();
+client.close();

@@ -41,8 +41,8 @@ const task = await client.submit(order, ["a", "b"]);
 await client.signal(task, "approved", "sales");
 // docs: end
 console.log(await task.result());
-client.close();
 await worker.stop();
+client.close();
 
 // docs: test
 const outcome = await runHandler(fulfil, ["a", "b"], {

@@ -19,5 +19,5 @@ worker.start();
 const client = new Client({ endpoint });
 const task = await client.submit("crunch", 1_000);
 console.log(await task.result());
-client.close();
 await worker.stop();
+client.close();

@@ -72,8 +72,8 @@ await client.redrive(task, { fromStart: true });
 await client.signal(task, "confirmed", "sales");
 // docs: end
 console.log(await task.result());
-client.close();
 await worker.stop();
+client.close();
 
 // docs: test
 const run = await runTask(trip, travel, "12A", {

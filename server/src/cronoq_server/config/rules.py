@@ -249,7 +249,7 @@ def token(value: object) -> str:
     if not isinstance(value, str) or len(value) < TOKEN_MIN:
         raise ValueError(f"must be a string of at least {TOKEN_MIN} characters")
     if not value.isascii() or not value.isprintable() or " " in value:
-        raise ValueError("must be printable ASCII without spaces: it travels in a header")
+        raise ValueError("must be printable ASCII without spaces or line breaks, for a header")
     return value
 
 
