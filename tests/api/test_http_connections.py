@@ -65,7 +65,7 @@ class Stage:
         except asyncio.CancelledError:
             self.cancelled.set()
             raise
-        body = scope[middleware.BODY] or scope["path"].encode()
+        body = scope.get(middleware.BODY) or scope["path"].encode()
         headers = [(b"content-length", str(len(body)).encode())]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": body})
