@@ -189,13 +189,13 @@ async def test_a_list_that_may_be_absent_is_nullable_without_a_default(routes: l
     assert (ids["type"], "default" in ids) == (["array", "null"], False)
 
 
-async def test_the_nulls_of_a_generated_client_count_as_absent(web: httpx.AsyncClient) -> None:
-    """It sends them for the fields that its caller has not set."""
+async def test_a_null_payload_is_absent_and_null_ids_are_empty(web: httpx.AsyncClient) -> None:
+    """Generated Java sends null for a payload that is not set, and Go for an empty slice."""
     submitted = await web.post("/v1/tasks", json={"payload": None, "payload_text": "hi"})
     detail = await web.get(f"/v1/tasks/{submitted.json()['id']}/detail")
     assert detail.json()["spec"]["payload_text"] == "hi"
     cancelled = await web.post("/v1/bulk", json={"action": "cancel", "ids": None})
-    assert cancelled.json()["changed"] == 1
+    assert cancelled.json()["changed"] == 0
 
 
 @pytest.mark.parametrize(

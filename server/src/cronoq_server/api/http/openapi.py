@@ -115,8 +115,7 @@ def _with_string_ids(schema: Any) -> Any:
 def _flatten_nullable_collections(schemas: dict[str, Any]) -> None:
     """For a map within `anyOf`, OpenAPI Generator writes Java that does not compile.
 
-    For a list there, or one with a default of null, its Java sends an empty list where
-    the caller gave none.
+    For a list there, its Java sends an empty list where the caller gave none.
     """
     for schema in schemas.values():
         for part in schema.get("properties", {}).values():
@@ -124,8 +123,6 @@ def _flatten_nullable_collections(schemas: dict[str, Any]) -> None:
             if len(options) == 1 and options[0].get("type") in ("object", "array"):
                 del part["anyOf"]
                 part.update(options[0], type=[options[0]["type"], "null"])
-                if options[0]["type"] == "array":
-                    part.pop("default", None)
 
 
 def _shapes(route: Route) -> list[type]:

@@ -212,12 +212,12 @@ class BulkOrder(Request, kw_only=True):
     dry_run: Annotated[bool, Meta(description="Count only.")] = False
     force: Annotated[bool, Meta(description="A cancel skips compensations.")] = False
     ids: Annotated[
-        list[Whole] | None,
+        list[Whole] | UnsetType | None,
         Meta(
             description="Cancel exactly these tasks, in one step: at most 100, all of one shard. "
-            "Give no other field but `action`. Empty: no task."
+            "Give no other field but `action`. Empty or null: no task."
         ),
-    ] = None
+    ] = UNSET
 
 
 class WaitOrder(Request, kw_only=True):

@@ -465,10 +465,10 @@ async def _change_tasks(call: HttpCall) -> Response:
         dry_run=order.dry_run,
         force=order.force,
     )
-    if order.ids is not None:
-        request.selection.SetInParent()  # An empty list must not select every task.
+    if order.ids is not msgspec.UNSET:
+        request.selection.SetInParent()  # Go's empty list, null, must not select every task.
         request.selection.ids.extend(
-            names.whole(one, "ids", validators.ID_MAX) for one in order.ids
+            names.whole(one, "ids", validators.ID_MAX) for one in order.ids or ()
         )
     return await bulk_step(call.backend[calls.BULK](request))
 
