@@ -236,19 +236,21 @@ async def test_a_page_whose_read_is_refused_says_that_it_may_be_out_of_date(visi
     assert note == "no leader. This page may be out of date."
 
 
-async def test_a_change_that_reaches_a_standby_is_sent_again(visit):
-    """A balancer may choose any replica for each connection."""
+@pytest.mark.parametrize("is_dry_run", [True, False])
+async def test_only_a_read_that_reaches_a_standby_is_sent_again(visit, is_dry_run):
+    """What the standby refuses may be the browser's repeat of a change that a leader has made."""
     tab = await visit()
-    task = await tab.edge.submit()
+    await tab.edge.submit()
     await tab.go("tasks", "Tasks")
     refusal = {"error": {"reason": "not_leader", "message": "no leader"}}
     await tab.page.route(
         "**/v1/bulk", lambda route: route.fulfill(status=503, json=refusal), times=3
     )
-    body = {"action": "cancel", "ids": [str(task)]}
-    send = """async (body) =>
-        (await import("./console/api.js")).call("/v1/bulk", { method: "POST", body })"""
-    assert (await tab.page.evaluate(send, body))["changed"] == 1
+    send = """async (body) => (await import("./console/api.js"))
+        .call("/v1/bulk", { method: "POST", body })
+        .then((done) => done.matched, (error) => error.isOutcomeUnknown && "unknown")"""
+    outcome = await tab.page.evaluate(send, {"action": "cancel", "dry_run": is_dry_run})
+    assert outcome == (1 if is_dry_run else "unknown")
 
 
 @pytest.mark.parametrize("suffix", ["", "/redrive"], ids=["read", "change"])

@@ -109,8 +109,11 @@ export async function call(path, options = {}) {
       try {
         return await send(path, { ...options, signal: control.signal }, restartTimer);
       } catch (error) {
-        // A standby has executed nothing and closed its connection, so a balancer chooses again.
-        if (error.reason !== "not_leader" || tries === STANDBY_TRIES) throw error;
+        if (error.reason !== "not_leader") throw error;
+        // A standby may have refused only the browser's own repeat of a change that a leader has made.
+        if (!isRead && !options.body?.dry_run) throw new Refused(0, "unreachable", "No leader answered. The change may have been made.");
+        // It has closed its connection, so a balancer chooses again.
+        if (tries === STANDBY_TRIES) throw error;
       }
     }
   } catch (error) {
