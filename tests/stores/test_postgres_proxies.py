@@ -221,6 +221,19 @@ async def test_a_pooled_session_on_a_former_primary_is_ended(postgres, cluster):
         await session.connection.close()
 
 
+async def test_a_pooler_does_not_reuse_the_session_of_a_probe(postgres, cluster):
+    """It would hide that the database's address has moved."""
+    with pgbouncer(cluster, default_pool_size=1) as port:
+        proxies.verified.add(url := at(port))
+        backends = set()
+        for _ in range(2):
+            connection = await connect(replace(postgres.settings, url=url), url, "test")
+            backends.add(await connection.fetchval("SELECT pg_backend_pid()"))
+            await proxies.retire(connection)
+            connection.terminate()
+        assert len(backends) == 2
+
+
 async def test_a_leader_that_vanishes_behind_a_pooler_loses_the_lock(postgres, cluster):
     """The pooler keeps its session open and answers PostgreSQL's keepalives."""
     with pgbouncer(cluster) as port:

@@ -46,6 +46,16 @@ async def evict(connection: Any, timeout_s: float) -> None:
                 await connection.execute("SELECT pg_terminate_backend(pg_backend_pid())")
 
 
+async def retire(connection: Any) -> None:
+    """Keeps a pooler from reusing the session of a connection that is about to close.
+
+    PgBouncer closes one that is left in a transaction. The next probe then needs a new session,
+    which shows where the database's address leads now.
+    """
+    if await is_proxied(connection):
+        await connection.execute("BEGIN")
+
+
 async def is_forwarded(connection: Any) -> bool:
     """Whether PostgreSQL's peer is not this socket, as behind a TCP proxy or NAT.
 

@@ -96,6 +96,7 @@ from cronoq_server.stores.postgres.preflight import (
     check_same_database,
     check_writable,
 )
+from cronoq_server.stores.postgres.proxies import retire
 from cronoq_server.stores.postgres.pruning import Pruning
 from cronoq_server.stores.postgres.publications import Publications
 from cronoq_server.stores.postgres.quarantine import quarantine_tasks
@@ -488,6 +489,7 @@ class PostgresStore:
                     with closing(ManagedConnection(self._connect)) as fresh:
                         self._witness.learn(await fresh.run(read_forks))
                         changes = await fresh.run(origin_changes)
+                        await fresh.run(retire)
                     await self._survey(pause_s)
                     if changes:  # last, since it may wait behind a commit
                         with closing(ManagedConnection(self._connect)) as fresh:
