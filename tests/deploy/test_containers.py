@@ -151,11 +151,11 @@ def test_compose_servers_are_locked_down(service: dict[str, Any]) -> None:
     assert source[1:] == [json.loads(last("CMD"))[1], "ro"]
 
 
-def test_compose_has_two_servers_on_one_database() -> None:
-    """One leads and one stands by; what they publish differs."""
-    assert len(SERVERS) == 2
+def test_compose_has_one_server_on_a_lasting_database() -> None:
+    """Clients take one address, and the file has no balancer."""
+    assert len(SERVERS) == 1
     published = [port for one in SERVERS.values() for port in one["ports"]]
-    assert len({port.rpartition(":")[0] for port in published}) == len(published) == 4
+    assert len({port.rpartition(":")[0] for port in published}) == len(published) == 2
     assert COMPOSE["services"]["database"]["volumes"][0].split(":")[0] in COMPOSE["volumes"]
 
 

@@ -2,6 +2,7 @@
 
 global:
   scrape_interval: 15s
+  evaluation_interval: 15s  # the default of 1m would delay the alerts
 
 rule_files: [alerts.yaml]
 
