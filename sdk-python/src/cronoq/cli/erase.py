@@ -71,7 +71,10 @@ def erase(
     output, customer = here.output, Customer(tenant[0] if tenant else "", tags)
 
     def run(work: Callable[[Erasure], Awaitable[Report]]) -> Report:
-        return here.run(lambda client: work(Erasure(client, customer)))
+        has_only = bool(here.target.cert and not here.target.token)
+        return here.run(
+            lambda client: work(Erasure(client, customer, has_only_certificate=has_only))
+        )
 
     if dry_run or not yes:
         report = run(lambda erasure: erasure.count(with_parents=dry_run))
@@ -153,8 +156,11 @@ class _Task(NamedTuple):
 class Erasure:
     """One run against one deployment."""
 
-    def __init__(self, client: Client, customer: Customer) -> None:
+    def __init__(
+        self, client: Client, customer: Customer, *, has_only_certificate: bool = False
+    ) -> None:
         self._client = client
+        self._has_only_certificate = has_only_certificate
         self._customer = customer
         self._counts = Counter(tasks=0, live=0, schedules=0, outbox_rows=0)
         self._own_buckets: set[str] = set()
@@ -311,7 +317,10 @@ class Erasure:
         )
 
     def _note_shards(self, names: Sequence[str]) -> None:
-        self._left.update({f"shard {name}": "it does not answer" for name in names})
+        reason = "it does not answer"
+        if self._has_only_certificate:
+            reason = "it was not reached; a client certificate is not forwarded, so use a token"
+        self._left.update({f"shard {name}": reason for name in names})
 
     async def _schedules(self, *, dry_run: bool) -> None:
         client = self._client
