@@ -316,15 +316,15 @@ def test_a_new_type_does_not_take_over_a_name(language):
     """Otherwise a reader of the old kind's result would get zeros, and still compile."""
 
     def kind(name: str, field: str) -> KindSchemas:
-        fields = {field: {"type": "integer"}}
+        fields = {"tax": {"type": "object", "properties": {field: {"type": "integer"}}}}
         result = {"title": "Receipt", "type": "object", "properties": fields}
         return KindSchemas("p", name, "", None, result)
 
     assert re.search(r"\bReceipt\b", generate([kind("sell", "cents")], language).source)
     source = generate([kind("sell", "cents"), kind("refund", "refunded")], language).source
     assert not re.search(r"\bReceipt\b", source)
-    assert "SellResult" in source
-    assert "RefundResult" in source
+    assert "SellResultTax" in source
+    assert "RefundResultTax" in source
 
 
 @pytest.mark.parametrize("language", WRITERS)

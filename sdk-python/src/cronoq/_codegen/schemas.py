@@ -97,6 +97,7 @@ class _At:
         description: That of the enclosing union.
         depth: See `DEPTH_MAX`.
         is_root: Whether it describes the whole payload or result.
+        fallback: The name of its type if another wants the hint.
     """
 
     place: str
@@ -105,12 +106,16 @@ class _At:
     description: str = ""
     depth: int = 0
     is_root: bool = False
+    fallback: str = ""
 
     def item(self, step: str, suffix: str) -> _At:
-        return _At(self.place + step, self.hint + suffix, depth=self.depth + 1)
+        fallback = self.fallback and self.fallback + suffix
+        return _At(self.place + step, self.hint + suffix, depth=self.depth + 1, fallback=fallback)
 
     def again(self, title: str, description: str = "") -> _At:
-        return _At(self.place, self.hint, title, description, self.depth + 1, self.is_root)
+        return _At(
+            self.place, self.hint, title, description, self.depth + 1, self.is_root, self.fallback
+        )
 
 
 class _Reader:
@@ -267,7 +272,7 @@ class _Reader:
 
     def _naming(self, schema: Schema, at: _At) -> tuple[str, list[str], str]:
         """The fields that every `Named` has."""
-        names = [at.hint]
+        names = [at.hint, at.fallback or at.hint]
         if title := at.title or text_of(schema, "title"):
             names = [pascal(title), at.hint if at.is_root else self._prefix + pascal(title)]
         return at.place, names, summary(text_of(schema, "description") or at.description)
@@ -403,7 +408,9 @@ class _Reader:
         for key, name in distinct_names(properties, pascal).items():
             one = properties[key]
             notes = one if isinstance(one, dict) else {}
-            at = _At(f"{record.place}.{key}", record.names[0] + name)
+            at = _At(
+                f"{record.place}.{key}", record.names[0] + name, fallback=record.names[-1] + name
+            )
             # pydantic gives the tags of all of a union's members one title.
             found = self._type({"const": notes["const"]} if "const" in notes else one, at)
             description = summary(text_of(notes, "description"))
