@@ -132,6 +132,7 @@ def test_a_model_that_reads_no_names_keeps_the_aliases_of_its_plain_records():
 
     class Job(pydantic.BaseModel, alias_generator=str.upper):
         flags: Flags
+        again: Flags | None = None
 
         def __init__(self, **fields):
             super().__init__(**fields)

@@ -41,7 +41,7 @@ def test_an_inner_model_with_bytes_is_refused():
         file: File
 
     codec = JsonCodec()
-    with pytest.raises(PayloadError, match="File has bytes"):
+    with pytest.raises(PayloadError, match="File can only be read"):
         codec.decode(*codec.encode(Download(File(body=b"a"))), Download)
 
 

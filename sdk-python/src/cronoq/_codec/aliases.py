@@ -24,6 +24,17 @@ def unread_aliases(wanted: Any) -> Iterator[tuple[type, str, str]]:
                 yield node["cls"], name, alias
 
 
+def has_aliased_plain_record(model: type) -> bool:
+    """Whether a dataclass or typed dict in a model has aliases, which are never written."""
+    return any(
+        field.get("validation_alias", name) != name
+        for node in nodes_in(core_schema_of(model), {})
+        if node["type"] in ("dataclass", "typed-dict")
+        and not hasattr(node.get("cls"), "__pydantic_fields__")
+        for name, field in _fields_of(node).items()
+    )
+
+
 def _fields_of(record: Node) -> dict[str, Node]:
     while "schema" in record:  # Validators wrap the fields.
         record = record["schema"]

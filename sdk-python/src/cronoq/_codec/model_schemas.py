@@ -63,11 +63,15 @@ def _as_serialized(described: JsonSchemaValue, node: Node) -> JsonSchemaValue:
 class PayloadSchema(GenerateJsonSchema):
     """Describes what a model reads."""
 
-    _reads_names = True
-
     def generate(self, schema: Any, mode: Any = "validation") -> JsonSchemaValue:
         """See the base class."""
         self._referenced = definitions_of(schema)
+        self._read_by_alias = {
+            inner.get("cls")
+            for node in nodes_in(schema, self._referenced)
+            if node["type"] == "model" and ignores_names(node["cls"])
+            for inner in nodes_in(node, self._referenced)
+        } - {None}
         return super().generate(schema, mode)
 
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
@@ -80,20 +84,12 @@ class PayloadSchema(GenerateJsonSchema):
                 schema = {key: part for key, part in schema.items() if key != "ref"}
         return super().generate_inner(schema)
 
-    def model_schema(self, schema: Any) -> JsonSchemaValue:
-        """See `ignores_names`."""
-        before = self._reads_names
-        self._reads_names = before and not ignores_names(schema["cls"])
-        try:
-            return super().model_schema(schema)
-        finally:
-            self._reads_names = before
-
     def _by_names(self, node: Any) -> Any:
         """A plain record is written by its names, and usually also read by them."""
         is_plain = not hasattr(node.get("cls"), "__pydantic_fields__")
         is_aliased = node.get("config", {}).get("serialize_by_alias")
-        return _by_written_keys(node) if is_plain and self._reads_names and not is_aliased else node
+        is_named = is_plain and not is_aliased and node.get("cls") not in self._read_by_alias
+        return _by_written_keys(node) if is_named else node
 
     def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
         """See `_by_names`."""

@@ -25,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from .core_schemas import core_schema_of, nodes_in
+from .aliases import has_aliased_plain_record
 from .json_fields import PARSED_MARK, has_json_field, has_parsed_string
 from .keys import merge_without_loss
 from .leaves import TIMES
@@ -283,11 +283,10 @@ def _restore_fields(model: Any, dumped: dict[str, Any], declared: type) -> dict[
                 restored[key] = _restore_instants(_field_value(model, key), part)
         elif (field := layout[key]) is not None:
             if key in extra:  # It has replaced the field in the dump.
-                WRITTEN.losses.append(f"{field.name} collides with an extra key of that name")
-            if key in extra and field.key != key:
                 restored[key] = _restore(extra[key], part, _Field(key, key))
                 own = _without_extra(model, key).model_dump(mode="json")
-                if key not in own:
+                if field.key == key or key not in own:
+                    WRITTEN.losses.append(f"{field.name} collides with an extra key of that name")
                     continue
                 part = own[key]
             value = None if field.has_serializer else getattr(model, field.name)
@@ -413,13 +412,7 @@ def _layout(model: Any) -> dict[str, _Field | None]:
 @functools.lru_cache(maxsize=1024)
 def _misses_plain_records(model: Any) -> bool:
     """They inherit a model's aliases, but are written by their names."""
-    if not ignores_names(model) or not model.model_config.get("alias_generator"):
-        return False
-    return any(
-        node["type"] in ("dataclass", "typed-dict")
-        and not hasattr(node.get("cls"), "__pydantic_fields__")
-        for node in nodes_in(core_schema_of(model), {})
-    )
+    return ignores_names(model) and has_aliased_plain_record(model)
 
 
 def ignores_names(model: Any) -> bool:

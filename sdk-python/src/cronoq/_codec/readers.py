@@ -492,12 +492,20 @@ def _read_inner_model(payload: bytes, media: str, model: type) -> Any:
     """Reads a model in a record that `parts_of` does not enter, such as a named tuple.
 
     The rest of that record stays with msgspec, which has always read it. The model's part has
-    lost its content type and exact digits, which bytes and decimals need.
+    lost its content type, its exact digits and the codec's strictness, which some fields need.
     """
-    if _text_bytes_field(model) or _has_encoded_field(model) or decimal_schema(model):
-        raise TypeError(
-            f"{model.__name__} has bytes or decimals, so it must be in a dataclass or a model"
-        )
+    needs = (
+        _text_bytes_field,
+        _has_encoded_field,
+        decimal_schema,
+        has_json_field,
+        has_table,
+        _writes_milliseconds,
+        _fields_outside_init,
+        functools.partial(_unread_aliases, media),
+    )
+    if any(need(model) for need in needs):
+        raise TypeError(f"{model.__name__} can only be read alone, or in a dataclass or a model")
     return read(payload, media, model)
 
 
