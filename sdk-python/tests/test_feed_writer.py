@@ -7,6 +7,7 @@ import concurrent.futures
 import logging
 import queue
 import threading
+import time
 from logging.handlers import MemoryHandler, QueueListener
 
 from scripted_server import PATIENCE_S, make_lease
@@ -55,6 +56,19 @@ def test_lines_of_fifty_threads_are_numbered_without_gaps():
             one.content.decode() for one in task_pb2.FeedEntries.FromString(block.entries).entries
         ]
     assert sorted(lines) == sorted(f"{n}\ufffd" for n in range(1000))
+
+
+async def test_a_loop_that_awaits_only_emit_lets_others_run():
+    """It could not be cancelled otherwise."""
+
+    async def handler(task: Attempt):
+        asyncio.get_running_loop().call_soon((has_run := asyncio.Event()).set)
+        ends_at = time.monotonic() + PATIENCE_S
+        while not has_run.is_set() and time.monotonic() < ends_at:
+            await task.emit(b"")
+        return has_run.is_set()
+
+    assert (await run_handler(handler)).output == b"true"
 
 
 async def test_emit_drops_the_oldest_chunks_when_the_server_reads_none(server, monkeypatch):

@@ -21,7 +21,7 @@ from cronoq._safe_logger import SafeLogger
 from ._context import ATTEMPT
 from ._proto import workers_pb2
 from .errors import OutputUnavailableError, PayloadError, TooLargeError
-from .feeds._writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_WAIT_S, AttemptFeeds
+from .feeds._writer import CHUNK_BYTES_MAX, EMIT_POLL_S, EMIT_TURN_S, EMIT_WAIT_S, AttemptFeeds
 from .options import Seconds, seconds
 from .outcomes import Cancel, Permanent, Reject, Retryable, Snooze
 from .spec import Priority, TaskStatus
@@ -73,9 +73,10 @@ class Attempt(JournalCalls):
     the higher token is the newer.
     """
 
-    __slots__ = ("__weakref__",)
+    __slots__ = ("__weakref__", "_turn_began_at")
 
     _host: Host
+    _turn_began_at: float  # Unset until the first `emit`, which most attempts never call.
 
     def __init__(self, run: RunningAttempt, host: Host) -> None:
         self._run = run
@@ -268,6 +269,10 @@ class Attempt(JournalCalls):
         """
         for pause in self._emitting(value):
             await asyncio.sleep(pause)
+        self._turn_began_at = getattr(self, "_turn_began_at", 0.0) or time.monotonic()
+        if time.monotonic() - self._turn_began_at >= EMIT_TURN_S:
+            self._turn_began_at = 0.0
+            await asyncio.sleep(0)
 
     def emit_blocking(self, value: Any) -> None:
         """`emit` for handlers that run in threads."""

@@ -61,6 +61,8 @@ impl Attempt {
         self.run.cancelled.run_until_cancelled(room).await;
         let content = payload.into();
         self.write(Feed::Live, FeedEntry { content, content_type, ..Default::default() });
+        // A loop that awaits only this would keep its thread from other tasks.
+        tokio::task::coop::consume_budget().await;
         Ok(())
     }
 

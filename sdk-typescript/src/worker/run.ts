@@ -43,6 +43,7 @@ import { type Ended, IDLE_BEAT_MS, PROTOCOL_VERSION, Session, type Stepped } fro
 const UNKNOWN_MAX = 1024;
 // What a cancelled handler gets to clean up in before its attempt is reported anyway.
 const STOP_GRACE_MS = 1_000;
+const EMIT_TURN_MS = 10;
 // How long the server gets to end a stream that this side has half-closed.
 const END_MS = 2_000;
 // Handlers that compute are started for so long before heartbeats and aborts get their turn.
@@ -82,6 +83,7 @@ export class WorkerRun implements Listener, Host {
   #waiters = new Set<() => void>();
   #stopping: Promise<void> | undefined;
   #drainEndsAt = 0;
+  #emitTurn: { beganAt: number; ended: Promise<void> } | undefined;
   failure: CronoqError | undefined;
   isStopped = false;
 
@@ -237,8 +239,18 @@ export class WorkerRun implements Listener, Host {
     this.session.feeds.log(run, text, level);
   }
 
-  emit(run: RunningAttempt, chunk: Encoded): Promise<void> {
-    return this.session.feeds.emit(run, chunk);
+  async emit(run: RunningAttempt, chunk: Encoded): Promise<void> {
+    await this.session.feeds.emit(run, chunk);
+    // A loop that awaits only this would hold up heartbeats, aborts and other handlers.
+    this.#emitTurn ??= { beganAt: monotonicMs(), ended: this.#endEmitTurn() };
+    if (monotonicMs() - this.#emitTurn.beganAt >= EMIT_TURN_MS) {
+      await this.#emitTurn.ended;
+    }
+  }
+
+  async #endEmitTurn(): Promise<void> {
+    await nextTurn();
+    this.#emitTurn = undefined;
   }
 
   fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {

@@ -30,6 +30,7 @@ UNCONFIRMED_MAX = 8 * 1024 * KIB
 SEND_EVERY_S = 0.1
 EMIT_WAIT_S = 5.0
 EMIT_POLL_S = 0.01
+EMIT_TURN_S = 0.01  # How long a loop that awaits only `emit` may keep the event loop.
 _CUT_MARK = " … (cut) … ".encode()
 
 
