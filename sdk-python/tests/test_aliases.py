@@ -143,6 +143,25 @@ def test_a_model_that_reads_no_names_keeps_the_aliases_of_its_plain_records():
         JsonCodec(strict=True).encode(Job(FLAGS=Flags(dry_run=True)))
 
 
+def test_a_model_that_reads_no_names_leaves_other_uses_of_a_record_alone():
+    """There it is written and read by its names."""
+
+    @dataclasses.dataclass
+    class Flags:
+        dry_run: bool
+
+    class Own(pydantic.BaseModel):
+        flags: Flags
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    class Aliased(pydantic.BaseModel, alias_generator=str.upper):
+        flags: Flags
+
+    assert "DRY_RUN" not in str(schema_of(tuple[Own, Aliased]))
+
+
 def test_an_extra_key_that_replaces_a_field_is_refused():
     """A field with an `AliasPath` has only its name as a key."""
 

@@ -66,9 +66,11 @@ def test_an_infinite_default_is_not_declared():
     @dataclasses.dataclass
     class Plain:
         limit: float | None = math.inf
+        bounds: tuple[float, float] = (0, math.inf)
 
     class Model(pydantic.BaseModel):
         limit: float | None = math.inf
+        bounds: tuple[float, float] = (0, math.inf)
 
     for hint in Plain, Model:
         assert "'default'" not in str(schema_of(hint))

@@ -35,6 +35,12 @@ def has_aliased_plain_record(model: type) -> bool:
     )
 
 
+def keyed_record(node: Node) -> tuple[Any, str]:
+    """Identifies a record with the aliases that it has in one place; they differ by its model."""
+    aliases = [field.get("validation_alias") for field in _fields_of(node).values()]
+    return node["cls"], repr(aliases)
+
+
 def _fields_of(record: Node) -> dict[str, Node]:
     while "schema" in record:  # Validators wrap the fields.
         record = record["schema"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -9,6 +10,15 @@ Node = Mapping[str, Any]
 
 IS_SET = "x-cronoq-set"
 """Marks a set's JSON Schema until defaults are sorted: a list may have `uniqueItems` too."""
+
+
+def is_declarable(default: Any) -> bool:
+    """JSON has no infinity or NaN, and the null in their place would mean something else."""
+    if isinstance(default, dict):
+        return all(map(is_declarable, default.values()))
+    if isinstance(default, list | tuple | set | frozenset):
+        return all(map(is_declarable, default))
+    return not isinstance(default, float) or math.isfinite(default)
 
 
 def core_schema_of(wanted: Any) -> Node:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
-import math
 from typing import Any
 
 from pydantic import BaseModel, PydanticInvalidForJsonSchema
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
-from .core_schemas import IS_SET, Node, definitions_of, nodes_in
+from .aliases import keyed_record
+from .core_schemas import IS_SET, Node, definitions_of, is_declarable, nodes_in
 from .pydantic import ignores_names
 
 # With these, a computed value is written in another form than its type validates.
@@ -67,11 +67,12 @@ class PayloadSchema(GenerateJsonSchema):
         """See the base class."""
         self._referenced = definitions_of(schema)
         self._read_by_alias = {
-            inner.get("cls")
+            keyed_record(inner)
             for node in nodes_in(schema, self._referenced)
             if node["type"] == "model" and ignores_names(node["cls"])
             for inner in nodes_in(node, self._referenced)
-        } - {None}
+            if inner["type"] in ("dataclass", "typed-dict") and inner.get("cls")
+        }
         return super().generate(schema, mode)
 
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
@@ -88,7 +89,8 @@ class PayloadSchema(GenerateJsonSchema):
         """A plain record is written by its names, and usually also read by them."""
         is_plain = not hasattr(node.get("cls"), "__pydantic_fields__")
         is_aliased = node.get("config", {}).get("serialize_by_alias")
-        is_named = is_plain and not is_aliased and node.get("cls") not in self._read_by_alias
+        needs_aliases = node.get("cls") and keyed_record(node) in self._read_by_alias
+        is_named = is_plain and not is_aliased and not needs_aliases
         return _by_written_keys(node) if is_named else node
 
     def dataclass_schema(self, schema: Any) -> JsonSchemaValue:
@@ -100,9 +102,9 @@ class PayloadSchema(GenerateJsonSchema):
         return super().typed_dict_schema(self._by_names(schema))
 
     def default_schema(self, schema: Any) -> JsonSchemaValue:
-        """JSON has no infinity, and a default of null would mean something else."""
+        """See `is_declarable`."""
         described = super().default_schema(schema)
-        if isinstance(default := schema.get("default"), float) and not math.isfinite(default):
+        if not is_declarable(schema.get("default")):
             described.pop("default", None)
         return described
 

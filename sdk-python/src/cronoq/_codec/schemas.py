@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import enum
-import math
 from collections.abc import Mapping
 from typing import Any, Never, NoReturn, get_args
 
 import msgspec
 from msgspec import inspect as info
 
-from .core_schemas import IS_SET
+from .core_schemas import IS_SET, is_declarable
 from .subclasses import base_of
 from .type_parts import is_union, mentions_model
 
@@ -75,8 +74,8 @@ def _sort_default_sets(part: Any, definitions: Mapping[str, Schema]) -> None:
         for member in part:
             _sort_default_sets(member, definitions)
     elif isinstance(part, dict):
-        if isinstance(part.get("default"), float) and not math.isfinite(part["default"]):
-            del part["default"]  # It would be declared as null.
+        if not is_declarable(part.get("default")):
+            del part["default"]
         elif "default" in part:
             part["default"] = _with_sorted_sets(part["default"], [part], definitions)
         for keyword in ("items", "prefixItems", "anyOf", "oneOf"):
