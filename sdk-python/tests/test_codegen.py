@@ -327,6 +327,22 @@ def test_a_new_type_does_not_take_over_a_name(language):
     assert "RefundResultTax" in source
 
 
+def test_a_merged_union_names_its_inner_types_after_its_kind():
+    """Go merges the members of a union with bytes. Numbers would move between kinds."""
+    data = {"type": "string", "contentEncoding": "base64"}
+
+    def record(**fields):
+        return {"type": "object", "properties": fields, "required": list(fields)}
+
+    def kind(name: str) -> KindSchemas:
+        members = [record(a=data, tax=record(**{name: data})), record(b=data, tax=record(z=data))]
+        return KindSchemas("p", name, "", None, {"title": "Receipt", "anyOf": members})
+
+    source = generate([kind("sell"), kind("refund")], "go").source
+    assert not re.search(r"Tax\d", source)
+    assert "SellResultTax" in source
+
+
 @pytest.mark.parametrize("language", WRITERS)
 def test_a_type_keeps_the_letters_that_its_reference_lacks(language):
     """Both libraries refer to `Übersetzung` as `_bersetzung`."""

@@ -104,7 +104,8 @@ class _Merger:
                 by_key.setdefault(field.key, []).append(field)
         merged = {}
         for key, fields in sorted(by_key.items()):  # No name depends on a position.
-            names, types = [union.names[0] + pascal(key)], [one.type for one in fields]
+            names = [name + pascal(key) for name in union.names]
+            types = [one.type for one in fields]
             found = self.merge(Union(f"{union.place}.{key}", names, "", types), depth + 1)
             is_required = sum(one.is_required for one in fields) == len(union.members)
             null_differs = not is_required and any(map(_needs_null, fields))
