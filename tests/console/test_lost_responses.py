@@ -9,6 +9,8 @@ from playwright.async_api import Route, expect
 from cronoq import Attempt, Client, ScheduleSpec, TaskSpec, Worker
 from tests.api.orders import shop_of
 
+UNEXECUTED = {"reason": "shard_unavailable", "message": "down", "details": {"executed": "false"}}
+
 
 async def test_a_count_is_only_a_lower_bound(visit):
     """Both for selected tasks and for all that match."""
@@ -50,8 +52,7 @@ async def test_a_count_is_exact_if_the_next_page_was_not_executed(visit):
         elif body["after"] == "0":
             await route.continue_(post_data={**body, "limit": 1})
         else:
-            error = {"reason": "stopping", "message": "the server stops; nothing was executed"}
-            await route.fulfill(status=503, json={"error": error})
+            await route.fulfill(status=503, json={"error": UNEXECUTED})
 
     await page.route("**/v1/bulk", stop_after_one)
     for _ in range(2):
@@ -60,7 +61,7 @@ async def test_a_count_is_exact_if_the_next_page_was_not_executed(visit):
     await page.get_by_role("button", name="Cancel all…").click()
     await dialog.get_by_role("button", name="Cancel 2 tasks").click()
     await expect(dialog.get_by_role("alert")).to_have_text(
-        "The server is stopping. The other tasks were not cancelled."
+        "A shard is unavailable. The other tasks were not cancelled."
     )
     await expect(dialog.get_by_role("status")).to_have_text("1 of 2 tasks cancelled.")
 
@@ -221,8 +222,7 @@ async def test_an_interrupted_backfill_says_what_it_created(visit):
     await page.get_by_role("button", name="Create them").click()
     for _ in range(3):  # two calls count again
         await (await held.get()).continue_()
-    error = {"reason": "stopping", "message": "nothing was executed"}
-    await (await held.get()).fulfill(status=503, json={"error": error})
+    await (await held.get()).fulfill(status=503, json={"error": UNEXECUTED})
     assert "2 created" in await page.locator("form .note.bad").inner_text()
 
 
@@ -237,12 +237,13 @@ async def test_a_page_whose_read_is_refused_says_that_it_may_be_out_of_date(visi
 
 
 @pytest.mark.parametrize("is_dry_run", [True, False])
-async def test_only_a_read_that_reaches_a_standby_is_sent_again(visit, is_dry_run):
+@pytest.mark.parametrize("reason", ["not_leader", "stopping"])
+async def test_only_a_read_that_reaches_a_standby_is_sent_again(visit, is_dry_run, reason):
     """What the standby refuses may be the browser's repeat of a change that a leader has made."""
     tab = await visit()
     await tab.edge.submit()
     await tab.go("tasks", "Tasks")
-    refusal = {"error": {"reason": "not_leader", "message": "no leader"}}
+    refusal = {"error": {"reason": reason, "message": "no leader"}}
     await tab.page.route(
         "**/v1/bulk", lambda route: route.fulfill(status=503, json=refusal), times=3
     )

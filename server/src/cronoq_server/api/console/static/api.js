@@ -79,7 +79,7 @@ export class Refused extends Error {
     this.reason = reason;
     this.details = details;
     this.isTransient = [0, 429, 502, 503, 504].includes(status);
-    const isUnexecuted = ["not_leader", "stopping", "unsupported"].includes(reason) || details.executed === "false";
+    const isUnexecuted = reason === "unsupported" || details.executed === "false";
     this.isOutcomeUnknown = (status === 0 || status >= 500) && !isUnexecuted;
   }
 }
@@ -109,8 +109,8 @@ export async function call(path, options = {}) {
       try {
         return await send(path, { ...options, signal: control.signal }, restartTimer);
       } catch (error) {
-        if (error.reason !== "not_leader") throw error;
-        // A standby may have refused only the browser's own repeat of a change that a leader has made.
+        if (!["not_leader", "stopping"].includes(error.reason)) throw error;
+        // This server may have refused only the browser's own repeat of a change that a leader has made.
         if (!isRead && !options.body?.dry_run) throw new Refused(0, "unreachable", "No leader answered. The change may have been made.");
         // It has closed its connection, so a balancer chooses again.
         if (tries === STANDBY_TRIES) throw error;

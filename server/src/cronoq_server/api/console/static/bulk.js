@@ -13,7 +13,6 @@ const ACTIONS = {
   delete: { verb: "Delete", past: "deleted", effect: "Those that have ended are deleted with their outputs. Any failed compensations, among them or of theirs, can no longer be redriven, so the effects that they should undo remain. Their skipped children can then be redriven, however they ended. This cannot be undone.", left: "live tasks depend on them, or their outbox rows may remain" },
 };
 // The server's messages for these say that nothing was executed, which holds only for the last page.
-const INTERRUPTIONS = { stopping: "The server is stopping.", not_leader: "The server is not the leader.", shard_unavailable: "A shard is unavailable." };
 const DUE = ["ready", "retrying"];
 const WAITING = ["blocked", "scheduled", ...DUE];
 const LIVE = [...WAITING, "running"];
@@ -120,8 +119,8 @@ export function Bulk({ filter, listing, description, disabled, done }) {
     } catch (error) {
       if (error.reason === "unsupported" && !bounds && !mine.stopped) return run(action, how, undefined, {});
       mine.isUnknown = isChangeSent && error.isOutcomeUnknown;
-      const cause = mine.changed > 0 && !mine.isUnknown && INTERRUPTIONS[error.reason];
-      mine.error = cause ? `${cause} The other tasks were not ${ACTIONS[action].past}.` : error.message;
+      const isPartial = mine.changed > 0 && !mine.isUnknown && error.reason === "shard_unavailable";
+      mine.error = isPartial ? `A shard is unavailable. The other tasks were not ${ACTIONS[action].past}.` : error.message;
     }
     mine.busy = false;
     show();
