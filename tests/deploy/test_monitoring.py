@@ -202,6 +202,13 @@ def test_scrapes_are_named_as_the_rules_expect() -> None:
         assert set(re.findall(r'\bjob="([^"]*)"', expression)) <= {"cronoq"}
 
 
+def test_the_scraped_hosts_are_services_of_the_compose_file() -> None:
+    """Otherwise its only server would count as down."""
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text("utf-8"))["services"]
+    (scraped,) = SCRAPE["scrape_configs"][0]["static_configs"]
+    assert {target.split(":")[0] for target in scraped["targets"]} <= set(services)
+
+
 def test_dashboard_is_one_that_grafana_takes() -> None:
     """Ids are there once, panels do not lie over each other, variables are defined."""
     panels = DASHBOARD["panels"]

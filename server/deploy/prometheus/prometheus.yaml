@@ -9,5 +9,5 @@ rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: cronoq
     static_configs:
-      - targets: ["cronoq-a:7072", "cronoq-b:7072"]
+      - targets: ["server:7072"]    # as in compose.yaml
         # labels: {shard: cpu}    # with shards, one entry for each, named as in [[shards]]
