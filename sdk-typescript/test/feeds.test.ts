@@ -1,6 +1,7 @@
 /** Tests what readers of logs and live output are told about losses. */
 
 import assert from "node:assert/strict";
+import { pbkdf2Sync } from "node:crypto";
 import { EventEmitter, getEventListeners, once } from "node:events";
 import { Readable } from "node:stream";
 import { it } from "node:test";
@@ -60,6 +61,26 @@ it("a handler that obeys its signal leaves no error in the log", async () => {
     lines.push(line.text);
   }
   assert.deepEqual(lines, ["began"]);
+});
+
+it("a loop that awaits only emit lets other work run", async () => {
+  await using server = await soon(startTestServer());
+  await using client = new Client({ endpoint: server.endpoint, logger });
+  await using worker = new Worker({ endpoint: server.endpoint, logger });
+  worker.handler("stream", async (_payload, attempt) => {
+    const other = { hasRun: false };
+    setImmediate(() => (other.hasRun = true));
+    // A full buffer would also make it wait, so the chunks take time instead of room.
+    for (let chunks = 0; chunks < 100 && !other.hasRun; chunks++) {
+      pbkdf2Sync("", "", 10_000, 32, "sha256");
+      await attempt.emit(chunks);
+    }
+    return other.hasRun;
+  });
+  worker.start();
+
+  const task = await client.submit("stream", null);
+  assert.equal(await soon(task.result()), true);
 });
 
 it("a read without follow leaves out later lines", async () => {

@@ -1,5 +1,7 @@
 """`cronoq erase` across shards."""
 
+import pytest
+
 from cronoq import Client, Dep
 from cronoq.cli.erase import Customer, Erasure
 from tests.cli.test_cli import Terminal
@@ -39,3 +41,16 @@ async def test_a_shard_that_misses_the_replacement_of_keys_is_reported(shards, t
         await client.submit("job", pool="llm", tenant="annabel", key="card-7")
         report = await Erasure(client, Customer("annabel", {})).erase(rewrite=False)
         assert any("shard gpu" in line for line in report.left)
+
+
+@pytest.mark.parametrize("has_certificate", [False, True])
+async def test_a_missed_shard_is_reported_with_its_likely_cause(shards, has_certificate):
+    """A shard forwards a token, but cannot forward a client certificate."""
+    cluster = await shards("")
+    await cluster.stop("gpu")
+    await cluster.agree("gpu")
+    async with Client(cluster.endpoint("cpu")) as client:
+        erasure = Erasure(client, Customer("annabel", {}), has_only_certificate=has_certificate)
+        (left,) = (await erasure.erase(rewrite=False)).left
+        assert left.startswith("shard gpu")
+        assert ("use a token" in left) == has_certificate

@@ -13,6 +13,7 @@ from cronoq_server.engine.model import SECOND
 from cronoq_server.feeds.postgres import PostgresVolumes
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.postgres import proxies
+from cronoq_server.stores.postgres import store as store_module
 from cronoq_server.stores.postgres.hosts import FormerPrimary
 from cronoq_server.stores.postgres.session import (
     connect,
@@ -221,17 +222,20 @@ async def test_a_pooled_session_on_a_former_primary_is_ended(postgres, cluster):
         await session.connection.close()
 
 
-async def test_a_pooler_does_not_reuse_the_session_of_a_probe(postgres, cluster):
+async def test_a_pooler_does_not_reuse_the_session_of_a_probe(postgres, cluster, monkeypatch):
     """It would hide that the database's address has moved."""
-    with pgbouncer(cluster, default_pool_size=1) as port:
-        proxies.verified.add(url := at(port))
-        backends = set()
-        for _ in range(2):
-            connection = await connect(replace(postgres.settings, url=url), url, "test")
-            backends.add(await connection.fetchval("SELECT pg_backend_pid()"))
-            await proxies.retire(connection)
-            connection.terminate()
-        assert len(backends) == 2
+    backends = asyncio.Queue()
+
+    async def read_forks(connection):
+        backends.put_nowait(await connection.fetchval("SELECT pg_backend_pid()"))
+        return await real(connection)
+
+    with pgbouncer(cluster) as port:
+        await lead(postgres.open_with(url=at(port), keepalive=SECOND // 10))
+        real = store_module.read_forks
+        monkeypatch.setattr(store_module, "read_forks", read_forks)
+        async with asyncio.timeout(60):
+            assert len({await backends.get() for _ in range(4)}) == 4
 
 
 async def test_a_leader_that_vanishes_behind_a_pooler_loses_the_lock(postgres, cluster):
