@@ -22,6 +22,7 @@ from cronoq import (
     AppHandle,
     Attempt,
     Cron,
+    CronoqError,
     Declared,
     Kind,
     MissPolicy,
@@ -320,6 +321,19 @@ async def test_a_web_application_starts_before_its_server_answers(
             assert not await app.client.workers()
             answers.set()
             assert await handle.result() == "pong"
+
+
+async def test_a_refused_schedule_does_not_keep_later_ones_from_being_saved(
+    cronoq_server: TestServer,
+) -> None:
+    """Workers that start late run despite the refusal."""
+    app = App(cronoq_server.endpoint)
+    app.task(kind="early", pool="missing", schedule="0 3 * * *")(lambda: None)
+    app.task(kind="late", schedule="0 4 * * *")(lambda: None)
+    async with app.running():
+        with pytest.raises(CronoqError, match="missing"):
+            await app.prepare_workers()
+        assert [schedule.name for schedule in await app.client.schedules()] == ["late"]
 
 
 async def test_a_failure_is_reported_though_logging_it_raises(cronoq_server: TestServer) -> None:

@@ -445,17 +445,30 @@ class App:
         specs = self.schedules()
         self._schedule_declarations = [self.client._schedule_declaration(one) for one in specs]
         reachable = await self._pools_in_outage() if specs else None
+        refusal: CronoqError | None = None
         for spec in specs:
-            pool = enum_values(spec.template.pool) or DEFAULT_POOL
-            if reachable is None:
-                await self._declare_schedule(spec, pools)
-            elif pool in reachable:
-                await self._declare_schedule(spec, pools, pool)
-            elif (put := self._late_puts.get(spec.name)) is None or put.done():
-                logger.warning("schedule %r is saved once pool %r is available", spec.name, pool)
-                self._late_puts[spec.name] = asyncio.create_task(
-                    self._declare_late(spec, pools, pool)
-                )
+            try:
+                await self._declare_or_defer(spec, pools, reachable)
+            except (UnavailableError, DeadlineError):
+                raise
+            except CronoqError as error:  # Workers that start late run without this one alone.
+                if refusal is not None:
+                    logger.warning("schedule %r is not saved: %s", spec.name, error)
+                refusal = refusal or error
+        if refusal is not None:
+            raise refusal
+
+    async def _declare_or_defer(
+        self, spec: ScheduleSpec, served: Sequence[str], reachable: set[str] | None
+    ) -> None:
+        pool = enum_values(spec.template.pool) or DEFAULT_POOL
+        if reachable is None:
+            await self._declare_schedule(spec, served)
+        elif pool in reachable:
+            await self._declare_schedule(spec, served, pool)
+        elif (put := self._late_puts.get(spec.name)) is None or put.done():
+            logger.warning("schedule %r is saved once pool %r is available", spec.name, pool)
+            self._late_puts[spec.name] = asyncio.create_task(self._declare_late(spec, served, pool))
 
     async def _pools_in_outage(self) -> set[str] | None:
         """The pools that can still be reached; None unless a shard is known to be down."""
