@@ -57,13 +57,25 @@ type RescheduleManyOptions struct {
 	After uint64
 }
 
+// refuseEmptySlices refuses Keys or Tenants that are set but empty, since its caller may mean no task.
+func (wanted TaskFilter) refuseEmptySlices() error {
+	const problem = "is empty, which would select every task; leave it nil for that"
+	if wanted.Keys != nil && len(wanted.Keys) == 0 {
+		return invalidField("filter.keys", problem)
+	}
+	if wanted.Tenants != nil && len(wanted.Tenants) == 0 {
+		return invalidField("filter.tenants", problem)
+	}
+	return nil
+}
+
 // RescheduleMany reschedules the waiting tasks that a filter finds, in pages as [Client.Bulk] does.
 func (c *Client) RescheduleMany(
 	ctx context.Context, wanted TaskFilter, options RescheduleManyOptions,
 ) (BulkOutcome, error) {
 	limit, limitErr := countOf("reschedule: limit", options.Limit)
 	change, changeErr := options.write()
-	if err := cmp.Or(limitErr, changeErr, wanted.validate()); err != nil {
+	if err := cmp.Or(limitErr, changeErr, wanted.validate(), wanted.refuseEmptySlices()); err != nil {
 		return BulkOutcome{}, err
 	}
 	c.warnOfEmptySlices(ctx, wanted)

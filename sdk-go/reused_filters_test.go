@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strings"
 	"testing"
@@ -48,6 +49,15 @@ func TestClient_WatchKeepsItsFilter(t *testing.T) {
 			break
 		}
 		keys[0] = "b"
+	}
+}
+
+func TestClient_RescheduleManyRefusesAnEmptySlice(t *testing.T) {
+	client := newTestClient(t, &scriptedTasks{}, ClientOptions{})
+	for _, wanted := range []TaskFilter{{Keys: []string{}}, {Tenants: []string{}}} {
+		if _, err := client.RescheduleMany(t.Context(), wanted, RescheduleManyOptions{}); !errors.Is(err, ErrInvalidField) {
+			t.Errorf("%+v: got %v, want ErrInvalidField", wanted, err)
+		}
 	}
 }
 

@@ -199,6 +199,14 @@ async def test_bulk_changes_warn_of_an_empty_list(server, client, caplog):
     assert warned == [("keys",), ("tenants",), ("kinds",)]
 
 
+@pytest.mark.parametrize("field", ["keys", "tenants"])
+async def test_a_bulk_reschedule_refuses_an_empty_list(client, field):
+    """It would run every delayed task now."""
+    with pytest.raises(InvalidFieldError) as refusal:
+        await client.reschedule_many(TaskFilter(**{field: []}))
+    assert refusal.value.details["field"] == f"filter.{field}"
+
+
 async def test_every_event_has_a_cursor_that_skips_nothing(server, client):
     """Even if the server sends only one per message."""
 

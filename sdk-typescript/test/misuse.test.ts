@@ -81,6 +81,8 @@ describe("a client", () => {
     const calls: [RegExp, () => Promise<unknown>][] = [
       [/^timeout: unknown option; did you mean timeoutMs/, () => submit({ timeout: 5 })],
       [/^retry: /, () => submit({ retry: 3 })],
+      [/^filter\.keys: is empty/, () => client.rescheduleMany({ keys: [] })],
+      [/^filter\.tenants: is empty/, () => client.rescheduleMany({ tenants: [] })],
       [/^retry\.attempts: unknown/, () => submit({ retry: { attempts: 3 } })],
       [/^deps: /, () => submit({ deps: "build" })],
       [/^deps: /, () => submit({ deps: [null] })],

@@ -774,7 +774,7 @@ export class Client extends KindCalls implements AsyncDisposable {
     options: RescheduleManyOptions = {},
   ): Promise<BulkOutcome> {
     const request = {
-      filter: writeBulkFilter(wanted, this.caller.settings.logger),
+      filter: writeBulkFilter(wanted, this.caller.settings.logger, ["keys", "tenants"]),
       ...writeReschedule(options),
     };
     const how = { idempotent: request.dryRun, shape: RESCHEDULE_MANY_OPTIONS };
@@ -820,11 +820,23 @@ export class Client extends KindCalls implements AsyncDisposable {
   }
 }
 
-/** Returns a bulk call's filter; warns of an empty list, whose caller may mean no task. */
-function writeBulkFilter(wanted: TaskFilter, logger: Logger): ReturnType<typeof writeFilter> {
+/**
+ * Returns a bulk call's filter; warns of an empty list, whose caller may mean no task.
+ * An empty list is an error in the fields that `refused` names.
+ */
+function writeBulkFilter(
+  wanted: TaskFilter,
+  logger: Logger,
+  refused: readonly string[] = [],
+): ReturnType<typeof writeFilter> {
   const filter = writeFilter(wanted);
   for (const name of ["pools", "statuses", "kinds", "keys", "tenants"] as const) {
     if (wanted[name] !== undefined && filter[name].length === 0) {
+      if (refused.includes(name)) {
+        throw new InvalidFieldError(
+          `filter.${name}: is empty, which would select every task; omit it for that`,
+        );
+      }
       logger.warn(`filter: ${name} is empty, so it does not narrow this bulk change`);
     }
   }

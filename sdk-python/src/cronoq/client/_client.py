@@ -805,7 +805,7 @@ class Client(FigureCalls, KindCalls):
         request = tasks_pb2.RescheduleManyRequest(
             change=change, limit=limit, after=after, dry_run=dry_run
         )
-        fill_bulk_filter(request.filter, wanted)
+        fill_bulk_filter(request.filter, wanted, refused=("keys", "tenants"))
         return await run_bulk(self._caller, request, lambda: self._ends_at(call_deadline))
 
     async def delete(self, target: Target, *, call_deadline: Seconds | None = None) -> bool:

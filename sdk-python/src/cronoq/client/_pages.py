@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import closing
 
 from cronoq._cancelled_reads import CancelledRead, GuardedGenerator, Requests
 from cronoq._proto import tasks_pb2
 from cronoq._safe_logger import SafeLogger
-from cronoq.errors import CronoqError, UnsupportedError
+from cronoq.errors import CronoqError, InvalidFieldError, UnsupportedError
 from cronoq.spec import TaskFilter
 from cronoq.transport._calls import (
     BULK,
@@ -102,12 +102,23 @@ class TaskPages:
                 request.after = page.next_after
 
 
-def fill_bulk_filter(message: tasks_pb2.TaskFilter, wanted: TaskFilter) -> None:
-    """Fills in a bulk call's filter; warns of an empty list, whose caller may mean no task."""
+def fill_bulk_filter(
+    message: tasks_pb2.TaskFilter, wanted: TaskFilter, *, refused: Collection[str] = ()
+) -> None:
+    """Fills in a bulk call's filter; warns of an empty list, whose caller may mean no task.
+
+    An empty list is an error in the fields that `refused` names.
+    """
     fill_filter(message, wanted)
     for name in ("pools", "statuses", "kinds", "keys", "tenants"):
         # The empty tuple is the default.
         if not getattr(message, name) and not isinstance(getattr(wanted, name), tuple):
+            if name in refused:
+                raise InvalidFieldError(
+                    f"filter.{name}: is empty, which would select every task; omit it for that",
+                    details={"field": f"filter.{name}"},
+                    executed=False,
+                )
             logger.warning("filter: %s is empty, so it does not narrow this bulk change", name)
 
 
