@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import sqlite3
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -48,6 +50,41 @@ async def test_a_moved_file_ends_the_term_until_it_is_back(path: Path, by_commit
             await acquire(late)
         move(moved, path)
         assert ids((await recovered(store, await lead(store))).live) == [1]
+
+
+async def test_a_move_to_another_file_system_keeps_the_log(path: Path) -> None:
+    """Such a move is a copy and a deletion, so a checkpoint cannot reach the copy."""
+    moved = path.with_name("moved.db")
+    async with store_at(path) as store:
+        term = await lead(store)
+        await store.commit(term, batch(1, inserted(1)))
+        shutil.copy(path, moved)
+        await asyncio.to_thread(path.unlink)
+        with pytest.raises(Fenced, match="only in the write-ahead log"):
+            await store.commit(term, batch(2, inserted(2)))
+        move(moved, path)
+        with pytest.raises(Unavailable, match="restart the server once it is back"):
+            await acquire(store)
+    with closing(sqlite3.connect(path)) as db:
+        assert db.execute("SELECT id FROM cronoq_all_tasks").fetchall() == [(1,)]
+
+
+async def test_a_program_may_read_the_files_of_its_own_store(path: Path) -> None:
+    """That drops its locks, without which the next visitor resets the index and deletes the log."""
+    visit = (
+        "import sqlite3, sys; (db := sqlite3.connect(sys.argv[1])).execute('PRAGMA schema_version')"
+    )
+    async with store_at(path) as store:
+        term = await lead(store)
+        for file in path.parent.glob("queue.db*"):
+            file.read_bytes()
+        await store.commit(term, batch(1, inserted(1)))
+        visitor = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", f"{visit}; db.close()", path
+        )
+        assert await visitor.wait() == 0
+        await store.commit(term, batch(2, inserted(2)))
+    assert list(path.parent.glob("*-wal")) == []  # The locks did not outlast the store.
 
 
 def move(source: Path, target: Path) -> None:

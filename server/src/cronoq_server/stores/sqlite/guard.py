@@ -12,6 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cronoq_server.stores.base import Unavailable, Unusable
+from cronoq_server.stores.sqlite.descriptors import DATABASE_LOCK, INDEX_LOCK, OpenFile
 from cronoq_server.stores.sqlite.file import (
     SqliteSettings,
     connect,
@@ -37,6 +38,8 @@ class FileGuard:
         self._settings = replace(settings, path=str(self.path))
         self._database: tuple[int, int] | None = None
         self._journals: dict[Path, tuple[int, int] | None] = {}
+        self._open_database: OpenFile | None = None
+        self._open_index: OpenFile | None = None
 
     def connect_writer(self) -> sqlite3.Connection:
         """Opens the file for writing; only the first call creates it or finds it `Unusable`."""
@@ -52,6 +55,8 @@ class FileGuard:
             self._database = inode_of(self.path)
         # SQLite removes the journals with the last connection, so these may be new ones.
         self._journals = {path: inode_of(path) for path in journal_paths(self.path)}
+        _, index = self._journals.values()
+        self._open_database, self._open_index = OpenFile(self._database), OpenFile(index)
         return db
 
     def connect_reader(self) -> sqlite3.Connection:
@@ -71,6 +76,15 @@ class FileGuard:
         for path, inode in self._journals.items():
             if inode_of(path) != inode:
                 raise JournalLost(f"{path} was removed while in use: restart the store's servers")
+        # An embedding program drops the locks if it reads the files, for example into an archive.
+        # The next process to open the database would then reset the index and delete the log.
+        if self._open_database and self._open_index:
+            self._open_database.relock(DATABASE_LOCK)
+            self._open_index.relock(INDEX_LOCK)
+
+    def is_unlinked(self) -> bool:
+        """Whether the database was deleted, as a move to another file system does after copying."""
+        return self._open_database is not None and self._open_database.is_unlinked()
 
     def has_foreign_journal(self) -> bool:
         """Whether others use journal files of their own, so that a checkpoint could corrupt.
@@ -92,7 +106,11 @@ class FileGuard:
         if self._database is not None and inode_of(self.path) != self._database:
             raise FileMoved(
                 f"{self.path} was moved, deleted or replaced while in use: "
-                "move it back, or restart the server to use another file"
+                + (
+                    "restart the server once it is back, or to use another file"
+                    if self.is_unlinked()
+                    else "move it back, or restart the server to use another file"
+                )
             )
 
 
