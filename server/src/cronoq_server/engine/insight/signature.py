@@ -12,7 +12,8 @@ _UNINDENTED = re.compile(r"\n(\S.*)")
 _VARIABLE = re.compile(
     r"""
       (?P<kept>  # status codes and exception classes distinguish causes
-        \b[45]\d\d[ -][45]\.\d{1,3}\.\d{1,3}(?!\.?\w)  # an SMTP reply
+        \b(?:(?:smtp|status|code|error)[ :=]{1,3})?  # or the word would take the first number
+        [45]\d\d[ -][45]\.\d{1,3}\.\d{1,3}(?!\.?\w)  # an SMTP reply
         | (?<=\()[45]\d\d(?=,\ b['"])  # smtplib
         | \b(?:http|smtp|status|code|errno|error)[ :=]{1,3}\d{1,3}\b | ^[\w.]+(?:error|exception)\b
         | (?<=\berror\ ')[45]\d\d(?=\ )  # httpx
