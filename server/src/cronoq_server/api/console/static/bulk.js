@@ -12,7 +12,6 @@ const ACTIONS = {
   cancel: { verb: "Cancel", past: "cancelled", effect: "Those that have not ended are cancelled; running handlers are told to stop. Their other children are skipped, which can hold a sequence, or start if they wait for any end.", left: "they are compensating for a failure, or their worker does not answer, and may have started them" },
   delete: { verb: "Delete", past: "deleted", effect: "Those that have ended are deleted with their outputs. Any failed compensations, among them or of theirs, can no longer be redriven, so the effects that they should undo remain. Their skipped children can then be redriven, however they ended. This cannot be undone.", left: "live tasks depend on them, or their outbox rows may remain" },
 };
-// The server's messages for these say that nothing was executed, which holds only for the last page.
 const DUE = ["ready", "retrying"];
 const WAITING = ["blocked", "scheduled", ...DUE];
 const LIVE = [...WAITING, "running"];
