@@ -60,31 +60,62 @@ async def test_a_move_to_another_file_system_keeps_the_log(path: Path) -> None:
         await store.commit(term, batch(1, inserted(1)))
         shutil.copy(path, moved)
         await asyncio.to_thread(path.unlink)
-        with pytest.raises(Fenced, match="only in the write-ahead log"):
+        with pytest.raises(Fenced, match=r"only in .*-wal\.orphaned"):
             await store.commit(term, batch(2, inserted(2)))
         move(moved, path)
         with pytest.raises(Unavailable, match="restart the server once it is back"):
             await acquire(store)
-    with closing(sqlite3.connect(path)) as db:
-        assert db.execute("SELECT id FROM cronoq_all_tasks").fetchall() == [(1,)]
+    with pytest.raises(Unusable, match=r"rename it to queue\.db-wal"):
+        connect(SqliteSettings(str(path)))
+    move(Path(f"{path}-wal.orphaned"), Path(f"{path}-wal"))
+    assert stored_ids(path) == [1]
 
 
-async def test_a_program_may_read_the_files_of_its_own_store(path: Path) -> None:
-    """That drops its locks, without which the next visitor resets the index and deletes the log."""
-    visit = (
-        "import sqlite3, sys; (db := sqlite3.connect(sys.argv[1])).execute('PRAGMA schema_version')"
-    )
+async def test_the_log_of_a_replaced_database_is_not_replayed_into_the_new_one(path: Path) -> None:
+    """As when a backup is put in place while the server runs."""
+    backup = path.with_name("backup.db")
     async with store_at(path) as store:
         term = await lead(store)
-        for file in path.parent.glob("queue.db*"):
-            file.read_bytes()
         await store.commit(term, batch(1, inserted(1)))
-        visitor = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", f"{visit}; db.close()", path
-        )
-        assert await visitor.wait() == 0
+        with closing(sqlite3.connect(path)) as db:
+            db.execute("VACUUM INTO ?", (str(backup),))
         await store.commit(term, batch(2, inserted(2)))
-    assert list(path.parent.glob("*-wal")) == []  # The locks did not outlast the store.
+        await asyncio.to_thread(backup.replace, path)
+        with pytest.raises(Fenced):
+            await store.commit(term, batch(3, inserted(3)))
+        await asyncio.to_thread(Path(f"{path}-wal.orphaned").unlink)
+        assert stored_ids(path) == [1]
+    assert stored_ids(path) == [1]
+
+
+def stored_ids(path: Path) -> list[int]:
+    """The tasks in an intact file."""
+    with closing(connect(SqliteSettings(str(path)))) as db:
+        assert db.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        return [task_id for (task_id,) in db.execute("SELECT id FROM cronoq_all_tasks")]
+
+
+@pytest.mark.parametrize("suffix", ["", "-shm"])
+async def test_a_program_may_read_the_files_of_its_own_store(path: Path, suffix: str) -> None:
+    """That drops its locks, without which the next visitor resets the index and deletes the log."""
+    file = Path(f"{path}{suffix}")
+
+    async def is_locked() -> bool:
+        lock = (
+            "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+        )
+        visitor = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", lock, file, stderr=asyncio.subprocess.DEVNULL
+        )
+        return await visitor.wait() != 0
+
+    async with store_at(path) as store:
+        term = await lead(store)
+        await asyncio.to_thread(file.read_bytes)
+        assert not await is_locked()
+        await store.commit(term, batch(1, inserted(1)))
+        assert await is_locked()
+    assert not await is_locked()
 
 
 def move(source: Path, target: Path) -> None:

@@ -195,6 +195,11 @@ def journal_paths(path: Path) -> tuple[Path, Path]:
     return Path(f"{real}-wal"), Path(f"{real}-shm")
 
 
+def orphaned_log_path(path: Path) -> Path:
+    """Where a leader puts the write-ahead log of a database that was deleted under it."""
+    return Path(f"{os.path.realpath(path)}-wal.orphaned")
+
+
 def _check_library() -> None:
     found = f"this Python uses SQLite {sqlite3.sqlite_version}"
     if sqlite3.sqlite_version_info < VERSION_MIN:
@@ -223,6 +228,12 @@ def _create(path: Path) -> None:
     """Creates an empty owner-only file; SQLite gives its journal the same permissions."""
     _refuse_network(path)
     wal, shm = journal_paths(path)
+    if (orphaned := orphaned_log_path(path)).exists():
+        raise Unusable(
+            f"{orphaned} holds the last commits of a database that was deleted, replaced or moved "
+            f"to another file system while in use: if {path.name} is that database again, rename "
+            f"it to {wal.name}; for any other database, delete it"
+        )
     if wal.exists() and not path.exists():
         # A new database would discard the log, and share locks with a server of the old one.
         raise Unusable(

@@ -18,6 +18,7 @@ from cronoq_server.stores.sqlite.file import (
     connect,
     connect_reader,
     journal_paths,
+    orphaned_log_path,
     warn_of_aliases,
 )
 
@@ -85,6 +86,23 @@ class FileGuard:
     def is_unlinked(self) -> bool:
         """Whether the database was deleted, as a move to another file system does after copying."""
         return self._open_database is not None and self._open_database.is_unlinked()
+
+    def set_log_aside(self) -> Path | None:
+        """Renames the log of a deleted database; returns where it is, or None if it is gone.
+
+        A copy of the database needs it, but SQLite would also replay it into any other file.
+        """
+        wal, shm = journal_paths(self.path)
+        if self.has_lost_log():
+            return None
+        try:
+            saved = wal.rename(orphaned_log_path(self.path))
+        except OSError:
+            return wal
+        with suppress(OSError):
+            if inode_of(shm) == self._journals.get(shm):
+                shm.unlink()  # It describes that log.
+        return saved
 
     def has_foreign_journal(self) -> bool:
         """Whether others use journal files of their own, so that a checkpoint could corrupt.
