@@ -69,6 +69,7 @@ def test_an_infinite_default_is_not_declared():
         bounds: tuple[float, float] = (0, math.inf)
 
     class Model(pydantic.BaseModel):
+        plain: Plain = Plain()
         limit: float | None = math.inf
         bounds: tuple[float, float] = (0, math.inf)
 

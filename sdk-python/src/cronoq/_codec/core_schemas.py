@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -14,6 +15,8 @@ IS_SET = "x-cronoq-set"
 
 def is_declarable(default: Any) -> bool:
     """JSON has no infinity or NaN, and the null in their place would mean something else."""
+    if dataclasses.is_dataclass(default) and not isinstance(default, type):
+        default = [getattr(default, field.name, None) for field in dataclasses.fields(default)]
     if isinstance(default, dict):
         return all(map(is_declarable, default.values()))
     if isinstance(default, list | tuple | set | frozenset):
