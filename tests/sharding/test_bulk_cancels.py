@@ -43,7 +43,6 @@ async def test_a_cancel_by_ids_changes_only_those_tasks(cluster, caplog) -> None
         ids = [await submit(client, pool=pool) for pool in ("llm", "llm", "default")]
         order = {"action": "cancel", "ids": [str(ids[0])]}
         for wrong in (
-            {"ids": None},
             {"ids": list(map(str, ids))},
             {"ids": [str(ids[0])] * 101},
             {"action": "delete"},
@@ -54,13 +53,14 @@ async def test_a_cancel_by_ids_changes_only_those_tasks(cluster, caplog) -> None
             {"after": "1"},
         ):
             assert (await client.post("/v1/bulk", json=order | wrong)).status_code == 400, wrong
-        assert (await client.post("/v1/bulk", json=order | {"ids": []})).json()["matched"] == 0
+        for empty in ({"ids": []}, {"ids": None}):
+            assert (await client.post("/v1/bulk", json=order | empty)).json()["matched"] == 0
 
         done = (await client.post("/v1/bulk", json=order)).json()
         assert (done["cancelled_ids"], done["next_after"]) == (order["ids"], None)
         statuses = [(await client.get(f"/v1/tasks/{each}")).json()["status"] for each in ids]
     assert statuses == ["cancelled", "ready", "ready"]
-    assert [line.on_ids for line in caplog.records if hasattr(line, "on_ids")] == [[], ids[:1]]
+    assert [line.on_ids for line in caplog.records if hasattr(line, "on_ids")] == [[], [], ids[:1]]
 
 
 def test_even_an_empty_selection_is_kept_from_older_servers() -> None:
