@@ -274,6 +274,11 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 		return r.readInteger(into, code)
 	case (isInteger || isFloat) && (into.CanFloat() || into.Type() == numberType):
 		number, err := r.DecodeInterfaceLoose()
+		if !into.CanFloat() {
+			if text, invalid := json.Marshal(number); invalid == nil { // Sprint writes a million as 1e+06.
+				number = string(text)
+			}
+		}
 		return or(err, setFromText(into, fmt.Sprint(number)))
 	case kind == reflect.String && msgpcode.IsExt(code):
 		instant, err := r.DecodeTime()

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/vmihailenco/msgpack/v5"
 )
 
 // money has no exported field, so only its methods can write it.
@@ -153,6 +155,18 @@ func TestMsgpack_ReadsWhatReleasesStored(t *testing.T) {
 	}
 	if err := (MsgpackCodec{}).Decode(stored(money{999}), msgpackType, new(money)); !errors.Is(err, ErrPayload) {
 		t.Errorf("an amount that was lost is read as zero: %v", err)
+	}
+}
+
+func TestMsgpack_ReadsANumberWithTheDigitsOfJSON(t *testing.T) {
+	data, err := msgpack.Marshal([]any{1234567.5, 7, 1e21})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var got []json.Number
+	err = MsgpackCodec{}.Decode(data, msgpackType, &got)
+	if want := []json.Number{"1234567.5", "7", "1e+21"}; err != nil || !reflect.DeepEqual(got, want) {
+		t.Errorf("got %v, %v, want %v", got, err, want)
 	}
 }
 
