@@ -152,6 +152,15 @@ def test_types_are_shared_only_if_they_are_equal(language):
     assert generate(reversed(kinds), language).source == source
 
 
+def test_a_type_is_shared_between_a_root_and_a_definition_without_a_title():
+    """One task's result can then be passed on in the payload of the next."""
+    vector = record(model=STRING)
+    payload = {**record(of={"$ref": "#/$defs/Vector"}), "$defs": {"Vector": vector}}
+    kind = KindSchemas("p", "scale", "", payload, {**vector, "title": "Vector"})
+    source = generate([kind], "go").source
+    assert (source.count(" struct {"), "type Vector struct" in source) == (2, True)
+
+
 @pytest.mark.parametrize("language", ["go", "rust"])
 def test_the_name_of_an_enum_value_does_not_depend_on_its_position(language):
     """Otherwise a caller's constant for A+ would mean A- after the handler reorders them."""

@@ -250,7 +250,8 @@ class _Reader:
 
     def _fingerprint(self, title: str, schema: Schema) -> str:
         """A text that is equal for schemas with the same name, parts and referenced schemas."""
-        texts = [title, canonical(schema)]
+        # schemars gives a type its title only where it is the root.
+        texts = [title, canonical(without(schema, "title"))]
         waiting = list(references_in(type_keywords(schema)))
         seen = set()
         while waiting:
