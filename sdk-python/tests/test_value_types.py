@@ -362,3 +362,9 @@ def test_a_model_that_makes_up_for_a_loss_is_not_refused(codec):
 
     strict = type(codec)(strict=True)
     assert strict.decode(*strict.encode(Exact(until=date.max)), Exact).until == date.max
+
+
+def test_numpy_strings_keep_their_trailing_nuls():
+    """A digest may end in one."""
+    value = {"digest": np.bytes_(b"a\0"), "name": np.str_("a\0")}
+    assert JsonCodec().encode(value) == JsonCodec().encode({"digest": b"a\0", "name": "a\0"})

@@ -373,7 +373,8 @@ def _to_plain(value: Any) -> Any:
     if base is not None and isinstance(value, base):
         return dump_model(value)
     numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray):
+    is_string = isinstance(value, str | bytes)  # `tolist` would drop its trailing NULs.
+    if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray) and not is_string:
         # Times would become bare integers, and a long double has no Python type.
         if value.dtype.kind not in "biufUSTO" or value.dtype.char == "g":
             raise TypeError(f"NumPy's {value.dtype} has no JSON form")
