@@ -21,6 +21,7 @@ pub(crate) enum Doubt {
     UnseenNumber,
     Undecided,
     RoundedOffset,
+    NullInSome,
 }
 
 impl Doubt {
@@ -45,6 +46,10 @@ impl Doubt {
             Self::RoundedOffset => {
                 "a time's UTC offset may have had seconds, which chrono rounds away without moving \
                  the clock; call to_utc(), or send a string"
+            }
+            Self::NullInSome => {
+                "a Some that holds None or () is written as null, and read as None; use a bool, an \
+                 enum or a struct"
             }
             Self::Undecided => {
                 "it could not be told whether a flattened struct or an enum keeps the value; use a \

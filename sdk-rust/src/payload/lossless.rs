@@ -3,6 +3,7 @@
 //! `serde_json` writes NaN and infinities as `null`: they are refused. `rmp_serde` writes every 128-bit
 //! integer as bytes: those that fit in 64 bits become integers, which other languages can read.
 //! It also differs from JSON in `f32`, unit structs and `is_human_readable`, and is made to agree.
+//! Both write `Some(None)` and `Some(())` as `null`, which is read as `None`: that is a doubt.
 
 use std::fmt::Display;
 
@@ -20,8 +21,29 @@ pub(crate) enum Format {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Writing {
-    pub(crate) format: Format,
-    pub(crate) is_strict: bool,
+    format: Format,
+    is_strict: bool,
+    place: Place,
+}
+
+/// Where a value is written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    /// Under a name. Here `Some(None)` is the usual way to tell null from an absent field.
+    Field,
+    /// Directly in a `Some` that is not a field.
+    Present,
+    Other,
+}
+
+impl Writing {
+    pub(crate) fn new(format: Format, is_strict: bool) -> Self {
+        Self { format, is_strict, place: Place::Other }
+    }
+
+    fn at(self, place: Place) -> Self {
+        Self { place, ..self }
+    }
 }
 
 /// Wraps a value, a serializer or one of its compound states, and everything nested in it.
@@ -40,6 +62,13 @@ impl<S: Serializer> Lossless<S> {
         }
         Err(ser::Error::custom(format!("JSON cannot hold {value}; use an Option or MsgpackCodec")))
     }
+
+    fn check_null(&self) -> Result<(), S::Error> {
+        if self.1.place != Place::Present {
+            return Ok(());
+        }
+        refuse_or_warn(None, "", Doubt::NullInSome, self.1.is_strict).map_err(ser::Error::custom)
+    }
 }
 
 type Name = &'static str;
@@ -48,14 +77,6 @@ macro_rules! forward {
     (plain $($method:ident($($name:ident: $type:ty),*);)*) => {$(
         fn $method(self, $($name: $type),*) -> Result<S::Ok, S::Error> {
             self.0.$method($($name),*)
-        }
-    )*};
-    (nested $($method:ident($($name:ident: $type:ty),*);)*) => {$(
-        fn $method<T>(self, $($name: $type,)* value: &T) -> Result<S::Ok, S::Error>
-        where
-            T: Serialize + ?Sized,
-        {
-            self.0.$method($($name,)* &Lossless(value, self.1))
         }
     )*};
     (compound $($method:ident($($name:ident: $type:ty),*) -> $state:ident;)*) => {$(
@@ -115,7 +136,43 @@ impl<S: Serializer> Serializer for Lossless<S> {
     }
 
     fn serialize_unit_struct(self, _: Name) -> Result<S::Ok, S::Error> {
+        self.serialize_unit()
+    }
+
+    fn serialize_unit(self) -> Result<S::Ok, S::Error> {
+        self.check_null()?;
         self.0.serialize_unit()
+    }
+
+    fn serialize_none(self) -> Result<S::Ok, S::Error> {
+        self.check_null()?;
+        self.0.serialize_none()
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
+        let place = if self.1.place == Place::Field { Place::Field } else { Place::Present };
+        self.0.serialize_some(&Lossless(value, self.1.at(place)))
+    }
+
+    fn serialize_newtype_struct<T>(self, name: Name, value: &T) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + ?Sized,
+    {
+        self.0.serialize_newtype_struct(name, &Lossless(value, self.1))
+    }
+
+    fn serialize_newtype_variant<T>(
+        self,
+        name: Name,
+        index: u32,
+        variant: Name,
+        value: &T,
+    ) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + ?Sized,
+    {
+        let value = Lossless(value, self.1.at(Place::Other));
+        self.0.serialize_newtype_variant(name, index, variant, &value)
     }
 
     /// `chrono` writes its times this way, and strings do not.
@@ -145,15 +202,7 @@ impl<S: Serializer> Serializer for Lossless<S> {
         serialize_char(value: char);
         serialize_str(value: &str);
         serialize_bytes(value: &[u8]);
-        serialize_none();
-        serialize_unit();
         serialize_unit_variant(name: Name, index: u32, variant: Name);
-    }
-
-    forward! { nested
-        serialize_some();
-        serialize_newtype_struct(name: Name);
-        serialize_newtype_variant(name: Name, index: u32, variant: Name);
     }
 
     forward! { compound
@@ -195,7 +244,9 @@ impl<S: Serializer> ser::SerializeStruct for Lossless<Fields<S>> {
             self.0 = Fields::Plain(serializer.serialize_struct(name, 1)?);
         }
         match &mut self.0 {
-            Fields::Plain(fields) => fields.serialize_field(key, &Lossless(value, self.1)),
+            Fields::Plain(fields) => {
+                fields.serialize_field(key, &Lossless(value, self.1.at(Place::Field)))
+            }
             _ => Err(ser::Error::custom(NOT_ONE_FIELD)),
         }
     }
@@ -210,7 +261,7 @@ impl<S: Serializer> ser::SerializeStruct for Lossless<Fields<S>> {
 }
 
 macro_rules! compound {
-    ($($state:ident: $($method:ident($($key:ident)?)),*;)*) => {$(
+    ($($state:ident at $place:ident: $($method:ident($($key:ident)?)),*;)*) => {$(
         impl<S: ser::$state> ser::$state for Lossless<S> {
             type Ok = S::Ok;
             type Error = S::Error;
@@ -219,7 +270,7 @@ macro_rules! compound {
             where
                 T: Serialize + ?Sized,
             {
-                self.0.$method($($key,)? &Lossless(value, self.1))
+                self.0.$method($($key,)? &Lossless(value, self.1.at(Place::$place)))
             })*
 
             fn end(self) -> Result<S::Ok, S::Error> {
@@ -230,10 +281,10 @@ macro_rules! compound {
 }
 
 compound! {
-    SerializeSeq: serialize_element();
-    SerializeMap: serialize_key(), serialize_value();
-    SerializeTuple: serialize_element();
-    SerializeTupleStruct: serialize_field();
-    SerializeTupleVariant: serialize_field();
-    SerializeStructVariant: serialize_field(key);
+    SerializeSeq at Other: serialize_element();
+    SerializeMap at Field: serialize_key(), serialize_value(); // A flattened struct is a map.
+    SerializeTuple at Other: serialize_element();
+    SerializeTupleStruct at Other: serialize_field();
+    SerializeTupleVariant at Other: serialize_field();
+    SerializeStructVariant at Field: serialize_field(key);
 }

@@ -302,7 +302,7 @@ fn not_configured(transform: &str) -> Error {
 }
 
 fn encode_json(value: Value<'_>, is_strict: bool) -> Result<Encoded> {
-    let writing = Writing { format: Format::Json, is_strict };
+    let writing = Writing::new(Format::Json, is_strict);
     encode_with(value, JSON_TYPE, |typed| {
         serde_json::to_vec(&Lossless(typed, writing)).map_err(|error| error.to_string())
     })

@@ -15,7 +15,7 @@ pub(crate) fn encode(
     is_strict: bool,
 ) -> Result<Vec<u8>, String> {
     let mut writer = rmp_serde::Serializer::new(Vec::new()).with_struct_map();
-    Lossless(value, Writing { format: Format::Msgpack, is_strict })
+    Lossless(value, Writing::new(Format::Msgpack, is_strict))
         .serialize(&mut writer)
         .map_err(|error| error.to_string())?;
     Ok(writer.into_inner())

@@ -242,6 +242,29 @@ fn a_float_key_is_read_as_text() {
 }
 
 #[test]
+fn a_null_in_some_warns_or_is_refused_unless_it_is_a_field() {
+    use crate::payload::doubts::{Doubt, WARNED};
+
+    #[derive(serde::Serialize)]
+    struct Patch {
+        #[allow(clippy::option_option)]
+        name: Option<Option<u8>>,
+    }
+
+    for (plain, strict) in
+        [(&JsonCodec as &dyn Codec, JsonCodec.strict()), (&MsgpackCodec, MsgpackCodec.strict())]
+    {
+        assert_eq!(encode(&strict, &Some(None::<u8>)).unwrap_err().kind(), ErrorKind::Payload);
+        encode(&strict, &[Some(())]).unwrap_err();
+        encode(&strict, &Some([None, Some(1)])).unwrap();
+        encode(&strict, &Some(Ok::<(), u8>(()))).unwrap();
+        encode(&strict, &Some(Patch { name: Some(None) })).unwrap();
+        encode(plain, &Some(())).unwrap();
+    }
+    assert!(WARNED.lock().unwrap().iter().any(|(.., doubt)| *doubt == Doubt::NullInSome));
+}
+
+#[test]
 fn an_offset_that_may_be_rounded_warns_or_is_refused() {
     use chrono::{FixedOffset, TimeZone as _};
 
