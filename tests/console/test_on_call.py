@@ -102,6 +102,7 @@ async def test_an_incident_is_explained_and_its_backlog_moved(
     error = cells(tab, "Errors", "no product named", "Failed", "Redriven", "Recovered", "Tenants")
     await expect(error).to_have_text(["3", "3", "5", "acme 3zeta 2"])
     await expect(cells(tab, "Kinds", "charge", "Slowdown")).to_have_text("2.00\u00d7")
+    await expect(cells(tab, "Kinds", "charge", "Cancelled")).to_have_text("0")
 
     # A tenant's link keeps the window.
     await page.get_by_role("link", name="zeta").click()

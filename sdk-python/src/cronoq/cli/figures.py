@@ -109,7 +109,9 @@ def figures(
     def row(one: KindFigures) -> Sequence[Any]:
         now = one.figures
         failed = sum(now.ended.get(status, 0) for status in FAILURES)
-        counts = (now.submitted, now.ended.get("succeeded", 0), failed, now.failed_attempts)
+        cancelled = now.ended.get("cancelled", 0) + now.ended.get("skipped", 0)
+        ends = (now.ended.get("succeeded", 0), failed, cancelled)
+        counts = (now.submitted, *ends, now.failed_attempts)
         times = map(_percentiles, (now.run, one.earlier.run, now.wait, one.earlier.wait))
         return one.pool, one.kind, one.slowdown and f"{one.slowdown:.2f}x", *times, *counts
 
@@ -126,7 +128,7 @@ def figures(
         here.output.value(report)
     else:
         times = ("run p50 / p95", "earlier", "wait p50 / p95", "earlier")
-        counts = ("submitted", "succeeded", "failed", "failed attempts")
+        counts = ("submitted", "succeeded", "failed", "cancelled", "failed attempts")
         here.output.table(("pool", "kind", "slowdown", *times, *counts), map(row, report.kinds))
         _close(here.output, report.since, report.before, report.omitted)
     here.output.missing(report.unavailable_shards)

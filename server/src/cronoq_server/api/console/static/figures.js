@@ -55,6 +55,7 @@ export function KindFigureTable({ kinds, missing }) {
     ["Submitted", (one) => html`${count(one.figures.submitted)}<div class="dim">was ${count(one.earlier.submitted)}</div>`, "number"],
     ["Succeeded", (one) => count(one.figures.ended.succeeded), "number hide-small"],
     ["Failed", (one) => count(failed(one.figures)), "number"],
+    ["Cancelled", (one) => count((one.figures.ended.cancelled ?? 0) + (one.figures.ended.skipped ?? 0)), "number hide-small"],
     ["Failed attempts", (one) => count(one.figures.failed_attempts), "number hide-small"],
   ]}/>`;
 }

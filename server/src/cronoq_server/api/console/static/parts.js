@@ -27,7 +27,7 @@ export function Trouble({ error }) {
 
 export function Missing({ shards }) {
   return shards?.length
-    ? html`<p class="note warn" role="status">Not included, as they are unavailable or too old for this page: ${shards.join(", ")}.</p>`
+    ? html`<p class="note warn" role="status">These shards are not included, as they are unavailable or too old for this page: ${shards.join(", ")}.</p>`
     : null;
 }
 

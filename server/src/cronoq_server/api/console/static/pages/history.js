@@ -1,7 +1,7 @@
 // A past window: what broke and whom it hit, and which kinds were slower than before.
 import { useMemo } from "../lib/preact.js";
 import { html } from "../markup.js";
-import { call, query } from "../api.js";
+import { Refused, call, query } from "../api.js";
 import { Chart, COLORS, colored } from "../charts.js";
 import { ErrorTable, KindFigureTable, course } from "../figures.js";
 import { count, dateOf, forInput, fromInput, isTime, nanos, rate, seconds, typed } from "../format.js";
@@ -24,6 +24,9 @@ function useWindow(path, given, more) {
   const time = (text) => (isTime(text) ? nanos(text) : text);
   return useLoad(path && `${path}${query(given)}`, (signal) => {
     const end = isTime(given.before) ? dateOf(given.before).getTime() : Date.now();
+    if (isTime(given.since) && isTime(given.before) && dateOf(given.since).getTime() > end) {
+      throw new Refused(400, "invalid_field", "Since must be earlier than Before.");
+    }
     const since = given.since ? time(given.since) : nanos(end - 1000 * chosen(SPANS, given.span));
     const selection = { since_unix_ns: since, before_unix_ns: time(given.before), pool: given.pool, kind: given.kind };
     return call(`${path}${query({ ...selection, ...more })}`, { signal });
