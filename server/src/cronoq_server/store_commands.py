@@ -120,7 +120,8 @@ def rescue(config: Config, given: argparse.Namespace) -> bool:
     except Unusable as error:
         return _failed(f"{command} cannot use this store: {error}")
     except (StoreError, KeyboardInterrupt) as error:
-        return _failed(f"{command} did not finish, run it again: {str(error) or 'interrupted'}")
+        cause = str(error) or "interrupted"
+        return _failed(f"{command} did not finish: {cause}; it is safe to run again")
     for (pool, kind), count in backlog.done.most_common(GROUPS_SHOWN):
         _say(f"{count:>10}  pool {pool}, kind {kind}")
     _say(f"{verb}: {backlog.done.total()}")
