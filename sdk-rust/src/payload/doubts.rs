@@ -48,8 +48,8 @@ impl Doubt {
                  the clock; call to_utc(), or send a string"
             }
             Self::NullInSome => {
-                "a Some that holds None or () is written as null, and read as None; use a bool, an \
-                 enum or a struct"
+                "a Some that holds None, () or Value::Null is written as null, and read as None; drop \
+                 the outer Option, or use a bool, an enum or a struct"
             }
             Self::Undecided => {
                 "it could not be told whether a flattened struct or an enum keeps the value; use a \
