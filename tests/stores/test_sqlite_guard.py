@@ -17,7 +17,8 @@ import pytest
 from cronoq_server.engine.model import SECOND
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite.file import SqliteSettings, connect
+from cronoq_server.stores.sqlite.file import SqliteSettings, connect, orphan_marker_of
+from cronoq_server.stores.sqlite.offline import open_existing
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
 from tests.stores.test_sqlite_file import HandClock, store_at
@@ -52,23 +53,32 @@ async def test_a_moved_file_ends_the_term_until_it_is_back(path: Path, by_commit
         assert ids((await recovered(store, await lead(store))).live) == [1]
 
 
-async def test_a_move_to_another_file_system_keeps_the_log(path: Path) -> None:
-    """Such a move is a copy and a deletion, so a checkpoint cannot reach the copy."""
+@pytest.mark.parametrize(("deleted", "kept"), [(["-orphaned"], [1, 2]), (["-wal", "-shm"], [1])])
+async def test_the_log_of_a_deleted_database_awaits_a_decision(
+    path: Path, deleted: list[str], kept: list[int]
+) -> None:
+    """A move to another file system is a copy and a deletion, so a checkpoint misses the copy."""
     moved = path.with_name("moved.db")
     async with store_at(path) as store:
         term = await lead(store)
         await store.commit(term, batch(1, inserted(1)))
+        with closing(sqlite3.connect(path)) as db:
+            db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        await store.commit(term, batch(2, inserted(2)))
         shutil.copy(path, moved)
         await asyncio.to_thread(path.unlink)
-        with pytest.raises(Fenced, match=r"only in .*-wal\.orphaned"):
-            await store.commit(term, batch(2, inserted(2)))
+        with pytest.raises(Fenced, match="only in the write-ahead log"):
+            await store.commit(term, batch(3, inserted(3)))
         move(moved, path)
         with pytest.raises(Unavailable, match="restart the server once it is back"):
             await acquire(store)
-    with pytest.raises(Unusable, match=r"rename it to queue\.db-wal"):
-        connect(SqliteSettings(str(path)))
-    move(Path(f"{path}-wal.orphaned"), Path(f"{path}-wal"))
-    assert stored_ids(path) == [1]
+    for opens in (stored_ids, open_existing):
+        with pytest.raises(Unusable, match=r"delete queue\.db-orphaned"):
+            opens(path)
+    for suffix in deleted:
+        await asyncio.to_thread(Path(f"{path}{suffix}").unlink)
+    assert stored_ids(path) == kept
+    assert not orphan_marker_of(path).exists()
 
 
 async def test_the_log_of_a_replaced_database_is_not_replayed_into_the_new_one(path: Path) -> None:
@@ -83,8 +93,6 @@ async def test_the_log_of_a_replaced_database_is_not_replayed_into_the_new_one(p
         await asyncio.to_thread(backup.replace, path)
         with pytest.raises(Fenced):
             await store.commit(term, batch(3, inserted(3)))
-        await asyncio.to_thread(Path(f"{path}-wal.orphaned").unlink)
-        assert stored_ids(path) == [1]
     assert stored_ids(path) == [1]
 
 
@@ -92,7 +100,7 @@ def stored_ids(path: Path) -> list[int]:
     """The tasks in an intact file."""
     with closing(connect(SqliteSettings(str(path)))) as db:
         assert db.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-        return [task_id for (task_id,) in db.execute("SELECT id FROM cronoq_all_tasks")]
+        return [task_id for (task_id,) in db.execute("SELECT id FROM cronoq_all_tasks ORDER BY id")]
 
 
 @pytest.mark.parametrize("suffix", ["", "-shm"])

@@ -121,7 +121,7 @@ def rescue(config: Config, given: argparse.Namespace) -> bool:
         return _failed(f"{command} cannot use this store: {error}")
     except (StoreError, KeyboardInterrupt) as error:
         cause = str(error) or "interrupted"
-        return _failed(f"{command} did not finish: {cause}; it is safe to run again")
+        return _failed(f"{command} did not finish: {cause}; it is safe to run it again")
     for (pool, kind), count in backlog.done.most_common(GROUPS_SHOWN):
         _say(f"{count:>10}  pool {pool}, kind {kind}")
     _say(f"{verb}: {backlog.done.total()}")

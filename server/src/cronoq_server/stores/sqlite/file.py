@@ -195,9 +195,23 @@ def journal_paths(path: Path) -> tuple[Path, Path]:
     return Path(f"{real}-wal"), Path(f"{real}-shm")
 
 
-def orphaned_log_path(path: Path) -> Path:
-    """Where a leader puts the write-ahead log of a database that was deleted under it."""
-    return Path(f"{os.path.realpath(path)}-wal.orphaned")
+def orphan_marker_of(path: Path) -> Path:
+    """The empty file by which a leader notes that its database was deleted, but not the log."""
+    return Path(f"{os.path.realpath(path)}-orphaned")
+
+
+def refuse_orphaned_log(path: Path) -> None:
+    """Raises `Unusable` if the log may be another database's, which would corrupt this one."""
+    marker, (wal, shm) = orphan_marker_of(path), journal_paths(path)
+    if not marker.exists():
+        return
+    if wal.exists():
+        raise Unusable(
+            f"{wal} holds the last commits of a database that was deleted or moved to another file "
+            f"system while in use: if {path.name} is that database again, delete {marker.name}; "
+            f"for any other database, stop the servers and delete {wal.name} and {shm.name}"
+        )
+    marker.unlink(missing_ok=True)
 
 
 def _check_library() -> None:
@@ -228,18 +242,13 @@ def _create(path: Path) -> None:
     """Creates an empty owner-only file; SQLite gives its journal the same permissions."""
     _refuse_network(path)
     wal, shm = journal_paths(path)
-    if (orphaned := orphaned_log_path(path)).exists():
-        raise Unusable(
-            f"{orphaned} holds the last commits of a database that was deleted, replaced or moved "
-            f"to another file system while in use: if {path.name} is that database again, rename "
-            f"it to {wal.name}; for any other database, delete it"
-        )
     if wal.exists() and not path.exists():
         # A new database would discard the log, and share locks with a server of the old one.
         raise Unusable(
             f"{path} is missing but its write-ahead log exists: move the file back, or, to "
             f"start empty, stop its servers and delete {wal.name} and {shm.name}"
         )
+    refuse_orphaned_log(path)
     with suppress(FileExistsError):
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
 

@@ -18,7 +18,7 @@ from cronoq_server.stores.sqlite.file import (
     connect,
     connect_reader,
     journal_paths,
-    orphaned_log_path,
+    orphan_marker_of,
     warn_of_aliases,
 )
 
@@ -83,26 +83,20 @@ class FileGuard:
             self._open_database.relock(DATABASE_LOCK)
             self._open_index.relock(INDEX_LOCK)
 
-    def is_unlinked(self) -> bool:
-        """Whether the database was deleted, as a move to another file system does after copying."""
-        return self._open_database is not None and self._open_database.is_unlinked()
+    def has_orphaned_log(self) -> bool:
+        """Whether only the log is left: a move to another file system deletes after copying."""
+        return self._is_unlinked() and inode_of(self.path) is None and not self.has_lost_log()
 
-    def set_log_aside(self) -> Path | None:
-        """Renames the log of a deleted database; returns where it is, or None if it is gone.
+    def mark_orphaned_log(self) -> None:
+        """A copy of the database needs the log, but SQLite would also replay it into a backup.
 
-        A copy of the database needs it, but SQLite would also replay it into any other file.
+        The log keeps its name, since a move of all files may be about to take it.
         """
-        wal, shm = journal_paths(self.path)
-        if self.has_lost_log():
-            return None
-        try:
-            saved = wal.rename(orphaned_log_path(self.path))
-        except OSError:
-            return wal
         with suppress(OSError):
-            if inode_of(shm) == self._journals.get(shm):
-                shm.unlink()  # It describes that log.
-        return saved
+            orphan_marker_of(self.path).touch()
+
+    def _is_unlinked(self) -> bool:
+        return self._open_database is not None and self._open_database.is_unlinked()
 
     def has_foreign_journal(self) -> bool:
         """Whether others use journal files of their own, so that a checkpoint could corrupt.
@@ -126,7 +120,7 @@ class FileGuard:
                 f"{self.path} was moved, deleted or replaced while in use: "
                 + (
                     "restart the server once it is back, or to use another file"
-                    if self.is_unlinked()
+                    if self._is_unlinked()
                     else "move it back, or restart the server to use another file"
                 )
             )

@@ -281,10 +281,12 @@ class SqliteStore:
         try:
             self._guard.verify()
         except (FileMoved, JournalLost) as error:
-            if self._guard.is_unlinked():  # A checkpoint would move the log's commits into it.
-                saved = self._guard.set_log_aside()
-                risk = f"; its recent commits are only in {saved}" if saved else ""
-                raise Fenced(f"{error}{risk}") from error
+            if self._guard.has_orphaned_log():  # A checkpoint would discard its commits.
+                self._guard.mark_orphaned_log()
+                risk = (
+                    "recent commits are only in the write-ahead log, so keep it with a moved file"
+                )
+                raise Fenced(f"{error}; {risk}") from error
             if self._guard.has_foreign_journal():
                 if self._guard.has_lost_log():
                     loss = "another program has begun a new log, so recent commits may be lost"
