@@ -328,7 +328,7 @@ def command_line() -> str:
         "| --- | --- |",
     ]
     for line in (cronoq.cli.__doc__ or "").splitlines():
-        code, _, meaning = line.strip().partition("  ")
+        code, _, meaning = line.strip().partition(" ")
         if code.isdecimal():
             lines.append(f"| {code} | {meaning.strip()} |")
     lines += ["", "## Options of every command", "", *_options(root)]

@@ -19,6 +19,7 @@ from textual.widgets import DataTable
 
 from cronoq.cli import app as cli
 from cronoq.cli.connection import Misconfigured, Target, choose
+from cronoq.cli.inputs import payload_of
 from cronoq.cli.root import CommandSession
 from cronoq.cli.show import Output, plain
 from cronoq.cli.top import Top
@@ -166,6 +167,21 @@ async def test_files_are_decoded_or_refused(
             assert (terminal.code, "--encoding" in terminal.errors) == (cli.WRONG, True)
             await terminal.type("submit", *words, "--file", str(file), "--encoding", encoding)
         assert (await terminal.ask("get", f"key:{key}", "--detail"))["spec"]["payload"] == "Grüße €"
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        (".\0./invoice.pdf\0", "utf-8"),
+        (".\0./März\0", "utf-8"),
+        ("plain", "utf-16-le"),
+        ("to Київ", "utf-16-le"),
+    ],
+)
+def test_nul_separated_text_is_told_from_utf_16(tmp_path: Path, text: str, encoding: str) -> None:
+    """Both have a NUL as their second byte."""
+    (file := tmp_path / "input").write_bytes(text.encode(encoding))
+    assert payload_of(None, file) == (text, "")
 
 
 async def test_numbers_keep_their_digits(

@@ -169,6 +169,12 @@ def test_a_boolean_is_no_duration(fields):
     assert _read(delay=False, hold_on_failure=True, sequence="s", retry={"jitter": True})
 
 
+def test_a_line_with_false_as_text_is_refused():
+    """It would count as true."""
+    with pytest.raises(typer.BadParameter, match="skip_kind_defaults"):
+        _read(skip_kind_defaults="false")
+
+
 @pytest.mark.parametrize(
     ("text", "zone", "utc"),
     [

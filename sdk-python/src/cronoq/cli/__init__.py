@@ -8,7 +8,7 @@ Exit codes:
     3   there is no such task, schedule, pool or resource
     4   the credential is missing, unknown, or not enough
     5   the server can't be reached or did not answer in time, or a bulk change is incomplete
-    130 interrupted
+    130 it was interrupted, or a question got no answer
 """
 
 from __future__ import annotations

@@ -115,7 +115,7 @@ def payload_of(
         return NO_PAYLOAD, ""
     if raw:
         return source, BYTES_TYPE
-    encoding = encoding_of(source, encoding)
+    encoding = encoding_of(source, encoding or ("utf-8" if _is_nul_separated(source) else None))
     try:
         return _json_or_text(source.decode(encoding), name)
     except UnicodeDecodeError as error:
@@ -123,6 +123,24 @@ def payload_of(
         raise typer.BadParameter(text) from None
     except RecursionError:
         raise typer.BadParameter(f"{name} is nested too deeply") from None
+
+
+def _is_nul_separated(source: bytes) -> bool:
+    """Whether input that begins like UTF-16 or UTF-32 is UTF-8, as from `find . -print0`."""
+    detected = json.detect_encoding(source)
+    if not detected.endswith(("-le", "-be")):
+        return False
+    wide = source.decode(detected, "replace")
+    if wide.isascii():
+        return False
+    with contextlib.suppress(msgspec.DecodeError):
+        compact(wide)
+        return False
+    try:
+        # Other scripts in UTF-16 have control characters or invalid UTF-8 among their bytes.
+        return not re.search(r"[\x01-\x08\x0b\x0c\x0e-\x1f]", source.decode())
+    except UnicodeDecodeError:
+        return False
 
 
 def _json_or_text(text: str, name: str) -> tuple[Any, str]:
