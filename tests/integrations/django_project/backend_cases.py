@@ -794,6 +794,10 @@ class Command(Case):
             assert cursor.fetchone() == (True,)
         assert finished(tasks.pids.enqueue()).return_value[1] != session
 
+    def test_a_connection_under_asyncio_run_does_not_reach_the_next_task(self):
+        _, session = finished(tasks.pids_in_own_loop.enqueue()).return_value
+        assert finished(tasks.pids_in_own_loop.enqueue()).return_value[1] != session
+
     if django.VERSION >= (5, 1):
 
         def test_pooled_connections_that_the_database_closed_are_replaced(self):

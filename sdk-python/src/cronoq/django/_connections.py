@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, ParamSpec, TypeVar
 
+from asgiref import sync  # type: ignore[import-not-found,unused-ignore]
 from django import db
 from django.conf import settings
 from django.core.cache import caches
@@ -40,6 +41,23 @@ def clean_connections(*, is_alone: bool) -> Iterator[None]:
         db.close_old_connections()
         if is_alone:
             _close_caches()
+
+
+@contextlib.contextmanager
+def own_orm_thread() -> Iterator[None]:
+    """Gives the async ORM calls under a block's `asyncio.run` a thread that ends with the block.
+
+    They would otherwise share one thread with all tasks, whose connections nobody replaces.
+    """
+    context = sync.ThreadSensitiveContext()
+    token = sync.SyncToAsync.thread_sensitive_context.set(context)
+    try:
+        yield
+    finally:
+        sync.SyncToAsync.thread_sensitive_context.reset(token)
+        if executor := sync.SyncToAsync.context_to_thread_executor.pop(context, None):
+            executor.submit(db.connections.close_all)
+            executor.shutdown(wait=False)  # An interrupted call may still occupy it.
 
 
 def close_before_fork() -> None:

@@ -135,6 +135,12 @@ def pids(database="default"):
         return START, cursor.fetchone()[0]
 
 
+@task
+def pids_in_own_loop():
+    """Runs `pids` as the async ORM runs a query."""
+    return asyncio.run(sync_to_async(pids.func)())
+
+
 @task(queue_name="idle")
 @task_options(timeout=0.3, retries=1)
 def overrun():
