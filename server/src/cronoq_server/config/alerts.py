@@ -39,7 +39,7 @@ def alert_problems(config: Config) -> Iterator[Problem]:
         if pool is None:
             yield Problem(path, "must be given, since another shard has one")
         elif pool not in allowed:
-            where = " in this shard" if config.shards else ""
+            where = " in this shard" if config.shards else " in this file"
             yield Problem(path, f"there is no pool {pool!r}{where}")
         elif pool == "default" or len(known) == 1:
             text = "must not be the default pool, since nothing in the alert pool causes an alert"

@@ -42,6 +42,12 @@ function unwrap(given, root) {
   return { schema: {}, isNullable, ...notes };
 }
 
+const FORMAT_HINTS = new Map([
+  ["date", "date, such as 2030-01-31"],
+  ["duration", "duration, such as PT1H30M"],
+  ["decimal", "decimal, such as 1.50"],
+]);
+
 function shapeOf(given, root, depth) {
   const { schema, ...shape } = unwrap(given, root);
   const types = [schema.type].flat().filter((one) => one !== "null");
@@ -54,7 +60,7 @@ function shapeOf(given, root, depth) {
     return { ...shape, control: "object", fields };
   }
   if (type === "array" && isObject(schema.items) && !schema.prefixItems) return { ...shape, control: "list", item: () => ({ ...shapeOf(schema.items, root, depth + 1), isRequired: true }) };
-  if (type === "string") return { ...shape, control: schema.format === "date-time" ? "time" : "text", hint: schema.contentEncoding ?? schema.format };
+  if (type === "string") return { ...shape, control: schema.format === "date-time" ? "time" : "text", hint: schema.contentEncoding ?? FORMAT_HINTS.get(schema.format) ?? schema.format };
   return { ...shape, control: type === "integer" || type === "number" ? type : "json", hint: type === "integer" || type === "number" ? type : "JSON" };
 }
 

@@ -185,7 +185,8 @@ function Schedule({ name, pool, changed }) {
     <ol>${next?.map(({ at, offset }, index) => html`<li key=${at}>${local(at, offset)}
       ${index > 0 && offset !== next[index - 1].offset && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
     <div class="row">
-      <${Act} label=${schedule.paused ? "Resume" : "Pause"} path=${`${path}/${schedule.paused ? "resume" : "pause"}${named}`} done=${done}/>
+      <${Act} label=${schedule.paused ? "Resume" : "Pause"} path=${`${path}/${schedule.paused ? "resume" : "pause"}${named}`} done=${done}
+        ask=${schedule.paused && detail.chain_broken ? "The chain is broken, so the occurrences from now on, and those that it catches up, will be skipped. Repair chain also ends the pause." : undefined}/>
       ${detail.chain_broken && html`<${Act} label="Repair chain" path=${`${path}/resume${query({ pool: schedule.pool, repair_chain: true })}`} done=${() => { setNote(null); done(); }}
         ask=${`Later occurrences run again${schedule.paused ? ", and the pause ends" : ""}. Those that failed or ended as skipped run only if redriven. To keep their order, pause the schedule and redrive them first.`}/>`}
       <${Act} label="Run now" path=${`${path}/trigger${named}`} done=${(made) => { setNote(made.task_id); done(); }} ask=${triggerEffect(detail)}/>
