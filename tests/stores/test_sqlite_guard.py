@@ -17,7 +17,12 @@ import pytest
 from cronoq_server.engine.model import SECOND
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.sqlite import SqliteStore
-from cronoq_server.stores.sqlite.file import SqliteSettings, connect, orphan_marker_of
+from cronoq_server.stores.sqlite.file import (
+    SqliteSettings,
+    connect,
+    journal_paths,
+    orphan_marker_of,
+)
 from cronoq_server.stores.sqlite.offline import open_existing
 from cronoq_server.testing.builders import batch, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered
@@ -93,6 +98,10 @@ async def test_the_log_of_a_replaced_database_is_not_replayed_into_the_new_one(p
         await asyncio.to_thread(backup.replace, path)
         with pytest.raises(Fenced):
             await store.commit(term, batch(3, inserted(3)))
+    with pytest.raises(Unusable, match=r"delete queue\.db-wal"):
+        stored_ids(path)
+    for journal in journal_paths(path):
+        await asyncio.to_thread(journal.unlink)
     assert stored_ids(path) == [1]
 
 

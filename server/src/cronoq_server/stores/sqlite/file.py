@@ -207,9 +207,9 @@ def refuse_orphaned_log(path: Path) -> None:
         return
     if wal.exists():
         raise Unusable(
-            f"{wal} holds the last commits of a database that was deleted or moved to another file "
-            f"system while in use: if {path.name} is that database again, delete {marker.name}; "
-            f"for any other database, stop the servers and delete {wal.name} and {shm.name}"
+            f"{wal} holds the last commits of a database that was deleted, replaced or moved to "
+            f"another file system while in use: if {path.name} is that database again, delete "
+            f"{marker.name}; for any other, stop the servers and delete {wal.name} and {shm.name}"
         )
     marker.unlink(missing_ok=True)
 

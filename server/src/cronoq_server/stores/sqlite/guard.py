@@ -85,7 +85,7 @@ class FileGuard:
 
     def has_orphaned_log(self) -> bool:
         """Whether only the log is left: a move to another file system deletes after copying."""
-        return self._is_unlinked() and inode_of(self.path) is None and not self.has_lost_log()
+        return self._is_unlinked() and not self.has_lost_log()
 
     def mark_orphaned_log(self) -> None:
         """A copy of the database needs the log, but SQLite would also replay it into a backup.

@@ -283,9 +283,7 @@ class SqliteStore:
         except (FileMoved, JournalLost) as error:
             if self._guard.has_orphaned_log():  # A checkpoint would discard its commits.
                 self._guard.mark_orphaned_log()
-                risk = (
-                    "recent commits are only in the write-ahead log, so keep it with a moved file"
-                )
+                risk = "recent commits are only in the write-ahead log, which fits no other file"
                 raise Fenced(f"{error}; {risk}") from error
             if self._guard.has_foreign_journal():
                 if self._guard.has_lost_log():
