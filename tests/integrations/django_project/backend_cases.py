@@ -788,15 +788,12 @@ class Command(Case):
         assert finished(tasks.link_prefix.enqueue()).return_value == "/shop/"
 
     def test_a_connection_that_the_database_closed_is_replaced(self):
-        _, session = finished(tasks.pids.enqueue()).return_value
-        with connection.cursor() as cursor:
-            cursor.execute("SELECT pg_terminate_backend(%s, 10000)", [session])
-            assert cursor.fetchone() == (True,)
-        assert finished(tasks.pids.enqueue()).return_value[1] != session
-
-    def test_a_connection_under_asyncio_run_does_not_reach_the_next_task(self):
-        _, session = finished(tasks.pids_in_own_loop.enqueue()).return_value
-        assert finished(tasks.pids_in_own_loop.enqueue()).return_value[1] != session
+        for pids in tasks.pids, tasks.pids_in_own_loop:
+            _, session = finished(pids.enqueue()).return_value
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT pg_terminate_backend(%s, 10000)", [session])
+                assert cursor.fetchone() == (True,)
+            assert finished(pids.enqueue()).return_value[1] != session
 
     if django.VERSION >= (5, 1):
 

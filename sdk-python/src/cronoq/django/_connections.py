@@ -22,6 +22,7 @@ T = TypeVar("T")
 logger = SafeLogger("cronoq.worker")
 
 _TAKE_S = 0.1
+_IS_CHECK_QUEUED = threading.Event()
 
 
 @contextlib.contextmanager
@@ -32,6 +33,7 @@ def clean_connections(*, is_alone: bool) -> Iterator[None]:
     """
     db.reset_queries()
     _close_dead_connections()
+    _check_shared_thread()
     if is_alone:
         _close_caches()  # The import or a start hook may have used them long ago.
     try:
@@ -43,21 +45,25 @@ def clean_connections(*, is_alone: bool) -> Iterator[None]:
             _close_caches()
 
 
-@contextlib.contextmanager
-def own_orm_thread() -> Iterator[None]:
-    """Gives the async ORM calls under a block's `asyncio.run` a thread that ends with the block.
+def _check_shared_thread() -> None:
+    """Under a task's own `asyncio.run`, the async ORM runs on one thread that all tasks share.
 
-    They would otherwise share one thread with all tasks, whose connections nobody replaces.
+    The check is not awaited, since another task may occupy that thread. It precedes this task's
+    calls in the thread's queue, and closes only what is dead, since other tasks may use the rest.
     """
-    context = sync.ThreadSensitiveContext()
-    token = sync.SyncToAsync.thread_sensitive_context.set(context)
-    try:
-        yield
-    finally:
-        sync.SyncToAsync.thread_sensitive_context.reset(token)
-        if executor := sync.SyncToAsync.context_to_thread_executor.pop(context, None):
-            executor.submit(db.connections.close_all)
-            executor.shutdown(wait=False)  # An interrupted call may still occupy it.
+
+    def check() -> None:
+        _IS_CHECK_QUEUED.clear()
+        for connection in db.connections.all(initialized_only=True):
+            is_free = connection.connection is not None and not connection.in_atomic_block
+            if is_free and not connection.is_usable():
+                connection.close()
+
+    executor = sync.SyncToAsync.single_thread_executor
+    if getattr(executor, "_threads", None) and not _IS_CHECK_QUEUED.is_set():
+        _IS_CHECK_QUEUED.set()
+        with contextlib.suppress(RuntimeError):  # The interpreter is exiting.
+            executor.submit(check)
 
 
 def close_before_fork() -> None:

@@ -27,7 +27,7 @@ from cronoq.worker import Interrupted
 from cronoq.worker.processes._host import ChildHost
 from cronoq.worker.processes._messages import INTERRUPT_SIGNAL
 
-from ._connections import ClosingExecutor, own_orm_thread
+from ._connections import ClosingExecutor
 
 _ON_THREADS: dict[object, Future[None]] = {}
 """For each running attempt of an async task, a future whose cancellation reaches the coroutine."""
@@ -42,8 +42,7 @@ def on_abort(attempt: Attempt, _reason: str) -> None:
 def call_task(attempt: Attempt, task: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Calls a task; raises `Interrupted` if a stop has ended its coroutine."""
     if not inspect.iscoroutinefunction(task.func):
-        with own_orm_thread():
-            return task.call(*args, **kwargs)
+        return task.call(*args, **kwargs)
     stop: Future[None] = Future()
     executor = ClosingExecutor()
 
