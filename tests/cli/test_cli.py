@@ -173,7 +173,10 @@ async def test_files_are_decoded_or_refused(
     ("text", "encoding"),
     [
         (".\0./invoice.pdf\0", "utf-8"),
-        (".\0./März\0", "utf-8"),
+        (".\0./März.pdf\0./b\0", "utf-8"),
+        ("Wait…", "utf-16-be"),
+        ("Hi 你好", "utf-16-le"),
+        ('"你你你你你你"', "utf-16-le"),
         ("plain", "utf-16-le"),
         ("to Київ", "utf-16-le"),
     ],
@@ -181,7 +184,15 @@ async def test_files_are_decoded_or_refused(
 def test_nul_separated_text_is_told_from_utf_16(tmp_path: Path, text: str, encoding: str) -> None:
     """Both have a NUL as their second byte."""
     (file := tmp_path / "input").write_bytes(text.encode(encoding))
-    assert payload_of(None, file) == (text, "")
+    assert payload_of(None, file) in ((text, ""), (text.encode(), "application/json"))
+
+
+def test_text_that_may_be_nul_separated_has_a_warning(tmp_path: Path, capsys) -> None:
+    """These bytes are also UTF-16."""
+    (file := tmp_path / "input").write_bytes(b"a\0b\0")
+    assert payload_of(None, file) == ("ab", "")
+    assert "--encoding utf-8" in capsys.readouterr().err
+    assert payload_of(None, file, encoding="utf-8") == ("a\0b\0", "")
 
 
 async def test_numbers_keep_their_digits(

@@ -34,6 +34,7 @@ Supersedes = Annotated[
     typer.Option(help="waiting: cancel its sequence's waiting task; all: the started one too."),
 ]
 Holds = Annotated[bool, typer.Option(help="Stop its sequence if it fails.")]
+_FOREIGN_MIN = 5
 ENCODING_HINT = "name its encoding, such as --encoding windows-1252"
 
 _WITHOUT_SEPARATOR = re.compile(r"\A\d{8}(?=(\d{4}|\d{6})(?!\d))")
@@ -115,7 +116,7 @@ def payload_of(
         return NO_PAYLOAD, ""
     if raw:
         return source, BYTES_TYPE
-    encoding = encoding_of(source, encoding or ("utf-8" if _is_nul_separated(source) else None))
+    encoding = encoding_of(source, encoding or _guess_encoding(source, name))
     try:
         return _json_or_text(source.decode(encoding), name)
     except UnicodeDecodeError as error:
@@ -125,19 +126,26 @@ def payload_of(
         raise typer.BadParameter(f"{name} is nested too deeply") from None
 
 
-def _is_nul_separated(source: bytes) -> bool:
-    """Whether input that begins like UTF-16 or UTF-32 is UTF-8, as from `find . -print0`."""
+def _guess_encoding(source: bytes, name: str) -> str:
+    """Without a byte order mark, UTF-16 begins like UTF-8 from `find . -print0`."""
     detected = json.detect_encoding(source)
-    if not detected.endswith(("-le", "-be")):
-        return False
+    if not detected.endswith(("-le", "-be")) or not _is_plain_utf_8(source):
+        return detected
     wide = source.decode(detected, "replace")
-    if wide.isascii():
-        return False
-    with contextlib.suppress(msgspec.DecodeError):
-        compact(wide)
-        return False
+    if wide.lstrip().startswith(("{", "[", '"')):
+        return detected
+    # Pairs of letters read as other scripts, whose real text is rarely valid UTF-8 for long.
+    foreign = sum(not char.isascii() for char in wide)
+    if foreign >= _FOREIGN_MIN and foreign > len(wide) / 2:
+        return "utf-8"
+    warning = f"{name} is read as {detected}; if NUL separates its parts, pass --encoding utf-8"
+    print(f"cronoq: {warning}", file=sys.stderr)
+    return detected
+
+
+def _is_plain_utf_8(source: bytes) -> bool:
+    """Whether it is valid, and has no control character but NUL, tabs and line breaks."""
     try:
-        # Other scripts in UTF-16 have control characters or invalid UTF-8 among their bytes.
         return not re.search(r"[\x01-\x08\x0b\x0c\x0e-\x1f]", source.decode())
     except UnicodeDecodeError:
         return False
