@@ -20,6 +20,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cronoq_server import cli, config, dev_certs
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
 from cronoq_server.api.tls import Certificates
+from cronoq_server.sharding.peers import PeerSettings, open_channel
+from cronoq_server.sharding.topology import Shard
 from tests.api.certificates import Place
 from tests.api.conftest import ANY_PORT, Edge, serving
 
@@ -61,6 +63,18 @@ async def test_server_shows_its_certificate(place: Place) -> None:
         async with connected(plain, place.credentials(ca=stranger.ca)) as edge:
             assert await code_of(edge) is grpc.StatusCode.UNAVAILABLE
         assert await code_of(plain) is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_a_shard_without_a_ca_trusts_the_system(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Left alone, gRPC would use a bundle of its own."""
+    monkeypatch.delenv("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", raising=False)
+    monkeypatch.setenv("SSL_CERT_FILE", str(place.ca))
+    async with serving(place.tls(client_ca=False)) as plain:
+        shard = Shard("peer", 1, frozenset(), endpoint=f"https://{plain.server.address}")
+        async with open_channel(shard, PeerSettings()) as channel:
+            assert await code_of(Edge(plain.server, channel)) is grpc.StatusCode.OK
 
 
 async def test_client_needs_a_certificate_of_the_right_authority(place: Place) -> None:
@@ -198,12 +212,12 @@ def test_wrong_files_are_named_before_anything_is_served(
 
 
 @pytest.mark.parametrize(
-    ("names", "is_usable"), [(["late", "ca"], True), (["late"], False), (["late", "new"], False)]
+    ("names", "is_usable"), [(["late", "ca"], True), (["late"], False), (["late", "new"], True)]
 )
 def test_a_ca_bundle_may_hold_an_expired_certificate(
     place: Place, names: list[str], is_usable: bool
 ) -> None:
-    """But not alone, and not beside its renewal, which gRPC may then overlook."""
+    """But not alone. It is left out, or gRPC might overlook its renewal."""
     place.issue("late", ["old.example"])
     (place.folder / "late.pem").rename(place.folder / "new.pem")
     place.issue("late", ["old.example"], valid_for=-timedelta(hours=1))
@@ -211,6 +225,7 @@ def test_a_ca_bundle_may_hold_an_expired_certificate(
     bundle.write_bytes(b"".join((place.folder / f"{name}.pem").read_bytes() for name in names))
     problems = config.tls_file_problems("server.tls", config.TlsConfig(client_ca=str(bundle)))
     assert (not problems) is is_usable
+    assert config.read_cas(str(bundle)) == config.read_pem(str(place.folder / f"{names[-1]}.pem"))
 
 
 async def test_development_certificates_work(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import grpc
 
-from cronoq_server.config import TlsConfig, read_pem, server_context, tls_file_problems
+from cronoq_server.config import TlsConfig, read_cas, read_pem, server_context, tls_file_problems
 from cronoq_server.safe_logger import SafeLogger
 
 if TYPE_CHECKING:
@@ -209,5 +209,5 @@ def _key_type(certificate: Certificate) -> str:
 def _read(config: TlsConfig) -> Material:
     assert config.cert is not None, "the configuration has been checked"
     assert config.key is not None
-    client_ca = None if config.client_ca is None else read_pem(config.client_ca)
+    client_ca = None if config.client_ca is None else read_cas(config.client_ca)
     return Material(read_pem(config.cert), read_pem(config.key), client_ca)

@@ -14,7 +14,7 @@ from cronoq_server.config.alerts import alert_pool
 from cronoq_server.config.certificates import tls_file_problems
 from cronoq_server.config.contradictions import pools_outside_file, token_digest
 from cronoq_server.config.environment import ignored_variables
-from cronoq_server.config.pem import client_context, read_pem, server_context
+from cronoq_server.config.pem import client_context, read_cas, read_pem, server_context, system_cas
 from cronoq_server.config.reading import load, parse, read
 from cronoq_server.config.sections import (
     GRPC_ADDRESS,
@@ -95,7 +95,9 @@ __all__ = [
     "redirect_warnings",
     "read",
     "client_context",
+    "read_cas",
     "read_pem",
+    "system_cas",
     "server_context",
     "sharding_problems",
     "signing_keys",

@@ -66,7 +66,7 @@ def _read(file: str) -> bytes:
 def _certificates(file: str, *, are_cas: bool) -> list[Certificate]:
     """The certificates in a file, of which only some CAs may be out of date.
 
-    Bundles often keep expired CAs. One is refused beside its renewal, since gRPC may pick it.
+    Bundles often keep expired CAs, which `read_cas` leaves out.
 
     Raises:
         ValueError: There are none, or one is invalid.
@@ -83,10 +83,7 @@ def _certificates(file: str, *, are_cas: bool) -> list[Certificate]:
         raise ValueError(f"{file} holds no certificate in PEM") from error
     now = datetime.now(UTC)
     expired = [one for one in found if one.not_valid_after_utc < now]
-    if are_cas and 0 < len(expired) < len(found):
-        current = {one.subject for one in found if one not in expired}
-        expired = [one for one in expired if one.subject in current]
-    if expired:
+    if expired and not (are_cas and len(expired) < len(found)):
         when = expired[0].not_valid_after_utc.isoformat(" ", "seconds")
         raise ValueError(f"{file} holds a certificate that expired at {when}")
     return found

@@ -9,7 +9,8 @@ import ssl
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
 # No possessive group: early releases of Python 3.11, such as Debian 12's, match those wrongly.
@@ -40,6 +41,37 @@ def read_pem(file: str) -> bytes:
         lines += [body[at : at + _LINE] for at in range(0, len(body), _LINE)]
         lines.append(b"-----END %s-----" % label)
     return b"".join(line + b"\n" for line in lines)
+
+
+def read_cas(file: str) -> bytes:
+    """Like `read_pem`, without expired CAs unless all are: gRPC may prefer one to its renewal."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    content, now = read_pem(file), datetime.now(UTC)
+    try:
+        found = x509.load_pem_x509_certificates(content)
+    except (ValueError, x509.InvalidVersion):
+        return content  # Its reader names the fault.
+    current = [one for one in found if one.not_valid_after_utc >= now]
+    if 0 < len(current) < len(found):
+        return b"".join(one.public_bytes(Encoding.PEM) for one in current)
+    return content
+
+
+def system_cas() -> bytes | None:
+    """What `ssl` trusts by default, for gRPC; with None, that uses a bundle of its own."""
+    if os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"):
+        return None
+    paths = ssl.get_default_verify_paths()
+    files = [Path(paths.cafile)] if paths.cafile else []
+    if paths.capath:
+        files += Path(paths.capath).glob("[0-9a-f]" * 8 + ".[0-9]")  # OpenSSL reads no others.
+    found = []
+    for file in files:
+        with suppress(OSError):
+            found.append(file.read_bytes())
+    return b"\n".join(found) or None
 
 
 def server_context(certificate: bytes, key: bytes, client_ca: bytes | None) -> ssl.SSLContext:

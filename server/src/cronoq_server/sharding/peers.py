@@ -29,7 +29,7 @@ from google.protobuf.message import EncodeError, Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from cronoq_server import plain_grpc
-from cronoq_server.config import read_pem
+from cronoq_server.config import read_cas, read_pem, system_cas
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.sharding.answers import is_unimplemented, is_unrouted, reason_of
@@ -105,7 +105,8 @@ def open_channel(shard: Shard, settings: PeerSettings) -> grpc.aio.Channel:
     key, cert = _content(settings.key), _content(settings.cert)
     if bool(key) != bool(cert):  # gRPC would abort the process
         raise OSError(f"{settings.cert if key else settings.key} contains no PEM data")
-    credentials = grpc.ssl_channel_credentials(_content(settings.ca), key, cert)
+    cas = system_cas() if settings.ca is None else read_cas(settings.ca)
+    credentials = grpc.ssl_channel_credentials(cas, key, cert)
     return plain_grpc.secure_channel(f"{host}:{port}", credentials, options=options)
 
 

@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
 from cronoq_server.api.webhooks.budget import SMALL_BYTES
 from cronoq_server.api.webhooks.early_reads import EarlyReads
-from cronoq_server.config import WebhookConfig, client_context, read_pem, signing_keys
+from cronoq_server.config import WebhookConfig, client_context, read_cas, signing_keys
 from cronoq_server.runtime.scaler import import_http_client
 
 if TYPE_CHECKING:
@@ -164,7 +164,7 @@ class Endpoint:
         import_http_client()
         url = config.address()
         if config.ca is not None:
-            tls = context_of(read_pem(config.ca))
+            tls = context_of(read_cas(config.ca))
         elif urlsplit(url).scheme == "https":
             tls = context_of()
         else:
