@@ -156,12 +156,17 @@ class Running:
         """Runs this many tasks without a pause, and returns the figures of each part."""
         samples, last = [self.sample()], self._submitted + count
 
+        def end_part() -> None:
+            # On a busy machine, one report of progress can cover several parts.
+            if (sample := self.sample()).done > samples[-1].done:
+                samples.append(sample)
+
         def on_progress() -> None:
             if count * len(samples) / parts <= self._done - samples[0].done < count:
-                samples.append(self.sample())
+                end_part()
 
         self._load(lambda: last - self._submitted, on_progress)
-        samples.append(self.sample())
+        end_part()
         return map(Sample.since, samples[1:], samples)
 
     def starts_ms(self, count: int) -> list[float]:
