@@ -5,7 +5,7 @@ import pytest
 from cronoq import Attempt, Client, Worker
 from cronoq_server._proto import task_pb2
 from cronoq_server.config import FeedsConfig
-from cronoq_server.feeds import gaps, sqlite
+from cronoq_server.feeds import gaps, service, sqlite
 from cronoq_server.feeds.archive import Archive
 from cronoq_server.feeds.blocks import Block, Position
 from tests.api.conftest import serving
@@ -56,6 +56,20 @@ async def test_lines_that_went_with_their_leader_are_reported(store, monkeypatch
             tasks = before, lost, slept, await logged(edge)
             assert await read_all(edge, lost) == []
             assert [await incomplete(edge, task) for task in tasks] == [[], [1], [1, 2], []]
+
+
+async def test_a_read_that_does_not_wait_is_told_before_lines_are_resent(store, monkeypatch):
+    """It would otherwise take the empty log of an ended task for the whole."""
+    monkeypatch.setattr(service, "RESEND_WAIT_S", 3600)
+    async with serving(store) as edge:
+        await logged(edge)
+    monkeypatch.setattr(sqlite, "FREE_BYTES_MIN", 1 << 62)
+    async with serving(store) as edge:
+        task = await logged(edge, "feeds_read")
+    monkeypatch.setattr(sqlite, "FREE_BYTES_MIN", 0)
+    async with serving(store) as edge:
+        part = await read(edge, task, LOG, wait_s=0)
+        assert (part.count, part.ended, part.incomplete_attempts) == (0, 0, [1])
 
 
 async def test_lines_that_were_evicted_unstored_are_reported(store, monkeypatch):

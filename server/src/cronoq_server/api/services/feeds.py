@@ -163,7 +163,10 @@ class FeedCalls:
                 part.continues = not await self._skips_fresh_start(task, position, part.attempt)
             if feed == LIVE and part.continues and not part.missed:
                 part.missed = int(await self._skips_lost_attempt(task, position, part.attempt))
-            part.incomplete_attempts.extend(await self._incomplete(task, feed, position, part))
+            # A reader that does not wait stops here, even if a new leader still withholds the end.
+            stops = feed == LOG and bool(task.ended) and not (wait_s or part.count)
+            incomplete = await self._incomplete(task, feed, position, part, stops=stops)
+            part.incomplete_attempts.extend(incomplete)
         if task.numbering is not None and part.count:
             part.first += task.numbering.base
         return part
@@ -265,14 +268,15 @@ class FeedCalls:
                     timer.cancel()
 
     async def _incomplete(
-        self, task: _Task, feed: int, position: Position, part: tasks_pb2.FeedPart
+        self, task: _Task, feed: int, position: Position, part: tasks_pb2.FeedPart, *, stops: bool
     ) -> list[int]:
         """The attempts that a part leaves behind, and whose last entries may be missing.
 
         Of live output only the last counts, since a retry emits again what was not recorded.
         If it is silent, the latest attempt whose recorded output may be gone counts instead.
         """
-        if not (part.ended or (feed == LOG and part.attempt > max(position.attempt, 1))):
+        is_last = part.ended or stops
+        if not (is_last or (feed == LOG and part.attempt > max(position.attempt, 1))):
             return []
         is_answer = feed == LIVE and part.ended == task_pb2.TASK_STATUS_SUCCEEDED
         if is_answer and not self._feeds.live.may_have_dropped(task.created_at):
@@ -296,7 +300,7 @@ class FeedCalls:
         if feed == LOG:
             found |= await self._feeds.unstored(_spans(detail))
         start = position.attempt if feed == LOG else max(position.attempt, last)
-        stop = last + 1 if part.ended else part.attempt
+        stop = last + 1 if is_last else part.attempt
         return sorted(number for number in found if start <= number < stop)
 
     async def _skips_fresh_start(self, task: _Task, position: Position, attempt: int) -> bool:
