@@ -61,6 +61,7 @@ function FailureFacts({ item, filter }) {
   return html`${lead} <${Time} ns=${item.last_unix_ns} relative/>
     ${tenants.length > 0 && (tenants[0][1] === item.count ? " · only tenant" : ` · ${counted(item.tenant_count, "tenant")}:`)}
     ${tenants.slice(0, 3).map(([tenant, tasks]) => html` <span class="name"><${Link} href=${to.tasks({ ...filter, tenant })}>${tenant}<//> (${count(tasks)})</span>`)}
+    ${tenants.length > 0 && item.tenant_count > 3 && ` and ${count(item.tenant_count - 3)} more`}
     ${tenants.length > 0 && item.without_tenant > 0 && ` · ${count(item.without_tenant)} without a tenant`}`;
 }
 

@@ -98,6 +98,7 @@ export function Backlogs({ pool }) {
       ["Trend", (one) => html`<span class=${`badge status ${TRENDS[one.trend] ?? ""}`}>${words(one.trend)}</span>`, "bare"],
       ["Drained in", (one) => seconds(one.drained_in_s), "number"],
       ["Ready", (one) => count(one.ready), "number"],
+      ["Retrying", (one) => count(one.retrying), "number hide-small"],
       ["Change", (one) => `${one.growth_per_s < 0 ? "−" : one.growth_per_s > 0 ? "+" : ""}${rate(Math.abs(one.growth_per_s))}`, "number"],
       ["Submitted", (one) => rate(one.submitted_per_s), "number hide-small"],
       ["Ended", (one) => rate(one.ended_per_s), "number hide-small"],
