@@ -225,7 +225,11 @@ impl<T: 'static> Wait<T> {
             [JournalWait { what: Some(What::Signal(_)), limit_s, .. }] if self.first.is_none() => {
                 *limit_s = Some(limit.as_secs_f64());
             }
-            _ => self.problem = Some("only a receive can have a timeout".to_owned()),
+            _ => {
+                self.problem = Some(
+                    "only a receive can have a timeout; give a subtask one in its spec".to_owned(),
+                )
+            }
         }
         self
     }
