@@ -40,6 +40,38 @@ async def test_a_race_keeps_its_winner(names):
     assert await replayed(handler, names) == [names[0]]
 
 
+async def test_a_guard_that_a_deploy_adds_keeps_the_winner(cronoq_server):
+    """Both when its answer is recorded, and when that late entry is replayed."""
+    app, winners, has_won = App(cronoq_server.endpoint), [], asyncio.Event()
+
+    @app.task
+    async def race(attempt: Attempt) -> None:
+        async def guarded():
+            if winners:
+                assert not await attempt.changed("check added", before="a")
+            await attempt.step("a", str)
+            has_won.set()
+
+        racers = {
+            asyncio.ensure_future(attempt.step("b", has_won.wait)): "b",
+            asyncio.ensure_future(guarded()): "a",
+        }
+        done, _ = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+        winners.extend(racers[one] for one in done)
+        await asyncio.gather(*racers)
+        for name in "first", "second":
+            await attempt.subtask("nothing", name=name)
+
+    app.task(kind="nothing")(lambda: None)
+
+    async with app.running(worker=True):
+        handle = await race.submit()
+        await handle.result()
+        journal = (await app.client.detail(handle.id)).entries
+    assert winners == ["a", "a", "a"]
+    assert "check added" in [entry.name for entry in journal]
+
+
 @pytest.mark.parametrize("seed", range(5))
 async def test_branches_interleave_as_they_did(seed):
     """Each of them has three steps."""

@@ -17,6 +17,26 @@ describe("runTask", () => {
     assert.equal((await runTask(handler, undefined)).value(), false);
   });
 
+  it("keeps the winner of a race when a deploy adds a guard to its branch", async () => {
+    const winners: string[] = [];
+    const handler = async (_: unknown, attempt: Attempt): Promise<void> => {
+      const guarded = async (): Promise<string> => {
+        if (winners.length > 0) {
+          assert.equal(await attempt.changed("check added", { before: "a" }), false);
+        }
+        return await attempt.step("a", () => "a");
+      };
+      const a = guarded();
+      const b = attempt.step("b", () => new Promise<string>((end) => setImmediate(end, "b")));
+      winners.push(await Promise.race([a, b]));
+      await b;
+      await attempt.sleep("first", 1000);
+      await attempt.sleep("second", 1000);
+    };
+    assert.equal((await runTask(handler, undefined)).status, "succeeded");
+    assert.match(winners.join(""), /^a{3,}$/);
+  });
+
   it("fails a task whose code predates a change", async () => {
     const handler = async (_: unknown, attempt: Attempt): Promise<void> => {
       if (attempt.number === 1) {

@@ -26,7 +26,7 @@ import type { RunningAttempt } from "../worker/running-attempt.js";
 import type { Positioned } from "./delivery.js";
 import { type Journal, journalOf } from "./journal.js";
 import { startedOf } from "./started.js";
-import { compensate, idempotencyKey, step } from "./steps.js";
+import { compensate, idempotencyKey, settledChange, step } from "./steps.js";
 import { all, allSettled, first, LazyWait, type Wait, type Winner } from "./waits.js";
 
 /** How a recorded result is decoded. */
@@ -236,6 +236,10 @@ export class JournalCalls {
         checkFields(options, { before: "string" });
       });
       journal.checkName("before", options.before);
+      const settled = settledChange(journal, name, options.before);
+      if (settled !== undefined) {
+        return Promise.resolve(settled);
+      }
       const work = (): boolean => !journal.changes.hasReached(options.before);
       return step(journal, { name, work, codec: JSON_CODEC, before: options.before }) as Promise<
         Positioned<boolean>

@@ -25,6 +25,7 @@ import {
   decodeResult,
   type Encoded,
   encodeOutput,
+  JSON_TYPE,
   NO_PAYLOAD,
   type Parser,
 } from "../payloads/codecs.js";
@@ -37,6 +38,7 @@ import type { Positioned, RunningStep } from "./delivery.js";
 import type { Journal } from "./journal.js";
 import type { Started } from "./started.js";
 
+const FALSE = Buffer.from("false");
 const FNV_OFFSET = 0xcbf29ce484222325n;
 const FNV_PRIME = 0x100000001b3n;
 
@@ -74,6 +76,30 @@ export function step(journal: Journal, wanted: Step): Promise<Positioned> {
     );
   }
   return Promise.resolve({ value: journal.decode(withBuffer(entry), as, codec), position });
+}
+
+/**
+ * Answers a change with false if the journal implies that; otherwise returns undefined. It waits for
+ * neither its turn nor a receipt: a guard that a deploy adds must not make its branch lose a race.
+ */
+export function settledChange(
+  journal: Journal,
+  name: string,
+  before: string,
+): Positioned<boolean> | undefined {
+  const own = journal.entries.step(name);
+  if (!journal.entries.has(before) || (own !== undefined && !FALSE.equals(own.content))) {
+    return undefined;
+  }
+  const found = claim(journal, name, EntryKind.STEP, undefined);
+  if (found === undefined) {
+    journal.suspendIfStopping();
+    const record = { name, output: FALSE, contentType: JSON_TYPE };
+    void Promise.allSettled([journal.record(record, journal.receipts)]);
+  } else {
+    journal.onValue(found.position);
+  }
+  return { value: false, position: -1 };
 }
 
 /** WP-86: registers a compensation, unless the journal has it. */

@@ -77,6 +77,8 @@ class StepExecution:
 
     kind = task_pb2.ENTRY_KIND_STEP
     yields_to_stop = True
+    is_settled = False
+    """Whether the journal implies its result, so that it waits neither for a turn nor a receipt."""
 
     def __init__(self, journal: Journal, options: Step[Any], call: functools.partial[Any]) -> None:
         self._journal = journal
@@ -104,9 +106,11 @@ class StepExecution:
             if _HAS_OUTLASTED.get():
                 await self._take_cancellation()
             order = self._journal.order.replay
-            if order and (turn := order.hold(self._name)) is not None:
+            if order and self.is_settled:
+                order.skip(self._name)
+            elif order and (turn := order.hold(self._name)) is not None:
                 await order.await_turn(turn, self._journal.run)
-            if self._journal.running.is_replay_due and self._may_suspend():
+            if self._journal.running.is_replay_due and self._may_suspend() and not self.is_settled:
                 await self._await_replay()
             if self._begin():
                 try:
@@ -261,7 +265,7 @@ class StepExecution:
             finally:
                 INSIDE.reset(token)
             receipt = running.receipt = asyncio.get_running_loop().create_future()
-            if self._record():
+            if self._record() and not self.is_settled:
                 # Only a test driver confirms at once; its step may take no turn at all.
                 yields = not receipt.done() or (begun is not None and self._name not in begun)
                 try:
@@ -512,6 +516,10 @@ class ChangedExecution(StepExecution):
         is_new = not journal.changes.has_reached(before)
         super().__init__(journal, Step(name), functools.partial(bool, is_new))
         self._before = before
+        # A guard that a deploy adds must not delay its branch, which may have won a race.
+        own = journal.steps.get(name)
+        has_entry = any(before in one for one in (journal.steps, journal.waits, journal.winners))
+        self.is_settled = has_entry and (own is None or own.content == b"false")
 
     def _replay(self, entry: Entry) -> None:
         if entry.content not in (b"true", b"false"):

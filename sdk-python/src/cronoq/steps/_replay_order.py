@@ -67,6 +67,11 @@ class ReplayOrder:
         if self._held:
             self._free_turns = TURNS
 
+    def skip(self, name: str) -> None:
+        """A call takes its result out of turn."""
+        if self._places.pop(name, None) == self._next:
+            self._next += 1
+
     def hold(self, name: str) -> asyncio.Future[None] | None:
         """Returns what a call has to pass to `await_turn` first; None if it is due."""
         place, loop = self._places.pop(name, None), asyncio.get_running_loop()
