@@ -33,7 +33,7 @@ def clean_connections(*, is_alone: bool) -> Iterator[None]:
     """
     db.reset_queries()
     _close_dead_connections()
-    _check_shared_thread()
+    _check_shared_thread(is_alone=is_alone)
     if is_alone:
         _close_caches()  # The import or a start hook may have used them long ago.
     try:
@@ -45,19 +45,21 @@ def clean_connections(*, is_alone: bool) -> Iterator[None]:
             _close_caches()
 
 
-def _check_shared_thread() -> None:
+def _check_shared_thread(*, is_alone: bool) -> None:
     """Under a task's own `asyncio.run`, the async ORM runs on one thread that all tasks share.
 
-    The check is not awaited, since another task may occupy that thread. It precedes this task's
-    calls in the thread's queue, and closes only what is dead, since other tasks may use the rest.
+    The check is not awaited, since another task may occupy that thread, but it precedes this task's
+    calls there. Beside other tasks it closes only what is dead, since they may be using the rest.
     """
 
     def check() -> None:
         _IS_CHECK_QUEUED.clear()
+        if is_alone:
+            roll_back()
+            db.close_old_connections()
         for connection in db.connections.all(initialized_only=True):
-            is_free = connection.connection is not None and not connection.in_atomic_block
-            if is_free and not connection.is_usable():
-                connection.close()
+            if not connection.in_atomic_block:
+                _close_if_dead(connection)
 
     executor = sync.SyncToAsync.single_thread_executor
     if getattr(executor, "_threads", None) and not _IS_CHECK_QUEUED.is_set():
@@ -158,19 +160,23 @@ def _close_dead_connections() -> None:
     """Also those that the database has closed: a worker may be idle for hours."""
     db.close_old_connections()
     for connection in db.connections.all(initialized_only=True):
-        if connection.connection is None:
-            continue
-        was_idle = not connection.autocommit and _is_idle_postgresql(connection)
-        if not connection.is_usable():
-            connection.close()
-        elif was_idle:
-            connection.rollback()  # The check has begun a transaction.
+        _close_if_dead(connection)
     # Between tasks, pooled connections belong to no thread.
     for alias, database in settings.DATABASES.items():
         if database.get("OPTIONS", {}).get("pool") and db.connections[alias].vendor == "postgresql":
             pool = getattr(db.connections[alias], "pool", None)
             if pool is not None and not pool.closed:
                 _check_pool(pool)
+
+
+def _close_if_dead(connection: Any) -> None:
+    if connection.connection is None:
+        return
+    was_idle = not connection.autocommit and _is_idle_postgresql(connection)
+    if not connection.is_usable():
+        connection.close()
+    elif was_idle:
+        connection.rollback()  # The check has begun a transaction.
 
 
 def _check_pool(pool: Any) -> None:
