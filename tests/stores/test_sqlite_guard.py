@@ -98,10 +98,10 @@ async def test_the_log_of_a_replaced_database_is_not_replayed_into_the_new_one(p
         await asyncio.to_thread(backup.replace, path)
         with pytest.raises(Fenced):
             await store.commit(term, batch(3, inserted(3)))
-    with pytest.raises(Unusable, match=r"delete queue\.db-wal"):
+        assert not any(journal.exists() for journal in journal_paths(path))
+    with pytest.raises(Unusable, match="for any other, delete it"):
         stored_ids(path)
-    for journal in journal_paths(path):
-        await asyncio.to_thread(journal.unlink)
+    orphan_marker_of(path).unlink()
     assert stored_ids(path) == [1]
 
 

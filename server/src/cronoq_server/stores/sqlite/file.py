@@ -196,7 +196,7 @@ def journal_paths(path: Path) -> tuple[Path, Path]:
 
 
 def orphan_marker_of(path: Path) -> Path:
-    """The empty file by which a leader notes that its database was deleted, but not the log."""
+    """The file by which a leader notes that its database was deleted; empty, or the log itself."""
     return Path(f"{os.path.realpath(path)}-orphaned")
 
 
@@ -205,11 +205,16 @@ def refuse_orphaned_log(path: Path) -> None:
     marker, (wal, shm) = orphan_marker_of(path), journal_paths(path)
     if not marker.exists():
         return
+    origin = (
+        "holds the last commits of a database that was deleted, replaced or moved to another file "
+        f"system while in use: if {path.name} is that database again,"
+    )
+    if marker.stat().st_size:
+        raise Unusable(f"{marker} {origin} rename it to {wal.name}; for any other, delete it")
     if wal.exists():
         raise Unusable(
-            f"{wal} holds the last commits of a database that was deleted, replaced or moved to "
-            f"another file system while in use: if {path.name} is that database again, delete "
-            f"{marker.name}; for any other, stop the servers and delete {wal.name} and {shm.name}"
+            f"{wal} {origin} delete {marker.name}; for any other, stop the servers and delete "
+            f"{wal.name} and {shm.name} before any program opens it"
         )
     marker.unlink(missing_ok=True)
 

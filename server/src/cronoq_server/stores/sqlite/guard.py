@@ -90,10 +90,15 @@ class FileGuard:
     def mark_orphaned_log(self) -> None:
         """A copy of the database needs the log, but SQLite would also replay it into a backup.
 
-        The log keeps its name, since a move of all files may be about to take it.
+        The log keeps its name, since a move of all files may be about to take it. If another file
+        is there already, the log itself becomes the marker, so that no program replays it.
         """
+        marker, (wal, shm) = orphan_marker_of(self.path), journal_paths(self.path)
         with suppress(OSError):
-            orphan_marker_of(self.path).touch()
+            marker.touch()
+            if inode_of(self.path) is not None:
+                wal.replace(marker)
+                shm.unlink()
 
     def _is_unlinked(self) -> bool:
         return self._open_database is not None and self._open_database.is_unlinked()
