@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import codecs
+import functools
 import os
 import re
 import ssl
 import sys
 import tempfile
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -45,18 +47,25 @@ def read_pem(file: str) -> bytes:
 
 def read_cas(file: str) -> bytes:
     """Like `read_pem`, without expired CAs unless all are: gRPC may prefer one to its renewal."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives.serialization import Encoding
+    return _without_expired(read_pem(file))
 
-    content, now = read_pem(file), datetime.now(UTC)
+
+def _without_expired(content: bytes) -> bytes:
+    now = datetime.now(UTC)
+    blocks = (found[0] + b"\n" for found in _BLOCK.finditer(content))
+    return b"".join(one for one in blocks if (_expiry_of(one) or now) >= now) or content
+
+
+@functools.lru_cache(maxsize=1024)
+def _expiry_of(block: bytes) -> datetime | None:
+    """None for any other block, such as OpenSSL's `TRUSTED CERTIFICATE`."""
+    from cryptography import x509
+
     try:
-        found = x509.load_pem_x509_certificates(content)
+        with warnings.catch_warnings(action="ignore"):  # Some public CAs have the serial 0.
+            return x509.load_pem_x509_certificate(block).not_valid_after_utc
     except (ValueError, x509.InvalidVersion):
-        return content  # Its reader names the fault.
-    current = [one for one in found if one.not_valid_after_utc >= now]
-    if 0 < len(current) < len(found):
-        return b"".join(one.public_bytes(Encoding.PEM) for one in current)
-    return content
+        return None
 
 
 def system_cas() -> bytes | None:
@@ -70,8 +79,8 @@ def system_cas() -> bytes | None:
     found = []
     for file in files:
         with suppress(OSError):
-            found.append(file.read_bytes())
-    return b"\n".join(found) or None
+            found.append(read_pem(str(file)))
+    return _without_expired(b"".join(found)) or None
 
 
 def server_context(certificate: bytes, key: bytes, client_ca: bytes | None) -> ssl.SSLContext:
