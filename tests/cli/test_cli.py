@@ -173,7 +173,8 @@ async def test_files_are_decoded_or_refused(
     ("text", "encoding"),
     [
         (".\0./invoice.pdf\0", "utf-8"),
-        (".\0./März.pdf\0./b\0", "utf-8"),
+        (".\0./März\0", "utf-8"),
+        ("1\x002\x003\x0010\x00", "utf-8"),
         ("Wait…", "utf-16-be"),
         ("Hi 你好", "utf-16-le"),
         ('"你你你你你你"', "utf-16-le"),
@@ -191,7 +192,7 @@ def test_text_that_may_be_nul_separated_has_a_warning(tmp_path: Path, capsys) ->
     """These bytes are also UTF-16."""
     (file := tmp_path / "input").write_bytes(b"a\0b\0")
     assert payload_of(None, file) == ("ab", "")
-    assert "--encoding utf-8" in capsys.readouterr().err
+    assert "if it is utf-8, pass --encoding" in capsys.readouterr().err
     assert payload_of(None, file, encoding="utf-8") == ("a\0b\0", "")
 
 

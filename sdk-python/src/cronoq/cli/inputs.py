@@ -34,7 +34,6 @@ Supersedes = Annotated[
     typer.Option(help="waiting: cancel its sequence's waiting task; all: the started one too."),
 ]
 Holds = Annotated[bool, typer.Option(help="Stop its sequence if it fails.")]
-_FOREIGN_MIN = 5
 ENCODING_HINT = "name its encoding, such as --encoding windows-1252"
 
 _WITHOUT_SEPARATOR = re.compile(r"\A\d{8}(?=(\d{4}|\d{6})(?!\d))")
@@ -131,16 +130,17 @@ def _guess_encoding(source: bytes, name: str) -> str:
     detected = json.detect_encoding(source)
     if not detected.endswith(("-le", "-be")) or not _is_plain_utf_8(source):
         return detected
-    wide = source.decode(detected, "replace")
+    try:
+        wide = source.decode(detected)
+    except UnicodeDecodeError:
+        return "utf-8"
     if wide.lstrip().startswith(("{", "[", '"')):
         return detected
-    # Pairs of letters read as other scripts, whose real text is rarely valid UTF-8 for long.
-    foreign = sum(not char.isascii() for char in wide)
-    if foreign >= _FOREIGN_MIN and foreign > len(wide) / 2:
-        return "utf-8"
-    warning = f"{name} is read as {detected}; if NUL separates its parts, pass --encoding utf-8"
-    print(f"cronoq: {warning}", file=sys.stderr)
-    return detected
+    # Pairs of letters read as other scripts, whose real text is rarely also plain UTF-8.
+    is_separated = sum(not char.isascii() for char in wide) > len(wide) / 2
+    chosen, other = ("utf-8", detected) if is_separated else (detected, "utf-8")
+    print(f"cronoq: {name} is read as {chosen}; if it is {other}, pass --encoding", file=sys.stderr)
+    return chosen
 
 
 def _is_plain_utf_8(source: bytes) -> bool:
