@@ -260,6 +260,33 @@ async def model_fallback(world):
 
 
 @case
+async def fallback_after_a_request_timeout(world):
+    """Pydantic AI cancels the request from outside its step."""
+
+    async def hang(_messages, _info):
+        world.effects.append("hang")
+        await asyncio.Event().wait()
+
+    hung, spare = FunctionModel(hang), world.model("from the spare", name="spare")
+    models = {"hung": hung, "spare": spare}
+    agent = world.agent(capabilities=[ModelFallback(spare)], models=models)
+    return (await agent.run("go", model=hung, model_settings={"request_timeout": 1})).output
+
+
+async def first_model_of_a_failed_chain(world):
+    """It is asked again in the next attempt."""
+
+    async def respond(_messages, _info):
+        if world.book() == 1:
+            raise ModelHTTPError(503, "first")
+        return ModelResponse([TextPart("recovered")])
+
+    first, spare = FunctionModel(respond), world.model(ModelHTTPError(503, "spare"), name="spare")
+    agent = world.agent(capabilities=[ModelFallback(spare)], models={"1": first, "spare": spare})
+    return (await agent.run("go", model=first)).output
+
+
+@case
 async def model_error_hook(world):
     """Also for an error that would fail the task."""
 
@@ -2644,6 +2671,7 @@ async def main():
     await check_unloading_hook()
     await check_overlapping_calls()
     assert (await durably(result_by_default))[0] == repr("[1, 2]")
+    assert (await durably(first_model_of_a_failed_chain))[0] == repr("recovered")
     left = await leftovers()
     json.dump(
         {"compared": outcomes, "refused": refused, "warned": warned, "left": left}, sys.stdout

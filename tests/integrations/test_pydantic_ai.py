@@ -146,13 +146,14 @@ async def test_tokens_are_live_and_long_text_is_split(client, play):
     assert "".join([chunk.value["text"] async for chunk in client.follow(task.id)]) == text + " "
 
 
-async def test_each_approval_has_its_own_signal(client, play, calls):
+@pytest.mark.parametrize("key", ["args", "override_args"])
+async def test_each_approval_has_its_own_signal(client, play, calls, key):
     """Denied, denied with a reason, and approved with other arguments; answered out of order."""
     task = await play([["pay", {"amount": n}] for n in (1, 2, 3)], "$")
     await blocked(client, task)
     asked = json.loads((await entries(client, task))["a/1/pay#2/approval.ask"].content)
     assert (asked["tool"], asked["args"]) == ("pay", {"amount": 2})
-    await task.signal("a/1/pay#3/approval", {"approved": True, "args": {"amount": 30}})
+    await task.signal("a/1/pay#3/approval", {"approved": True, key: {"amount": 30}})
     await task.signal("a/1/pay/approval", False)
     await task.signal("a/1/pay#2/approval", {"approved": False, "reason": "too much"})
     assert await output(task) == "The tool call was denied.|too much|paid 30"

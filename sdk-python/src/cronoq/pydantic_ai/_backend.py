@@ -18,6 +18,7 @@ from ._deps import deps_log
 from ._failures import FAILURES, Failure, raise_recorded
 from ._late_calls import check_call, with_refusals
 from ._names import current_attempt, current_names, reserving
+from ._request_timeout import RequestTimeout
 from ._runs import current_runs
 from ._steps import StepOptions, checked, has_failed, note_of_failure, run_step
 from ._usage import Meter
@@ -78,12 +79,14 @@ class _BoundStep:
         failures = FAILURES.get() if is_call else None
         call_id = ctx.tool_call_id if isinstance(kind, durable.ToolsetCallToolId) else None
         names = current_names()
-        name = names.unique(self._name(ctx))
+        name = names.unique(base_name := self._name(ctx))
+        is_request = isinstance(kind, durable.ModelRequestId)
+        timeout = RequestTimeout(params if is_request else None)
         log, meter, codec = deps_log(ctx.deps), Meter(ctx.usage), operation.result_codec
         tries: list[Call] = []
 
         async def body() -> Any:
-            with log.running(name, meter) as call:
+            with log.running(name, meter) as call, timeout.in_step():
                 tries.append(call)
                 execution = operation.handler(params)
                 if isinstance(kind, durable.ToolsetCallToolId):
@@ -102,14 +105,15 @@ class _BoundStep:
             return tries[-1].with_changes(None) if tries else None
 
         if failures is not None:
-            await failures.record_handled(call_id)
+            await failures.record_handled(call_id, repeated=base_name if is_request else "")
         if call_id is not None:
             check_call(self.backend.agent, ctx, name)
         if has_failed(name):
             await log.restore(name, meter, await note_of_failure(name))
         try:
             withdraws = failures is not None
-            result = await run_step(name, config, body, withdraws=withdraws, note=changes)
+            with timeout.around_step:
+                result = await run_step(name, config, body, withdraws=withdraws, note=changes)
         except Withdrawn as withdrawn:
             error = withdrawn.__cause__
         else:
@@ -119,7 +123,9 @@ class _BoundStep:
             if is_call:
                 current_runs().require_own(ctx, name, result)
                 raise_recorded(result)
-            if isinstance(kind, durable.ModelRequestId):
+            if is_request:
+                if failures is not None:
+                    await failures.record_handled()
                 names.note_response(names.turn(self.backend.agent, ctx), result)
             return _results.load(result, codec.load)
         assert failures is not None

@@ -84,6 +84,8 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         tool_config_key=METADATA_KEY,
         control_flow_error_types=(Suspended,),
     )
+    # What a tool enqueues before it raises still reaches the model if a hook recovers.
+    _delivers_failed_unit_side_effects = True
 
     def __init__(
         self,

@@ -59,10 +59,17 @@ class Failures:
         self._open = [one for one in self._open if one.call_id != call_id]
         return len(self._open) < count
 
-    async def record_handled(self, call_id: str | None = None) -> None:
-        """The run goes on. A tool call says nothing about the failures of parallel ones."""
+    async def record_handled(self, call_id: str | None = None, *, repeated: str = "") -> None:
+        """The run goes on. A tool call says nothing about the failures of parallel ones.
+
+        Nor does a `repeated` model request about its earlier tries, until it succeeds: if every
+        model of a fallback chain fails, the next attempt has to begin with the first.
+        """
         while handled := [
-            one for one in self._open if call_id is None or one.call_id in (None, call_id)
+            one
+            for one in self._open
+            if (call_id is None or one.call_id in (None, call_id))
+            and not (repeated and one.step.startswith(repeated))
         ]:
             failure = handled[0]
             self._open.remove(failure)

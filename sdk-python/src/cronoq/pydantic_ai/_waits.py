@@ -64,6 +64,14 @@ class Decision:
     args: dict[str, Any] | None = None
 
 
+@dataclass(frozen=True)
+class _SentDecision(Decision):
+    """Also reads the usual other names of `args`, or the call would run with its old arguments."""
+
+    override_args: dict[str, Any] | None = None
+    arguments: dict[str, Any] | None = None
+
+
 OnPending = Callable[[PendingCall], object]
 
 
@@ -87,7 +95,7 @@ async def resolve_calls(
         *(
             task.receive(
                 waits[call.signal],
-                bool | Decision if call.needs_approval else Any,
+                bool | _SentDecision if call.needs_approval else Any,
                 timeout=timeout,
                 name=call.signal,
             )
@@ -154,8 +162,9 @@ def _approval(answer: object) -> ToolApproved | ToolDenied:
     match answer:
         case True:
             return ToolApproved()
-        case Decision(approved=True):
-            return ToolApproved(override_args=answer.args)
+        case _SentDecision(approved=True):
+            given = (answer.args, answer.override_args, answer.arguments)
+            return ToolApproved(override_args=next((one for one in given if one is not None), None))
         case Decision() if answer.reason:
             return ToolDenied(answer.reason)
         case ReceiveTimeoutError():
