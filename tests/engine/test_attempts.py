@@ -1173,6 +1173,21 @@ def test_answer_to_a_resume_that_is_lost_costs_nothing(losses: int) -> None:
     assert world.view(task).attempt == 1
 
 
+def test_lost_answer_to_an_idle_worker_costs_no_attempt() -> None:
+    """Its session was forgotten, and the next one got a lease that never arrived."""
+    world = World()
+    session = world.join()
+    token = Resume(b"token-%d" % session, ())
+    world.lose(session)
+    task = world.add(spec())
+    session = world.join(resume=token)
+    assert world.status(task) == Status.RUNNING
+    world.lose(session)
+    session = world.join(resume=token)
+    world.report(session, Completed(world.lease(session).lease, b"", ""))
+    assert (world.status(task), world.view(task).attempt) == (Status.SUCCEEDED, 1)
+
+
 @pytest.mark.parametrize("when", ["before", "during"])
 def test_handler_that_was_aborted_keeps_its_slot_over_a_resume(when: str) -> None:
     """EN-48: a new stream does not make a handler stop that ignores its abort."""
@@ -1215,7 +1230,7 @@ def test_token_that_does_not_fit_adopts_nothing(wrong: str) -> None:
     answer = world.joined[new]
     assert isinstance(answer, effects.Joined)
     assert answer.adopted == ()
-    assert answer.token == (b"" if wrong == "protocol" else b"token-%d" % new)
+    assert answer.token == {"protocol": b"", "token": b"token-%d" % new}.get(wrong, token)
     assert not world.dropped
     assert world.engine._state.tasks.live[task].session == old
 

@@ -136,14 +136,16 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
     state = unit.state
     state.workers.skip_leases(resume.leases)
     number = state.workers.holders.get(_holder(resume.token, event))
+    # The token stays, also if its idle session is forgotten: should this answer be lost as well,
+    # the worker comes back with the one it has, and the leases sent meanwhile are given back.
+    if number is not None or len(resume.token) == len(event.token):
+        session.token = resume.token
     if number is None:
         return ()
     old = state.workers.sessions[number]
     if old.connected:
         _disconnect(unit, old, is_clean=False)
         unit.effects.append(Dropped(old.number))
-    # The token stays: if this answer is lost as well, the worker comes back with the one it has.
-    session.token = resume.token
     session.reports_seen = old.reports_seen
     session.unread_until = unit.now.mono + RESEND_GRACE
     if old.is_recovered:  # the store does not have it, and `give_back` depends on it
