@@ -34,6 +34,9 @@ def test_long_text_is_cut_and_marked() -> None:
     assert len(cleaned) == validators.MESSAGE_MAX
     assert cleaned.startswith("xxx")
     assert cleaned.endswith("(1000000 characters, cut)")
+    noted = validators.clean("x" * 9000 + "\nits details were dropped")
+    assert noted.endswith("cut)\nits details were dropped")
+    assert len(noted) == validators.MESSAGE_MAX
 
 
 def test_requested_retry_delay_is_bounded() -> None:

@@ -277,6 +277,9 @@ def clean(text: str, limit: int = MESSAGE_MAX) -> str:
     """Makes a worker's text storable: bad characters become U+FFFD, too long is cut and marked."""
     if len(text) > limit:
         mark = f" … ({len(text)} characters, cut)"
+        # A short last line is often the gist, such as the note that details were dropped.
+        if (newline := text.rfind("\n", -(limit // 16 + 1))) >= 0:
+            mark += text[newline:]
         text = text[: max(0, limit - len(mark))] + mark
     return _UNSTORABLE.sub(REPLACEMENT, text)
 
