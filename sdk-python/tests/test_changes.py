@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from cronoq import Attempt, SubtaskFailedError, TaskStatus
+from cronoq import App, Attempt, Retryable, RetryPolicy, SubtaskFailedError, TaskStatus
 from cronoq.testing import run_task
+
+pytest_plugins = ["pytest_cronoq"]
 
 
 async def test_a_tried_step_makes_a_later_change_false() -> None:
@@ -40,3 +42,20 @@ async def test_a_scripted_subtask_can_be_superseded() -> None:
 
     superseded = SubtaskFailedError(status=TaskStatus.CANCELLED, superseded_by=9)
     assert (await run_task(handler, subtasks={"part": superseded})).value() == 9
+
+
+async def test_a_new_guard_counts_for_is_last_before_its_receipt(cronoq_server):
+    """Its record renews the budget, so another attempt follows."""
+    app, seen = App(cronoq_server.endpoint), []
+
+    @app.task(retry=RetryPolicy(max_attempts=2))
+    async def failing(attempt: Attempt) -> None:
+        if seen:
+            await attempt.changed("check added", before="a")
+        await attempt.step("a", str)
+        seen.append(attempt.is_last)
+        raise Retryable("down", retry_after=0)
+
+    async with app.running(worker=True):
+        await (await failing.submit()).wait()
+    assert seen == [False, False, True]

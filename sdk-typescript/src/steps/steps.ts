@@ -96,6 +96,7 @@ export function settledChange(
     journal.suspendIfStopping();
     const record = { name, output: FALSE, contentType: JSON_TYPE };
     void Promise.allSettled([journal.record(record, journal.receipts)]);
+    journal.failures.hasProgressed = true; // It renews the budget, whenever its receipt comes.
   } else {
     journal.onValue(found.position);
   }

@@ -416,6 +416,8 @@ class StepExecution:
             return False
         record.duration_s = time.monotonic() - running.began_at
         journal.send(record, running.confirmed_before)
+        if self.is_settled:
+            journal.note_outcome()
         return journal.run.stop is None
 
     def _on_durable(self) -> None:

@@ -340,6 +340,10 @@ class Journal:
                 self._sent_bytes += len(record.compensation.payload)
             self.host.record(self.run, record)
 
+    def note_outcome(self) -> None:
+        """An outcome is sent whose receipt nobody awaits; it renews the budget all the same."""
+        self._has_new_outcome = True
+
     def note_receipt(self, *, is_outcome: bool) -> None:
         """A record is durable."""
         with self.lock:
