@@ -169,7 +169,9 @@ def put_schedule(
     catch_up: Annotated[str, typer.Option(help="Missed ones: latest, none, all.")] = "latest",
     paused: Annotated[bool, typer.Option(help="Save it as paused.")] = False,
     start: Annotated[str | None, typer.Option(help="First time, in ISO 8601 and --tz.")] = None,
-    end: Annotated[str | None, typer.Option(help="Last time, in ISO 8601 and --tz.")] = None,
+    end: Annotated[
+        str | None, typer.Option(help="Last time, in ISO 8601 and --tz; a date means its 00:00.")
+    ] = None,
     jitter: Annotated[
         str | None, typer.Option(metavar="DURATION", help="Longest delay, such as 30s.")
     ] = None,
