@@ -45,6 +45,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.usage import RequestUsage, RunUsage
 
 import cronoq
+from cronoq import Permanent, StepFailedError, current_attempt
 from cronoq.pydantic_ai import (
     CronoqDurability,
     _actions,
@@ -271,6 +272,20 @@ async def fallback_after_a_request_timeout(world):
     models = {"hung": hung, "spare": spare}
     agent = world.agent(capabilities=[ModelFallback(spare)], models=models)
     return (await agent.run("go", model=hung, model_settings={"request_timeout": 1})).output
+
+
+@case
+async def spare_that_fails_for_good(world):
+    """The handler catches that, and its replay must not ask the first model again."""
+    spare = world.model(Permanent("no quota"), name="spare")
+    down = ModelHTTPError(503, "model")
+    agent = world.agent(down, capabilities=[ModelFallback(spare)], models={"spare": spare})
+    try:
+        return (await agent.run("go")).output
+    except (Permanent, StepFailedError):
+        if world.is_durable:
+            await current_attempt().sleep("later", 1)
+        return "caught"
 
 
 async def first_model_of_a_failed_chain(world):

@@ -112,8 +112,11 @@ class _BoundStep:
             await log.restore(name, meter, await note_of_failure(name))
         try:
             withdraws = failures is not None
+            preceding = failures.take_requests if failures and is_request else tuple
             with timeout.around_step:
-                result = await run_step(name, config, body, withdraws=withdraws, note=changes)
+                result = await run_step(
+                    name, config, body, withdraws=withdraws, note=changes, preceding=preceding
+                )
         except Withdrawn as withdrawn:
             error = withdrawn.__cause__
         else:
@@ -124,7 +127,7 @@ class _BoundStep:
                 current_runs().require_own(ctx, name, result)
                 raise_recorded(result)
             if is_request:
-                if failures is not None:
+                if failures is not None:  # Some are left only if this request was replayed.
                     await failures.record_handled()
                 names.note_response(names.turn(self.backend.agent, ctx), result)
             return _results.load(result, codec.load)

@@ -32,7 +32,7 @@ from pydantic_ai.toolsets import AbstractToolset
 
 from cronoq.attempt import CURRENT
 from cronoq.options import Seconds
-from cronoq.outcomes import Permanent, Suspended
+from cronoq.outcomes import Permanent, StepFailedError, Suspended
 from cronoq.steps._meaning import meaning_of
 
 from ._backend import METADATA_KEY, StepBackend
@@ -148,6 +148,17 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
                 "output; call it after the step"
             )
         return False
+
+    def _failed_unit_side_effects(self, error: Exception) -> Any:
+        """Drops those of a step that has failed for good, since its record lacks them."""
+        effects = super()._failed_unit_side_effects(error)  # type: ignore[misc,unused-ignore]
+        if effects is None or not isinstance(error, StepFailedError):
+            return effects
+        doubt(
+            f"what a call of agent {self.name!r} enqueued or emitted before it failed for good is "
+            "dropped; do that in the hook that recovers"
+        )
+        return None
 
     def get_durable_operation_backend(self) -> StepBackend:
         """Returns what runs operations as steps."""

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from cronoq.steps._meaning import results_from
+from cronoq.outcomes import Permanent
+from cronoq.steps._meaning import meaning_of, results_from
 
 from . import _values
 from ._calls import Call
@@ -62,8 +63,8 @@ class Failures:
     async def record_handled(self, call_id: str | None = None, *, repeated: str = "") -> None:
         """The run goes on. A tool call says nothing about the failures of parallel ones.
 
-        Nor does a `repeated` model request about its earlier tries, until it succeeds: if every
-        model of a fallback chain fails, the next attempt has to begin with the first.
+        Nor does a `repeated` model request about its earlier tries, until it has an outcome:
+        if a whole fallback chain fails, the next attempt has to begin with the first.
         """
         while handled := [
             one
@@ -71,21 +72,31 @@ class Failures:
             if (call_id is None or one.call_id in (None, call_id))
             and not (repeated and one.step.startswith(repeated))
         ]:
-            failure = handled[0]
-            self._open.remove(failure)
-            try:
-                error = _values.dump(failure.error)
-            except _values.NotRecordableError as problem:
-                raise fail_task(
-                    f"the agent handled the error of {failure.step!r}, but {problem}; handle it "
-                    "inside the tool, in on_tool_execute_error, or with FallbackModel"
-                ) from failure.error
-            await record(failure.step, failure.call.with_changes({_ERROR_KEY: error}))
+            await record(*self._take(handled[0]))
+
+    def take_requests(self) -> Iterator[tuple[str, Any]]:
+        """The name and the value to record of each model request that has failed."""
+        return (self._take(one) for one in self._open.copy() if one.call_id is None)
+
+    def _take(self, failure: Failure) -> tuple[str, Any]:
+        self._open.remove(failure)
+        try:
+            error = _values.dump(failure.error)
+        except _values.NotRecordableError as problem:
+            raise fail_task(
+                f"the agent handled the error of {failure.step!r}, but {problem}; handle it "
+                "inside the tool, in on_tool_execute_error, or with FallbackModel"
+            ) from failure.error
+        return failure.step, failure.call.with_changes({_ERROR_KEY: error})
 
     async def fail_origin(self, error: Exception) -> None:
         """Fails the step whose error has led to this one, which a hook may have raised for it."""
-        for failure in self._open:
+        for index, failure in enumerate(self._open):
             if results_from(error, failure.error):
+                del self._open[index:]
+                if is_permanent(error) or isinstance(meaning_of(error), Permanent):
+                    for name, value in self.take_requests():  # A replay has to get as far.
+                        await record(name, value)
                 self._open = []
                 await failure.fail_step(error)
 

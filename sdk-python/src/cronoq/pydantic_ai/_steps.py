@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, TypedDict
 
 from pydantic_ai import durable_exec as durable
@@ -89,10 +89,12 @@ async def run_step(
     *,
     withdraws: bool = False,
     note: Callable[[], Any] = lambda: None,
+    preceding: Callable[[], Iterable[tuple[str, Any]]] = tuple,
 ) -> Any:
     """Runs `body`, which returns JSON values, as a step.
 
     If the step fails for good, what `note` returns is recorded first; see `note_of_failure`.
+    The names and values from `preceding` are recorded before any outcome that a replay repeats.
 
     Raises:
         Withdrawn: With `withdraws`, for an error on which neither the step's own tries nor its
@@ -102,11 +104,18 @@ async def run_step(
     # The adapter of 0.5.1 would take a record with changes of `deps` for a failed call.
     current_attempt()._journal.excludes_older_workers = True
 
+    async def record_preceding(step: RunningStep | None) -> None:
+        if step is not None:
+            for earlier, value in preceding():
+                await _record_beside(step, earlier, value, outside)
+                # As if it began now: a redrive from that entry must forget this one.
+                step.confirmed_before = current_attempt()._journal.confirmed
+
     async def call() -> Any:
         step = current_attempt()._step
         try:
             with durable.durable_unit_scope():
-                return await body()
+                result = await body()
         except asyncio.CancelledError:
             if step is not None and step.is_last_try and step.has_timed_out:
                 await _record_note(name, note(), step, outside)
@@ -119,6 +128,7 @@ async def run_step(
                 raise Withdrawn(describe(error)) from error
             is_final = is_permanent(error) or isinstance(meaning_of(error), Permanent)
             if step is not None and (is_final or step.is_last_try):
+                await record_preceding(step)
                 await _record_note(name, note(), step, outside)
             if is_permanent(error):
                 raise Permanent(describe(error)) from error
@@ -126,6 +136,8 @@ async def run_step(
             if wait_s is not None:
                 raise Retryable(describe(error), retry_after=wait_s) from error
             raise
+        await record_preceding(step)
+        return result
 
     return await current_attempt().step(Step(name, **options), call)
 
@@ -142,9 +154,16 @@ async def _record_note(
     name: str, value: Any, step: RunningStep, outside: contextvars.Context
 ) -> None:
     last, following = _note_names(name)
+    if value is not None or last is not None:
+        await _record_beside(step, following, value, outside)
+
+
+async def _record_beside(
+    step: RunningStep, name: str, value: Any, outside: contextvars.Context
+) -> None:
     journal = current_attempt()._journal
-    if (value is not None or last is not None) and journal.run.stop is None:
-        entry = LateRecord(journal, following, value)
+    if journal.run.stop is None:
+        entry = LateRecord(journal, name, value)
         await asyncio.create_task(entry.run_for(step), context=outside)
 
 
