@@ -108,6 +108,25 @@ def test_with_a_maximum_priority_high_numbers_go_first():
     assert tasks_of(result)[0].priority == Priority.CRITICAL
 
 
+def test_two_apps_with_one_url_publish_with_their_own_settings():
+    ranked = other_app(task_queue_max_priority=10)
+    plain = Celery("plain", broker=ranked.conf.broker_url, set_as_current=False)
+    for sender, priority in (
+        (plain, Priority.LOW),
+        (ranked, Priority.CRITICAL),
+        (plain, Priority.LOW),
+    ):
+        assert tasks_of(sender.send_task("x", priority=9, countdown=3600))[0].priority == priority
+
+
+def test_options_of_a_task_that_have_no_effect_are_named():
+    other = other_app(beat_cron_starting_deadline=5)
+    options = {"acks_late": True, "acks_on_timeout": False, "retry_on_worker_lost": True}
+    other.task(name="a.charge", shared=False, **options)(_publish_and_exit)
+    named = {line.split()[0] for line in ignored_settings(other, has_processes=True)}
+    assert {"beat_cron_starting_deadline", "acks_on_timeout", "retry_on_worker_lost"} <= named
+
+
 def test_retries_are_tasks_under_one_id():
     result = tasks.fetch.delay(9)
     notes(result.id, 3)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import traceback
 from typing import Annotated, Any
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 from celery import _state
+from celery.app.control import Control
 from celery.exceptions import ImproperlyConfigured
 
 from cronoq import TlsOptions
@@ -130,10 +132,18 @@ def broker_of(app: Any) -> Broker:
 def find_app(url: str) -> Any:
     """Returns the app that uses a broker URL, since kombu does not tell a transport."""
     current = _state.get_current_app()
-    for app in (current, *_state._get_active_apps()):
-        if app.configured and app.conf.broker_write_url == url:
-            return app
-    return current
+    apps = [
+        app
+        for app in dict.fromkeys((current, *_state._get_active_apps()))
+        if app.configured and app.conf.broker_write_url == url
+    ]
+    if len(apps) > 1:  # They even share kombu's channels, so only the caller tells them apart.
+        for frame, _ in traceback.walk_stack(None):
+            if frame.f_code.co_name in ("send_task", "broadcast"):
+                caller = frame.f_locals.get("self")
+                if (app := caller.app if isinstance(caller, Control) else caller) in apps:
+                    return app
+    return apps[0] if apps else current
 
 
 def missing_pools_message(pools: list[str]) -> str:

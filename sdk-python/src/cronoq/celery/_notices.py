@@ -18,9 +18,12 @@ _RATE_LIMIT = "limit the pool's `max`, or submit the task natively with a token 
 _STAYS_FAILED = "a failed task stays failed until it is redriven"
 _TLS = "use a cronoqs:// URL and the transport option `tls`"
 _IGNORED = {
+    "beat_cron_starting_deadline": "a missed entry runs once, however late",
     "broker_read_url": "workers connect to broker_url",
     "broker_use_ssl": _TLS,
+    "task_acks_on_failure": _STAYS_FAILED,
     "task_acks_on_failure_or_timeout": _STAYS_FAILED,
+    "task_acks_on_timeout": _STAYS_FAILED,
     "task_publish_retry": "a publish is retried for the transport option `timeout`",
     "task_publish_retry_policy": "a publish is retried for the transport option `timeout`",
     "task_reject_on_worker_lost": _ALWAYS_LATE,
@@ -32,6 +35,7 @@ _IGNORED = {
     "worker_logfile": "redirect the worker's output, or add a handler in after_setup_logger",
     "worker_pidfile": "let the supervisor track the process",
     "worker_pool": "use --processes, or --slots for threads",
+    "worker_pool_start_method": "use --start-method",
     "worker_proc_alive_timeout": "a child may take any time to start; the log names a slow one",
     "worker_redirect_stdouts_level": "`print` writes to the worker's output; use a logger",
     "worker_send_task_events": _CONSOLE,
@@ -80,6 +84,12 @@ def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
         name for name, task in tasks if task.acks_late and task.acks_on_failure_or_timeout is False
     ]:
         yield f"acks_on_failure_or_timeout is ignored ({', '.join(names)}): {_STAYS_FAILED}"
+    for option in "acks_on_failure", "acks_on_timeout":
+        unacked = [name for name, task in tasks if getattr(task, option, None) is False]
+        if names := [name for name in unacked if app.tasks[name].acks_late]:
+            yield f"{option} is ignored ({', '.join(names)}): {_STAYS_FAILED}"
+    if names := [name for name, task in tasks if getattr(task, "retry_on_worker_lost", False)]:
+        yield f"retry_on_worker_lost is ignored ({', '.join(names)}): {_ALWAYS_LATE}"
     if not has_processes and any(task.time_limit or task.soft_time_limit for _, task in tasks):
         yield "time limits are not enforced with --slots: use --processes"
 

@@ -73,7 +73,8 @@ class Channel(virtual.Channel):
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
         kombu_connection = connection.client
-        self._app = find_app(kombu_connection.hostname)
+        self._url = kombu_connection.hostname
+        self._app = find_app(self._url)
         if self._app.conf.broker_write_url == kombu_connection.hostname:
             broker_of(self._app)
         self._broker = read_broker(kombu_connection.hostname, kombu_connection.transport_options)
@@ -88,6 +89,8 @@ class Channel(virtual.Channel):
         """Submits a task or performs a remote control command."""
         if _IS_MUTED.get():
             return
+        if (app := find_app(self._url)).conf.broker_write_url == self._url:
+            self._app = app
         if exchange.endswith(".pidbox"):
             self._control(message)
         elif exchange != self._app.conf.event_exchange:  # Events have no consumers.
