@@ -66,7 +66,7 @@ type workerConnection struct {
 
 	mu           sync.Mutex
 	drainEndsAt  instant // Zero until a stop.
-	isDelayStale bool    // The drain's end has changed since the last decision.
+	isDelayStale bool    // The drain's end has changed since the last connection began.
 	isClosing    bool
 	isOver       bool
 	isEnded      bool
@@ -108,6 +108,9 @@ func (c *workerConnection) run() {
 		var what event
 		switch next := next.(type) {
 		case connect:
+			c.mu.Lock()
+			c.isDelayStale = false
+			c.mu.Unlock()
 			what = c.attempt(next.endpoint, next.maySendToken)
 		case wait:
 			what = c.await(next.until)
@@ -132,7 +135,6 @@ func (c *workerConnection) mayEnd() bool {
 func (c *workerConnection) decide(what event) decision {
 	c.policy.timeLeft = c.session.timeLeft(c.clock())
 	c.mu.Lock()
-	c.isDelayStale = false
 	if c.drainEndsAt != 0 {
 		c.policy.timeLeft = min(c.policy.timeLeft, max(c.drainEndsAt-c.clock(), time.Nanosecond))
 	}
@@ -153,14 +155,17 @@ func (c *workerConnection) decide(what event) decision {
 
 func (c *workerConnection) await(until instant) event {
 	for left := until - c.clock(); left > 0; left = until - c.clock() {
+		c.mu.Lock()
+		isStale := c.isDelayStale // The stop may have begun just before this delay.
+		c.mu.Unlock()
+		if isStale && !c.session.isSettled() {
+			break
+		}
 		timer := time.NewTimer(left)
 		select {
 		case <-timer.C:
 		case <-c.wake:
-			c.mu.Lock()
-			isStale := c.isDelayStale
-			c.mu.Unlock()
-			if c.mayEnd() || (isStale && !c.session.isSettled()) {
+			if c.mayEnd() {
 				left = 0
 			}
 		}

@@ -214,7 +214,7 @@ class WorkerConnection:
         while not self._may_end():
             match decision:
                 case Connect(endpoint, may_send_token):
-                    self.is_registering = True
+                    self.is_registering, self._is_delay_stale = True, False
                     event = self._attempt(endpoint, may_send_token)
                     self.is_registering = False
                 case Delay(until):
@@ -230,7 +230,6 @@ class WorkerConnection:
         return self._is_over or (self._is_closing and not self._session.owes_server)
 
     def _next(self, event: Event) -> Decision:
-        self._is_delay_stale = False
         now = self._clock()
         self._policy.time_left = min(self._session.time_left(now), self._drain_ends_at - now)
         decision = self._policy.decide(event, now)
@@ -241,9 +240,12 @@ class WorkerConnection:
 
     def _await(self, until: float) -> Event:
         while (left := until - self._clock()) > 0:
+            # The stop may have begun just before this delay.
+            if self._is_delay_stale and self._session.owes_server:
+                break
             if self._wake.wait(left):
                 self._wake.clear()
-                if self._may_end() or (self._is_delay_stale and self._session.owes_server):
+                if self._may_end():
                     break
         return Elapsed()
 
