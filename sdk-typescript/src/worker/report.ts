@@ -23,7 +23,8 @@ const NO_DETAILS = {
 
 /** WP-94: only a server that does not know snoozes shows the message. */
 function snoozeOf(text: string): Pick<Fail, "message" | "snooze"> {
-  const reason = cleanMessage(text.slice(0, SNOOZE_REASON_MAX));
+  const characters = Array.from(text.slice(0, 2 * SNOOZE_REASON_MAX));
+  const reason = cleanMessage(characters.slice(0, SNOOZE_REASON_MAX).join(""));
   return { message: reason ? `${SNOOZE_COUNTS}: ${reason}` : SNOOZE_COUNTS, snooze: { reason } };
 }
 
