@@ -81,6 +81,7 @@ type session struct {
 	register        *pb.Register
 	write           func(*pb.WorkerMessage)
 	token           []byte
+	resumes         uint64
 	version         uint32
 	ttl             time.Duration
 	reportTTL       time.Duration // The shortest TTL since the registration.
@@ -137,7 +138,8 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 		register.Slots, register.MaxSlots = 0, register.Slots
 	}
 	if len(s.token) > 0 {
-		register.Resume = &pb.Resume{SessionToken: s.token}
+		s.resumes++
+		register.Resume = &pb.Resume{SessionToken: s.token, Number: s.resumes}
 		for lease := range s.runs {
 			register.Resume.Leases = append(register.Resume.Leases, lease)
 		}

@@ -1177,15 +1177,32 @@ def test_lost_answer_to_an_idle_worker_costs_no_attempt() -> None:
     """Its session was forgotten, and the next one got a lease that never arrived."""
     world = World()
     session = world.join()
-    token = Resume(b"token-%d" % session, ())
+    token = b"token-%d" % session
     world.lose(session)
     task = world.add(spec())
-    session = world.join(resume=token)
+    session = world.join(resume=Resume(token, (), 1))
     assert world.status(task) == Status.RUNNING
     world.lose(session)
-    session = world.join(resume=token)
+    session = world.join(resume=Resume(token, (), 2))
     world.report(session, Completed(world.lease(session).lease, b"", ""))
     assert (world.status(task), world.view(task).attempt) == (Status.SUCCEEDED, 1)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_late_registration_takes_no_lease_from_a_later_one(is_busy: bool) -> None:
+    """A proxy delivers it after the worker has given up on that stream."""
+    world = World()
+    first = world.join(slots=2)
+    token, held = b"token-%d" % first, ()
+    if is_busy:
+        world.add(spec())
+        held = (world.lease(first).lease,)
+    world.lose(first)
+    live = world.join(slots=2, resume=Resume(token, held, 2))
+    task = world.add(spec())
+    late = world.join(slots=2, resume=Resume(token, held, 1))
+    assert (list(world.dropped), late in world.joined) == ([late], False)
+    assert world.engine._state.tasks.live[task].session == live
 
 
 @pytest.mark.parametrize("when", ["before", "during"])
@@ -1230,7 +1247,7 @@ def test_token_that_does_not_fit_adopts_nothing(wrong: str) -> None:
     answer = world.joined[new]
     assert isinstance(answer, effects.Joined)
     assert answer.adopted == ()
-    assert answer.token == {"protocol": b"", "token": b"token-%d" % new}.get(wrong, token)
+    assert answer.token == (b"" if wrong == "protocol" else b"token-%d" % new)
     assert not world.dropped
     assert world.engine._state.tasks.live[task].session == old
 

@@ -513,7 +513,10 @@ type Resume struct {
 	// From the Registered of that session. One that is wrong or too old adopts nothing.
 	SessionToken []byte `protobuf:"bytes,1,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
 	// Every lease, running or finished, whose report has no receipt yet.
-	Leases        []uint64 `protobuf:"varint,2,rep,packed,name=leases,proto3" json:"leases,omitempty"`
+	Leases []uint64 `protobuf:"varint,2,rep,packed,name=leases,proto3" json:"leases,omitempty"`
+	// Higher in each Register of this worker, so that one that arrives late displaces no later stream.
+	// 0: not counted.
+	Number        uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -560,6 +563,13 @@ func (x *Resume) GetLeases() []uint64 {
 		return x.Leases
 	}
 	return nil
+}
+
+func (x *Resume) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
 }
 
 // A heartbeat for one lease.
@@ -3543,10 +3553,11 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\tmax_slots\x18\x14 \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bmaxSlots\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"E\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"g\n" +
 	"\x06Resume\x12#\n" +
 	"\rsession_token\x18\x01 \x01(\fR\fsessionToken\x12\x16\n" +
-	"\x06leases\x18\x02 \x03(\x04R\x06leases\"!\n" +
+	"\x06leases\x18\x02 \x03(\x04R\x06leases\x12 \n" +
+	"\x06number\x18\x03 \x01(\x04B\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\x06number\"!\n" +
 	"\tHeartbeat\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x04R\x05lease\"[\n" +
 	"\bComplete\x12\x14\n" +

@@ -4281,6 +4281,10 @@ pub struct Resume {
     /// Every lease, running or finished, whose report has no receipt yet.
     #[prost(uint64, repeated, tag="2")]
     pub leases: ::prost::alloc::vec::Vec<u64>,
+    /// Higher in each Register of this worker, so that one that arrives late displaces no later stream.
+    /// 0: not counted.
+    #[prost(uint64, tag="3")]
+    pub number: u64,
 }
 /// A heartbeat for one lease.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -228,7 +228,7 @@ impl<T: 'static> Wait<T> {
             _ => {
                 self.problem = Some(
                     "only a receive can have a timeout; give a subtask one in its spec".to_owned(),
-                )
+                );
             }
         }
         self

@@ -74,6 +74,7 @@ export class Session {
   readonly #register: Register;
   #write: ((message: WorkerMessage) => void) | undefined;
   #token: Uint8Array = new Uint8Array(0);
+  #resumes = 0n;
   #version = PROTOCOL_VERSION;
   /** Called once, when a server is too old for the code and details of a failure (WP-93). */
   onCodesLost: (() => void) | undefined;
@@ -153,7 +154,10 @@ export class Session {
     this.#openedAt = now;
     this.sawNotLeader = false;
     const leases = [...this.#attempts.keys(), ...this.#unconfirmedEnds().map(({ lease }) => lease)];
-    const resume = this.#token.length > 0 ? { sessionToken: this.#token, leases } : undefined;
+    const resume =
+      this.#token.length > 0
+        ? { sessionToken: this.#token, leases, number: (this.#resumes += 1n) }
+        : undefined;
     // The server would fill the slots before a SetSlots could correct them.
     const slots = this.#isDraining ? 0 : this.#register.slots;
     const value = { ...this.#register, ...declared, slots, resume };

@@ -104,6 +104,7 @@ class WorkerSession:
         self._lock = threading.Lock()
         self._write: Write | None = None
         self._token = b""
+        self._resumes = 0
         self._version = PROTOCOL_VERSION
         self._has_warned_of_codes = False
         self._ttl = LEASE_TTL_S
@@ -173,7 +174,8 @@ class WorkerSession:
             message.register.slots = self._opening_slots = 0 if self._is_draining else self._slots
             if self._token:
                 resume = message.register.resume
-                resume.session_token = self._token
+                self._resumes += 1
+                resume.session_token, resume.number = self._token, self._resumes
                 resume.leases.extend(self._runs)
                 resume.leases.extend(lease for lease, _, _ in self._unconfirmed_ends())
             self._opened_at = now

@@ -100,6 +100,7 @@ pub(crate) struct Session {
     register: proto::Register,
     send_queue: Option<SendQueue>,
     token: Bytes,
+    resumes: u64,
     version: u32,
     has_warned_of_codes: bool,
     has_warned_of_prefetch: bool,
@@ -146,6 +147,7 @@ impl Session {
             register,
             send_queue: None,
             token: Bytes::new(),
+            resumes: 0,
             version: PROTOCOL_VERSION,
             has_warned_of_codes: false,
             has_warned_of_prefetch: false,
@@ -192,10 +194,12 @@ impl Session {
             register.max_slots = std::mem::take(&mut register.slots);
         }
         if !self.token.is_empty() {
+            self.resumes += 1;
             let finished = self.unconfirmed_ends().map(|origin| origin.lease);
             register.resume = Some(proto::Resume {
                 session_token: self.token.clone(),
                 leases: self.runs.keys().copied().chain(finished).collect(),
+                number: self.resumes,
             });
         }
         self.opened_at = now;

@@ -279,8 +279,13 @@ class Resume(_message.Message):
 
     SESSION_TOKEN_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     session_token: _builtins.bytes
     """From the Registered of that session. One that is wrong or too old adopts nothing."""
+    number: _builtins.int
+    """Higher in each Register of this worker, so that one that arrives late displaces no later stream.
+    0: not counted.
+    """
     @_builtins.property
     def leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Every lease, running or finished, whose report has no receipt yet."""
@@ -290,10 +295,11 @@ class Resume(_message.Message):
         *,
         session_token: _builtins.bytes = ...,
         leases: _abc.Iterable[_builtins.int] | None = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leases", b"leases", "session_token", b"session_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leases", b"leases", "number", b"number", "session_token", b"session_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -613,10 +613,15 @@ class JournalRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class Resume(msgspec.Struct, frozen=True, gc=False):
-    """A worker's previous session: its token, and the leases that have no receipt."""
+    """A worker's previous session: its token, and the leases that have no receipt.
+
+    Attributes:
+        number: Higher in each registration of the worker; 0 if it does not count them.
+    """
 
     token: bytes
     leases: tuple[int, ...]
+    number: int = 0
 
 
 class ScheduleVersion(msgspec.Struct, frozen=True):

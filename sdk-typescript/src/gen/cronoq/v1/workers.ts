@@ -181,6 +181,11 @@ export interface Resume {
   sessionToken: Uint8Array;
   /** Every lease, running or finished, whose report has no receipt yet. */
   leases: bigint[];
+  /**
+   * Higher in each Register of this worker, so that one that arrives late displaces no later stream.
+   * 0: not counted.
+   */
+  number: bigint;
 }
 
 /** A heartbeat for one lease. */
@@ -1469,7 +1474,7 @@ export const Register_LabelsEntry: MessageFns<Register_LabelsEntry> = {
 };
 
 function createBaseResume(): Resume {
-  return { sessionToken: new Uint8Array(0), leases: [] };
+  return { sessionToken: new Uint8Array(0), leases: [], number: 0n };
 }
 
 export const Resume: MessageFns<Resume> = {
@@ -1486,6 +1491,12 @@ export const Resume: MessageFns<Resume> = {
         writer.uint64(v);
       }
       writer.join();
+    }
+    if (message.number !== 0n) {
+      if (BigInt.asUintN(64, message.number) !== message.number) {
+        throw new globalThis.Error("value provided for field message.number of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.number);
     }
     return writer;
   },
@@ -1529,6 +1540,14 @@ export const Resume: MessageFns<Resume> = {
 
             break;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.number = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1548,6 +1567,7 @@ export const Resume: MessageFns<Resume> = {
     const message = createBaseResume();
     message.sessionToken = object.sessionToken ?? new Uint8Array(0);
     message.leases = object.leases?.map((e) => BigInt(e)) || [];
+    message.number = (object.number !== undefined && object.number !== null) ? BigInt(object.number) : 0n;
     return message;
   },
 };

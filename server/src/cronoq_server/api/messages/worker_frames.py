@@ -117,7 +117,7 @@ def read_register(
     resume = None
     if version >= BATCHES_SINCE and message.HasField("resume"):
         token = message.resume.session_token[: validators.TOKEN_MAX]
-        resume = Resume(token, tuple(message.resume.leases))
+        resume = Resume(token, tuple(message.resume.leases), message.resume.number)
     return Registration(
         pool=reader.pool(message.pool, "register.pool"),
         slots=message.slots,

@@ -360,6 +360,7 @@ class Session:
         "renewed_ms",
         "reports_requests",
         "reports_seen",
+        "resume_number",
         "sdk",
         "stuck",
         "suspect",
@@ -412,6 +413,7 @@ class Session:
         self.named_at: dict[int, int] = {}
         self.unrecorded: dict[int, None] = {}
         self.holder = b""
+        self.resume_number = 0
         self.last_lease = 0
         self.unresponsive = False
         self.outage = ""

@@ -50,6 +50,9 @@ def joined(unit: UnitOfWork, event: WorkerJoined) -> None:
         refusal = Refusal(ErrorReason.POOL_UNKNOWN, f"pool: there is no pool {event.pool!r}")
         unit.effects.append(NotJoined(event.session, refusal))
         return
+    if _is_overtaken(state, event):
+        unit.effects.append(Dropped(event.session))
+        return
     session = Session(
         number=event.session,
         pool=event.pool,
@@ -128,6 +131,17 @@ def _holder(token: bytes, event: WorkerJoined) -> bytes:
     return prefix + blake2b(identity, digest_size=HOLDER_BYTES - len(prefix)).digest()
 
 
+def _is_overtaken(state: State, event: WorkerJoined) -> bool:
+    """Whether the worker has registered again since, while this message was stuck in a proxy.
+
+    It would end the live stream, and give back the running leases that it cannot name.
+    """
+    if event.resume is None:
+        return False
+    number = state.workers.holders.get(_holder(event.resume.token, event))
+    return number is not None and event.resume.number < state.workers.sessions[number].resume_number
+
+
 def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[int, ...]:
     """Takes over the session that the token names: the leases that both sides know of."""
     resume = event.resume
@@ -138,8 +152,9 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
     number = state.workers.holders.get(_holder(resume.token, event))
     # The token stays, also if its idle session is forgotten: should this answer be lost as well,
     # the worker comes back with the one it has, and the leases sent meanwhile are given back.
-    if number is not None or len(resume.token) == len(event.token):
-        session.token = resume.token
+    # That needs a numbered registration, or a late one could displace the new session.
+    if number is not None or (resume.number and len(resume.token) == len(event.token)):
+        session.token, session.resume_number = resume.token, resume.number
     if number is None:
         return ()
     old = state.workers.sessions[number]
