@@ -38,7 +38,7 @@ from cronoq.steps._meaning import meaning_of
 from ._backend import METADATA_KEY, StepBackend
 from ._deps import deps_log
 from ._failures import FAILURES, deciding_failures
-from ._foreign import AGENT_PACKAGES
+from ._foreign import AGENT_PACKAGES, warn_once
 from ._live_output import emit_text
 from ._names import current_names, scope
 from ._outcomes import execute_tool, process_output
@@ -154,7 +154,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         effects = super()._failed_unit_side_effects(error)  # type: ignore[misc,unused-ignore]
         if effects is None or not isinstance(error, StepFailedError):
             return effects
-        doubt(
+        warn_once(
             f"what a call of agent {self.name!r} enqueued or emitted before it failed for good is "
             "dropped; do that in the hook that recovers"
         )
