@@ -18,12 +18,9 @@ _RATE_LIMIT = "limit the pool's `max`, or submit the task natively with a token 
 _STAYS_FAILED = "a failed task stays failed until it is redriven"
 _TLS = "use a cronoqs:// URL and the transport option `tls`"
 _IGNORED = {
-    "beat_cron_starting_deadline": "a missed entry runs once, however late",
     "broker_read_url": "workers connect to broker_url",
     "broker_use_ssl": _TLS,
-    "task_acks_on_failure": _STAYS_FAILED,
     "task_acks_on_failure_or_timeout": _STAYS_FAILED,
-    "task_acks_on_timeout": _STAYS_FAILED,
     "task_publish_retry": "a publish is retried for the transport option `timeout`",
     "task_publish_retry_policy": "a publish is retried for the transport option `timeout`",
     "task_reject_on_worker_lost": _ALWAYS_LATE,
@@ -57,6 +54,8 @@ def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
     for name, replacement in _IGNORED.items():
         if app.conf.get(name) != DEFAULTS.get(name):
             yield f"{name} is ignored: {replacement}"
+    if app.conf.get("beat_cron_starting_deadline") and broker_of(app).options.schedules:
+        yield "beat_cron_starting_deadline is ignored: a missed entry runs once, however late"
     if multiplier_of(app) != 1 and at_most_once_tasks(app):
         yield f"worker_prefetch_multiplier is ignored: {AT_MOST_ONCE}"
     if os.getenv("REMAP_SIGTERM"):
@@ -84,11 +83,13 @@ def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
         name for name, task in tasks if task.acks_late and task.acks_on_failure_or_timeout is False
     ]:
         yield f"acks_on_failure_or_timeout is ignored ({', '.join(names)}): {_STAYS_FAILED}"
+    late = [item for item in tasks if item[1].acks_late and item[0] not in names]
     for option in "acks_on_failure", "acks_on_timeout":
-        unacked = [name for name, task in tasks if getattr(task, option, None) is False]
-        if names := [name for name in unacked if app.tasks[name].acks_late]:
+        if names := [name for name, task in late if getattr(task, option, None) is False]:
             yield f"{option} is ignored ({', '.join(names)}): {_STAYS_FAILED}"
-    if names := [name for name, task in tasks if getattr(task, "retry_on_worker_lost", False)]:
+    if not app.conf.get("task_retry_on_worker_lost") and (
+        names := [name for name, task in tasks if getattr(task, "retry_on_worker_lost", False)]
+    ):
         yield f"retry_on_worker_lost is ignored ({', '.join(names)}): {_ALWAYS_LATE}"
     if not has_processes and any(task.time_limit or task.soft_time_limit for _, task in tasks):
         yield "time limits are not enforced with --slots: use --processes"

@@ -89,8 +89,7 @@ class Channel(virtual.Channel):
         """Submits a task or performs a remote control command."""
         if _IS_MUTED.get():
             return
-        if (app := find_app(self._url)).conf.broker_write_url == self._url:
-            self._app = app
+        self._follow_caller()
         if exchange.endswith(".pidbox"):
             self._control(message)
         elif exchange != self._app.conf.event_exchange:  # Events have no consumers.
@@ -105,6 +104,10 @@ class Channel(virtual.Channel):
                     kept = outbox.rescheduled_priority(message, self._max_priority)
                     task = replace(task, priority=kept or task.priority)
                 publish(self._broker, task)
+
+    def _follow_caller(self) -> None:
+        if (app := find_app(self._url)).conf.broker_write_url == self._url:
+            self._app = app
 
     def _route(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
@@ -210,6 +213,7 @@ class Channel(virtual.Channel):
 
     def basic_consume(self, queue: str, *arguments: Any, **options: Any) -> None:
         """Refuses all consumers but that of the replies to a command."""
+        self._follow_caller()
         if not queue.endswith(f".reply.{self._app.conf.control_exchange}.pidbox"):
             raise UnsupportedError(_NO_CONSUMERS)
         super().basic_consume(queue, *arguments, **options)
