@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"crypto/rand"
 	"log/slog"
 	"slices"
 	"sync"
@@ -23,6 +24,7 @@ const (
 	protocolVersion   = 8
 	receiptsSince     = 4 // Older servers know no batches, receipts or resume.
 	leaseTTLDefault   = 30 * time.Second
+	proposedTokenBytes = 16
 	beatsPerTTL       = 3
 	progressInterval  = time.Second
 	progressBytesMax  = 1024
@@ -81,7 +83,8 @@ type session struct {
 	register        *pb.Register
 	write           func(*pb.WorkerMessage)
 	token           []byte
-	resumes         uint64
+	proposedToken []byte // Nil once the server has answered.
+	openings uint64
 	version         uint32
 	ttl             time.Duration
 	reportTTL       time.Duration // The shortest TTL since the registration.
@@ -122,10 +125,12 @@ type session struct {
 }
 
 func newSession(register *pb.Register, maxMessageBytes int) *session {
+	proposedToken := make([]byte, proposedTokenBytes)
+	rand.Read(proposedToken) // Never fails; it ends the program where there is no randomness.
 	return &session{
 		register: register, maxMessageBytes: maxMessageBytes, version: protocolVersion,
 		ttl: leaseTTLDefault, runs: map[uint64]*runningAttempt{}, recentSet: map[uint64]struct{}{},
-		feeds: feedWriter{feeds: map[feedKey]*feedBuffer{}},
+		feeds: feedWriter{feeds: map[feedKey]*feedBuffer{}}, proposedToken: proposedToken,
 	}
 }
 
@@ -137,9 +142,11 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 	if s.isDraining { // The server would fill the slots before a SetSlots could correct them.
 		register.Slots, register.MaxSlots = 0, register.Slots
 	}
-	if len(s.token) > 0 {
-		s.resumes++
-		register.Resume = &pb.Resume{SessionToken: s.token, Number: s.resumes}
+	s.openings++
+	if s.proposedToken != nil {
+		register.Proposal = &pb.Resume{SessionToken: s.proposedToken, Number: s.openings}
+	} else if len(s.token) > 0 {
+		register.Resume = &pb.Resume{SessionToken: s.token, Number: s.openings}
 		for lease := range s.runs {
 			register.Resume.Leases = append(register.Resume.Leases, lease)
 		}
@@ -171,7 +178,7 @@ func (s *session) accepted(
 		s.subtaskVersion = max(s.version, 7)
 	}
 	s.isPrefetching = s.register.GetPrefetch() > 0 && answer.GetPrefetch() > 0
-	s.token = answer.GetSessionToken()
+	s.token, s.proposedToken = answer.GetSessionToken(), nil
 	s.ttl = leaseTTLDefault
 	if answer.LeaseTtlS != nil {
 		s.ttl = min(durationOf(answer.GetLeaseTtlS()), forever)

@@ -353,6 +353,29 @@
     - ready: true
     - no_fact: gave_up
 
+- name: registrations-are-numbered
+  title: A worker proposes its first token and counts its registrations, in case one is lost or late
+  levels: [resume]
+  languages: [python, go, typescript, rust]
+  because: The protocol only recommends it
+  rules: [WP-30]
+  steps:
+    - worker: {}
+    - stream: a
+      register: {proposal: {session_token: {size: 16}, number: 1}, resume: {absent: true}}
+    - end: s
+      code: UNAVAILABLE
+    - stream: a
+      register: {proposal: {session_token: {size: 16}, number: {at_least: 2}}}
+      accept: {}
+    - fact: connected
+    - end: s
+      code: UNAVAILABLE
+    - stream: a
+      register:
+        proposal: {absent: true}
+        resume: {session_token: token-1, number: {at_least: 3}}
+
 - name: resume-adopts-all
   title: Adopted leases run on as if nothing had happened
   levels: [resume]

@@ -1,6 +1,7 @@
 //! Random numbers from the standard library's randomly seeded hash keys.
 //!
-//! Good enough for jitter and unique keys, and saves a dependency. Never used for secrets.
+//! Good enough for jitter, unique keys and session tokens, which only work with the worker's own
+//! credential. It saves a dependency.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, SystemTime};

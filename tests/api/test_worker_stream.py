@@ -318,6 +318,19 @@ async def test_forged_token_adopts_nothing(edge: Edge) -> None:
     await worker.close()
 
 
+async def test_lost_answer_to_the_first_registration_costs_no_attempt(edge: Edge) -> None:
+    """The lease behind it is given back to the worker that proposes the same token again."""
+    await edge.submit()
+    token = bytes(range(16))
+    unheard = await edge.worker(proposal=workers_pb2.Resume(session_token=token, number=1))
+    await unheard.leases(1)
+    again = await edge.worker(proposal=workers_pb2.Resume(session_token=token, number=2))
+    (lease,) = await again.leases(1)
+    assert lease.attempt == 1
+    await to_the_end(unheard.stream)
+    await again.close()
+
+
 async def test_resume_ends_the_previous_stream(edge: Edge) -> None:
     """Two streams never hold one session: the older one is closed."""
     await edge.submit()

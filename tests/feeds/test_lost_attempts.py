@@ -95,6 +95,16 @@ async def test_another_worker_repeats_the_number(file, feed):
         await assert_refused(read(edge, task, feed, attempt=1, after=3, wait_s=0))
 
 
+async def test_new_worker_that_proposes_a_token_is_not_held_back(file):
+    """It has no entries of a lost run, and still finds a session whose answer it missed."""
+    async with after_a_lost_attempt(file) as (edge, _, _):
+        for number in (1, 2):
+            proposal = workers_pb2.Resume(session_token=bytes(range(16)), number=number)
+            writer = Writer(await edge.worker(proposal=proposal))
+            await writer.lease()
+            assert writer.held.attempt == 1
+
+
 @pytest.mark.parametrize("feed", [LOG, LIVE])
 async def test_the_worker_of_the_lost_run_gets_the_next_number(file, feed, monkeypatch):
     """Its old handler may write on beside the new one."""

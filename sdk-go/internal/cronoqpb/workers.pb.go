@@ -332,7 +332,11 @@ type Register struct {
 	Keepalives bool `protobuf:"varint,19,opt,name=keepalives,proto3" json:"keepalives,omitempty"`
 	// The most slots that it may ask for later. It would start prefetched leases in those at once, so a
 	// pool with a `max` sends none while it has fewer. 0: the same as `slots`.
-	MaxSlots      uint32 `protobuf:"varint,20,opt,name=max_slots,json=maxSlots,proto3" json:"max_slots,omitempty"`
+	MaxSlots uint32 `protobuf:"varint,20,opt,name=max_slots,json=maxSlots,proto3" json:"max_slots,omitempty"`
+	// Instead of `resume`, until the worker has had a Registered: 16 random bytes as the token, the same
+	// each time, and a `number`. If the answer is lost, the next Register thus finds the session, whose
+	// leases are given back at no cost. Absent: the server chooses the token.
+	Proposal      *Resume `protobuf:"bytes,21,opt,name=proposal,proto3" json:"proposal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -505,6 +509,13 @@ func (x *Register) GetMaxSlots() uint32 {
 		return x.MaxSlots
 	}
 	return 0
+}
+
+func (x *Register) GetProposal() *Resume {
+	if x != nil {
+		return x.Proposal
+	}
+	return nil
 }
 
 // The disconnected session that a worker wants to resume.
@@ -3524,7 +3535,7 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\x05feeds\x18\n" +
 	" \x01(\v2\x10.cronoq.v1.FeedsH\x00R\x05feeds\x124\n" +
 	"\x12next_message_bytes\x18\v \x01(\rB\x04\xa0\x9f\x19\bH\x00R\x10nextMessageBytesB\t\n" +
-	"\amessage\"\x80\a\n" +
+	"\amessage\"\xb9\a\n" +
 	"\bRegister\x12\x12\n" +
 	"\x04pool\x18\x01 \x01(\tR\x04pool\x12\x14\n" +
 	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x1f\n" +
@@ -3550,7 +3561,8 @@ const file_cronoq_v1_workers_proto_rawDesc = "" +
 	"\n" +
 	"keepalives\x18\x13 \x01(\bB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\n" +
 	"keepalives\x12%\n" +
-	"\tmax_slots\x18\x14 \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bmaxSlots\x1a9\n" +
+	"\tmax_slots\x18\x14 \x01(\rB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bmaxSlots\x127\n" +
+	"\bproposal\x18\x15 \x01(\v2\x11.cronoq.v1.ResumeB\b\xa0\x9f\x19\b\xa8\x9f\x19\x01R\bproposal\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"g\n" +
@@ -3897,62 +3909,63 @@ var file_cronoq_v1_workers_proto_depIdxs = []int32{
 	2,  // 11: cronoq.v1.Register.resume:type_name -> cronoq.v1.Resume
 	38, // 12: cronoq.v1.Register.declarations:type_name -> cronoq.v1.KindDeclaration
 	39, // 13: cronoq.v1.Register.schedule_declarations:type_name -> cronoq.v1.RecurringRequest
-	7,  // 14: cronoq.v1.Fail.step_retry:type_name -> cronoq.v1.StepRetry
-	40, // 15: cronoq.v1.Fail.failure:type_name -> cronoq.v1.FailureInfo
-	6,  // 16: cronoq.v1.Fail.snooze:type_name -> cronoq.v1.Snooze
-	41, // 17: cronoq.v1.StepRetry.policy:type_name -> cronoq.v1.RetryPolicy
-	12, // 18: cronoq.v1.Reports.reports:type_name -> cronoq.v1.Report
-	4,  // 19: cronoq.v1.Report.complete:type_name -> cronoq.v1.Complete
-	5,  // 20: cronoq.v1.Report.fail:type_name -> cronoq.v1.Fail
-	9,  // 21: cronoq.v1.Report.nack:type_name -> cronoq.v1.Nack
-	10, // 22: cronoq.v1.Report.cancelled:type_name -> cronoq.v1.Cancelled
-	28, // 23: cronoq.v1.Report.record:type_name -> cronoq.v1.StepRecord
-	30, // 24: cronoq.v1.Report.suspend:type_name -> cronoq.v1.Suspend
-	27, // 25: cronoq.v1.Report.completes:type_name -> cronoq.v1.CompleteColumns
-	29, // 26: cronoq.v1.Report.restart:type_name -> cronoq.v1.Restart
-	14, // 27: cronoq.v1.Heartbeats.progress:type_name -> cronoq.v1.LeaseProgress
-	42, // 28: cronoq.v1.LeaseProgress.progress:type_name -> cronoq.v1.Progress
-	16, // 29: cronoq.v1.ServerMessage.registered:type_name -> cronoq.v1.Registered
-	17, // 30: cronoq.v1.ServerMessage.lease:type_name -> cronoq.v1.Lease
-	20, // 31: cronoq.v1.ServerMessage.abort:type_name -> cronoq.v1.Abort
-	23, // 32: cronoq.v1.ServerMessage.shutdown:type_name -> cronoq.v1.Shutdown
-	19, // 33: cronoq.v1.ServerMessage.leases:type_name -> cronoq.v1.LeaseBatch
-	21, // 34: cronoq.v1.ServerMessage.aborts:type_name -> cronoq.v1.AbortBatch
-	22, // 35: cronoq.v1.ServerMessage.receipt:type_name -> cronoq.v1.Receipt
-	26, // 36: cronoq.v1.ServerMessage.lease_columns:type_name -> cronoq.v1.LeaseColumns
-	22, // 37: cronoq.v1.ServerMessage.attached_receipt:type_name -> cronoq.v1.Receipt
-	43, // 38: cronoq.v1.Registered.refused_declarations:type_name -> cronoq.v1.RefusedDeclaration
-	36, // 39: cronoq.v1.Lease.tags:type_name -> cronoq.v1.Lease.TagsEntry
-	44, // 40: cronoq.v1.Lease.priority:type_name -> cronoq.v1.Priority
-	37, // 41: cronoq.v1.Lease.trace_context:type_name -> cronoq.v1.Lease.TraceContextEntry
-	42, // 42: cronoq.v1.Lease.last_progress:type_name -> cronoq.v1.Progress
-	45, // 43: cronoq.v1.Lease.entries:type_name -> cronoq.v1.JournalEntry
-	18, // 44: cronoq.v1.Lease.last_attempt:type_name -> cronoq.v1.LastAttempt
-	17, // 45: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
-	20, // 46: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
-	46, // 47: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
-	40, // 48: cronoq.v1.Output.failure:type_name -> cronoq.v1.FailureInfo
-	17, // 49: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
-	44, // 50: cronoq.v1.LeaseColumns.priorities:type_name -> cronoq.v1.Priority
-	47, // 51: cronoq.v1.LeaseColumns.tags:type_name -> cronoq.v1.MapColumn
-	47, // 52: cronoq.v1.LeaseColumns.trace_contexts:type_name -> cronoq.v1.MapColumn
-	48, // 53: cronoq.v1.StepRecord.compensation:type_name -> cronoq.v1.TaskSpec
-	40, // 54: cronoq.v1.StepRecord.failure_info:type_name -> cronoq.v1.FailureInfo
-	31, // 55: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
-	48, // 56: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
-	34, // 57: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
-	49, // 58: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
-	0,  // 59: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
-	24, // 60: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
-	32, // 61: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
-	15, // 62: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
-	25, // 63: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
-	50, // 64: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
-	62, // [62:65] is the sub-list for method output_type
-	59, // [59:62] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	2,  // 14: cronoq.v1.Register.proposal:type_name -> cronoq.v1.Resume
+	7,  // 15: cronoq.v1.Fail.step_retry:type_name -> cronoq.v1.StepRetry
+	40, // 16: cronoq.v1.Fail.failure:type_name -> cronoq.v1.FailureInfo
+	6,  // 17: cronoq.v1.Fail.snooze:type_name -> cronoq.v1.Snooze
+	41, // 18: cronoq.v1.StepRetry.policy:type_name -> cronoq.v1.RetryPolicy
+	12, // 19: cronoq.v1.Reports.reports:type_name -> cronoq.v1.Report
+	4,  // 20: cronoq.v1.Report.complete:type_name -> cronoq.v1.Complete
+	5,  // 21: cronoq.v1.Report.fail:type_name -> cronoq.v1.Fail
+	9,  // 22: cronoq.v1.Report.nack:type_name -> cronoq.v1.Nack
+	10, // 23: cronoq.v1.Report.cancelled:type_name -> cronoq.v1.Cancelled
+	28, // 24: cronoq.v1.Report.record:type_name -> cronoq.v1.StepRecord
+	30, // 25: cronoq.v1.Report.suspend:type_name -> cronoq.v1.Suspend
+	27, // 26: cronoq.v1.Report.completes:type_name -> cronoq.v1.CompleteColumns
+	29, // 27: cronoq.v1.Report.restart:type_name -> cronoq.v1.Restart
+	14, // 28: cronoq.v1.Heartbeats.progress:type_name -> cronoq.v1.LeaseProgress
+	42, // 29: cronoq.v1.LeaseProgress.progress:type_name -> cronoq.v1.Progress
+	16, // 30: cronoq.v1.ServerMessage.registered:type_name -> cronoq.v1.Registered
+	17, // 31: cronoq.v1.ServerMessage.lease:type_name -> cronoq.v1.Lease
+	20, // 32: cronoq.v1.ServerMessage.abort:type_name -> cronoq.v1.Abort
+	23, // 33: cronoq.v1.ServerMessage.shutdown:type_name -> cronoq.v1.Shutdown
+	19, // 34: cronoq.v1.ServerMessage.leases:type_name -> cronoq.v1.LeaseBatch
+	21, // 35: cronoq.v1.ServerMessage.aborts:type_name -> cronoq.v1.AbortBatch
+	22, // 36: cronoq.v1.ServerMessage.receipt:type_name -> cronoq.v1.Receipt
+	26, // 37: cronoq.v1.ServerMessage.lease_columns:type_name -> cronoq.v1.LeaseColumns
+	22, // 38: cronoq.v1.ServerMessage.attached_receipt:type_name -> cronoq.v1.Receipt
+	43, // 39: cronoq.v1.Registered.refused_declarations:type_name -> cronoq.v1.RefusedDeclaration
+	36, // 40: cronoq.v1.Lease.tags:type_name -> cronoq.v1.Lease.TagsEntry
+	44, // 41: cronoq.v1.Lease.priority:type_name -> cronoq.v1.Priority
+	37, // 42: cronoq.v1.Lease.trace_context:type_name -> cronoq.v1.Lease.TraceContextEntry
+	42, // 43: cronoq.v1.Lease.last_progress:type_name -> cronoq.v1.Progress
+	45, // 44: cronoq.v1.Lease.entries:type_name -> cronoq.v1.JournalEntry
+	18, // 45: cronoq.v1.Lease.last_attempt:type_name -> cronoq.v1.LastAttempt
+	17, // 46: cronoq.v1.LeaseBatch.leases:type_name -> cronoq.v1.Lease
+	20, // 47: cronoq.v1.AbortBatch.aborts:type_name -> cronoq.v1.Abort
+	46, // 48: cronoq.v1.Output.status:type_name -> cronoq.v1.TaskStatus
+	40, // 49: cronoq.v1.Output.failure:type_name -> cronoq.v1.FailureInfo
+	17, // 50: cronoq.v1.LeaseColumns.shared:type_name -> cronoq.v1.Lease
+	44, // 51: cronoq.v1.LeaseColumns.priorities:type_name -> cronoq.v1.Priority
+	47, // 52: cronoq.v1.LeaseColumns.tags:type_name -> cronoq.v1.MapColumn
+	47, // 53: cronoq.v1.LeaseColumns.trace_contexts:type_name -> cronoq.v1.MapColumn
+	48, // 54: cronoq.v1.StepRecord.compensation:type_name -> cronoq.v1.TaskSpec
+	40, // 55: cronoq.v1.StepRecord.failure_info:type_name -> cronoq.v1.FailureInfo
+	31, // 56: cronoq.v1.Suspend.waits:type_name -> cronoq.v1.JournalWait
+	48, // 57: cronoq.v1.JournalWait.subtask:type_name -> cronoq.v1.TaskSpec
+	34, // 58: cronoq.v1.Feeds.blocks:type_name -> cronoq.v1.FeedBlock
+	49, // 59: cronoq.v1.FeedBlock.feed:type_name -> cronoq.v1.Feed
+	0,  // 60: cronoq.v1.Workers.Work:input_type -> cronoq.v1.WorkerMessage
+	24, // 61: cronoq.v1.Workers.GetOutput:input_type -> cronoq.v1.GetOutputRequest
+	32, // 62: cronoq.v1.Workers.GetJournal:input_type -> cronoq.v1.GetJournalRequest
+	15, // 63: cronoq.v1.Workers.Work:output_type -> cronoq.v1.ServerMessage
+	25, // 64: cronoq.v1.Workers.GetOutput:output_type -> cronoq.v1.Output
+	50, // 65: cronoq.v1.Workers.GetJournal:output_type -> cronoq.v1.Journal
+	63, // [63:66] is the sub-list for method output_type
+	60, // [60:63] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_cronoq_v1_workers_proto_init() }

@@ -4271,6 +4271,11 @@ pub struct Register {
     /// pool with a `max` sends none while it has fewer. 0: the same as `slots`.
     #[prost(uint32, tag="20")]
     pub max_slots: u32,
+    /// Instead of `resume`, until the worker has had a Registered: 16 random bytes as the token, the same
+    /// each time, and a `number`. If the answer is lost, the next Register thus finds the session, whose
+    /// leases are given back at no cost. Absent: the server chooses the token.
+    #[prost(message, optional, tag="21")]
+    pub proposal: ::core::option::Option<Resume>,
 }
 /// The disconnected session that a worker wants to resume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

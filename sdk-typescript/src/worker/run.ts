@@ -100,6 +100,7 @@ export class WorkerRun implements Listener, Host {
       protocolVersion: PROTOCOL_VERSION,
       labels: new Map(Object.entries(settings.labels)),
       resume: undefined,
+      proposal: undefined,
       sdk: `typescript/${VERSION}`,
       kinds: handlers.declaredKinds(),
       columns: true,

@@ -7,6 +7,8 @@
  * Instants and durations are milliseconds of one monotonic clock, which the caller reads.
  */
 
+import { randomBytes } from "node:crypto";
+
 import { FAILURE_INFO_SINCE } from "../failure-info.js";
 import { FeedWriter } from "../feeds/writer.js";
 import type {
@@ -41,6 +43,7 @@ import {
 export const PROTOCOL_VERSION = 8;
 export const RECEIPTS_SINCE = 4; // Older servers have no batches, receipts or resume.
 export const LEASE_TTL_MS = 30_000; // What a server that names none means.
+const PROPOSED_TOKEN_BYTES = 16;
 export const BEATS_PER_TTL = 3;
 export const IDLE_BEAT_MS = 20_000; // Keepalive pings would end at a proxy.
 const IDLE_BEATS_SINCE = 8;
@@ -74,7 +77,9 @@ export class Session {
   readonly #register: Register;
   #write: ((message: WorkerMessage) => void) | undefined;
   #token: Uint8Array = new Uint8Array(0);
-  #resumes = 0n;
+  /** Undefined once the server has answered. */
+  #proposedToken: Uint8Array | undefined = randomBytes(PROPOSED_TOKEN_BYTES);
+  #openings = 0n;
   #version = PROTOCOL_VERSION;
   /** Called once, when a server is too old for the code and details of a failure (WP-93). */
   onCodesLost: (() => void) | undefined;
@@ -154,13 +159,12 @@ export class Session {
     this.#openedAt = now;
     this.sawNotLeader = false;
     const leases = [...this.#attempts.keys(), ...this.#unconfirmedEnds().map(({ lease }) => lease)];
-    const resume =
-      this.#token.length > 0
-        ? { sessionToken: this.#token, leases, number: (this.#resumes += 1n) }
-        : undefined;
+    const number = (this.#openings += 1n);
+    const resume = this.#token.length > 0 ? { sessionToken: this.#token, leases, number } : undefined;
+    const proposal = this.#proposedToken && { sessionToken: this.#proposedToken, leases, number };
     // The server would fill the slots before a SetSlots could correct them.
     const slots = this.#isDraining ? 0 : this.#register.slots;
-    const value = { ...this.#register, ...declared, slots, resume };
+    const value = { ...this.#register, ...declared, slots, resume, proposal };
     return { message: { $case: "register", value } };
   }
 
@@ -172,6 +176,7 @@ export class Session {
   ): RunningAttempt[] {
     this.#version = answer.protocolVersion === 0 ? 1 : answer.protocolVersion;
     this.#token = answer.sessionToken;
+    this.#proposedToken = undefined;
     this.#ttlMs = answer.leaseTtlS === undefined ? LEASE_TTL_MS : answer.leaseTtlS * 1000;
     this.#reportTtlMs = this.#ttlMs;
     if (answer.maxMessageBytes > 0) {

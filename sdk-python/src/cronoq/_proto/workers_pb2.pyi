@@ -162,6 +162,7 @@ class Register(_message.Message):
     SCHEDULE_DECLARATIONS_FIELD_NUMBER: _builtins.int
     KEEPALIVES_FIELD_NUMBER: _builtins.int
     MAX_SLOTS_FIELD_NUMBER: _builtins.int
+    PROPOSAL_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Pool to work for. Empty: "default", or the only pool there is."""
     slots: _builtins.int
@@ -239,6 +240,13 @@ class Register(_message.Message):
         Leave these out first if the Register is too large. Empty: none.
         """
 
+    @_builtins.property
+    def proposal(self) -> Global___Resume:
+        """Instead of `resume`, until the worker has had a Registered: 16 random bytes as the token, the same
+        each time, and a `number`. If the answer is lost, the next Register thus finds the session, whose
+        leases are given back at no cost. Absent: the server chooses the token.
+        """
+
     def __init__(
         self,
         *,
@@ -262,10 +270,11 @@ class Register(_message.Message):
         schedule_declarations: _abc.Iterable[_admin_pb2.RecurringRequest] | None = ...,
         keepalives: _builtins.bool = ...,
         max_slots: _builtins.int = ...,
+        proposal: Global___Resume | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["resume", b"resume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal", "resume", b"resume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "keepalives", b"keepalives", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "max_slots", b"max_slots", "pool", b"pool", "prefetch", b"prefetch", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "schedule_declarations", b"schedule_declarations", "schedules", b"schedules", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_receipts", b"attached_receipts", "columns", b"columns", "declarations", b"declarations", "heartbeat_ms", b"heartbeat_ms", "keepalives", b"keepalives", "kinds", b"kinds", "known_kinds", b"known_kinds", "labels", b"labels", "max_slots", b"max_slots", "pool", b"pool", "prefetch", b"prefetch", "proposal", b"proposal", "protocol_version", b"protocol_version", "reconnect", b"reconnect", "resume", b"resume", "schedule_declarations", b"schedule_declarations", "schedules", b"schedules", "sdk", b"sdk", "slots", b"slots", "task_columns", b"task_columns", "worker_name", b"worker_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import collections
 import math
+import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 
@@ -61,6 +62,7 @@ logger = SafeLogger("cronoq.worker")
 PROTOCOL_VERSION = 8
 RECEIPTS_SINCE = 4  # Older servers know no batches, receipts or resume.
 IDLE_BEATS_SINCE = 8
+PROPOSED_TOKEN_BYTES = 16
 LEASE_TTL_S = 30.0  # What a server that names none means.
 BEATS_PER_TTL = 3
 PROGRESS_EVERY_S = 1.0
@@ -104,7 +106,8 @@ class WorkerSession:
         self._lock = threading.Lock()
         self._write: Write | None = None
         self._token = b""
-        self._resumes = 0
+        self._proposed_token = os.urandom(PROPOSED_TOKEN_BYTES)
+        self._openings = 0
         self._version = PROTOCOL_VERSION
         self._has_warned_of_codes = False
         self._ttl = LEASE_TTL_S
@@ -172,10 +175,13 @@ class WorkerSession:
             message = workers_pb2.WorkerMessage(register=self._register)
             # The server fills these at once, before a SetSlots could correct them.
             message.register.slots = self._opening_slots = 0 if self._is_draining else self._slots
-            if self._token:
+            self._openings += 1
+            if self._proposed_token:
+                proposal = message.register.proposal
+                proposal.session_token, proposal.number = self._proposed_token, self._openings
+            elif self._token:
                 resume = message.register.resume
-                self._resumes += 1
-                resume.session_token, resume.number = self._token, self._resumes
+                resume.session_token, resume.number = self._token, self._openings
                 resume.leases.extend(self._runs)
                 resume.leases.extend(lease for lease, _, _ in self._unconfirmed_ends())
             self._opened_at = now
@@ -190,7 +196,7 @@ class WorkerSession:
             self._version = answer.protocol_version or 1
             if not answer.sequences:
                 self._version = min(self._version, SEQUENCES_SINCE - 1)
-            self._token = answer.session_token
+            self._token, self._proposed_token = answer.session_token, b""
             self._ttl = answer.lease_ttl_s if answer.HasField("lease_ttl_s") else LEASE_TTL_S
             self._report_ttl = self._ttl
             if answer.max_message_bytes:

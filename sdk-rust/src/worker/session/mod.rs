@@ -14,6 +14,7 @@ use prost::Message as _;
 use prost::bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
+use crate::random::bits;
 use crate::attempt::outcome::{Outcome, single_message};
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::clock::{FOREVER, Moment};
@@ -100,7 +101,9 @@ pub(crate) struct Session {
     register: proto::Register,
     send_queue: Option<SendQueue>,
     token: Bytes,
-    resumes: u64,
+    /// `None` once the server has answered.
+    proposed_token: Option<Bytes>,
+    openings: u64,
     version: u32,
     has_warned_of_codes: bool,
     has_warned_of_prefetch: bool,
@@ -147,7 +150,8 @@ impl Session {
             register,
             send_queue: None,
             token: Bytes::new(),
-            resumes: 0,
+            proposed_token: Some([bits(), bits()].map(u64::to_le_bytes).concat().into()),
+            openings: 0,
             version: PROTOCOL_VERSION,
             has_warned_of_codes: false,
             has_warned_of_prefetch: false,
@@ -193,13 +197,16 @@ impl Session {
             // The server would fill the slots before a SetSlots could correct them.
             register.max_slots = std::mem::take(&mut register.slots);
         }
-        if !self.token.is_empty() {
-            self.resumes += 1;
+        self.openings += 1;
+        if let Some(session_token) = self.proposed_token.clone() {
+            register.proposal =
+                Some(proto::Resume { session_token, leases: Vec::new(), number: self.openings });
+        } else if !self.token.is_empty() {
             let finished = self.unconfirmed_ends().map(|origin| origin.lease);
             register.resume = Some(proto::Resume {
                 session_token: self.token.clone(),
                 leases: self.runs.keys().copied().chain(finished).collect(),
-                number: self.resumes,
+                number: self.openings,
             });
         }
         self.opened_at = now;
@@ -219,6 +226,7 @@ impl Session {
         self.announce_above_bytes = answer.announce_above_bytes;
         self.negotiate_prefetch(answer.prefetch);
         self.token = answer.session_token.clone();
+        self.proposed_token = None;
         self.ttl = answer.lease_ttl_s.map_or(LEASE_TTL_DEFAULT, duration_of).min(FOREVER);
         self.report_ttl = self.ttl;
         if answer.max_message_bytes > 0 {

@@ -168,6 +168,12 @@ export interface Register {
    * pool with a `max` sends none while it has fewer. 0: the same as `slots`.
    */
   maxSlots: number;
+  /**
+   * Instead of `resume`, until the worker has had a Registered: 16 random bytes as the token, the same
+   * each time, and a `number`. If the answer is lost, the next Register thus finds the session, whose
+   * leases are given back at no cost. Absent: the server chooses the token.
+   */
+  proposal: Resume | undefined;
 }
 
 export interface Register_LabelsEntry {
@@ -1111,6 +1117,7 @@ function createBaseRegister(): Register {
     scheduleDeclarations: [],
     keepalives: false,
     maxSlots: 0,
+    proposal: undefined,
   };
 }
 
@@ -1175,6 +1182,9 @@ export const Register: MessageFns<Register> = {
     }
     if (message.maxSlots !== 0) {
       writer.uint32(160).uint32(message.maxSlots);
+    }
+    if (message.proposal !== undefined) {
+      Resume.encode(message.proposal, writer.uint32(170).fork()).join();
     }
     return writer;
   },
@@ -1355,6 +1365,14 @@ export const Register: MessageFns<Register> = {
             message.maxSlots = reader.uint32();
             continue;
           }
+          case 21: {
+            if (tag !== 170) {
+              break;
+            }
+
+            message.proposal = Resume.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1402,6 +1420,9 @@ export const Register: MessageFns<Register> = {
     message.scheduleDeclarations = object.scheduleDeclarations?.map((e) => RecurringRequest.fromPartial(e)) || [];
     message.keepalives = object.keepalives ?? false;
     message.maxSlots = object.maxSlots ?? 0;
+    message.proposal = (object.proposal !== undefined && object.proposal !== null)
+      ? Resume.fromPartial(object.proposal)
+      : undefined;
     return message;
   },
 };

@@ -179,7 +179,7 @@ class WorkApi:
                 credential=who.name,
                 token=token + mark if registration.batches else b"",
                 sdk=registration.sdk,
-                resume=registration.resume,
+                resume=registration.earlier_session(mark),
                 known_kinds=registration.known_kinds,
                 heartbeat=heartbeat_ms * 1_000_000,
                 prefetch=registration.prefetch,

@@ -79,6 +79,7 @@ class Registration(msgspec.Struct, frozen=True):
         attached_receipts: Whether it reads a receipt that comes with leases.
         keepalives: Whether it reads keepalives.
         max_slots: The most slots that it may ask for later; 0 if it states none.
+        proposal: The token that it proposes while it has had no session.
     """
 
     pool: str
@@ -97,11 +98,18 @@ class Registration(msgspec.Struct, frozen=True):
     attached_receipts: bool = False
     keepalives: bool = False
     max_slots: int = 0
+    proposal: Resume | None = None
 
     @property
     def batches(self) -> bool:
         """Whether the session has batches, receipts and resume."""
         return self.version >= BATCHES_SINCE
+
+    def earlier_session(self, token_end: bytes) -> Resume | None:
+        """The session to take over: the one it names, or one whose answer it may have missed."""
+        if self.proposal is None:
+            return self.resume
+        return Resume(self.proposal.token + token_end, (), self.proposal.number)
 
 
 def read_register(
@@ -114,10 +122,13 @@ def read_register(
     """
     validators.count(message.kinds, "register.kinds", KINDS_MAX)
     version = min(PROTOCOL, message.protocol_version or UNSTATED_VERSION)
-    resume = None
+    resume = proposal = None
     if version >= BATCHES_SINCE and message.HasField("resume"):
         token = message.resume.session_token[: validators.TOKEN_MAX]
         resume = Resume(token, tuple(message.resume.leases), message.resume.number)
+    elif version >= BATCHES_SINCE and message.HasField("proposal"):
+        token = message.proposal.session_token[: validators.TOKEN_MAX]
+        proposal = Resume(token, (), message.proposal.number)
     return Registration(
         pool=reader.pool(message.pool, "register.pool"),
         slots=message.slots,
@@ -137,6 +148,7 @@ def read_register(
         heartbeat_ms=message.heartbeat_ms,
         prefetch=message.prefetch,
         max_slots=message.max_slots,
+        proposal=proposal,
     )
 
 
