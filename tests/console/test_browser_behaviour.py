@@ -35,6 +35,25 @@ async def test_a_repeated_change_is_made_once(visit) -> None:
             assert len([task async for task in client.list()]) == count
 
 
+async def test_the_next_leader_refuses_a_change_for_the_former_one(visit) -> None:
+    """It cannot know whether the change was made before the browser sent it again."""
+    tab = await visit()
+    async with serving() as successor:
+
+        async def fail_over(route: Route) -> None:
+            await route.fetch()
+            url = f"http://{successor.server.http_address}/v1/tasks"
+            await route.fulfill(response=await route.fetch(url=url, headers=route.request.headers))
+
+        await tab.page.route("**/v1/tasks", fail_over)
+        await tab.go("kind?pool=default&name=pay", "pay")
+        await tab.page.get_by_role("button", name="Submit").click()
+        form = tab.page.get_by_role("region", name="Submit a task")
+        assert "The change may have been made" in await form.get_by_role("alert").inner_text()
+        async with Client(str(successor.server.address)) as client:
+            assert not [task async for task in client.list()]
+
+
 async def test_a_held_enter_key_submits_one_task(visit) -> None:
     """The form stays filled."""
     tab = await visit()

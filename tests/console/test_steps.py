@@ -261,3 +261,22 @@ async def test_an_outdated_preview_is_not_confirmed(visit, succeeds):
         if not succeeds:
             await confirm.click()
             await expect(dialog).to_be_hidden()
+
+
+async def test_a_long_journal_shows_an_early_failure(visit):
+    """It may explain the task's, and its row offers the redrive."""
+    tab = await visit()
+    await tab.go("tasks", "Tasks")
+    names = await tab.page.evaluate("""async () => {
+        const { src } = document.querySelector("script[type=module]");
+        const load = (name) => import(new URL(name, src));
+        const [{ Journal }, { html }, { render }] =
+            await Promise.all(["journal.js", "markup.js", "lib/preact.js"].map(load));
+        const entries = Array.from({ length: 150 }, (_, n) => ({
+            kind: "step", name: `s${n}`, state: n === 3 ? "failed" : "done", at_unix_ns: "1000000",
+        }));
+        const [box, task] = [document.createElement("div"), { id: "1", status: "running" }];
+        render(html`<${Journal} task=${task} entries=${entries} repaired=${new Set()}/>`, box);
+        return [...box.querySelectorAll(".what b")].map((name) => name.textContent);
+    }""")
+    assert names == ["s3", *(f"s{n}" for n in range(50, 150))]

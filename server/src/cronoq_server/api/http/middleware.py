@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import io
 import zlib
-from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
@@ -20,7 +19,7 @@ from cronoq_server.api.access.auth import Authenticator
 from cronoq_server.api.budget import BODY_COPIES, Budget, Reservation
 from cronoq_server.api.call_context import CallContext, current
 from cronoq_server.api.compression import MEMBERS_MAX, decompress
-from cronoq_server.api.http import answers
+from cronoq_server.api.http import answers, change_ids
 from cronoq_server.api.http.answers import Reply
 from cronoq_server.api.http.connection import CERTIFICATE_NAMES
 from cronoq_server.api.messages import validators
@@ -59,12 +58,6 @@ TOO_MUCH_HELD: Final = Refusal(
     ErrorReason.TOO_MANY_REQUESTS,
     "the server is receiving too many request bodies; try again later",
 )
-CHANGE_IDS_KEPT: Final = 1024
-"""How many of the console's changes are remembered, to recognise one that a browser sends again."""
-
-CHANGE_ID_LENGTH: Final = 64
-"""How many characters of a change's id count."""
-
 CLOSE: Final = (b"connection", b"close")
 PROBES: Final = ("/healthz", "/readyz")
 METRICS: Final = "/metrics"
@@ -98,7 +91,7 @@ class Middleware:
         self._authenticator = authenticator
         self._is_loopback = config.server.http_addr.is_loopback
         self._is_public = is_public
-        self._change_ids: deque[str] = deque(maxlen=CHANGE_IDS_KEPT)
+        self._change_ids = change_ids.ChangeIds(config.server.shard)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serves one request."""
@@ -136,29 +129,21 @@ class Middleware:
             current.set(CallContext(scope[WHO], authorization, authenticator=self._authenticator))
             body_room.resize(len(scope[BODY]), copies=BODY_COPIES)
             if change_id := headers.get("cronoq-change-id"):
-                self._admit_once(change_id[:CHANGE_ID_LENGTH])
+                self._change_ids.admit(change_id)
         except Refused as refused:
             await answer(closing(answers.refusal(refused.refusal)), scope, send)
         except Unreadable as unreadable:
             reply = answers.refusal(unreadable.refusal, code=unreadable.code)
             await answer(closing(reply), scope, send)
         else:
-            await self._inner(scope, receive, send)
+            if path == change_ids.PATH:
+                await answer(answers.json(self._change_ids.issue()), scope, send)
+            else:
+                await self._inner(scope, receive, send)
         finally:
             body_room.release()
             response_room.release()
             scope.pop(BODY, None)  # the connection keeps the scope until its next request
-
-    def _admit_once(self, change_id: str) -> None:
-        """Remembers a change of the console.
-
-        Raises:
-            Refused: It has arrived before.
-        """
-        if change_id in self._change_ids:
-            text = "cronoq-change-id: this change has already been received"
-            raise Refused(Refusal(ErrorReason.KEY_IN_USE, text, (("cause", "repeated_change"),)))
-        self._change_ids.append(change_id)
 
     async def _body(self, headers: Mapping[str, str], receive: Receive, room: Reservation) -> bytes:
         """The whole body.

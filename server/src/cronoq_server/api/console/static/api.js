@@ -136,7 +136,8 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
   const headers = {};
   const isChange = method !== "GET" && !body?.dry_run;
   // A browser silently repeats even a POST if a reused connection breaks. The server refuses the copy.
-  if (isChange) headers["cronoq-change-id"] = randomId();
+  // With an id of the server's own, so does the next leader.
+  if (isChange) headers["cronoq-change-id"] = await call("/console-data/change-id", { signal, token }).catch(randomId);
   if (token) headers.authorization = `Bearer ${token}`;
   if (json !== undefined) headers["content-type"] = "application/json";
   const answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json });

@@ -42,8 +42,9 @@ export function Journal({ task, entries, omitted = 0, repaired, changed, redrive
   const sent = (name, error) => { setSignalErrors((old) => new Map(old).set(name, error)); changed(); };
   const first = Math.max(0, entries.length - most);
   const endMs = task.finished_unix_ns ? millis(task.finished_unix_ns) : Date.now();
-  // An open wait for a signal has a form, so it is shown however early it is.
-  const rows = entries.flatMap((entry, number) => (number >= first || (entry.kind === "receive" && entry.state === "open")
+  // An open wait for a signal has a form, and a failure may explain the task's, so they are shown however early they are.
+  const failures = new Set(entries.filter((entry) => entry.state === "failed").slice(-PAGE));
+  const rows = entries.flatMap((entry, number) => (number >= first || failures.has(entry) || (entry.kind === "receive" && entry.state === "open")
     ? [{ entry, number, ...spanOf(entry, endMs) }] : []))
     .sort((a, b) => a.from - b.from);
   const start = rows[0].from;
