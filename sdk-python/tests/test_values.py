@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import sys
 import json
 import math
 from datetime import datetime
@@ -197,6 +198,19 @@ def test_a_list_that_keeps_its_items_in_an_attribute_arrives_whole(codec):
     sent = codec.decode(*codec.encode(value), Any)
     assert sent == {"reviews": [{"errors": {"amount": ["too high"]}}], "notes": []}
     assert type(value.reviews[0].errors["amount"]) is Messages
+
+
+@pytest.mark.parametrize("is_argument", [False, True])
+def test_a_web_form_that_hides_its_lists_is_refused_if_strict(is_argument, monkeypatch):
+    """An empty field would arrive as `[""]`, which is true."""
+
+    class MultiDict(dict):
+        getlist = dict.__getitem__
+
+    monkeypatch.setitem(sys.modules, "werkzeug.datastructures", collections)
+    form = MultiDict(admin=[""])
+    with pytest.raises(PayloadError, match="MultiDict is sent with a list for each key"):
+        JsonCodec(strict=True).encode({"form": form} if is_argument else form)
 
 
 @each_codec

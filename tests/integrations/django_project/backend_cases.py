@@ -39,7 +39,8 @@ from django.db import (
 )
 from django.db.backends.postgresql.psycopg_any import is_psycopg3
 from django.test import TestCase, override_settings
-from django.utils import timezone, translation
+from django.test.utils import setup_test_environment, teardown_test_environment
+from django.utils import autoreload, timezone, translation
 from django.utils.module_loading import import_string
 from shop import added, tasks
 
@@ -196,10 +197,11 @@ class ThroughOutbox(Case):
     def test_run_after_with_and_without_time_zones(self):
         later = timezone.now() + timedelta(hours=1)
         assert client.detail(self.idle(tasks.echo, run_after=later).id).spec.not_before == later
-        with override_settings(USE_TZ=False):
-            result = self.idle(tasks.echo, run_after=datetime.fromtimestamp(later.timestamp()))
-            assert client.detail(result.id).spec.not_before == later
-            assert self.using(tasks.echo).get_result(result.id) == result
+        for zone in settings.TIME_ZONE, None:
+            with override_settings(USE_TZ=False, TIME_ZONE=zone):
+                result = self.idle(tasks.echo, run_after=datetime.fromtimestamp(later.timestamp()))
+                assert client.detail(result.id).spec.not_before == later
+                assert self.using(tasks.echo).get_result(result.id) == result
 
     def test_transactions(self):
         with transaction.atomic():
@@ -650,6 +652,18 @@ class Processes(Case):
         assert "SIGSEGV" in healed.errors[0].traceback
         assert healed.return_value != following.return_value
 
+    def test_a_child_of_a_test_run_has_its_settings_and_the_views(self):
+        """It would change the real database, send real mail, and lack the receivers."""
+        setup_test_environment()
+        self.addCleanup(teardown_test_environment)
+        self.enterContext(mock.patch.dict(settings.DATABASES["lite"], NAME="test.db"))
+        # With this function, `DATABASES` cannot be pickled.
+        self.enterContext(mock.patch.dict(settings.DATABASES["fresh"], HOOK=lambda: None))
+        result = tasks.surroundings.using(queue_name="idle").enqueue()
+        with override_settings(SECRET_KEY="overridden", ROOT_URLCONF="shop.urls"):
+            call_command("cronoq_worker", "--pool=idle", "--processes=1", "--max-tasks=1")
+        assert finished(result).return_value == ["test.db", "overridden", True]
+
     def test_a_tasks_language_and_time_zone_end_with_it(self):
         """Those that an import has activated stay."""
         with translation.override(None):
@@ -797,6 +811,11 @@ class Command(Case):
 
     if django.VERSION >= (5, 1):
 
+        def test_the_main_thread_returns_the_connection_of_an_import(self):
+            connections["pooled"].ensure_connection()
+            call_command("cronoq_worker", "--pool=idle", "--until-empty")
+            assert connections["pooled"].connection is None
+
         def test_pooled_connections_that_the_database_closed_are_replaced(self):
             for alias in "pooled", "checked":
                 _, session = finished(tasks.pids.enqueue(alias)).return_value
@@ -904,6 +923,15 @@ class Command(Case):
             _reloading.restart()
         del sys.modules["edited"]
         assert import_string("edited.VERSION") == 2
+
+    def test_with_children_it_watches_the_modules_of_apps(self):
+        """Only a child may have imported them."""
+        app, reloader = mock.Mock(path=str(Path("shop").resolve())), autoreload.StatReloader()
+        self.enterContext(mock.patch.object(reloader, "run", side_effect=SystemExit))
+        self.enterContext(mock.patch.object(autoreload, "get_reloader", return_value=reloader))
+        self.enterContext(mock.patch("django.apps.apps.get_app_configs", return_value=[app]))
+        _reloading.watch_files(has_children=True).result(60)
+        assert Path(app.path, "late_leases.py") in set(reloader.watched_files())
 
     def test_reloads_when_code_changes(self):
         pids = tasks.pids.using(queue_name="idle")

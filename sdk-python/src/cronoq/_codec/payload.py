@@ -117,6 +117,8 @@ class _ValueCodec:
             payload = self._encode(value)
             if has_user_list(value, payload, is_json=self._encode is _encode_json):
                 return _ValueCodec.encode(self, with_plain_lists(value))
+            if isinstance(value, dict) and (form := _multi_value_class(value)):
+                losses.append(f"a {form} is sent with a list for each key; send a plain dict")
             while losses:
                 refuse_or_warn(type(value).__name__, losses.pop(), strict=self.strict)
             return payload, self.content_type + self._parameters(value, payload, marks)
@@ -395,6 +397,15 @@ _write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
 _write_msgpack = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
 # A MessagePack float64 with all exponent bits set; other bytes may match by chance.
 _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+
+
+def _multi_value_class(value: dict[Any, Any]) -> str | None:
+    """The class of a web form, as the payload or one of its arguments; it hides its lists."""
+    if "werkzeug.datastructures" in sys.modules or "django.http" in sys.modules:
+        for cls in {type(value), *map(type, dict.values(value))}:
+            if issubclass(cls, dict) and hasattr(cls, "getlist"):
+                return cls.__name__
+    return None
 
 
 def _encode_json(value: Any) -> bytes:

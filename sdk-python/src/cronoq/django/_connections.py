@@ -68,6 +68,14 @@ def _check_shared_thread(*, is_alone: bool) -> None:
             executor.submit(check)
 
 
+def return_pooled() -> None:
+    """Returns the connections that an import has taken: this thread runs no task."""
+    for connection in db.connections.all(initialized_only=True):
+        is_pooled = connection.settings_dict.get("OPTIONS", {}).get("pool")
+        if is_pooled and connection.autocommit and not connection.in_atomic_block:
+            connection.close()
+
+
 def close_before_fork() -> None:
     """Closes the connections that two processes must not share."""
     for connection in db.connections.all(initialized_only=True):

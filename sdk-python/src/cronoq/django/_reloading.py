@@ -14,20 +14,34 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import Future
+from pathlib import Path
 from typing import NoReturn
 
+from django.apps import apps
 from django.utils import autoreload
 
 
-def watch_files() -> Future[None]:
-    """Returns a future that is done at the first change."""
+def _app_folders() -> list[Path]:
+    """Those of the project's own apps."""
+    folders = (Path(config.path) for config in apps.get_app_configs())
+    return [one for one in folders if not {"site-packages", "dist-packages"} & set(one.parts)]
+
+
+def watch_files(*, has_children: bool) -> Future[None]:
+    """Returns a future that is done at the first change.
+
+    Django watches the modules of this process, but children import tasks on their own.
+    """
     changed: Future[None] = Future()
     changed.set_running_or_notify_cancel()
 
     def watch() -> None:
         try:
             while True:
-                autoreload.get_reloader().run(threading.main_thread())
+                reloader = autoreload.get_reloader()
+                for folder in _app_folders() if has_children else ():
+                    reloader.watch_dir(folder, "**/*.py")
+                reloader.run(threading.main_thread())
         except SystemExit:  # how Django asks for a restart
             changed.set_result(None)
 

@@ -87,7 +87,7 @@ def priority_class(priority: int) -> Priority:
 
 def aware(instant: datetime | None) -> datetime | None:
     """In UTC; without `USE_TZ`, Django's datetimes are naive local times."""
-    if instant is not None and timezone.is_naive(instant):
+    if instant is not None and timezone.is_naive(instant) and settings.TIME_ZONE:
         instant = timezone.make_aware(instant, timezone.get_default_timezone())
     return instant and instant.astimezone(UTC)
 
@@ -95,6 +95,8 @@ def aware(instant: datetime | None) -> datetime | None:
 def _for_django(instant: datetime | None) -> Any:
     if instant is None or settings.USE_TZ:
         return instant
+    if not settings.TIME_ZONE:  # the system's zone
+        return instant.astimezone().replace(tzinfo=None)
     return timezone.make_naive(instant, timezone.get_default_timezone())
 
 

@@ -47,7 +47,7 @@ from . import _coroutines as coroutines
 from . import _imports as imports
 from . import _results as results
 from ._backend import Backend
-from ._connections import clean_connections, close_before_fork, roll_back
+from ._connections import clean_connections, close_before_fork, return_pooled, roll_back
 from ._tasks_api import base, normalize_json, signals, task_backends
 
 logger = SafeLogger("cronoq.worker")
@@ -160,6 +160,7 @@ class DjangoWorkers:
             ValueError: An option is out of its range.
         """
         self._schedules = self._backend.schedules()  # Imports the project's code: not on the loop.
+        return_pooled()
         load = after_setup(functools.partial(_load_workers, self._backend.alias, self._name))
         group, is_signalled = WorkerGroup.of(self, options, load=load), False
 

@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import ctypes
 import os
+import sys
 import time
 import uuid
 from pathlib import Path
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache import cache
 from django.db import connections, transaction
 from django.template import Context, Engine
@@ -244,3 +246,13 @@ def set_up_session():
             cursor.execute("SET statement_timeout = '77s'")
         cursor.execute("SHOW statement_timeout")
         return cursor.fetchone()[0]
+
+
+@task
+def surroundings():
+    """What a child knows of the test that started it."""
+    return (
+        connections["lite"].settings_dict["NAME"],
+        settings.SECRET_KEY,
+        "shop.urls" in sys.modules,
+    )

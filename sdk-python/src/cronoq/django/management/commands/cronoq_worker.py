@@ -84,7 +84,7 @@ class Command(BaseCommand):
             self.check()
             work(None)
             return
-        changed = _reloading.watch_files()
+        changed = _reloading.watch_files(has_children=_run_options(options).has_processes)
         try:
             autoreload.check_errors(self.check)()  # also watches a file that fails to import
         except Exception:  # noqa: BLE001 - the checks run the project's code

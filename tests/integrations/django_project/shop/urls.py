@@ -1,0 +1,3 @@
+"""A URLconf that no task imports."""
+
+urlpatterns = []
