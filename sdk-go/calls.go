@@ -134,6 +134,9 @@ type unary[Request, Response any] func(
 	context.Context, *Request, ...grpc.CallOption,
 ) (*Response, error)
 
+// tryKey is the metadata that names one try of a call (RR-27).
+const tryKey = "cronoq-try"
+
 // try makes one call.
 func try[Request, Response any](
 	ctx context.Context, c *caller, method unary[Request, Response], request *Request,
@@ -164,11 +167,13 @@ func call[Request, Response any](
 	defer cancel()
 	series := c.newDelays()
 	var lastError *Error
-	for {
+	callID := rand.Uint64()
+	for number := 1; ; number++ {
 		if c.isClosed() {
 			return nil, failure(ErrClosed, "the client is closed")
 		}
-		answer, err := try(ctx, c, method, request)
+		numbered := metadata.AppendToOutgoingContext(ctx, tryKey, fmt.Sprintf("%x/%d", callID, number))
+		answer, err := try(numbered, c, method, request)
 		if err == nil {
 			return answer, nil
 		}

@@ -1029,6 +1029,25 @@
       with: {task: {kind: work}}
       fails: {type: closed, family: closed}
 
+- name: tries-are-numbered
+  title: The tries of a call are numbered, so that the server can refuse one that arrives late
+  levels: [client]
+  rules: [RR-27]
+  steps:
+    - client: {}
+    - send: cancel
+      with: {target: {id: "1"}}
+      as: cancelled
+    - call: a
+      method: Cancel
+      headers: {cronoq-try: {matches: "^[0-9a-f-]+/1$"}}
+      refuse: {code: UNAVAILABLE}
+    - call: a
+      method: Cancel
+      headers: {cronoq-try: {matches: "^[0-9a-f-]+/2$"}}
+      answer: {cancelled: true}
+    - await: cancelled
+
 - name: token
   title: The token goes with every call
   levels: [client]

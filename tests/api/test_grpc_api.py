@@ -491,3 +491,14 @@ async def test_a_full_pool_refuses_in_the_end_and_costs_no_rate(serve):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await edge.submit()
         assert reason_of(caught.value)[0] == "QUEUE_FULL"
+
+
+async def test_a_late_try_does_not_undo_the_callers_next_call(edge: Edge) -> None:
+    """A proxy delivers it after its repeat has been answered."""
+    reference = task_pb2.TaskRef(id=await edge.submit())
+    cancel = tasks_pb2.CancelRequest(task=reference)
+    await edge.tasks.Cancel(cancel, metadata=[("cronoq-try", "a/2")])
+    await edge.tasks.Redrive(tasks_pb2.RedriveRequest(task=reference))
+    with pytest.raises(grpc.aio.AioRpcError, match="a later try"):
+        await edge.tasks.Cancel(cancel, metadata=[("cronoq-try", "a/1")])
+    assert (await edge.tasks.Cancel(cancel, metadata=[("cronoq-try", "b/1")])).cancelled

@@ -19,7 +19,7 @@ use crate::clock::end_of;
 use crate::errors::{Error, ErrorKind, ErrorReason, Result};
 use crate::options::{Backoff, ClientOptions};
 use crate::outage::if_slow;
-use crate::random::{fraction, jittered};
+use crate::random::{bits, fraction, jittered};
 use crate::transport::connection::{
     Connection, Live, call_error, is_broken_connection, request_of,
 };
@@ -29,6 +29,8 @@ use crate::transport::versions::refused_version;
 
 /// A call with less time left than this is not made again.
 const LAST_TRY: Duration = Duration::from_millis(10);
+/// The metadata that names one try of a call (RR-27).
+const TRY_KEY: &str = "cronoq-try";
 /// The server gets to know a deadline that is this much later than ours, which counts. It must stay
 /// small: shortly before that deadline the server answers that a pool is still full.
 const DEADLINE_ROOM: Duration = Duration::from_millis(10);
@@ -167,13 +169,21 @@ impl Caller {
     ) -> Result<A> {
         let mut delays = Delays::new(&self.options);
         let mut last_error: Option<Error> = None;
+        let (call_id, mut number) = (bits(), 0_u64);
         loop {
             let left = ends_at.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Err(out_of_time(name, last_error.as_ref()));
             }
+            number += 1;
+            let numbered = |channel, mut request: Request<Q>| {
+                if let Ok(try_id) = format!("{call_id:x}/{number}").parse() {
+                    request.metadata_mut().insert(TRY_KEY, try_id);
+                }
+                rpc(channel, request)
+            };
             // On the heap: messages and their futures are large, and calls are made from everywhere.
-            let tried = Box::pin(self.try_once(&rpc, message.clone(), left)).await;
+            let tried = Box::pin(self.try_once(numbered, message.clone(), left)).await;
             let error = match tried {
                 Ok(answer) => return Ok(answer),
                 Err(error) if error.is_deadline() && last_error.is_some() => {

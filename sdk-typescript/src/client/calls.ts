@@ -5,6 +5,8 @@
  * it changes nothing. Delays grow with full jitter; the deadline covers all tries together.
  */
 
+import { randomUUID } from "node:crypto";
+
 import {
   CronoqError,
   DeadlineError,
@@ -206,9 +208,10 @@ export class Caller {
     const backoff = new BackoffSeries(this.settings);
     let lastError: CronoqError | undefined;
     let left = endsAt - monotonicMs();
-    while (left > 0) {
+    const callId = randomUUID();
+    for (let number = 1; left > 0; number += 1) {
       try {
-        const bounds = { timeoutMs: left, signal };
+        const bounds = { timeoutMs: left, signal, tryId: `${callId}/${String(number)}` };
         return await this.connection.unary(prepared, request, bounds);
       } catch (thrown) {
         let error = cronoqErrorOf(thrown);

@@ -76,6 +76,8 @@ export interface CallBounds {
   readonly timeoutMs?: number | undefined;
   /** Ends the call; its reason is what the call throws then. */
   readonly signal?: AbortSignal | undefined;
+  /** Names this try of a single call (RR-27). */
+  readonly tryId?: string;
 }
 
 /** Messages of one stream; may be ended from outside while somebody reads. */
@@ -275,7 +277,7 @@ export class Channel {
           return method.responseDeserialize(bytes);
         },
         request,
-        this.#metadata(),
+        this.#metadata(bounds.tryId),
         callOptions(bounds),
         (error, answer) => {
           this.#open.delete(call);
@@ -406,8 +408,11 @@ export class Channel {
   }
 
   // Made for each call, since grpc-js adds to what it is given.
-  #metadata(): Metadata {
+  #metadata(tryId?: string): Metadata {
     const metadata = new Metadata();
+    if (tryId !== undefined) {
+      metadata.set("cronoq-try", tryId);
+    }
     if (this.#token !== undefined) {
       metadata.set("authorization", `Bearer ${this.#token}`);
     }

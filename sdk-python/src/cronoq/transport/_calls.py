@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import itertools
+import os
 import random
 from typing import Any, TypeVar
 
@@ -131,10 +133,12 @@ class Caller:
         loop = asyncio.get_running_loop()
         backoff = BackoffSeries(self.options)
         last_error: CronoqError | None = None
+        call_id, numbers = os.urandom(8).hex(), itertools.count(1)
         try:
             while (left := ends_at - loop.time()) > 0:
                 try:
-                    return await self.connection.channel().unary(method, request, left)
+                    try_id = f"{call_id}/{next(numbers)}"
+                    return await self.connection.channel().unary(method, request, left, try_id)
                 except DeadlineError:
                     if last_error is None:
                         raise

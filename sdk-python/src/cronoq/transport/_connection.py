@@ -45,6 +45,7 @@ else:
     grpc = _grpc
 
 SHARD_ENDPOINT_KEY = "cronoq-shard-endpoint"
+TRY_KEY = "cronoq-try"
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 # A health check's answer as bytes, which saves a dependency.
 _SERVING = b"\x08\x01"
@@ -204,18 +205,19 @@ class Channel:
         return made
 
     async def unary(
-        self, method: Method[Response], request: _Message, timeout: float | None
+        self, method: Method[Response], request: _Message, timeout: float | None, try_id: str = ""
     ) -> Response:
-        """Makes one call and returns its answer.
+        """Makes one call and returns its answer; for `try_id` see RR-27.
 
         Raises:
             CronoqError: The call failed; the class says how.
         """
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
+        metadata = (*self._metadata, (TRY_KEY, try_id)) if try_id else self._metadata
         try:
             call = self._callable("unary_unary", method, request).future(
-                request, timeout=timeout, metadata=self._metadata
+                request, timeout=timeout, metadata=metadata
             )
         except ValueError as error:
             raise self._closed() from error

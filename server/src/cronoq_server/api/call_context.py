@@ -49,6 +49,7 @@ class CallContext:
         missing: Names of the shards that the answer lacks, in the order found.
         barred: Those of them that the caller's credential cannot be forwarded to.
         omits_forgotten: Whether listings leave out the subtasks that their starters forgot.
+        try_id: The metadata that names this try of the call; empty if there is none.
     """
 
     __slots__ = (
@@ -59,6 +60,7 @@ class CallContext:
         "missing",
         "omits_forgotten",
         "parked_s",
+        "try_id",
         "until",
         "who",
     )
@@ -72,8 +74,10 @@ class CallContext:
         forwarded: bool = False,
         omits_forgotten: bool = False,
         authenticator: Authenticator | None = None,
+        try_id: str = "",
     ) -> None:
         self.who = who
+        self.try_id = try_id
         self.authenticator = authenticator
         self.authorization = authorization
         self.forwarded = forwarded

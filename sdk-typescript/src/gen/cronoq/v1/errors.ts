@@ -23,6 +23,8 @@ export const protobufFileName = "cronoq/v1/errors.proto";
  *
  * Metadata keys of calls and streams (ASCII, gRPC lower case):
  *   request   authorization               "Bearer " and a token.
+ *   request   cronoq-try                  ID/N: a random id of the call, and the number of this try
+ *                                         from 1. A server refuses a try after a later one.
  *   request   cronoq-forwarded            set by a server that passes a call on to another shard;
  *                                         the receiver answers for itself and never forwards again.
  *   request   cronoq-forwarded-to         the shard that a forwarded call is meant for; a server of

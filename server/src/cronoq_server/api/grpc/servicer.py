@@ -37,6 +37,7 @@ from cronoq_server.api.call_context import (
 )
 from cronoq_server.api.errors import PROTOCOL_METADATA, VERSION_SUFFIXES, abort
 from cronoq_server.api.grpc.pacing import Pacing, Room
+from cronoq_server.api.grpc.tries import TRY_KEY, Tries
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime import answer_room
 from cronoq_server.runtime.allocation import OUT_OF_MEMORY, has_memory_to_parse
@@ -237,6 +238,7 @@ def _guarded(
     is_upload, is_download = _is_upload(method), calls.BY_NAME[method.name] in DOWNLOADING
     # A submit is never cut off by a revocation: its caller would not learn the outcome.
     serve = _held(body, authenticator) if method.server_streaming and not submitting else body
+    tries = Tries()
 
     async def call(request: Any, context: Context) -> Any:
         context.set_trailing_metadata(PROTOCOL_METADATA)
@@ -256,6 +258,8 @@ def _guarded(
             request = None
             if isinstance(message, Refusal):
                 raise Refused(message)
+            if call_context.try_id:
+                tries.admit(call_context.try_id)
             answer = await serve(message, context)
             if call_context.missing:
                 context.set_trailing_metadata((*PROTOCOL_METADATA, *missing_metadata()))
@@ -308,9 +312,12 @@ def _call_context(
         Refused: It was forwarded to another shard, whose endpoint leads here.
     """
     authorization, forwarded, omits_forgotten, parked_s = None, False, False, None
+    try_id = ""
     for key, value in context.invocation_metadata() or ():
         if key == "authorization" and authorization is None:  # the one that was authenticated
             authorization = value if isinstance(value, str) else value.decode("latin-1")
+        elif key == TRY_KEY:
+            try_id = str(value)
         elif key == FORWARDED_KEY:
             forwarded = True
         elif key == FORWARDED_FOR_KEY:
@@ -330,6 +337,7 @@ def _call_context(
         forwarded=forwarded,
         omits_forgotten=omits_forgotten,
         authenticator=authenticator,
+        try_id=try_id,
     )
     if parked_s is not None and (within_s := found.answer_within_s()) is not None:
         found.parked_s = min(parked_s, within_s)
