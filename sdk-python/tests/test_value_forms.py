@@ -437,6 +437,17 @@ def test_text_is_read_as_a_string(codec) -> None:
             codec.decode(*refused)
 
 
+def test_a_parameter_that_no_payload_can_fill_is_warned_of(caplog) -> None:
+    """Both members travel as strings. One with a default may never be sent."""
+
+    def remind(due: datetime | str, at: datetime, until: datetime | str = "") -> None:
+        pass
+
+    Arguments(remind, "remind").warn_if_unreadable(JsonCodec())
+    (message,) = caplog.messages
+    assert message.startswith("task 'remind': change the hint of argument 'due'")
+
+
 def test_an_argument_that_would_lose_its_type_is_warned_of(caplog) -> None:
     """Once, and only without a hint."""
 

@@ -2,9 +2,9 @@
 
 import collections
 import dataclasses
-import sys
 import json
 import math
+import sys
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any

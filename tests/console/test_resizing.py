@@ -1,5 +1,6 @@
 """The Resize dialog, while someone else resizes too."""
 
+import pytest
 from playwright.async_api import expect
 
 from cronoq_server._proto import admin_pb2, task_pb2
@@ -25,13 +26,14 @@ async def test_only_edited_fields_are_sent(visit):
     assert (found.rate, found.burst) == (7, 50)
 
 
-async def test_a_resource_and_its_value_may_contain_colons(visit):
-    """Only the resource's row is one of sums."""
+@pytest.mark.parametrize("typed", [" a:8443 ", "api:eu:a:8443"])
+async def test_a_resource_and_its_value_may_contain_colons(visit, typed):
+    """Only the resource's row is one of sums. The value may be given by its full name."""
     tab = await visit("[[resources]]\nname = 'api:eu'\npermits = 2\nper_value = true\n")
     page, dialog = tab.page, tab.page.get_by_role("dialog")
     await tab.go("resources", "Resources")
     await page.get_by_role("button", name="Resize api:eu").click()
-    await dialog.get_by_label("Only for this value").fill(" a:8443 ")
+    await dialog.get_by_label("Only for this value").fill(typed)
     await dialog.get_by_label("permits").fill("5")
     await dialog.get_by_role("button", name="Resize").click()
     await expect(page.get_by_role("row", name="api:eu:a:8443")).to_contain_text("0 of 5 permits")

@@ -35,6 +35,7 @@ from cronoq._codec.payload import (
     JsonCodec,
     is_strict,
     plain_type,
+    require_decodable,
 )
 from cronoq._codec.pydantic import declared_class, models_in
 from cronoq._codec.readers import DECODE_ERRORS, read
@@ -137,6 +138,15 @@ class Arguments:
     @functools.cached_property
     def _unapplied(self) -> str | None:
         return unapplied_in_parameters(self._function, self.signature.parameters.values())
+
+    def warn_if_unreadable(self, codec: Codec) -> None:
+        """Names a required parameter that no payload can fill, before its tasks fail."""
+        for name, parameter in self.signature.parameters.items():
+            if parameter.default is parameter.empty:
+                try:
+                    require_decodable(codec, self._types[name])
+                except TypeError as error:
+                    _warn_of_unreadable(self._kind, name, str(error))
 
     def schema(self) -> Schema:
         """Returns the JSON Schema of the payload."""
@@ -379,6 +389,11 @@ def _warn_of_no_hint(kind: str, name: str, sent: str) -> None:
     _logger.warning(
         "task %r: argument %r has no type hint, so its %s arrives as a string", kind, name, sent
     )
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_unreadable(kind: str, name: str, reason: str) -> None:
+    _logger.warning("task %r: change the hint of argument %r: %s", kind, name, reason)
 
 
 def _is_public(default: Any) -> bool:

@@ -193,6 +193,7 @@ class TaskFunction(Generic[P, T]):
             TypeError: A type hint cannot be resolved.
         """
         self._arguments.attempt_names  # noqa: B018 - resolves the hints, now rather than later
+        self._arguments.warn_if_unreadable(self._app.codec)
         function: Callable[..., Any] = self.function
         read, checked = self._read, self._checked
         if is_async(function):

@@ -60,7 +60,8 @@ function Resize({ of, done }) {
     event.preventDefault();
     const form = new FormData(event.target);
     const value = form.get("value")?.trim();
-    const name = value ? `${of.name}:${value}` : of.name;
+    // Lists show a value under its full name, which people copy.
+    const name = !value ? of.name : value.startsWith(`${of.name}:`) ? value : `${of.name}:${value}`;
     // Naming a value without an edit gives it the size that is shown.
     const sent = edited.size || name === of.name ? [...edited] : fields;
     const body = event.submitter?.name === "restore" ? { restore: true } : Object.fromEntries(sent.map((field) => [field, Number(form.get(field))]));
