@@ -21,19 +21,19 @@ import (
 // so every method takes the lock; none waits for anything else.
 
 const (
-	protocolVersion   = 8
-	receiptsSince     = 4 // Older servers know no batches, receipts or resume.
-	leaseTTLDefault   = 30 * time.Second
+	protocolVersion    = 8
+	receiptsSince      = 4 // Older servers know no batches, receipts or resume.
+	leaseTTLDefault    = 30 * time.Second
 	proposedTokenBytes = 16
-	beatsPerTTL       = 3
-	progressInterval  = time.Second
-	progressBytesMax  = 1024
-	reportsPerMessage = 500
-	recentMax         = 4096
-	reportRoom        = 64 // Bytes around one report in its message.
-	reportSizeMin     = 256 * 1024
-	reportWindow      = 4 // Messages without a receipt at which further reports are held.
-	reportHoldMax     = 250 * time.Millisecond
+	beatsPerTTL        = 3
+	progressInterval   = time.Second
+	progressBytesMax   = 1024
+	reportsPerMessage  = 500
+	recentMax          = 4096
+	reportRoom         = 64 // Bytes around one report in its message.
+	reportSizeMin      = 256 * 1024
+	reportWindow       = 4 // Messages without a receipt at which further reports are held.
+	reportHoldMax      = 250 * time.Millisecond
 	// On a slow link, a larger message of several reports could outlast their leases.
 	sharedBytesMax = 256 * 1024
 )
@@ -83,8 +83,8 @@ type session struct {
 	register        *pb.Register
 	write           func(*pb.WorkerMessage)
 	token           []byte
-	proposedToken []byte // Nil once the server has answered.
-	openings uint64
+	proposedToken   []byte // Nil once the server has answered.
+	openings        uint64
 	version         uint32
 	ttl             time.Duration
 	reportTTL       time.Duration // The shortest TTL since the registration.

@@ -1041,10 +1041,12 @@
     - call: a
       method: Cancel
       headers: {cronoq-try: {matches: "^[0-9a-f-]+/1$"}}
+      as: first
       refuse: {code: UNAVAILABLE}
     - call: a
       method: Cancel
       headers: {cronoq-try: {matches: "^[0-9a-f-]+/2$"}}
+      repeats: first
       answer: {cancelled: true}
     - await: cancelled
 

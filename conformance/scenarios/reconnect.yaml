@@ -363,10 +363,12 @@
     - worker: {}
     - stream: a
       register: {proposal: {session_token: {size: 16}, number: 1}, resume: {absent: true}}
-    - end: s
+      as: first
+    - end: first
       code: UNAVAILABLE
     - stream: a
       register: {proposal: {session_token: {size: 16}, number: {at_least: 2}}}
+      repeats: first
       accept: {}
     - fact: connected
     - end: s

@@ -212,6 +212,13 @@ def test_a_web_form_that_hides_its_lists_is_refused_if_strict(is_argument, monke
     with pytest.raises(PayloadError, match="MultiDict is sent with a list for each key"):
         JsonCodec(strict=True).encode({"form": form} if is_argument else form)
 
+    class Combined(MultiDict):
+        def __len__(self):
+            return 1
+
+    with pytest.raises(PayloadError, match="would arrive empty"):
+        JsonCodec().encode({"form": Combined()} if is_argument else Combined())
+
 
 @each_codec
 def test_such_a_list_arrives_whole_from_a_model_and_spares_other_user_lists(codec):

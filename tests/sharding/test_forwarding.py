@@ -142,6 +142,15 @@ async def test_tasks_depend_on_their_own_shard_alone(cluster: Cluster) -> None:
     assert (await cluster.edges["cpu"].tasks.Submit(tasks_pb2.SubmitRequest(task=own))).id
 
 
+async def test_a_late_try_is_refused_whichever_shard_it_reaches(cluster: Cluster) -> None:
+    """The owner has seen the later one."""
+    request = tasks_pb2.CancelRequest(task=by_id(await cluster.edges["web"].submit(pool="llm")))
+    await cluster.edges["web"].tasks.Cancel(request, metadata=[("cronoq-try", "a/2")])
+    for edge in cluster.edges.values():
+        _, reason, _ = await refused(edge.tasks.Cancel(request, metadata=[("cronoq-try", "a/1")]))
+        assert reason == "INVALID_FIELD"
+
+
 async def test_a_key_in_two_shards_is_refused(cluster: Cluster) -> None:
     """Reads and changes alike: only the id says which task is meant."""
     for pool in ("default", "llm"):

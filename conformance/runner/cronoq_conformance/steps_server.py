@@ -32,7 +32,10 @@ def exchange_of(runner: Runner, name: str) -> Exchange:
 
 
 async def stream(runner: Runner, peer: Any, fields: Fields) -> None:
-    """Takes the next worker's stream and reads its registration; accepts it if requested."""
+    """Takes the next worker's stream and reads its registration; accepts it if requested.
+
+    `repeats` names an earlier stream whose proposed token it must have.
+    """
     exchange = await runner.peers[peer].next_call("Work")
     runner.exchanges[fields.get("as", "s")] = exchange
     message = await exchange.next()
@@ -40,6 +43,9 @@ async def stream(runner: Runner, peer: Any, fields: Fields) -> None:
         raise Failure(f"the first message is {abbreviate(message)}")
     exchange.register = message["register"]
     check(fields.get("register", {}), exchange.register)
+    if "repeats" in fields:
+        token = exchange_of(runner, fields["repeats"]).register["proposal"]["session_token"]
+        check({"proposal": {"session_token": token}}, exchange.register)
     check(fields.get("headers", {}), exchange.headers)
     if "accept" in fields:
         await accept(runner, fields.get("as", "s"), {"with": fields["accept"]})
@@ -246,7 +252,10 @@ async def streams(runner: Runner, peer: Any, fields: Fields) -> None:
 
 
 async def call(runner: Runner, peer: Any, fields: Fields) -> None:
-    """Takes the next call of a method; answers or refuses it if requested."""
+    """Takes the next call of a method; answers or refuses it if requested.
+
+    `repeats` names an earlier try of the same call.
+    """
     exchange = await runner.peers[peer].next_call(fields["method"])
     name = fields.get("as", "c")
     runner.exchanges[name] = exchange
@@ -254,6 +263,9 @@ async def call(runner: Runner, peer: Any, fields: Fields) -> None:
     runner.saved[name] = request
     check(fields.get("request", {}), request)
     check(fields.get("headers", {}), exchange.headers)
+    if "repeats" in fields:
+        call_id = exchange_of(runner, fields["repeats"]).headers["cronoq-try"].rpartition("/")[0]
+        check({"cronoq-try": {"contains": f"{call_id}/"}}, exchange.headers)
     if "answer" in fields:
         await answer(runner, name, {"with": fields["answer"]})
     if "refuse" in fields:

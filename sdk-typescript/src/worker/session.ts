@@ -160,7 +160,8 @@ export class Session {
     this.sawNotLeader = false;
     const leases = [...this.#attempts.keys(), ...this.#unconfirmedEnds().map(({ lease }) => lease)];
     const number = (this.#openings += 1n);
-    const resume = this.#token.length > 0 ? { sessionToken: this.#token, leases, number } : undefined;
+    const resume =
+      this.#token.length > 0 ? { sessionToken: this.#token, leases, number } : undefined;
     const proposal = this.#proposedToken && { sessionToken: this.#proposedToken, leases, number };
     // The server would fill the slots before a SetSlots could correct them.
     const slots = this.#isDraining ? 0 : this.#register.slots;

@@ -400,11 +400,20 @@ _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
 
 def _multi_value_class(value: dict[Any, Any]) -> str | None:
-    """The class of a web form, as the payload or one of its arguments; it hides its lists."""
+    """The class of a web form, as the payload or one of its arguments; it hides its lists.
+
+    Raises:
+        TypeError: It is a view of other forms, which would be written as empty.
+    """
     if "werkzeug.datastructures" in sys.modules or "django.http" in sys.modules:
-        for cls in {type(value), *map(type, dict.values(value))}:
-            if issubclass(cls, dict) and hasattr(cls, "getlist"):
-                return cls.__name__
+        classes = {type(value), *map(type, dict.values(value))}
+        if forms := tuple(c for c in classes if issubclass(c, dict) and hasattr(c, "getlist")):
+            for form in value, *dict.values(value):
+                if isinstance(form, forms) and len(form) > dict.__len__(form):
+                    raise TypeError(
+                        f"a {type(form).__name__} would arrive empty; send a plain dict"
+                    )
+            return forms[0].__name__
     return None
 
 

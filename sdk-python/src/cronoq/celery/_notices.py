@@ -67,7 +67,7 @@ def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
             f"bootsteps are not run ({', '.join(steps)}): use the signals worker_init and "
             "worker_process_init, and --health-addr for probes"
         )
-    tasks = sorted(app.tasks.items())
+    tasks = sorted(item for item in app.tasks.items() if not item[0].startswith("celery."))
     if names := [name for name, task in tasks if task.rate_limit]:
         yield f"rate_limit is ignored ({', '.join(names)}): {_RATE_LIMIT}"
     if names := [name for name, task in tasks if takes_batches(task)]:
@@ -79,9 +79,10 @@ def ignored_settings(app: Any, *, has_processes: bool) -> Iterator[str]:
         and not takes_batches(task)
     ]:
         yield f"Request and Strategy are ignored ({', '.join(names)}): use Task.on_failure"
-    if names := [
+    names = [
         name for name, task in tasks if task.acks_late and task.acks_on_failure_or_timeout is False
-    ]:
+    ]
+    if names and app.conf.task_acks_on_failure_or_timeout is not False:  # else it is named above
         yield f"acks_on_failure_or_timeout is ignored ({', '.join(names)}): {_STAYS_FAILED}"
     late = [item for item in tasks if item[1].acks_late and item[0] not in names]
     for option in "acks_on_failure", "acks_on_timeout":

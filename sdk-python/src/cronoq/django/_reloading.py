@@ -20,6 +20,8 @@ from typing import NoReturn
 from django.apps import apps
 from django.utils import autoreload
 
+_SOURCES = "**/*.py"
+
 
 def _app_folders() -> list[Path]:
     """Those of the project's own apps."""
@@ -40,7 +42,7 @@ def watch_files(*, has_children: bool) -> Future[None]:
             while True:
                 reloader = autoreload.get_reloader()
                 for folder in _app_folders() if has_children else ():
-                    reloader.watch_dir(folder, "**/*.py")
+                    reloader.watch_dir(folder, _SOURCES)
                 reloader.run(threading.main_thread())
         except SystemExit:  # how Django asks for a restart
             changed.set_result(None)
@@ -51,7 +53,8 @@ def watch_files(*, has_children: bool) -> Future[None]:
 
 def _drop_stale_bytecode() -> None:
     """Python compares only sizes and whole seconds, so it can miss a quick second save."""
-    for source in autoreload.iter_all_python_module_files():
+    of_children = (source for folder in _app_folders() for source in folder.glob(_SOURCES))
+    for source in {*autoreload.iter_all_python_module_files(), *of_children}:
         cached = importlib.util.cache_from_source(str(source))
         with contextlib.suppress(OSError):
             if os.stat(source).st_mtime_ns > os.stat(cached).st_mtime_ns:

@@ -14,7 +14,6 @@ use prost::Message as _;
 use prost::bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::random::bits;
 use crate::attempt::outcome::{Outcome, single_message};
 use crate::attempt::running::{RunningAttempt, Stop};
 use crate::clock::{FOREVER, Moment};
@@ -26,6 +25,7 @@ use crate::proto;
 use crate::proto::report::Report;
 use crate::proto::server_message::Message as FromServer;
 use crate::proto::worker_message::Message as FromWorker;
+use crate::random::bits;
 use crate::transport::columns::{pack_reports, unpack_leases};
 use crate::transport::convert::duration_of;
 use crate::worker::host::SharedSession;

@@ -27,6 +27,9 @@ OMIT_FORGOTTEN_KEY = "cronoq-omit-forgotten"
 PARKED_KEY = "cronoq-parked-ms"
 """Metadata key of forwarded calls: see `CallContext.parked_s`. Older shards ignore it."""
 
+TRY_KEY = "cronoq-try"
+"""Metadata key of `CallContext.try_id`, which is forwarded too."""
+
 MISSING_KEY = "cronoq-unavailable-shards"
 """Metadata key, and HTTP header, that names the shards which an answer lacks."""
 

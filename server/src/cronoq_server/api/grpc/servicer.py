@@ -30,6 +30,7 @@ from cronoq_server.api.call_context import (
     FORWARDED_TO_KEY,
     OMIT_FORGOTTEN_KEY,
     PARKED_KEY,
+    TRY_KEY,
     CallContext,
     caller,
     current,
@@ -37,7 +38,7 @@ from cronoq_server.api.call_context import (
 )
 from cronoq_server.api.errors import PROTOCOL_METADATA, VERSION_SUFFIXES, abort
 from cronoq_server.api.grpc.pacing import Pacing, Room
-from cronoq_server.api.grpc.tries import TRY_KEY, Tries
+from cronoq_server.api.grpc.tries import TRY_ID, Tries
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime import answer_room
 from cronoq_server.runtime.allocation import OUT_OF_MEMORY, has_memory_to_parse
@@ -316,7 +317,7 @@ def _call_context(
     for key, value in context.invocation_metadata() or ():
         if key == "authorization" and authorization is None:  # the one that was authenticated
             authorization = value if isinstance(value, str) else value.decode("latin-1")
-        elif key == TRY_KEY:
+        elif key == TRY_KEY and TRY_ID.fullmatch(str(value)):
             try_id = str(value)
         elif key == FORWARDED_KEY:
             forwarded = True

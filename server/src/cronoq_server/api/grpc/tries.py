@@ -8,15 +8,16 @@ cancel, try 1     arrives, and would cancel the task again
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from typing import Final
 
+from cronoq_server.api.call_context import TRY_KEY
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.runtime.refusals import Refused
 
-TRY_KEY: Final = "cronoq-try"
 KEPT: Final = 4096
-_DIGITS_MAX: Final = 9
+TRY_ID: Final = re.compile(r"[!-~]{1,64}/[0-9]{1,9}")
 
 _OVERTAKEN: Final = Refusal(
     ErrorReason.INVALID_FIELD, f"{TRY_KEY}: a later try of this call has already arrived"
@@ -30,14 +31,12 @@ class Tries:
         self._latest: OrderedDict[int, int] = OrderedDict()
 
     def admit(self, header: str) -> None:
-        """Notes a try, given as `ID/NUMBER`; any other text is ignored.
+        """Notes a try whose metadata matches `TRY_ID`.
 
         Raises:
             Refused: A later one has arrived.
         """
         call_id, _, digits = header.rpartition("/")
-        if not digits.isdecimal() or len(digits) > _DIGITS_MAX:
-            return
         key, number = hash(call_id), int(digits)
         if number < self._latest.get(key, 0):
             raise Refused(_OVERTAKEN)

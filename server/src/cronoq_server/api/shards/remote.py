@@ -28,6 +28,7 @@ from cronoq_server.api.call_context import (
     FORWARDED_TO_KEY,
     OMIT_FORGOTTEN_KEY,
     PARKED_KEY,
+    TRY_KEY,
     call_context,
 )
 from cronoq_server.api.engine_client import WAIT_TIMEOUT
@@ -154,6 +155,8 @@ class RemoteShard:
             metadata.append((FORWARDED_FOR_KEY, quote(origin, safe=":%")))  # metadata is ASCII
         if context.omits_forgotten:
             metadata.append((OMIT_FORGOTTEN_KEY, "1"))
+        if context.try_id:
+            metadata.append((TRY_KEY, context.try_id))
         if context.parked_s is not None:
             metadata.append((PARKED_KEY, str(round(1000 * context.parked_s))))
         if context.authorization is not None:
