@@ -1,19 +1,22 @@
 """Calls that a handler makes in an executor of the application."""
 
 import asyncio
+import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from scripted_server import PATIENCE_S, make_lease
 
-from cronoq import Worker
+from cronoq import App, Worker
 from cronoq._proto import workers_pb2
 from cronoq.testing import run_handler
 from cronoq.worker import _executor
 
 
-@pytest.mark.parametrize("end", ["returns", "raises", "is shielded", "hangs", "is abandoned"])
+@pytest.mark.parametrize(
+    "end", ["returns", "raises", "is shielded", "hangs", "is abandoned", "is in a new default"]
+)
 async def test_an_aborted_attempt_waits_for_its_call(server, monkeypatch, caplog, end):
     """The wait is bounded, and a call that the handler itself has given up holds nothing."""
     monkeypatch.setattr(_executor, "OWN_EXECUTOR_WAIT_S", 0 if end == "hangs" else 3600)
@@ -30,7 +33,9 @@ async def test_an_aborted_attempt_waits_for_its_call(server, monkeypatch, caplog
 
     @worker.handler("echo")
     async def handler(_payload):
-        call = loop.run_in_executor(pool, charge)
+        if end == "is in a new default":
+            loop.set_default_executor(ThreadPoolExecutor())
+        call = loop.run_in_executor(None if end == "is in a new default" else pool, charge)
         await asyncio.to_thread(has_begun.wait, PATIENCE_S)
         if end == "is abandoned":
             call.cancel()
@@ -81,3 +86,14 @@ def test_the_exit_warns_of_a_call_that_outlives_its_handler(caplog, is_awaited):
     asyncio.run(main())
     may_end.set()
     assert caplog.text.count("the exit cuts off") == (not is_awaited)
+
+
+@App().task
+def square(number: int) -> int:
+    """A task function that a process pool may get."""
+    return number * number
+
+
+def test_a_task_function_is_pickled_by_name():
+    """Its name no longer refers to the function that it wraps."""
+    assert pickle.loads(pickle.dumps(square)) is square

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable, Coroutine
 from typing import (
     Any,
@@ -11,6 +12,7 @@ from typing import (
     Generic,
     ParamSpec,
     Protocol,
+    SupportsIndex,
     TypeAlias,
     TypeVar,
     TypeVarTuple,
@@ -99,6 +101,16 @@ class TaskFunction(Generic[P, T]):
 
     def __repr__(self) -> str:
         return f"TaskFunction({self.kind!r})"
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Pickles it by name, as a function, so that it can go to a process pool."""
+        name = getattr(self, "__qualname__", "")
+        is_global = getattr(sys.modules.get(self.__module__), name, None) is self
+        # These pickle a script's objects by value, since their processes do not import it.
+        is_by_value = self.__module__ == "__main__" and any(
+            module.endswith(("cloudpickle", "dill")) for module in list(sys.modules)
+        )
+        return name if is_global and not is_by_value else super().__reduce_ex__(protocol)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls the function directly, without submitting a task."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from typing import Any
 
-from cronoq import App, TlsOptions, Worker
+from cronoq import App, TlsOptions, Worker, _default_logging
 from cronoq.options import or_environment
 from cronoq.worker import WorkerSource, import_object
 from cronoq.worker._slow_start import warning_if_slow
@@ -90,7 +89,7 @@ def load_source(name: str, target: Target, flags: dict[str, str], log_level: str
         source = _celery_source(found, flags, log_level) or source_of(found)
     except ValueError as error:
         raise Misconfigured(str(error)) from error
-    logging.basicConfig(level=log_level, format=LOG_FORMAT)
+    _default_logging.configure(log_level, LOG_FORMAT)
     return source
 
 

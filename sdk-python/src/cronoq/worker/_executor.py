@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import CURRENT
-from cronoq.steps._attempt_threads import future_ended, start_in_thread
+from cronoq.steps._attempt_threads import future_ended, start_in_thread, track_thread
 from cronoq.steps._lease import LeaseState
 
 P = ParamSpec("P")
@@ -24,11 +24,17 @@ OWN_EXECUTOR_WAIT_S = 30.0
 
 def observe_executors(loop: asyncio.AbstractEventLoop) -> None:
     """Makes `to_thread` and `run_in_executor` on this loop count toward the calling attempt."""
-    loop.set_default_executor(AttemptExecutor())
+    loop.set_default_executor(own := AttemptExecutor())
     run_in_executor = loop.run_in_executor
 
     def observed(executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
-        if executor is None or (attempt := CURRENT.get()) is None:
+        if (attempt := CURRENT.get()) is None:
+            return run_in_executor(executor, func, *args)
+        if executor is None:
+            # asyncio has no getter for what `set_default_executor` has set.
+            default = getattr(loop, "_default_executor", None)
+            if default is not own and default is not None:
+                executor = _ReplacedDefault(default, attempt._run)
             return run_in_executor(executor, func, *args)
         call = _OwnExecutorCall(executor, attempt._run)
         waiter = run_in_executor(call, func, *args)
@@ -36,6 +42,22 @@ def observe_executors(loop: asyncio.AbstractEventLoop) -> None:
         return waiter
 
     loop.run_in_executor = observed  # type: ignore[assignment,method-assign]
+
+
+class _ReplacedDefault(concurrent.futures.Executor):
+    """Counts a call toward its attempt after the application has set another default executor."""
+
+    def __init__(self, executor: concurrent.futures.Executor, run: LeaseState) -> None:
+        self._executor = executor
+        self._run = run
+
+    def submit(
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
+        """Submits the call."""
+        future = self._executor.submit(function, *args, **kwargs)
+        track_thread(self._run, future)
+        return future
 
 
 class _OwnExecutorCall(concurrent.futures.Executor):

@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any, Protocol, Self, TypeVar
 
+from cronoq import _default_logging
 from cronoq._safe_logger import SafeLogger
 from cronoq.client import Client
 from cronoq.errors import DeadlineError, UnavailableError
@@ -280,7 +281,7 @@ class WorkerGroup:
         hooks = [worker._child_hooks for worker in self.workers]
         for hook in dict.fromkeys(hook for each in hooks for hook in each.on_start):
             what = f"the start hook {getattr(hook, '__qualname__', hook)}"
-            with exiting_if_signalled(what):
+            with exiting_if_signalled(what), _default_logging.replaceable():
                 with warning_if_slow(what):
                     result = hook()
                 if inspect.isawaitable(result):

@@ -20,6 +20,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
+from cronoq import _default_logging
 from cronoq._safe_logger import SafeLogger
 from cronoq.attempt import Attempt
 from cronoq.options import WorkerOptions
@@ -87,8 +88,9 @@ class _Child:
 
     def start(self) -> None:
         kinds = set(self._handlers.declared_kinds())
-        for hook in self._hooks.on_start:
-            self._call_hook(hook)
+        with _default_logging.replaceable():
+            for hook in self._hooks.on_start:
+                self._call_hook(hook)
         # No declared kinds means all kinds.
         if kinds and (added := set(self._handlers.declared_kinds() or ["*"]) - kinds):
             logger.warning(
