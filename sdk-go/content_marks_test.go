@@ -46,6 +46,7 @@ func TestStrict_RefusesWhatIsOtherwiseAWarning(t *testing.T) {
 		strict.Decode(payload, jsonType+";text=Body", &note),
 		strict.Decode([]byte("{}"), jsonType+";omitted=Body", &note),
 		strict.Decode([]byte{10}, msgpackType+";form=plain", new(dollars)),
+		strict.Decode([]byte("\xc4\x04Jos\xe9"), msgpackType+";form=plain", new(string)),
 	} {
 		if !errors.Is(err, ErrPayload) {
 			t.Errorf("got %v", err)

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/vmihailenco/msgpack/v5"
 	"github.com/vmihailenco/msgpack/v5/msgpcode"
@@ -27,9 +28,16 @@ type msgpackReader struct {
 	// bytesForm says whether a pydantic model has written bytes as base64, as it does in JSON.
 	bytesForm string
 	// texts are the strings that only look like base64.
-	texts map[string]bool
+	texts  map[string]bool
+	doubts *msgpackDoubts
+}
+
+// msgpackDoubts are the readings that the sender may not have meant.
+type msgpackDoubts struct {
 	// hasKeptBase64 is set once bytes get the letters of a string that JSON would decode.
-	hasKeptBase64 *bool
+	hasKeptBase64 bool
+	// hasInvalidText is set once a string gets binary that is not UTF-8.
+	hasInvalidText bool
 }
 
 func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
@@ -62,14 +70,14 @@ func (r msgpackReader) DecodeValue(into reflect.Value) (err error) {
 
 func decodeMsgpack(
 	payload []byte, into any, forms msgpackForms, bytesForm string, texts map[string]bool,
-) (hasKeptBase64 bool, err error) {
+) (doubts msgpackDoubts, err error) {
 	if err := checkMsgpack(payload); err != nil {
-		return false, err
+		return doubts, err
 	}
 	reader := newMsgpackReader(payload, forms)
-	reader.bytesForm, reader.texts, reader.hasKeptBase64 = bytesForm, texts, &hasKeptBase64
+	reader.bytesForm, reader.texts, reader.doubts = bytesForm, texts, &doubts
 	err = reader.read(reflect.ValueOf(into).Elem())
-	return hasKeptBase64, err
+	return doubts, err
 }
 
 func isMsgpackArray(code byte) bool {
@@ -154,7 +162,7 @@ func farTimesInUTC(value any) any {
 // readJSONForm reads one value as encoding/json would: through the type's methods, if it has them.
 func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	reader, info := newMsgpackReader(raw, r.forms), infoOf(into.Type())
-	reader.bytesForm, reader.texts, reader.hasKeptBase64 = r.bytesForm, r.texts, r.hasKeptBase64
+	reader.bytesForm, reader.texts, reader.doubts = r.bytesForm, r.texts, r.doubts
 	if !info.readsJSON && !info.readsText {
 		return reader.readByKind(into, raw[0])
 	}
@@ -284,6 +292,12 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 		instant, err := r.DecodeTime()
 		into.SetString(instant.UTC().Format(time.RFC3339Nano))
 		return err
+	case kind == reflect.String && msgpcode.IsBin(code):
+		err := r.DecodeValue(into)
+		if !utf8.ValidString(into.String()) {
+			r.doubts.hasInvalidText = true
+		}
+		return err
 	case isBase64(r.bytesForm) && msgpcode.IsString(code) && isByteSlice(into.Type()):
 		text, err := r.DecodeString()
 		data, invalid := fromBase64(text, r.bytesForm)
@@ -295,7 +309,7 @@ func (r msgpackReader) readByKind(into reflect.Value, code byte) error {
 	case msgpcode.IsString(code) && isByteSlice(into.Type()):
 		err := r.DecodeValue(into)
 		if data, invalid := fromBase64(string(into.Bytes()), ""); invalid == nil && len(data) > 0 {
-			*r.hasKeptBase64 = true
+			r.doubts.hasKeptBase64 = true
 		}
 		return err
 	case (kind == reflect.Slice || kind == reflect.Array) && isMsgpackArray(code):

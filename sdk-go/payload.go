@@ -365,8 +365,11 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		}
 		// Without the parameter, bytes get the letters of a string, which is right for text.
 		bytesForm, texts := parameterOf(contentType, "bytes"), markedTexts(payload, contentType, media)
-		hasKeptBase64, err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), bytesForm, texts)
-		if err == nil && hasKeptBase64 && parameterOf(contentType, "text") == "" {
+		doubts, err := decodeMsgpack(payload, into, formsOf(contentType, isStrict), bytesForm, texts)
+		if err == nil && doubts.hasInvalidText {
+			err = refuseOrWarn(errMsgpackText, reflect.TypeOf(into).Elem(), isStrict)
+		}
+		if err == nil && doubts.hasKeptBase64 && parameterOf(contentType, "text") == "" {
 			err = refuseOrWarn(errKeptBase64, reflect.TypeOf(into).Elem(), isStrict)
 		}
 		if err == nil && isStrict {
