@@ -93,7 +93,7 @@ def read_schedule(
     if message.every_s and spec.every < EVERY_MIN:
         raise validators.invalid(f"{field}every_s", "must be at least 1")
     if spec.start_at is not None and spec.end_at is not None and spec.end_at < spec.start_at:
-        raise validators.invalid(f"{field}end_unix_ns", "must not be before start_unix_ns")
+        raise validators.invalid(f"{field}end_unix_ns", "must not be before the start")
     if spec.every and isinstance(zone := read_zone(spec.zone), Refusal):
         raise Refused(zone)
     calendar = calendar_of(spec)

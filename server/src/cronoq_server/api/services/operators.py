@@ -312,7 +312,7 @@ class OperatorCalls:
         end = validators.instant(request.to_unix_ns, "to_unix_ns")
         name, scope = _schedule(request)
         if end < start:
-            raise validators.invalid("to_unix_ns", "must not be before from_unix_ns")
+            raise validators.invalid("to_unix_ns", "must not be before the start of the range")
         if end > self._engine.wall():
             raise validators.invalid("to_unix_ns", "the range must not end in the future")
         stored = await self._stored(request)
