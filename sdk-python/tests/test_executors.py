@@ -1,9 +1,9 @@
 """Calls that a handler makes in an executor of the application."""
 
 import asyncio
-import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.reduction import ForkingPickler
 
 import pytest
 from scripted_server import PATIENCE_S, make_lease
@@ -96,4 +96,4 @@ def square(number: int) -> int:
 
 def test_a_task_function_is_pickled_by_name():
     """Its name no longer refers to the function that it wraps."""
-    assert pickle.loads(pickle.dumps(square)) is square
+    assert ForkingPickler.loads(ForkingPickler.dumps(square)) is square

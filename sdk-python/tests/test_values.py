@@ -217,7 +217,7 @@ def test_a_web_form_that_hides_its_lists_is_refused_if_strict(is_argument, monke
             return 1
 
     with pytest.raises(PayloadError, match="would arrive empty"):
-        JsonCodec().encode({"form": Combined()} if is_argument else Combined())
+        JsonCodec().encode({"rest": [Combined()]} if is_argument else Combined())
 
 
 @each_codec

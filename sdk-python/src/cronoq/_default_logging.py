@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -18,15 +19,20 @@ def configure(level: str, log_format: str) -> None:
 
 
 @contextlib.contextmanager
-def replaceable() -> Iterator[None]:
-    """Lets `basicConfig` in a start hook take effect; it does nothing once there is a handler."""
+def replaceable(hook: object) -> Iterator[None]:
+    """Lets `basicConfig` in a start hook take effect; it does nothing once there is a handler.
+
+    Only calls from the hook's own package count, not those of a library that it imports.
+    """
     if not _handlers:
         yield
         return
     original = logging.basicConfig
+    package = (getattr(hook, "__module__", None) or "").partition(".")[0]
 
     def basic_config(**options: Any) -> None:
-        if _handlers and logging.root.handlers == _handlers:
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        if caller.partition(".")[0] == package and _handlers and logging.root.handlers == _handlers:
             logging.root.removeHandler(_handlers.pop())
         original(**options)
 

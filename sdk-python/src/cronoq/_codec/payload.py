@@ -49,6 +49,7 @@ from .time_units import MILLISECONDS_MARK
 from .times import check_offsets
 from .type_parts import allows_bytes, is_union, unwrap
 from .user_lists import has_user_list, with_plain_lists
+from .web_forms import web_form_in
 
 BYTES_TYPE = "application/octet-stream"
 JSON_TYPE = "application/json"
@@ -117,7 +118,7 @@ class _ValueCodec:
             payload = self._encode(value)
             if has_user_list(value, payload, is_json=self._encode is _encode_json):
                 return _ValueCodec.encode(self, with_plain_lists(value))
-            if isinstance(value, dict) and (form := _multi_value_class(value)):
+            if form := web_form_in(value, payload, is_json=self._encode is _encode_json):
                 losses.append(f"a {form} is sent with a list for each key; send a plain dict")
             while losses:
                 refuse_or_warn(type(value).__name__, losses.pop(), strict=self.strict)
@@ -397,24 +398,6 @@ _write_json = msgspec.json.Encoder(enc_hook=_to_plain).encode
 _write_msgpack = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
 # A MessagePack float64 with all exponent bits set; other bytes may match by chance.
 _NON_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-
-
-def _multi_value_class(value: dict[Any, Any]) -> str | None:
-    """The class of a web form, as the payload or one of its arguments; it hides its lists.
-
-    Raises:
-        TypeError: It is a view of other forms, which would be written as empty.
-    """
-    if "werkzeug.datastructures" in sys.modules or "django.http" in sys.modules:
-        classes = {type(value), *map(type, dict.values(value))}
-        if forms := tuple(c for c in classes if issubclass(c, dict) and hasattr(c, "getlist")):
-            for form in value, *dict.values(value):
-                if isinstance(form, forms) and len(form) > dict.__len__(form):
-                    raise TypeError(
-                        f"a {type(form).__name__} would arrive empty; send a plain dict"
-                    )
-            return forms[0].__name__
-    return None
 
 
 def _encode_json(value: Any) -> bytes:

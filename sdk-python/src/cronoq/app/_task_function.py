@@ -6,13 +6,13 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable, Coroutine
+from multiprocessing.reduction import ForkingPickler
 from typing import (
     Any,
     Concatenate,
     Generic,
     ParamSpec,
     Protocol,
-    SupportsIndex,
     TypeAlias,
     TypeVar,
     TypeVarTuple,
@@ -101,16 +101,6 @@ class TaskFunction(Generic[P, T]):
 
     def __repr__(self) -> str:
         return f"TaskFunction({self.kind!r})"
-
-    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
-        """Pickles it by name, as a function, so that it can go to a process pool."""
-        name = getattr(self, "__qualname__", "")
-        is_global = getattr(sys.modules.get(self.__module__), name, None) is self
-        # These pickle a script's objects by value, since their processes do not import it.
-        is_by_value = self.__module__ == "__main__" and any(
-            module.endswith(("cloudpickle", "dill")) for module in list(sys.modules)
-        )
-        return name if is_global and not is_by_value else super().__reduce_ex__(protocol)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls the function directly, without submitting a task."""
@@ -281,3 +271,13 @@ def _spec(
         return TaskSpec(kind, payload, **whole)
     except TypeError as error:
         raise TypeError(f"task {kind!r}: {error}; options are those of TaskSpec") from None
+
+
+def _reduce_for_process_pool(task: TaskFunction[Any, Any]) -> Any:
+    """By name, as a function. Other picklers, such as cloudpickle, may have to send its code."""
+    name = getattr(task, "__qualname__", "")
+    is_global = getattr(sys.modules.get(task.__module__), name, None) is task
+    return name if is_global else task.__reduce_ex__(2)
+
+
+ForkingPickler.register(TaskFunction, _reduce_for_process_pool)

@@ -25,7 +25,11 @@ OWN_EXECUTOR_WAIT_S = 30.0
 def observe_executors(loop: asyncio.AbstractEventLoop) -> None:
     """Makes `to_thread` and `run_in_executor` on this loop count toward the calling attempt."""
     loop.set_default_executor(own := AttemptExecutor())
-    run_in_executor = loop.run_in_executor
+    run_in_executor, set_default_executor = loop.run_in_executor, loop.set_default_executor
+
+    def set_default(executor: Any) -> None:
+        set_default_executor(executor)
+        vars(loop)["_default_executor"] = executor  # as asyncio does; uvloop hides it
 
     def observed(executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         if (attempt := CURRENT.get()) is None:
@@ -42,6 +46,7 @@ def observe_executors(loop: asyncio.AbstractEventLoop) -> None:
         return waiter
 
     loop.run_in_executor = observed  # type: ignore[assignment,method-assign]
+    loop.set_default_executor = set_default  # type: ignore[method-assign]
 
 
 class _ReplacedDefault(concurrent.futures.Executor):

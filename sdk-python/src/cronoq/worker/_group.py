@@ -281,7 +281,7 @@ class WorkerGroup:
         hooks = [worker._child_hooks for worker in self.workers]
         for hook in dict.fromkeys(hook for each in hooks for hook in each.on_start):
             what = f"the start hook {getattr(hook, '__qualname__', hook)}"
-            with exiting_if_signalled(what), _default_logging.replaceable():
+            with exiting_if_signalled(what), _default_logging.replaceable(hook):
                 with warning_if_slow(what):
                     result = hook()
                 if inspect.isawaitable(result):

@@ -88,8 +88,8 @@ class _Child:
 
     def start(self) -> None:
         kinds = set(self._handlers.declared_kinds())
-        with _default_logging.replaceable():
-            for hook in self._hooks.on_start:
+        for hook in self._hooks.on_start:
+            with _default_logging.replaceable(hook):
                 self._call_hook(hook)
         # No declared kinds means all kinds.
         if kinds and (added := set(self._handlers.declared_kinds() or ["*"]) - kinds):
