@@ -133,6 +133,10 @@ interface Waiting {
   readonly reject: (error: unknown) => void;
 }
 
+/** Node leaks the descriptors of the modules that a terminated thread was reading. */
+const LOADING_MS = 5000;
+const LOADING_MAX_MS = 160_000;
+
 /** The threads of one file, made when needed. */
 class ThreadPool {
   readonly #file: string | URL;
@@ -143,6 +147,8 @@ class ThreadPool {
   #workers = 0;
   #isReleased = false;
   #hasWarned = false;
+  /** How long a stopped attempt's thread may go on loading. It grows, or a slow file might never serve. */
+  #loadingMs = LOADING_MS;
   #logger: Logger = CONSOLE;
   readonly #idle: Thread[] = [];
   readonly #ended = new WeakSet<Thread>();
@@ -169,8 +175,15 @@ class ThreadPool {
     try {
       const isReused = serving.has(thread);
       const flag = new SharedArrayBuffer(4);
+      const loadingMs = this.#loadingMs;
       const start = (): Promise<ThreadEnd> =>
-        runIn(thread, attempt, flag, this.#options.terminateAfterMs, () => {
+        runIn(thread, attempt, flag, this.#options.terminateAfterMs, loadingMs, () => {
+          if (!serving.has(thread)) {
+            this.#loadingMs = Math.max(this.#loadingMs, Math.min(2 * loadingMs, LOADING_MAX_MS));
+            logger.warn(
+              `task ${attempt.taskId} was stopped, and its thread is ended before it has called serveThread; the next one may load for ${this.#loadingMs / 1000} s`,
+            );
+          }
           this.#ended.add(thread); // Its outcome may still arrive before its exit.
           void thread.terminate();
         });
@@ -340,14 +353,12 @@ function outputOrThrow({ outcome, trace }: ThreadEnd, attempt: Attempt): Encoded
 /** What the threads that have called `serveThread` said then. */
 const serving = new WeakMap<Thread, Serving>();
 
-/** Node leaks the descriptors of the modules that a terminated thread was reading. */
-const LOADING_MS = 5000;
-
 function runIn(
   thread: Thread,
   attempt: Attempt,
   flag: SharedArrayBuffer,
   terminateAfterMs: number | undefined,
+  loadingMs: number,
   terminate: () => void,
 ): Promise<ThreadEnd> {
   const { host, run } = insideOf(attempt);
@@ -412,7 +423,7 @@ function runIn(
         );
       }
       if (terminateAfterMs !== undefined) {
-        const leastMs = serving.has(thread) ? 0 : LOADING_MS;
+        const leastMs = serving.has(thread) ? 0 : loadingMs;
         cancelTermination = startTimer(terminate, Math.max(terminateAfterMs, leastMs));
       }
     };

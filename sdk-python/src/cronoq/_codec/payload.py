@@ -357,7 +357,8 @@ def _nothing(wanted: Any) -> Any:
 
 
 def _name(wanted: Any) -> str:
-    return getattr(wanted, "__name__", None) or str(wanted)
+    name = getattr(wanted, "__name__", None)
+    return str(wanted) if name in (None, "", "Union") else str(name)
 
 
 def plain_type(content_type: str) -> str:
