@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import signal
+import sqlite3
 import sys
 import tempfile
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ from msgspec import msgpack
 
 from cronoq import errors
 from cronoq_server import Pool, Scheduler, SqliteStore
+from cronoq_server.embedded import forwarding
 from cronoq_server.engine import Status
 from cronoq_server.engine.model import ErrorReason, Refusal
 from cronoq_server.runtime import WatchFilter
@@ -177,3 +180,37 @@ async def test_the_socket_may_be_in_the_parent_of_a_link() -> None:
         os.symlink("a/b", f"{folder}/link")
         async with Scheduler(pools=[Pool("default")], forward=f"{folder}/link/../s"):
             assert sorted(os.listdir(f"{folder}/a")) == ["b", "s"]
+
+
+async def test_a_call_in_cleanup_code_outlasts_a_frozen_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A third process takes over, and the caller makes no other call that would reveal it."""
+    monkeypatch.setattr(forwarding, "CHECK_EVERY_S", 0.02)
+    path, pools = tmp_path / "q.db", [Pool("default", str.upper)]
+    leader = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", LEADER, path, stdout=asyncio.subprocess.PIPE
+    )
+
+    async def cleanup() -> int:
+        asyncio.current_task().cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        return await caller.submit("x", key="k")
+
+    try:
+        assert await leader.stdout.readline() == b"leading\n"
+        never_leads = SqliteStore(path, FAST | {"lock_poll_s": 60})
+        async with (
+            Scheduler(pools=pools, store=never_leads, forward=True) as caller,
+            Scheduler(pools=pools, store=SqliteStore(path, FAST), forward=True) as successor,
+        ):
+            await caller.remove_schedule("connects")
+            with closing(sqlite3.connect(path, timeout=60)) as database:
+                database.execute("BEGIN IMMEDIATE")  # so that it is not frozen within a commit
+                leader.send_signal(signal.SIGSTOP)
+                await asyncio.to_thread(os.waitid, os.P_PID, leader.pid, os.WSTOPPED | os.WNOWAIT)
+            assert await successor.result(await asyncio.create_task(cleanup())) == "X"
+    finally:
+        leader.kill()
+        await leader.communicate()

@@ -125,3 +125,31 @@ def test_a_handlers_own_exit_only_fails_its_task(number):
             asyncio.run(main())
     finally:
         signal.signal(number, before)
+
+
+async def test_a_thread_that_cannot_start_costs_one_attempt(monkeypatch):
+    """Its work does not run later, and the pool recovers."""
+    start, ran = threading.Thread.start, []
+
+    def start_or_fail_once(thread):
+        if thread.name.startswith("cronoq-handler"):
+            monkeypatch.undo()
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    async with Scheduler(pools=[Pool("default", lambda text: ran.append(text))]) as queue:
+        monkeypatch.setattr(threading.Thread, "start", start_or_fail_once)
+        with pytest.raises(TaskFailed, match="no thread for the handler"):
+            await queue.result(await queue.submit("a", retry={"max_attempts": 1}))
+        await queue.result(await queue.submit("b"))
+    assert ran == ["b"]
+
+
+def test_a_call_from_another_loop_of_its_thread_is_refused():
+    """The scheduler's loop could not run until the call has ended."""
+    queue = Scheduler(pools=[Pool("default", str.upper)])
+    with asyncio.Runner() as own:
+        own.run(queue.__aenter__())
+        with pytest.raises(RuntimeError, match="another event loop of this thread"):
+            asyncio.run(queue.submit("a"))
+        own.run(queue.__aexit__(None, None, None))

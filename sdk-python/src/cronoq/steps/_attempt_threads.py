@@ -52,7 +52,10 @@ def start_in_thread(run: LeaseState, call: Callable[[], T]) -> concurrent.future
             pool = _POOLS[loop] = HandlerThreads(max(THREADS_MAX, wanted))
             weakref.finalize(loop, pool.close)
     track_thread(run, future)
-    pool.submit(functools.partial(fulfil, future, call))
+    try:
+        pool.submit(functools.partial(fulfil, future, call))
+    except RuntimeError as error:
+        future.set_exception(error)
     return future
 
 

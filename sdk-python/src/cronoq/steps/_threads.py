@@ -32,18 +32,28 @@ class HandlerThreads:
         self._open = 0  # work begun or queued
 
     def submit(self, work: Work) -> None:
-        """Has a thread do `work`, in a copy of the caller's context."""
+        """Has a thread do `work`, in a copy of the caller's context.
+
+        Raises:
+            RuntimeError: There is no thread, and none can be started; `work` will not run.
+        """
         if self._pid != os.getpid():  # Threads do not survive a fork.
             self._reset()
         with self._lock:
+            if self._open >= self._count and self._count < self._size:
+                self._add_thread()
             self._open += 1
-            is_short = self._open > self._count and self._count < self._size
-            if is_short:
-                self._count += 1
         self._queue.put((contextvars.copy_context(), work))
-        if is_short:
-            name = f"cronoq-handler-{self._count}"
+
+    def _add_thread(self) -> None:
+        name = f"cronoq-handler-{self._count + 1}"
+        try:
             threading.Thread(target=self._serve, name=name, daemon=True).start()
+        except RuntimeError:  # At the system's limit, the work waits for an existing thread.
+            if not self._count:
+                raise
+        else:
+            self._count += 1
 
     def _serve(self) -> None:
         while (item := self._queue.get()) is not None:

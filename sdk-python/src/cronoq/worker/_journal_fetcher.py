@@ -51,7 +51,11 @@ class JournalFetcher:
         patience_s = self._patience_s
         ends_at = time.monotonic() + patience_s
         for group in groups:
-            self._threads.submit(functools.partial(self._fetch_group, group, ends_at, patience_s))
+            work = functools.partial(self._fetch_group, group, ends_at, patience_s)
+            try:
+                self._threads.submit(work)
+            except RuntimeError as error:
+                self._deliver([(run, UnavailableError(str(error))) for run in group])
 
     def close(self) -> None:
         """Lets the threads end."""

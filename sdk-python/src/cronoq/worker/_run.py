@@ -370,7 +370,11 @@ class WorkerRun:
         else:
             self._tasks[run] = None
             work = functools.partial(self._run_blocking, handler, attempt, run)
-            empty.run(self._threads.submit, work)
+            try:
+                empty.run(self._threads.submit, work)
+            except RuntimeError as error:
+                logger.error("task %d: no thread for its handler: %s", run.task_id, error)
+                self.report(run, Failed(f"no thread for the handler: {error}"))
 
     def _start_fetched(self, fetched: list[Fetched]) -> None:
         for run, entries in fetched:

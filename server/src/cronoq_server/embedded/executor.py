@@ -335,9 +335,12 @@ class Executor:
             self._parent_outputs = dict(zip(attempt.parents, outputs, strict=True))
             return handler.run_blocking(attempt, run)
         done: asyncio.Queue[sdk.Outcome] = asyncio.Queue()
-        self._threads.submit(
-            lambda: self._post(done.put_nowait, handler.run_blocking(attempt, run))
-        )
+        try:
+            self._threads.submit(
+                lambda: self._post(done.put_nowait, handler.run_blocking(attempt, run))
+            )
+        except RuntimeError as error:
+            return sdk.Failed(f"no thread for the handler: {error}")
         return await done.get()
 
     async def _load_journal(self, run: sdk.RunningAttempt) -> None:

@@ -32,6 +32,7 @@ from cronoq_server._proto.needs import Need
 from cronoq_server.api.errors import VERSION_SUFFIXES
 from cronoq_server.config import Config
 from cronoq_server.embedded.calls import Calls
+from cronoq_server.embedded.loops import cancellations
 from cronoq_server.engine import SECOND, ErrorReason, Refusal, StatusEvent
 from cronoq_server.ha import Replica
 from cronoq_server.runtime import Refused, WatchFilter
@@ -178,6 +179,8 @@ class Forwarder:
         self._channel: grpc.aio.Channel | None = None
         self._socket_id: tuple[int, int] | None = None
         self._has_warned = self._is_closed = False
+        self._calls_open = 0
+        self._checking: asyncio.Task[None] | None = None
 
     # --- the leader's side -----------------------------------------------------------------------
 
@@ -338,8 +341,11 @@ class Forwarder:
             raise RuntimeError(_FORKED)
         method: Any = channel.unary_stream(f"/{_SERVICE}/{name}{suffix}")
         call = method(msgpack.encode(arguments))
+        self._calls_open += 1
+        if self._checking is None or self._checking.done():
+            self._checking = asyncio.create_task(self._check_leader(), name="forwarding")
         try:
-            while (reply := await call.read()) is not grpc.aio.EOF:
+            while (reply := await _read(call)) is not grpc.aio.EOF:
                 refusal, value = msgpack.decode(reply, type=_types(name)[1])
                 if refusal is not None:
                     raise Refused(refusal)
@@ -351,13 +357,16 @@ class Forwarder:
                 message = f"the leading process is too old for {name}"
                 raise Refused(Refusal(ErrorReason.UNSUPPORTED, message)) from error
             raise Refused(_LEADER_LOST) from error
-        except asyncio.CancelledError:
-            # Closing a channel cancels its calls too.
-            if (task := asyncio.current_task()) is None or task.cancelling():
-                raise
         finally:
+            self._calls_open -= 1
             call.cancel()
         raise Refused(_LEADER_LOST)
+
+    async def _check_leader(self) -> None:
+        """Ends the calls that wait for a frozen leader, once another has taken its place."""
+        while self._calls_open:
+            await asyncio.sleep(CHECK_EVERY_S)
+            await self._connect()
 
     async def _connect(self) -> grpc.aio.Channel | None:
         """The channel to the current leader, if it is connected."""
@@ -389,4 +398,17 @@ class Forwarder:
     async def close(self) -> None:
         """Ends the forwarded calls of this process."""
         self._is_closed = True
+        if self._checking is not None:
+            self._checking.cancel()
         await self._disconnect()
+
+
+async def _read(call: Any) -> Any:
+    """The next reply. Closing a channel cancels its calls, which must not cancel their callers."""
+    before = cancellations()
+    try:
+        return await call.read()
+    except asyncio.CancelledError:
+        if cancellations() > before:
+            raise
+        return grpc.aio.EOF

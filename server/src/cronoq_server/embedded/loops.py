@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar, cast
 
@@ -17,8 +18,16 @@ Stream = TypeVar("Stream", bound=Callable[..., AsyncGenerator[Any, None]])
 
 class _Owner(Protocol):
     _running: asyncio.Task[Any] | None
+    _thread: threading.Thread | None
 
     def _runs_here(self) -> bool: ...
+
+
+def cancellations() -> int:
+    """How often the current task was cancelled; cleanup code runs with a count above 0."""
+    task = asyncio.current_task()
+    # One that is requested while the task runs counts only once it has been delivered.
+    return 0 if task is None else task.cancelling() - getattr(task, "_must_cancel", False)
 
 
 def _moved(owner: _Owner, work: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
@@ -31,16 +40,22 @@ def _moved(owner: _Owner, work: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
         )
     if running is None or running.done() or running.get_loop() is asyncio.get_running_loop():
         return work
+    if owner._thread is threading.current_thread() and not running.get_loop().is_running():
+        work.close()
+        raise RuntimeError(
+            "this Scheduler was entered on another event loop of this thread, which cannot run "
+            "now; use one loop, as with the same loop_scope for a fixture and its tests"
+        )
     return _run_on(running.get_loop(), work)
 
 
 async def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> Any:
     """A loop that ends cancels its tasks, which must not cancel their callers on other loops."""
+    before = cancellations()
     try:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
     except asyncio.CancelledError:
-        caller = asyncio.current_task()
-        if caller is None or caller.cancelling():
+        if cancellations() > before:
             raise
         # `STOPPING` would promise that nothing was executed.
         text = "the scheduler stopped during the call, which may have been executed"

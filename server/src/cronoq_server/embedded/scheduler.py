@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 import os
+import threading
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -193,6 +194,7 @@ class Scheduler:
         self._running: asyncio.Task[Outcome] | None = None
         self._closing: asyncio.Task[None] | None = None
         self._pid = 0
+        self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
 
     # --- lifecycle -------------------------------------------------------------------------------
@@ -206,7 +208,7 @@ class Scheduler:
         """
         if self._running is not None:
             raise RuntimeError("a Scheduler can be entered only once; create a new one")
-        self._pid = os.getpid()
+        self._pid, self._thread = os.getpid(), threading.current_thread()
         self._register_file()
         self._running = running = asyncio.create_task(self._replica.run(), name="scheduler")
         running.add_done_callback(self._log_abrupt_end)
