@@ -263,8 +263,8 @@ async def test_an_outdated_preview_is_not_confirmed(visit, succeeds):
             await expect(dialog).to_be_hidden()
 
 
-async def test_a_long_journal_shows_an_early_failure(visit):
-    """It may explain the task's, and its row offers the redrive."""
+async def test_a_long_journal_keeps_an_early_failure_and_what_is_being_read(visit):
+    """The failure may explain the task's, and its row offers the redrive."""
     tab = await visit()
     await tab.go("tasks", "Tasks")
     names = await tab.page.evaluate("""async () => {
@@ -274,9 +274,14 @@ async def test_a_long_journal_shows_an_early_failure(visit):
             await Promise.all(["journal.js", "markup.js", "lib/preact.js"].map(load));
         const entries = Array.from({ length: 150 }, (_, n) => ({
             kind: "step", name: `s${n}`, state: n === 3 ? "failed" : "done", at_unix_ns: "1000000",
+            content_text: "1",
         }));
         const [box, task] = [document.createElement("div"), { id: "1", status: "running" }];
-        render(html`<${Journal} task=${task} entries=${entries} repaired=${new Set()}/>`, box);
+        const show = (some) =>
+            render(html`<${Journal} task=${task} entries=${some} repaired=${new Set()}/>`, box);
+        show(entries.slice(0, 140));
+        box.querySelector("details").open = true;
+        show(entries);
         return [...box.querySelectorAll(".what b")].map((name) => name.textContent);
     }""")
-    assert names == ["s3", *(f"s{n}" for n in range(50, 150))]
+    assert names == ["s3", *(f"s{n}" for n in range(40, 150))]

@@ -40,7 +40,10 @@ export function Journal({ task, entries, omitted = 0, repaired, changed, redrive
   // By signal name. Kept here, since a form is gone once its wait has ended.
   const [signalErrors, setSignalErrors] = useState(new Map());
   const sent = (name, error) => { setSignalErrors((old) => new Map(old).set(name, error)); changed(); };
-  const first = Math.max(0, entries.length - most);
+  // New entries do not push out one whose result is being read.
+  const [list, shownFrom] = [useRef(null), useRef(Infinity)];
+  const isRead = list.current?.querySelector("details[open]");
+  const first = shownFrom.current = Math.min(Math.max(0, entries.length - most), isRead ? shownFrom.current : Infinity);
   const endMs = task.finished_unix_ns ? millis(task.finished_unix_ns) : Date.now();
   // An open wait for a signal has a form, and a failure may explain the task's, so they are shown however early they are.
   const failures = new Set(entries.filter((entry) => entry.state === "failed").slice(-PAGE));
@@ -56,11 +59,11 @@ export function Journal({ task, entries, omitted = 0, repaired, changed, redrive
   return html`<section class="card"><div class="head"><h2>Journal</h2>
       ${entries.some((one) => one.task_id) && html`<${Link} href=${to.tasks({ starter: task.id })}>All its subtasks<//>`}
       ${canRedrive && html`<button onClick=${() => redrive({ from_start: true })}>Redrive from the start</button>`}</div>
-    ${first > 0 ? html`<button onClick=${() => setMost(most + 5 * PAGE)}>Show earlier entries (${count(first)})</button>`
+    ${first > 0 ? html`<button onClick=${() => setMost(entries.length - first + 5 * PAGE)}>Show earlier entries (${count(first)})</button>`
       : omitted > 0 && html`<p class="dim">${count(omitted)} earlier entries did not fit into the response.</p>`}
     ${axis.shortened.length > 0 && html`<p class="dim small">Long waits are shaded, and not drawn to scale.</p>`}
     <div class="axis" aria-hidden="true"><${Time} ns=${String(BigInt(start) * 1_000_000n)}/>${mark(0.5)}${mark(1)}</div>
-    <ol class="journal">${rows.map(({ entry, number, ...span }) => html`
+    <ol class="journal" ref=${list}>${rows.map(({ entry, number, ...span }) => html`
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} index=${omitted + number} span=${span} axis=${axis}
         receiver=${receivers.get(entry.signal)} isRepaired=${repaired.has(entry.task_id)}
         redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
