@@ -153,3 +153,31 @@ def test_a_call_from_another_loop_of_its_thread_is_refused():
         with pytest.raises(RuntimeError, match="another event loop of this thread"):
             asyncio.run(queue.submit("a"))
         own.run(queue.__aexit__(None, None, None))
+
+
+async def test_a_task_that_is_cancelled_while_it_waits_for_a_thread_never_runs(monkeypatch):
+    """At the system's limit, it waits for the thread that the pool has."""
+    loop, ran = asyncio.get_running_loop(), []
+    has_begun, is_waiting, may_end = asyncio.Event(), asyncio.Event(), threading.Event()
+
+    def handler(text):
+        ran.append(text)
+        loop.call_soon_threadsafe(has_begun.set)
+        may_end.wait(60)
+
+    def fail(_thread):
+        monkeypatch.undo()
+        is_waiting.set()
+        raise RuntimeError("can't start new thread")
+
+    async with Scheduler(pools=[Pool("default", handler, slots=2)]) as queue:
+        first = await queue.submit("a")
+        await has_begun.wait()
+        monkeypatch.setattr(threading.Thread, "start", fail)
+        second = await queue.submit("b")
+        await is_waiting.wait()
+        await queue.cancel(second)
+        await queue.get(second)  # The abort has been delivered.
+        may_end.set()
+        await queue.result(first)
+    assert ran == ["a"]

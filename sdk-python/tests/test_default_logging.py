@@ -11,9 +11,10 @@ def test_a_start_hook_replaces_it(monkeypatch):
     monkeypatch.setattr(_default_logging, "_handlers", [])
     _default_logging.configure("INFO", "%(message)s")
     first, second = logging.NullHandler(), logging.NullHandler()
-    with _default_logging.replaceable(logging.warning):  # as if a library called it
-        logging.basicConfig(handlers=[second])
+    library = compile("logging.basicConfig(level='ERROR')", "site-packages/noisy.py", "exec")
     with _default_logging.replaceable(test_a_start_hook_replaces_it):
+        exec(library, {"logging": logging})
         logging.basicConfig(handlers=[first])
         logging.basicConfig(handlers=[second])
     assert logging.root.handlers == [first]
+    assert logging.root.level == logging.INFO

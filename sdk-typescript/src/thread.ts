@@ -181,7 +181,7 @@ class ThreadPool {
           if (!serving.has(thread)) {
             this.#loadingMs = Math.max(this.#loadingMs, Math.min(2 * loadingMs, LOADING_MAX_MS));
             logger.warn(
-              `task ${attempt.taskId} was stopped, and its thread is ended before it has called serveThread; the next one may load for ${this.#loadingMs / 1000} s`,
+              `task ${attempt.taskId} was stopped, and its thread is ended before it has called serveThread; the next one may load for at least ${this.#loadingMs / 1000} s`,
             );
           }
           this.#ended.add(thread); // Its outcome may still arrive before its exit.

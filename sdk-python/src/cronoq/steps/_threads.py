@@ -12,7 +12,11 @@ import queue
 import threading
 from collections.abc import Callable
 
+from cronoq._safe_logger import SafeLogger
+
 Work = Callable[[], None]
+
+logger = SafeLogger("cronoq.worker")
 
 
 class HandlerThreads:
@@ -29,6 +33,7 @@ class HandlerThreads:
         )
         self._lock = threading.Lock()
         self._count = 0
+        self._is_at_limit = False
         self._open = 0  # work begun or queued
 
     def submit(self, work: Work) -> None:
@@ -49,10 +54,14 @@ class HandlerThreads:
         name = f"cronoq-handler-{self._count + 1}"
         try:
             threading.Thread(target=self._serve, name=name, daemon=True).start()
-        except RuntimeError:  # At the system's limit, the work waits for an existing thread.
+        except RuntimeError as error:
             if not self._count:
                 raise
+            if not self._is_at_limit:
+                logger.warning("%s; work waits for one of %d threads", error, self._count)
+            self._is_at_limit = True
         else:
+            self._is_at_limit = False
             self._count += 1
 
     def _serve(self) -> None:

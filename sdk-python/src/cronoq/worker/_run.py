@@ -435,6 +435,8 @@ class WorkerRun:
     def _outcome_in_thread(
         self, handler: Handler, attempt: Attempt, run: RunningAttempt
     ) -> Outcome:
+        if run.stop is not None:  # It may have waited for a thread.
+            return run.stop.failure
         try:
             return handler.run_blocking(attempt, run)
         except BaseException:

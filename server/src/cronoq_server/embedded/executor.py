@@ -335,10 +335,14 @@ class Executor:
             self._parent_outputs = dict(zip(attempt.parents, outputs, strict=True))
             return handler.run_blocking(attempt, run)
         done: asyncio.Queue[sdk.Outcome] = asyncio.Queue()
+
+        def work() -> None:
+            stop = run.stop  # It may have waited for a thread.
+            outcome = handler.run_blocking(attempt, run) if stop is None else stop.failure
+            self._post(done.put_nowait, outcome)
+
         try:
-            self._threads.submit(
-                lambda: self._post(done.put_nowait, handler.run_blocking(attempt, run))
-            )
+            self._threads.submit(work)
         except RuntimeError as error:
             return sdk.Failed(f"no thread for the handler: {error}")
         return await done.get()
