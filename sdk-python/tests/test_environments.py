@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import logging.handlers
 import queue
@@ -10,12 +11,23 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 
 import grpc
 import pytest
 from scripted_server import PATIENCE_S, make_lease
 
-from cronoq import Attempt, Backoff, Client, ClientOptions, GaveUpError, WaitTimeoutError, Worker
+from cronoq import (
+    Attempt,
+    Backoff,
+    Client,
+    ClientOptions,
+    GaveUpError,
+    TaskSpec,
+    WaitTimeoutError,
+    Worker,
+    blocking,
+)
 from cronoq._proto import tasks_pb2
 from cronoq.client import _frozen_clock
 from cronoq.transport import _connection as _transport
@@ -42,6 +54,23 @@ with Client(sys.argv[1]) as first, Client(sys.argv[1]) as second:
     second.get(task.id)
     second.cancel(task.id)
     print(wait.get().status.name)
+"""
+GEVENT_CROWD = """
+from gevent import monkey; monkey.patch_all()
+import gevent, gevent.threadpool, socket, sys
+from cronoq.blocking import Client
+
+clients = [Client(sys.argv[1]) for _ in range(12)]
+with Client(sys.argv[1]) as main:
+    task = gevent.threadpool.ThreadPoolExecutor(1).submit(main.submit, "k").result()
+    waits = [gevent.spawn(client.wait, task.id) for client in clients]
+    for client in clients:
+        client.get(task.id)
+    socket.getaddrinfo("localhost", 1)
+    main.cancel(task.id)
+    print({wait.get().status.name for wait in waits})
+    main._thread._loop.call_soon_threadsafe(sys.exit, 7)  # as a signal's handler would
+    gevent.sleep(3600)
 """
 FORK_DURING_IMPORT = """
 import os, sys, threading
@@ -280,6 +309,36 @@ def test_waits_under_gevent_let_other_greenlets_run(cronoq_server):
     """Two clients work side by side, and their loops stay hidden."""
     command = [sys.executable, "-c", GEVENT, cronoq_server.endpoint]
     assert subprocess.check_output(command, text=True, timeout=3 * PATIENCE_S) == "CANCELLED\n"
+
+
+def test_gevent_serves_many_clients_its_thread_pool_and_an_exit(cronoq_server):
+    """The hub has ten threads, and an exit may be raised in a client's greenlet."""
+    command = [sys.executable, "-c", GEVENT_CROWD, cronoq_server.endpoint]
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=3 * PATIENCE_S, check=False
+    )
+    assert (done.returncode, done.stdout) == (7, "{'CANCELLED'}\n"), done.stderr
+
+
+def test_a_blocking_caller_encodes_its_payloads(cronoq_server):
+    """A database row may load its fields through the caller's connection."""
+    readers = set()
+
+    @dataclasses.dataclass
+    class Row:
+        item: str = dataclasses.field(init=False)
+
+        def __getattr__(self, name):
+            readers.add(threading.current_thread())
+            return "tea" if name == "item" else object.__getattribute__(self, name)
+
+    with blocking.Client(cronoq_server.endpoint) as client:
+        task = client.submit("k", Row())
+        task.signal("s", Row())
+        client.submit_many([TaskSpec("k", {"row": Row()})])
+        client.submit_batch([TaskSpec("k", [Row()])])
+        assert client.detail(task.id).spec.payload == b'{"item":"tea"}'
+    assert readers == {threading.current_thread()}
 
 
 @pytest.mark.parametrize("patch", ["early", "late"])

@@ -113,6 +113,12 @@ def blocking_method(function: Function, inner: str) -> str:
     """The text of one blocking method around `inner`, the attribute with the async one."""
     returns = ast.unparse(function.returns) if function.returns is not None else "None"
     call = f"self.{inner}.{function.name}({call_of(function)})"
+    if (inner, function.name) == ("_client", "submit"):
+        spec = "self._client._read_one(task, payload, options)"
+        call = f"self._client.submit({spec}, call_deadline=call_deadline)"
+    if function.name == "signal":
+        client = "self._client" if inner == "_client" else "self._handle._client"
+        call = call.replace(", payload,", f", {client}._read_signal(payload),")
     if function.name == "submit_batch":
         call = call.replace("(tasks,", f"(self.{inner}._read_all(tasks),")
     if function.name == "submit_many":

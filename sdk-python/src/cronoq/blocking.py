@@ -90,7 +90,9 @@ class TaskHandle:
 
     def signal(self, name: str, payload: Any = NO_PAYLOAD, *, id: str = "") -> bool:
         """Sends the task a signal; see `Client.signal`."""
-        return self._thread.run(self._handle.signal(name, payload, id=id))
+        return self._thread.run(
+            self._handle.signal(name, self._handle._client._read_signal(payload), id=id)
+        )
 
 
 class Client:
@@ -185,7 +187,9 @@ class Client:
         """
         return self._wrap(
             self._thread.run(
-                self._client.submit(task, payload, call_deadline=call_deadline, **options)
+                self._client.submit(
+                    self._client._read_one(task, payload, options), call_deadline=call_deadline
+                )
             )
         )
 
@@ -351,7 +355,12 @@ class Client:
         """
         return self._thread.run(
             self._client.signal(
-                target, name, payload, id=id, content_type=content_type, call_deadline=call_deadline
+                target,
+                name,
+                self._client._read_signal(payload),
+                id=id,
+                content_type=content_type,
+                call_deadline=call_deadline,
             )
         )
 

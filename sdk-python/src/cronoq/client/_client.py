@@ -90,7 +90,14 @@ from ._figure_calls import FigureCalls
 from ._gaps import SequencePlaces
 from ._kind_calls import KindCalls
 from ._pages import TaskPages, fill_bulk_filter, run_bulk
-from ._snapshots import NextChunk, in_chunks, original_of, snapshot
+from ._snapshots import (
+    EncodedSignal,
+    NextChunk,
+    has_plain_payload,
+    in_chunks,
+    original_of,
+    snapshot,
+)
 from ._submit_hook import observed
 from ._waits import SharedWaits
 from ._watch import watch_events
@@ -284,7 +291,7 @@ class Client(FigureCalls, KindCalls):
         ends_at = self._ends_at(call_deadline)
         if self.options.on_submit is None:
             return await self._submit(self._traced(spec), ends_at)
-        with self._watched("submit", (spec,)) as submission:
+        with self._watched("submit", (original_of(spec),)) as submission:
             handle = await self._submit(self._traced(spec, submission), ends_at)
             submission.task_ids = (handle.id,)
         return handle
@@ -336,13 +343,24 @@ class Client(FigureCalls, KindCalls):
 
     def _read_ahead(self, tasks: Iterable[TaskSpec]) -> Iterable[Sequence[TaskSpec]]:
         """The tasks in chunks that stay valid while a blocking caller reads on."""
-        if isinstance(tasks, list | tuple):
+        if isinstance(tasks, list | tuple) and (not tasks or has_plain_payload(tasks[0])):
             return [tasks]
         options = self.options
         if options.trace_context and not options.on_submit:  # The hook's context would come first.
             tasks = map(self._traced, tasks)
         snapshots = (snapshot(spec, options.codec) for spec in tasks)
         return in_chunks(snapshots, options.max_tasks_per_batch)
+
+    def _read_one(self, task: str | TaskSpec, payload: Any, options: TaskOptions) -> TaskSpec:
+        """The task, with a payload such as a database row encoded on the caller's thread."""
+        spec = make_spec(task, payload, options)
+        return spec if has_plain_payload(spec) else snapshot(spec, self.options.codec)
+
+    def _read_signal(self, payload: Any) -> Any:
+        """The payload of a signal, encoded on the caller's thread."""
+        if payload is NO_PAYLOAD:
+            return payload
+        return EncodedSignal(payload, *self.options.codec.encode(payload))
 
     def _read_all(self, tasks: Iterable[TaskSpec]) -> Sequence[TaskSpec]:
         """The tasks, each as it was when a generator yielded it."""
@@ -669,8 +687,9 @@ class Client(FigureCalls, KindCalls):
             raise InvalidFieldError("signal: name and id must be valid Unicode strings") from error
         fill_ref(request.task, target)
         if payload is not NO_PAYLOAD:
-            request.payload, encoded_as = self._caller.options.codec.encode(payload)
-            request.content_type = signal_type(payload, content_type or "", encoded_as)
+            sent = payload if type(payload) is EncodedSignal else self._read_signal(payload)
+            request.payload = sent.data
+            request.content_type = signal_type(sent.value, content_type or "", sent.content_type)
         ends_at = self._ends_at(call_deadline)
         answer = await self._caller.call(_calls.SIGNAL, request, idempotent=True, ends_at=ends_at)
         return not (id and answer.duplicate)

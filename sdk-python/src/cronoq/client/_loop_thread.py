@@ -20,7 +20,7 @@ from types import GeneratorType
 from typing import Any, Generic, TypeVar
 
 from cronoq.errors import ClosedError
-from cronoq.transport._gevent import run_loop
+from cronoq.transport._gevent import call_under, main_hub, run_loop
 
 from ._log_queue import LogQueue
 from ._snapshots import NextChunk
@@ -119,6 +119,8 @@ class LoopThread:
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
+        self._hub = main_hub()
+        self._starts = 0
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         # Runs on any thread, so it must not lock or wait. At exit, globals may be gone.
@@ -142,18 +144,31 @@ class LoopThread:
         if self._pid != pid:
             # Forked: the parent's loop has no thread here, and its lock may be held for ever.
             self._lock = threading.RLock()
-            self._loop = None
+            self._loop, self._hub, self._starts = None, main_hub(), 0
             self._pid = pid
         with self._lock:
-            if (loop := self._loop) is None:
-                loop = asyncio.new_event_loop()
-                thread = threading.Thread(
-                    target=_run_and_close, args=(loop,), name=_THREAD_NAME, daemon=True
-                )
-                thread.start()
-                self._loop, self._thread = loop, thread
+            if self._loop is None and self._starts > 1:
+                work.close()
+                raise RuntimeError("a blocking call while its event loop is being made never ends")
             # Under the lock: what is begun before the end of the loop ends with it.
-            return _Call(loop, work, on_end)
+            return _Call(self._loop or call_under(self._hub, self._start), work, on_end)
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        """Making a loop logs, so a log handler may call meanwhile, as may a signal handler."""
+        self._starts += 1
+        try:
+            loop = asyncio.new_event_loop()
+        finally:
+            self._starts -= 1
+        if self._loop is not None:
+            loop.close()
+            return self._loop
+        thread = threading.Thread(
+            target=_run_and_close, args=(loop,), name=_THREAD_NAME, daemon=True
+        )
+        thread.start()
+        self._loop, self._thread = loop, thread
+        return loop
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine to its end; an interrupt cancels it.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, final
@@ -12,7 +13,7 @@ import msgspec
 from cronoq._codec.payload import Codec
 from cronoq._iterators import Repeatable
 from cronoq.errors import CronoqError
-from cronoq.spec import TaskSpec
+from cronoq.spec import NO_PAYLOAD, TaskSpec
 from cronoq.transport._convert import encode_payload, encode_typed_payload, given_payload
 
 # Enough to hide the cost of a switch between threads.
@@ -20,6 +21,8 @@ CHUNK_TASKS_MAX = 64
 CHUNK_BYTES_MAX = 64 * 1024
 # The loop blocks this long for a chunk. If it ran between all chunks, requests would be small.
 CHUNK_WAIT_S = 0.01
+_PLAIN = frozenset({str, int, float, bool, type(None), dict, list, tuple})
+_DEPTH_MAX, _WIDTH_MAX = 8, 1000
 
 
 @final
@@ -53,6 +56,28 @@ class _Encoded(msgspec.Struct):
     data: bytes = b""
     content_type: str = ""
     error: CronoqError | None = None
+
+
+class EncodedSignal(msgspec.Struct):
+    """The payload of a signal that a blocking caller has encoded."""
+
+    value: Any
+    data: bytes
+    content_type: str
+
+
+def has_plain_payload(spec: object) -> bool:
+    """Whether encoding it runs none of the program's code, so that any thread may do it."""
+    payload = getattr(spec, "payload", None)
+    if type(payload) in (bytes, _Encoded) or payload is NO_PAYLOAD:
+        return True
+    level = [payload]
+    for _ in range(_DEPTH_MAX):  # It may have a cycle.
+        if len(level) > _WIDTH_MAX or not _PLAIN.issuperset(map(type, level)):
+            return False
+        if not (level := gc.get_referents(*level)):
+            return True
+    return False
 
 
 def snapshot(spec: object, codec: Codec) -> Any:

@@ -8,10 +8,14 @@ import importlib
 import socket
 import sys
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from concurrent.futures import Future
+from typing import Any, TypeAlias, TypeVar
+
+T = TypeVar("T")
 
 _State: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
 _IDLE: _State = (None, None)
+_GRPC_THREADS_MAX = 1000
 
 
 def is_patched() -> bool:
@@ -34,12 +38,48 @@ def prepare_grpc() -> None:
 
 @functools.cache
 def _init_grpc() -> None:
-    importlib.import_module("grpc.experimental.gevent").init_gevent()
+    """Gives gRPC its own threads: each busy channel holds one, and the hub's ten also serve DNS."""
+    hub = sys.modules["gevent"].get_hub()
+    shared = hub.threadpool
+    hub.threadpool = importlib.import_module("gevent.threadpool").ThreadPool(_GRPC_THREADS_MAX)
+    try:
+        importlib.import_module("grpc.experimental.gevent").init_gevent()
+    finally:
+        hub.threadpool = shared
+
+
+def main_hub() -> Any:
+    """Gevent's hub, if threads are greenlets and this is the native main thread; otherwise None."""
+    hub = sys.modules["gevent"].get_hub() if is_patched() else None
+    return hub if getattr(hub, "main_hub", False) else None
+
+
+def call_under(hub: Any, function: Callable[[], T]) -> T:
+    """Calls it in a greenlet of `hub`, if given: that of a pool's thread stops between jobs."""
+    if hub is None or hub is main_hub():
+        return function()
+    outcome: Future[T] = Future()
+
+    def call() -> None:
+        try:
+            outcome.set_result(function())
+        except Exception as error:  # noqa: BLE001 - the caller raises it
+            outcome.set_exception(error)
+
+    hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, call)
+    return outcome.result()
 
 
 def run_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Runs a loop on the calling thread or greenlet until it is stopped."""
-    run_apart(loop.run_forever)
+    while True:
+        try:
+            return run_apart(loop.run_forever)
+        except (KeyboardInterrupt, SystemExit) as error:
+            if (hub := main_hub()) is None:
+                raise
+            # A signal's handler runs in whichever greenlet is active, but means the main one.
+            hub.loop.run_callback(hub.handle_system_error, type(error), error)
 
 
 def run_apart(run: Callable[[], None]) -> None:
