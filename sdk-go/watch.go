@@ -81,6 +81,9 @@ func (w *watchReader) run(ctx context.Context) error {
 			return failure(ErrClosed, "the client is closed")
 		case ctx.Err() != nil:
 			return outOfTime(ctx, "watch", nil)
+		case errors.Is(err, ErrDeadline) && isPastDeadline(ctx):
+			<-ctx.Done() // gRPC's timer came first, and callers look at ctx.Err.
+			return outOfTime(ctx, "watch", nil)
 		case errors.Is(err, ErrUnsupported) && !isSingle:
 			read, isSingle = w.readSingles, true
 			continue
@@ -188,4 +191,9 @@ func (w *watchReader) moveTo(cursor []byte) {
 	if len(cursor) > 0 {
 		w.request.AfterCursor = cursor
 	}
+}
+
+func isPastDeadline(ctx context.Context) bool {
+	deadline, hasOne := ctx.Deadline()
+	return hasOne && !time.Now().Before(deadline)
 }

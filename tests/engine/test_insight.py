@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.engine import SECOND, events, signature
-from cronoq_server.engine.insight import views
+from cronoq_server.engine.insight import queue, views
 from cronoq_server.engine.model import PoolSettings, Priority, ResourceSettings, Status, TaskFilter
 from tests.engine.harness import World, spec
 from tests.engine.test_kinds import declare
@@ -197,6 +197,17 @@ def test_the_estimate_counts_other_workers_tasks_under_a_max(
     while world.status(last) is Status.READY:
         run_for_a_second()
     assert detail.queue.start_in == pytest.approx(world.mono - began, rel=0.2)
+
+
+def test_cancelling_every_third_task_does_not_skew_the_position(monkeypatch) -> None:
+    """The sample's stride is three as well."""
+    monkeypatch.setattr(queue, "SAMPLE", 200)
+    world = World()
+    *before, last = world.add(*[spec()] * 451)
+    for task in before[1::3]:
+        world.cancel(task)
+
+    assert world.detail(last).queue.ahead == pytest.approx(300, rel=0.05)
 
 
 def test_a_task_that_nothing_can_run_counts_all_before_it() -> None:

@@ -58,3 +58,12 @@ async def test_each_pool_keeps_the_gaps_of_its_own_shard():
         earlier = own.wall - 10 * MINUTE
     gaps = {one.pool: sum(gap.since_unix_ns < earlier for gap in one.gaps) for one in pools}
     assert gaps == {"default": 2, "llm": 1}
+
+
+async def test_a_stopping_leader_samples_the_backlog_once_more():
+    """Otherwise a chart shows tasks that were gone throughout the downtime."""
+    async with scene() as now:
+        task, own = await now.client.submit("charge"), now.recorder
+        await own.write()
+        await task.cancel()
+    assert own._pending["default"][1] == 0

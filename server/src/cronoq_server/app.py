@@ -428,7 +428,7 @@ class Server:
             )
             await stack.enter_async_context(feeds)
             rows = self._figure_places.rows_of(self._store, store, self._leadership)
-            recorder = Recorder(driver, self._current_engine.tally, rows, self._config.figures)
+            recorder = Recorder(driver, self._current_engine, rows, self._config.figures)
             await stack.enter_async_context(recorder.running(self._stop_for))
             self.api.backend.figures.recorder = recorder
             stack.callback(setattr, self.api.backend.figures, "recorder", None)

@@ -58,7 +58,7 @@ from cronoq_server.engine.core.policies import Random
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.effects import Effect, MemoryView, TaskView
+from cronoq_server.engine.effects import Effect, MemoryView, PoolView, TaskView
 from cronoq_server.engine.insight import load, queries, views
 from cronoq_server.engine.insight.tally import Tally
 from cronoq_server.engine.kinds import declaring, pausing
@@ -362,6 +362,10 @@ class Engine:
     def remembers(self, task_id: int) -> bool:
         """Whether a task is in memory, live or finished."""
         return task_id in self._state.tasks.live or task_id in self._state.tasks.finished
+
+    def pool_views(self, now: Now) -> tuple[PoolView, ...]:
+        """The counts of all pools, also once it takes no more events."""
+        return views.snapshot(self._state, None, now).pools
 
     def last_attempt_number(self, task_id: int) -> int | None:
         """The highest number that a task will not use again; None if it is not in memory."""

@@ -16,9 +16,17 @@ from functools import cache
 from typing import Any, Final, NoReturn
 
 from cronoq_server.config import FiguresConfig
-from cronoq_server.engine import SECOND, Instant, PoolView, SnapshotQuery, SnapshotView, Status
+from cronoq_server.engine import (
+    SECOND,
+    Engine,
+    Instant,
+    PoolView,
+    SnapshotQuery,
+    SnapshotView,
+    Status,
+)
 from cronoq_server.engine.insight.signature import signature
-from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, Tally, last_error
+from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, last_error
 from cronoq_server.figures.archive import MINUTE, Archive, Missing, Window
 from cronoq_server.figures.intervals import Counts, Figures, Group, Hits, Level, Sample, Series
 from cronoq_server.figures.owners import Customer
@@ -52,10 +60,11 @@ class Recorder:
         since: When it began, or was last turned on.
     """
 
-    def __init__(self, driver: Driver, tally: Tally, rows: Rows, config: FiguresConfig) -> None:
+    def __init__(self, driver: Driver, engine: Engine, rows: Rows, config: FiguresConfig) -> None:
         self.archive = Archive(rows, config)
         self._driver = driver
-        self._tally = tally
+        self._engine = engine
+        self._tally = engine.tally
         self.since = self.wall
         self._samples: dict[str, Sample] = {}
         self._sampled_minute: int | None = None
@@ -89,6 +98,8 @@ class Recorder:
         try:
             yield
             if self._driver.has_stopped and self._driver.store_answers:
+                # Charts keep this backlog until the next leader's first sample.
+                self.sample(self._engine.pool_views(self._driver.clock.now()), self.wall)
                 self.collect()
                 with suppress(StoreError, TimeoutError):
                     async with asyncio.timeout(LAST_WRITE_WITHIN_S):

@@ -19,6 +19,7 @@ from cronoq_server.engine.placement.waiting import BACK, URGENT
 
 SAMPLE = 2000
 SAMPLED_QUEUES = 50
+_GOLDEN_RATIO = 1.618033988749895
 ATTEMPTS_MAX = 10_000
 
 
@@ -145,10 +146,16 @@ def _sum(
     if not length:
         return 0, 0
     stride = length // size + 1
-    sample = queue.tasks[queue.head : end : stride]
+    sample = [queue.tasks[at] for at in _spread(queue.head, min(end, len(queue.tasks)), stride)]
     sample += [other for _, _, other in queue.back[:requeued:stride]]
     hits = [hit for other in sample if other is not None and (hit := value(other))]
     return len(hits) * length // len(sample), sum(hits) * length // len(sample)
+
+
+def _spread(start: int, end: int, stride: int) -> Iterator[int]:
+    """One index in each stride. Its place varies, or tenants that submit in turn would skew it."""
+    for count, at in enumerate(range(start, end, stride)):
+        yield at + int(count * _GOLDEN_RATIO % 1 * min(stride, end - at))
 
 
 def _sample_queues(queues: list[TaskQueue]) -> list[tuple[TaskQueue, int]]:
