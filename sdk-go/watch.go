@@ -82,7 +82,7 @@ func (w *watchReader) run(ctx context.Context) error {
 		case ctx.Err() != nil:
 			return outOfTime(ctx, "watch", nil)
 		case errors.Is(err, ErrDeadline) && isPastDeadline(ctx):
-			<-ctx.Done() // gRPC's timer came first, and callers look at ctx.Err.
+			w.caller.pause(ctx, time.Second) // gRPC's timer came first, and callers look at ctx.Err.
 			return outOfTime(ctx, "watch", nil)
 		case errors.Is(err, ErrUnsupported) && !isSingle:
 			read, isSingle = w.readSingles, true

@@ -320,6 +320,20 @@ def test_gevent_serves_many_clients_its_thread_pool_and_an_exit(cronoq_server):
     assert (done.returncode, done.stdout) == (7, "{'CANCELLED'}\n"), done.stderr
 
 
+def test_a_debug_log_handler_may_make_a_clients_first_call(cronoq_server, caplog):
+    """Asyncio logs while it makes the client's loop."""
+    caplog.set_level(logging.DEBUG, "asyncio")
+    handler, logger = logging.Handler(), logging.getLogger("asyncio")
+    with blocking.Client(cronoq_server.endpoint) as client:
+        handler.emit = lambda record: client.submit("line", record.getMessage())
+        logger.addHandler(handler)
+        try:
+            logger.debug("first")
+        finally:
+            logger.removeHandler(handler)
+        assert len(list(client.list())) == 1
+
+
 def test_a_blocking_caller_encodes_its_payloads(cronoq_server):
     """A database row may load its fields through the caller's connection."""
     readers = set()
@@ -335,7 +349,7 @@ def test_a_blocking_caller_encodes_its_payloads(cronoq_server):
     with blocking.Client(cronoq_server.endpoint) as client:
         task = client.submit("k", Row())
         task.signal("s", Row())
-        client.submit_many([TaskSpec("k", {"row": Row()})])
+        client.submit_many([TaskSpec("k", 1), TaskSpec("k", {"row": Row()})])
         client.submit_batch([TaskSpec("k", [Row()])])
         assert client.detail(task.id).spec.payload == b'{"item":"tea"}'
     assert readers == {threading.current_thread()}

@@ -93,7 +93,7 @@ from ._pages import TaskPages, fill_bulk_filter, run_bulk
 from ._snapshots import (
     EncodedSignal,
     NextChunk,
-    has_plain_payload,
+    have_plain_payloads,
     in_chunks,
     original_of,
     snapshot,
@@ -343,7 +343,7 @@ class Client(FigureCalls, KindCalls):
 
     def _read_ahead(self, tasks: Iterable[TaskSpec]) -> Iterable[Sequence[TaskSpec]]:
         """The tasks in chunks that stay valid while a blocking caller reads on."""
-        if isinstance(tasks, list | tuple) and (not tasks or has_plain_payload(tasks[0])):
+        if isinstance(tasks, list | tuple) and self._may_encode_later(tasks):
             return [tasks]
         options = self.options
         if options.trace_context and not options.on_submit:  # The hook's context would come first.
@@ -351,10 +351,14 @@ class Client(FigureCalls, KindCalls):
         snapshots = (snapshot(spec, options.codec) for spec in tasks)
         return in_chunks(snapshots, options.max_tasks_per_batch)
 
+    def _may_encode_later(self, specs: Sequence[TaskSpec]) -> bool:
+        """An `on_submit` hook runs on the loop, and may still change a payload."""
+        return self.options.on_submit is not None or have_plain_payloads(specs)
+
     def _read_one(self, task: str | TaskSpec, payload: Any, options: TaskOptions) -> TaskSpec:
         """The task, with a payload such as a database row encoded on the caller's thread."""
         spec = make_spec(task, payload, options)
-        return spec if has_plain_payload(spec) else snapshot(spec, self.options.codec)
+        return spec if self._may_encode_later((spec,)) else snapshot(spec, self.options.codec)
 
     def _read_signal(self, payload: Any) -> Any:
         """The payload of a signal, encoded on the caller's thread."""

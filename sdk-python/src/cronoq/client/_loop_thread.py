@@ -120,7 +120,6 @@ class LoopThread:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._hub = main_hub()
-        self._starts = 0
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         # Runs on any thread, so it must not lock or wait. At exit, globals may be gone.
@@ -144,23 +143,15 @@ class LoopThread:
         if self._pid != pid:
             # Forked: the parent's loop has no thread here, and its lock may be held for ever.
             self._lock = threading.RLock()
-            self._loop, self._hub, self._starts = None, main_hub(), 0
+            self._loop, self._hub = None, main_hub()
             self._pid = pid
         with self._lock:
-            if self._loop is None and self._starts > 1:
-                work.close()
-                raise RuntimeError("a blocking call while its event loop is being made never ends")
             # Under the lock: what is begun before the end of the loop ends with it.
             return _Call(self._loop or call_under(self._hub, self._start), work, on_end)
 
     def _start(self) -> asyncio.AbstractEventLoop:
-        """Making a loop logs, so a log handler may call meanwhile, as may a signal handler."""
-        self._starts += 1
-        try:
-            loop = asyncio.new_event_loop()
-        finally:
-            self._starts -= 1
-        if self._loop is not None:
+        loop = _new_loop_quietly()
+        if self._loop is not None:  # A signal handler has made a call meanwhile.
             loop.close()
             return self._loop
         thread = threading.Thread(
@@ -313,6 +304,20 @@ def read_here(items: Iterable[T]) -> Iterable[T]:
     """Reads a lazy argument on the calling thread; a single value stays as it is."""
     is_single = isinstance(items, str | bytes) or not isinstance(items, Iterable)
     return items if is_single else list(items)
+
+
+def _new_loop_quietly() -> asyncio.AbstractEventLoop:
+    """Drops asyncio's debug line: a log handler that makes a call would need this loop."""
+    maker, logger = threading.get_ident(), logging.getLogger("asyncio")
+
+    def is_of_another_thread(_record: logging.LogRecord) -> bool:
+        return threading.get_ident() != maker
+
+    logger.addFilter(is_of_another_thread)
+    try:
+        return asyncio.new_event_loop()
+    finally:
+        logger.removeFilter(is_of_another_thread)
 
 
 def _run_and_close(loop: asyncio.AbstractEventLoop) -> None:

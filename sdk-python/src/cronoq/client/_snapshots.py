@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import date, datetime
+from decimal import Decimal
 from typing import Any, final
+from uuid import UUID
 
 import msgspec
 
@@ -21,8 +24,6 @@ CHUNK_TASKS_MAX = 64
 CHUNK_BYTES_MAX = 64 * 1024
 # The loop blocks this long for a chunk. If it ran between all chunks, requests would be small.
 CHUNK_WAIT_S = 0.01
-_PLAIN = frozenset({str, int, float, bool, type(None), dict, list, tuple})
-_DEPTH_MAX, _WIDTH_MAX = 8, 1000
 
 
 @final
@@ -58,6 +59,14 @@ class _Encoded(msgspec.Struct):
     error: CronoqError | None = None
 
 
+_CONTAINERS = frozenset({dict, list, tuple})
+_LEAVES = frozenset(
+    {str, bytes, int, float, bool, type(None), type(NO_PAYLOAD), _Encoded}
+    | {date, datetime, Decimal, UUID}
+)
+_DEPTH_MAX, _WIDTH_MAX = 8, 100
+
+
 class EncodedSignal(msgspec.Struct):
     """The payload of a signal that a blocking caller has encoded."""
 
@@ -66,17 +75,17 @@ class EncodedSignal(msgspec.Struct):
     content_type: str
 
 
-def has_plain_payload(spec: object) -> bool:
-    """Whether encoding it runs none of the program's code, so that any thread may do it."""
-    payload = getattr(spec, "payload", None)
-    if type(payload) in (bytes, _Encoded) or payload is NO_PAYLOAD:
-        return True
-    level = [payload]
-    for _ in range(_DEPTH_MAX):  # It may have a cycle.
-        if len(level) > _WIDTH_MAX or not _PLAIN.issuperset(map(type, level)):
-            return False
-        if not (level := gc.get_referents(*level)):
+def have_plain_payloads(specs: Sequence[object]) -> bool:
+    """Whether encoding them runs none of the program's code, so that any thread may do it."""
+    level = [getattr(spec, "payload", None) for spec in specs]
+    width_max = _WIDTH_MAX * len(specs)
+    for _ in range(_DEPTH_MAX):  # There may be a cycle.
+        classes = set(map(type, level))
+        if classes <= _LEAVES:
             return True
+        if len(level) > width_max or not classes <= _LEAVES | _CONTAINERS:
+            return False
+        level = gc.get_referents(*(one for one in level if type(one) in _CONTAINERS))
     return False
 
 
