@@ -119,6 +119,7 @@ LEGACY = {"total_active_anon": 300, "total_unevictable": 10, "total_inactive_fil
         (2, {"memory.stat": UNIFIED}, 900, 10),
         (2, {"memory.stat": UNIFIED, "server/memory.swap.max": 0}, 900, 210),
         (2, {"memory.stat": UNIFIED, "memory.swap.max": 80, "memory.swap.current": 30}, 900, 160),
+        (2, {"memory.stat": UNIFIED, "../../../../proc/sys/vm/swappiness": 0}, 900, 210),
         (2, {}, 0, 0),
         (1, {"memory.stat": LEGACY | {"active_anon": 7}}, 0, 210),
         (1, {"memory.stat": LEGACY | {"hierarchical_memsw_limit": 562}}, 900, 160),

@@ -217,11 +217,14 @@ async def test_failed_alerts_cause_no_alert_and_errors_stay_text() -> None:
     async with serving(POOLS + PATIENT, clock=clock) as edge:
         watch = Watch(edge, clock, "after_s = 0\nclear_after_s = 0")
         await edge.submit(kind="mail", tenant="acme")
-        message = "<!channel> @here [see](there) @\u202ehere [a]\u202c(b) @**all**"
+        message = (
+            "<!channel> @here [see](there) @\u202ehere [a]\u202c(b) @**all** &commat;all\r[a]: b"
+        )
         await fail(edge, "default", message)
         (fired,) = await watch.after(1)
         assert fired["alert"]["detail"] == f"1 task: {message}"
-        assert not any(markup in fired["text"] for markup in ("<", "@here", "@*", "](", "\u202e"))
+        for markup in "<", "@here", "@*", "](", "\u202e", "&commat;", "\r":
+            assert markup not in fired["text"]
         assert "acme" not in json.dumps(fired)
         await fail(edge, "alerts", "the chat is down")
         assert await watch.states(800) == ["firing"]

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+from pathlib import Path
 from typing import Any
 
 import asyncpg
 import pytest
 
+from cronoq import Client
 from cronoq_server import config
 from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.assembly import store_settings
@@ -277,3 +280,34 @@ async def test_large_tasks_are_read_a_few_at_a_time(move: Move, monkeypatch: Any
         monkeypatch.setattr(SqliteStore, name, counting(getattr(SqliteStore, name)))
     await move.run()
     assert max(counts) == 2
+
+
+async def test_a_link_to_missing_logs_is_refused(move: Move) -> None:
+    """Their disk may come back, but they could not follow."""
+    await with_logs(move)
+    logs = Path(f"{config.parse(move.source).store.path}-logs")
+    await asyncio.to_thread(logs.rename, logs.with_name("elsewhere"))
+    await asyncio.to_thread(logs.symlink_to, "unmounted")
+    with pytest.raises(Unusable, match="a link to nothing"):
+        await move.run()
+
+
+async def test_a_target_with_a_paused_kind_was_used(move: Move) -> None:
+    """It has no task, but the copy would differ."""
+    await with_logs(move)
+    async with serving(move.target) as edge, Client(str(edge.server.address)) as client:
+        await client.pause_kind("mail")
+    with pytest.raises(Unusable, match="not empty"):
+        await move.run()
+
+
+async def test_starting_over_drops_nobodys_view(move: Move, cluster: Cluster) -> None:
+    """It names the view instead."""
+    await with_logs(move)
+    with pytest.raises(Interrupted):
+        await move.run(interrupt)
+    db, schema = await asyncpg.connect(cluster.url), config.parse(move.target).store.schema
+    await db.execute(f"CREATE VIEW {schema}.report AS SELECT kind FROM {schema}.cronoq_all_tasks")
+    await db.close()
+    with pytest.raises(Unusable, match="report depends on"):
+        await move.run()

@@ -34,12 +34,14 @@ class Cgroup(NamedTuple):
         limit: In bytes.
         is_unified: Whether it is of version 2.
         chain: The directories of the process's own cgroup and of all ancestors.
+        swappiness: The file of that setting; version 2 has only the system's.
     """
 
     folder: Path
     limit: int
     is_unified: bool
     chain: tuple[Path, ...]
+    swappiness: Path
 
     def charged_to_others(self, own: int, free_swap: int) -> int:
         """Bytes that the kernel cannot reclaim, beyond the `own` anonymous ones of this process."""
@@ -51,15 +53,13 @@ class Cgroup(NamedTuple):
         return max(0, swappable + pinned - own - swapped)
 
     def _swap_room(self, stat: dict[str, int], free_swap: int) -> int:
-        if not free_swap:
+        if not free_swap or _number(self.swappiness) == 0:
             return 0
         rooms = [free_swap]
         if self.is_unified:
             for folder in self.chain:
                 if (most := _number(folder / "memory.swap.max")) is not None:
                     rooms.append(most - (_number(folder / "memory.swap.current") or 0))
-        elif _number(self.folder / "memory.swappiness") == 0:
-            return 0
         elif (both := stat.get("hierarchical_memsw_limit")) is not None:
             rooms.append(both - self.limit - stat.get("total_swap", 0))
         return max(0, min(rooms))
@@ -83,7 +83,10 @@ def limiting(root: Path) -> Iterator[Cgroup]:
             if controllers and folder == mount:  # only version 1 tells of hidden ancestors
                 found.append(_table(folder / "memory.stat").get("hierarchical_memory_limit"))
             if limits := [limit for limit in found if limit is not None]:
-                yield Cgroup(folder, min(limits), not controllers, chain)
+                own, shared = folder / "memory.swappiness", root / "proc/sys/vm/swappiness"
+                yield Cgroup(
+                    folder, min(limits), not controllers, chain, own if controllers else shared
+                )
 
 
 def _mount_point(root: Path, group: str, *, is_unified: bool) -> Path:

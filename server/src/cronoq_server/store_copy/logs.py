@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import zlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from cronoq_server.feeds.archive import Row, Volumes, stored_id
+from cronoq_server.feeds.sqlite import directory_of, volume_files
 from cronoq_server.store_copy.tasks import Progress
 from cronoq_server.stores.base import Unusable
 
@@ -17,6 +20,17 @@ _PAGE: Final = (
     "SELECT task, pool, attempt, first_number, last_number, entries FROM {table} "
     f"WHERE ({_KEY}) > ($1, $2, $3, $4) ORDER BY {_KEY} LIMIT 200"
 )
+
+
+def check_present(store_path: str | Path) -> None:
+    """Raises `Unusable` for a broken link: logs cannot follow a store that has moved."""
+    directory = directory_of(store_path)
+    with contextlib.suppress(OSError):  # The copy reports that.
+        for path in directory, *volume_files(directory):
+            if path.is_symlink() and not path.exists():
+                raise Unusable(
+                    f"{path} is a link to nothing; restore it, or remove it and its logs"
+                )
 
 
 async def copy(old: Volumes, new: Volumes, progress: Progress) -> None:

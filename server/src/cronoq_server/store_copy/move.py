@@ -22,10 +22,10 @@ from cronoq_server.figures.sqlite import SqliteRows
 from cronoq_server.store_copy import figures, logs, source, tasks
 from cronoq_server.store_copy.target import Target
 from cronoq_server.store_copy.tasks import Progress, Side
-from cronoq_server.stores.base import JournalStore, Rejected
+from cronoq_server.stores.base import JournalStore, Rejected, Unavailable
 from cronoq_server.stores.offline_term import leading, while_leading
 from cronoq_server.stores.postgres import PostgresStore
-from cronoq_server.stores.postgres.session import PostgresSettings
+from cronoq_server.stores.postgres.session import PostgresSettings, TooManyConnections
 from cronoq_server.stores.sqlite import SqliteStore
 from cronoq_server.stores.sqlite.file import SqliteSettings
 
@@ -41,9 +41,12 @@ async def copy_store(file: SqliteSettings, database: PostgresSettings, progress:
         stamp = source.moved_at(file)
         if stamp is None:
             await source.check_stopped(file)
+            logs.check_present(file.path)
             await target.prepare()
             stamp = await _copy(file, database, target, progress)
         await target.publish(stamp)
+    except TooManyConnections as error:
+        raise Unavailable(f"{error}, and copy-store five") from error
     finally:
         target.close()
 

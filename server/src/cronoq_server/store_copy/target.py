@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+import asyncpg
 from msgspec.structs import replace
 
 from cronoq_server.feeds.postgres import TABLE as LOG_TABLE
@@ -62,7 +63,7 @@ class Target:
             if "cronoq_schema_version" not in tables:
                 return
             if await db.fetchval(f"SELECT true FROM {_MARK}"):
-                await db.execute(f"DROP TABLE {', '.join(tables)} CASCADE")
+                await self._drop(db, tables)
                 return
             await self._check_empty(db)
             identity = await db.fetchrow("SELECT shard FROM cronoq_identity")
@@ -89,8 +90,20 @@ class Target:
         )
         return [name for (name,) in rows]
 
+    async def _drop(self, db: Connection, tables: list[str]) -> None:
+        """Without CASCADE, which would take along the views and keys of others."""
+        view = f"{quoted(self._settings.schema)}.cronoq_all_tasks"
+        try:
+            await db.execute(f"DROP VIEW IF EXISTS {view}; DROP TABLE {', '.join(tables)}")
+        except asyncpg.DependentObjectsStillExistError as error:
+            text = "the target holds an unfinished copy; drop what depends on it, and copy again"
+            raise Unusable(f"{text}: {error.detail}") from error
+
     async def _check_empty(self, db: Connection) -> None:
-        if await db.fetchval(_IS_USED):
+        query = _IS_USED
+        if "cronoq_declarations" in await self._tables(db):  # Older formats lack it.
+            query += " OR EXISTS (SELECT FROM cronoq_declarations)"
+        if await db.fetchval(query):
             schema = self._settings.schema
             raise Unusable(f"the target is not empty: schema {schema} holds a store that was used")
 

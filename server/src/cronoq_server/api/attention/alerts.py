@@ -41,8 +41,15 @@ OF_SCHEDULES: Final = frozenset(
     }
 )
 _DIRECTIONS: Final = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
-_MARKUP: Final = re.compile(r"[<>]|@(?=[\w*])|\](?=\()")
-_HARMLESS: Final = {"<": "\u2039", ">": "\u203a", "@": "@\u200b", "]": "] "}
+_MARKUP: Final = re.compile(r"[<>\r]|@(?=[\w*])|\](?=\()|&(?=#?\w+;)")
+_HARMLESS: Final = {
+    "<": "\u2039",
+    ">": "\u203a",
+    "@": "@\u200b",
+    "]": "] ",
+    "&": "&\u200b",
+    "\r": " ",
+}
 
 
 class Change(NamedTuple):

@@ -181,7 +181,7 @@ function Schedule({ name, pool, changed }) {
     <h2>Next occurrences, in ${schedule.tz}</h2>
     ${schedule.paused && html`<p class="note warn">None of these runs while it is paused.</p>`}
     ${detail.chain_broken && html`<p class="note bad">Its chain is broken: an occurrence did not succeed, so that no later one can run.</p>`}
-    <p class="dim">Occurrences passed over without a task: ${count(detail.skipped)}. ${clockChanges(schedule)}; missed ones: ${schedule.catch_up}.</p>
+    <p class="dim">Occurrences passed over without a task: ${count(detail.skipped)}. ${clockChanges(schedule)}; catch-up: ${schedule.catch_up}.</p>
     <ol>${next?.map(({ at, offset }, index) => html`<li key=${at}>${local(at, offset)}
       ${index > 0 && offset !== next[index - 1].offset && html` <span class="badge warn">the clock has changed since the one before</span>`}</li>`)}</ol>
     <div class="row">
