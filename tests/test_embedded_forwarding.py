@@ -214,3 +214,27 @@ async def test_a_call_in_cleanup_code_outlasts_a_frozen_leader(
     finally:
         leader.kill()
         await leader.communicate()
+
+
+async def test_a_call_gives_up_on_a_frozen_leader_that_nobody_replaces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its connection stays open."""
+    path = tmp_path / "q.db"
+    leader = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", LEADER, path, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        assert await leader.stdout.readline() == b"leading\n"
+        store = SqliteStore(path, FAST | {"lock_poll_s": 60})
+        async with Scheduler(pools=[Pool("default")], store=store, forward=True) as caller:
+            await caller.remove_schedule("connects")
+            monkeypatch.setattr(forwarding, "CHECK_EVERY_S", 0.02)
+            monkeypatch.setattr(forwarding, "LEADER_WAIT_S", 0.1)
+            leader.send_signal(signal.SIGSTOP)
+            await asyncio.to_thread(os.waitid, os.P_PID, leader.pid, os.WSTOPPED | os.WNOWAIT)
+            with pytest.raises(errors.UnavailableError, match="cannot reach"):
+                await caller.submit("x", key="k")
+    finally:
+        leader.kill()
+        await leader.communicate()

@@ -178,7 +178,7 @@ class Forwarder:
         self._replica = replica
         self._channel: grpc.aio.Channel | None = None
         self._socket_id: tuple[int, int] | None = None
-        self._has_warned = self._is_closed = False
+        self._has_warned = self._is_closed = self._has_given_up = False
         self._calls_open = 0
         self._checking: asyncio.Task[None] | None = None
 
@@ -323,6 +323,8 @@ class Forwarder:
         text = f"cannot reach {self._path}: {cause.message}"
         if self._replica.stopping:
             raise Refused(STOPPING if cause is _NO_LEADER else cause)
+        if self._has_given_up:
+            raise Refused(Refusal(cause.reason, f"{text}; it has not answered, and may be frozen"))
         if waited >= LEADER_WAIT_S:
             hint = "the leader must run on this host, as this user, with the same `forward`"
             raise Refused(Refusal(cause.reason, f"{text}; {hint}"))
@@ -363,10 +365,18 @@ class Forwarder:
         raise Refused(_LEADER_LOST)
 
     async def _check_leader(self) -> None:
-        """Ends the calls that wait for a frozen leader, once another has taken its place."""
+        """Ends the calls that wait for a frozen leader, once it is replaced or their time is up."""
+        heard_at = time.monotonic()
+        await asyncio.sleep(CHECK_EVERY_S)
         while self._calls_open:
+            channel = await self._connect()
+            if channel is None or await _answers(channel):
+                heard_at = time.monotonic()
+            elif time.monotonic() - heard_at >= LEADER_WAIT_S:
+                self._has_given_up = True
+                await self._disconnect()
             await asyncio.sleep(CHECK_EVERY_S)
-            await self._connect()
+            self._has_given_up = False
 
     async def _connect(self) -> grpc.aio.Channel | None:
         """The channel to the current leader, if it is connected."""
@@ -401,6 +411,19 @@ class Forwarder:
         if self._checking is not None:
             self._checking.cancel()
         await self._disconnect()
+
+
+async def _answers(channel: grpc.aio.Channel) -> bool:
+    """Whether the leader refuses an unknown method in time, as every version does."""
+    method: Any = channel.unary_stream(f"/{_SERVICE}/-")
+    call = method(b"", timeout=CHECK_EVERY_S)
+    try:
+        await _read(call)
+    except grpc.aio.AioRpcError as error:
+        return error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED
+    finally:
+        call.cancel()
+    return True
 
 
 async def _read(call: Any) -> Any:
