@@ -233,7 +233,7 @@ async def test_a_call_gives_up_on_a_frozen_leader_that_nobody_replaces(
             monkeypatch.setattr(forwarding, "LEADER_WAIT_S", 0.1)
             leader.send_signal(signal.SIGSTOP)
             await asyncio.to_thread(os.waitid, os.P_PID, leader.pid, os.WSTOPPED | os.WNOWAIT)
-            with pytest.raises(errors.UnavailableError, match="cannot reach"):
+            with pytest.raises(errors.UnavailableError, match="may be frozen"):
                 await caller.submit("x", key="k")
     finally:
         leader.kill()

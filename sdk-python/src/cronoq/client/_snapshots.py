@@ -83,9 +83,10 @@ def have_plain_payloads(specs: Sequence[object]) -> bool:
         classes = set(map(type, level))
         if classes <= _LEAVES:
             return True
-        if len(level) > width_max or not classes <= _LEAVES | _CONTAINERS:
+        containers = [one for one in level if type(one) in _CONTAINERS]
+        if not classes <= _LEAVES | _CONTAINERS or sum(map(len, containers)) > width_max:
             return False
-        level = gc.get_referents(*(one for one in level if type(one) in _CONTAINERS))
+        level = gc.get_referents(*containers)
     return False
 
 

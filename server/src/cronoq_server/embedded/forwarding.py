@@ -178,7 +178,9 @@ class Forwarder:
         self._replica = replica
         self._channel: grpc.aio.Channel | None = None
         self._socket_id: tuple[int, int] | None = None
-        self._has_warned = self._is_closed = self._has_given_up = False
+        self._has_warned = self._is_closed = False
+        self._replies = 0
+        self._silences = 0
         self._calls_open = 0
         self._checking: asyncio.Task[None] | None = None
 
@@ -290,6 +292,7 @@ class Forwarder:
         )
         began = None
         lost: Refusal | None = None
+        silences = self._silences
         while True:
             try:
                 if self._replica.leading:
@@ -307,6 +310,9 @@ class Forwarder:
                     text = f"{refusal.message}; an earlier try may have been executed"
                     details = (*refusal.details, ("executed", "unknown"))
                     raise Refused(Refusal(refusal.reason, text, details)) from refused
+                if is_lost and silences != self._silences:
+                    text = f"the leader may be frozen; {refusal.message}"
+                    raise Refused(Refusal(refusal.reason, text, refusal.details)) from refused
                 began = began or time.monotonic()
                 if is_lost:
                     lost = refusal  # A refused retry says nothing about this try.
@@ -323,8 +329,6 @@ class Forwarder:
         text = f"cannot reach {self._path}: {cause.message}"
         if self._replica.stopping:
             raise Refused(STOPPING if cause is _NO_LEADER else cause)
-        if self._has_given_up:
-            raise Refused(Refusal(cause.reason, f"{text}; it has not answered, and may be frozen"))
         if waited >= LEADER_WAIT_S:
             hint = "the leader must run on this host, as this user, with the same `forward`"
             raise Refused(Refusal(cause.reason, f"{text}; {hint}"))
@@ -348,6 +352,7 @@ class Forwarder:
             self._checking = asyncio.create_task(self._check_leader(), name="forwarding")
         try:
             while (reply := await _read(call)) is not grpc.aio.EOF:
+                self._replies += 1
                 refusal, value = msgpack.decode(reply, type=_types(name)[1])
                 if refusal is not None:
                     raise Refused(refusal)
@@ -366,17 +371,24 @@ class Forwarder:
 
     async def _check_leader(self) -> None:
         """Ends the calls that wait for a frozen leader, once it is replaced or their time is up."""
-        heard_at = time.monotonic()
-        await asyncio.sleep(CHECK_EVERY_S)
-        while self._calls_open:
-            channel = await self._connect()
-            if channel is None or await _answers(channel):
-                heard_at = time.monotonic()
-            elif time.monotonic() - heard_at >= LEADER_WAIT_S:
-                self._has_given_up = True
-                await self._disconnect()
-            await asyncio.sleep(CHECK_EVERY_S)
-            self._has_given_up = False
+        probe: asyncio.Task[None] | None = None
+        try:
+            while self._calls_open:
+                replies = self._replies
+                await asyncio.sleep(CHECK_EVERY_S)
+                channel = await self._connect() if self._calls_open else None
+                if channel and replies == self._replies and (probe is None or probe.done()):
+                    probe = asyncio.create_task(self._probe(channel), name="forwarding")
+        finally:
+            if probe is not None:
+                probe.cancel()
+
+    async def _probe(self, channel: grpc.aio.Channel) -> None:
+        """A wait may be silent for long, so the leader is asked. A slow one answers in the end."""
+        replies = self._replies
+        if not await _answers(channel) and replies == self._replies:
+            self._silences += 1
+            await asyncio.shield(self._disconnect())
 
     async def _connect(self) -> grpc.aio.Channel | None:
         """The channel to the current leader, if it is connected."""
@@ -416,7 +428,7 @@ class Forwarder:
 async def _answers(channel: grpc.aio.Channel) -> bool:
     """Whether the leader refuses an unknown method in time, as every version does."""
     method: Any = channel.unary_stream(f"/{_SERVICE}/-")
-    call = method(b"", timeout=CHECK_EVERY_S)
+    call = method(b"", timeout=LEADER_WAIT_S)
     try:
         await _read(call)
     except grpc.aio.AioRpcError as error:
