@@ -370,6 +370,20 @@ def test_go_sends_an_optional_time_that_is_zero():
     assert '*time.Time `json:"since,omitempty"`' in source
 
 
+@pytest.mark.parametrize(
+    ("item", "written"),
+    [
+        ({"type": ["integer", "null"]}, "[2]*int64"),
+        ({"type": "array", "items": STRING}, "[2][]string"),
+    ],
+)
+def test_go_has_an_array_for_a_tuple_of_equal_types(item, written):
+    """Each item has a schema of its own."""
+    pair = {"type": "array", "prefixItems": [item, dict(item)], "minItems": 2, "maxItems": 2}
+    generated = generate([KindSchemas("p", "job", "", record(pair=pair))], "go")
+    assert (written in generated.source, list(generated.warnings)) == (True, [])
+
+
 def test_go_sends_a_tuple_of_small_integers_as_a_list():
     """A [3]uint8 is binary in MessagePack, which Python does not read as a tuple."""
     schema = {"type": "array", "prefixItems": [{"type": "integer", "format": "uint8"}] * 3}

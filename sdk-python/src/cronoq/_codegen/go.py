@@ -70,6 +70,7 @@ func (b ByteList) MarshalJSON() ([]byte, error) {
 \t}
 \treturn json.Marshal(numbers)
 }"""
+_COMPARED_DEPTH_MAX = 8
 _RAW = "json.RawMessage"
 _INCLUDES_NULL = ("any", _RAW, "*struct{}")
 _TAG_PUNCTUATION = "!#$%&()*+-./:;<=>?@[]^_{|}~ "
@@ -111,7 +112,7 @@ class GoWriter(Writer):
     def _obstacle(self, of: Type) -> str | None:
         if isinstance(of, Union):
             return "a union"
-        if isinstance(of, TupleOf) and len(set(of.items)) > 1:
+        if isinstance(of, TupleOf) and not all(_is_same(one, of.items[0]) for one in of.items):
             return "a tuple of different types"
         if isinstance(of, Record):
             for field in of.fields:
@@ -274,3 +275,14 @@ def _aligned(rows: list[list[str]]) -> list[str]:
         widths = [max(len(row[column]) for row in block) for column in range(count)]
         lines += ["\t" + " ".join(map(str.ljust, row, widths)).rstrip() for row in block]
     return lines
+
+
+def _is_same(one: Type, other: Type) -> bool:
+    """Whether two types of a schema are one type in Go, although they were read separately."""
+    for _ in range(_COMPARED_DEPTH_MAX):  # A list may contain itself.
+        if isinstance(one, Enumeration) and isinstance(other, Enumeration):
+            return repr(one.values) == repr(other.values)  # 1 is not True
+        if not (isinstance(one, ListOf | MapOf | Nullable) and isinstance(other, type(one))):
+            break
+        one, other = one.item, other.item
+    return one == other

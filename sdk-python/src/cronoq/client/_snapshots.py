@@ -77,7 +77,7 @@ class EncodedSignal(msgspec.Struct):
 
 def have_plain_payloads(specs: Sequence[object]) -> bool:
     """Whether encoding them runs none of the program's code, so that any thread may do it."""
-    level = [getattr(spec, "payload", None) for spec in specs]
+    level: list[Any] = [getattr(spec, "payload", None) for spec in specs]
     width_max = _WIDTH_MAX * len(specs)
     for _ in range(_DEPTH_MAX):  # There may be a cycle.
         classes = set(map(type, level))
