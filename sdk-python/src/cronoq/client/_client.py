@@ -291,7 +291,7 @@ class Client(FigureCalls, KindCalls):
         ends_at = self._ends_at(call_deadline)
         if self.options.on_submit is None:
             return await self._submit(self._traced(spec), ends_at)
-        with self._watched("submit", (original_of(spec),)) as submission:
+        with self._watched("submit", (spec,)) as submission:
             handle = await self._submit(self._traced(spec, submission), ends_at)
             submission.task_ids = (handle.id,)
         return handle
