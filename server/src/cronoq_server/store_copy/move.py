@@ -46,7 +46,7 @@ async def copy_store(file: SqliteSettings, database: PostgresSettings, progress:
             stamp = await _copy(file, database, target, progress)
         await target.publish(stamp)
     except TooManyConnections as error:
-        raise Unavailable(f"{error}, and copy-store five") from error
+        raise Unavailable(f"{error}; copy-store needs five connections") from error
     finally:
         target.close()
 

@@ -1,9 +1,11 @@
 """Refuses a try of a call that reaches the server after the client has made a later one.
 
-cancel, try 1     held in a proxy, whose connection breaks
-cancel, try 2     succeeds
-redrive           succeeds
-cancel, try 1     arrives, and would cancel the task again
+For example:
+
+    cancel, try 1     held in a proxy, whose connection breaks
+    cancel, try 2     succeeds
+    redrive           succeeds
+    cancel, try 1     arrives, and would cancel the task again
 """
 
 from __future__ import annotations
