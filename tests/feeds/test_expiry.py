@@ -1,6 +1,7 @@
 """Logs leave the disk with their tasks, and by age."""
 
 import asyncio
+import contextlib
 import random
 
 import asyncpg
@@ -45,9 +46,11 @@ async def stored_bytes(store):
 
 
 def _files(path):
-    return b"".join(
-        file.read_bytes() for file in directory_of(path).glob("*.db*") if "shm" not in file.name
-    )
+    """Starts over if a file goes meanwhile: a WAL's pages have then moved into its database."""
+    while True:
+        files = [file for file in directory_of(path).glob("*.db*") if "shm" not in file.name]
+        with contextlib.suppress(FileNotFoundError):
+            return b"".join(file.read_bytes() for file in files)
 
 
 async def until_gone(store, text):
