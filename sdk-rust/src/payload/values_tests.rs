@@ -387,3 +387,15 @@ fn an_f32_is_not_rounded_twice() {
     let read: f32 = decode(&MsgpackCodec, &written.payload, "").unwrap();
     assert_eq!(read.to_bits(), 0x15ae_43fd);
 }
+
+#[test]
+fn a_number_beyond_an_f32_is_refused() {
+    for codec in [&MsgpackCodec as &dyn Codec, &JsonCodec] {
+        let read = |number: f64| {
+            let written = encode(codec, &vec![Some(number)]).unwrap();
+            decode::<Vec<Option<f32>>>(codec, &written.payload, &written.content_type)
+        };
+        assert_eq!(read(3.402_823_5e38).unwrap(), [Some(f32::MAX)]);
+        read(-1e39).unwrap_err();
+    }
+}
