@@ -291,7 +291,7 @@ func (j *journal) decodeWait(wait settledWait) (err error) {
 		j.undecodableSignal = wait.key.name
 	}
 	// Servers before 0.4 recognize this wording (WP-54).
-	return j.decideLocked(Permanent("the signal for '%s' is not decodable: %w", wait.key.name, err))
+	return j.decideLocked(Permanent("the signal for '%s' is not decodable: %w", wait.message.Name, err))
 }
 
 func kindOfWait(of *pb.JournalWait) EntryKind {
