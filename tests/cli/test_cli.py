@@ -348,6 +348,28 @@ async def test_dates_of_a_schedule_are_in_its_zone(terminal: Terminal) -> None:
         assert (terminal.code != 0, "Mars/Olympus" in terminal.errors) == (True, True)
 
 
+@pytest.mark.parametrize(
+    ("fold", "start", "due"),
+    [
+        ("first", "02:00", ["00:30"]),
+        ("last", "02:00", ["01:30"]),
+        ("both", "02:00", ["00:30", "01:30"]),
+        ("last", "02:35", []),
+    ],
+)
+async def test_bounds_in_a_repeated_hour_follow_the_fold(terminal, fold, start, due) -> None:
+    """On this day, Berlin has 02:30 at 00:30 and at 01:30 UTC."""
+    bounds = ("--start", f"2100-10-31T{start}", "--end", "2100-10-31T02:45")
+    put = ("schedules", "put", "s", "30 2 * * *", "report", "--tz", "Europe/Berlin")
+    await terminal.type(*put, "--fold", fold, *bounds)
+    assert terminal.code == 0
+    found = map(datetime.fromisoformat, await terminal.ask("schedules", "next", "s"))
+    assert [at.astimezone(UTC).strftime("%H:%M") for at in found] == due
+    await terminal.type(*put, "--fold", fold)
+    hours = ("2025-10-26T00:00", "2025-10-26T02:45")
+    assert await terminal.ask("schedules", "backfill", "s", "--dry-run", *hours) == {"created": 1}
+
+
 async def test_supersede_under_the_default_overlap_gets_a_warning(terminal: Terminal) -> None:
     """No occurrence is created while there is one to supersede."""
     await terminal.edge.worker(declarations=[{"name": "report"}])

@@ -260,16 +260,17 @@ def instant(
     return packaged
 
 
-def bound(at: datetime) -> datetime:
+def bound(at: datetime, *, is_last: bool = False) -> datetime:
     """A time that the clocks skip becomes the end of that gap, where its occurrence is due.
 
-    `datetime` adds the gap's length instead, which would put 02:30 after 03:00.
+    `datetime` adds the gap's length instead, which would put 02:30 after 03:00. Of a time that
+    comes twice, `is_last` takes the second.
     """
     if at.utcoffset() == (offset := at.replace(fold=1).utcoffset()):
         return at
     seconds = range(int(at.replace(fold=1).timestamp()), int(at.timestamp()) + 1)
     if not seconds:  # a time that comes twice
-        return at
+        return at.replace(fold=int(is_last))
     first = bisect.bisect_left(
         seconds, True, key=lambda one: datetime.fromtimestamp(one, at.tzinfo).utcoffset() == offset
     )

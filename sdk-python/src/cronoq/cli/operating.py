@@ -212,15 +212,18 @@ def put_schedule(
             f"--start: the clocks of {tz} skip {start}, so every occurrence is due at "
             f"{shifted:%H:%M}; start on another day to avoid that"
         )
+    folded = words(Fold, fold, "--fold")
     if start_at and every is None:
-        start_at = bound(start_at)
-    end_at = bound(instant(end, "--end", tz, here.output.warn)) if end else None
+        start_at = bound(start_at, is_last=folded is Fold.LAST)
+    end_at = instant(end, "--end", tz, here.output.warn) if end else None
+    if end_at:
+        end_at = bound(end_at, is_last=folded is not Fold.FIRST)
     spec = ScheduleSpec(
         name=name, cron=cron if every is None else "", template=template, tz=tz, paused=paused,
         every=every, jitter=_seconds(jitter, "--jitter") if jitter else None, both_days=both_days,
         start_at=start_at, end_at=end_at,
         overlap=words(Overlap, overlap, "--overlap"), gap=words(Gap, gap, "--gap"),
-        fold=words(Fold, fold, "--fold"), catch_up=words(CatchUp, catch_up, "--catch-up"),
+        fold=folded, catch_up=words(CatchUp, catch_up, "--catch-up"),
     )  # fmt: skip
 
     async def put(client: Client) -> None:
@@ -331,9 +334,10 @@ def backfill(
             raise typer.BadParameter(f"{argument}: must not be before 1970, but is {text!r}")
 
     async def work(client: Client) -> int:
-        zone = (await client.schedule(name, pool=pool)).schedule.tz
-        at = bound(instant(start, "start", zone, here.output.warn))
-        last = bound(instant(end, "end", zone, here.output.warn))
+        info = (await client.schedule(name, pool=pool)).schedule
+        is_last = info.fold is Fold.LAST
+        at = bound(instant(start, "start", info.tz, here.output.warn), is_last=is_last)
+        last = bound(instant(end, "end", info.tz, here.output.warn), is_last=is_last)
         created = 0
         while True:
             try:
