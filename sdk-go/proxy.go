@@ -15,11 +15,14 @@ import (
 // Connections through the proxy that HTTPS_PROXY names. gRPC's own would wait for the answer to
 // CONNECT without a time limit, and not try again meanwhile.
 
-// proxyOptions returns the options that reach an endpoint through its proxy; none without one.
-func proxyOptions(to endpoint) []grpc.DialOption {
+// dialerOptions returns the options that reach an endpoint, through its proxy if it has one.
+func dialerOptions(to endpoint) []grpc.DialOption {
 	proxy, err := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: "https", Host: to.target()}})
-	if err != nil || proxy == nil { // gRPC reports that error with each call.
+	if err != nil { // gRPC reports that error with each call.
 		return nil
+	}
+	if proxy == nil {
+		return []grpc.DialOption{grpc.WithContextDialer(dialHost)}
 	}
 	return []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, target string) (net.Conn, error) {
 		return openTunnel(ctx, proxy, target)

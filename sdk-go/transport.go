@@ -29,7 +29,7 @@ func dial(options connectOptions, to endpoint, more ...grpc.DialOption) (*grpc.C
 	if to.isEncrypted() {
 		transport = fileCredentials{files: options.tls}
 	}
-	more = append(more, proxyOptions(to)...)
+	more = append(dialerOptions(to), more...)
 	// Names are resolved by the dialer, at each connection: a server may have moved.
 	return grpc.NewClient("passthrough:///"+to.target(), append(more,
 		grpc.WithTransportCredentials(transport),

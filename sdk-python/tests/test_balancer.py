@@ -9,7 +9,7 @@ import grpc
 from scripted_server import PATIENCE_S
 from scripted_tasks import QUICK
 
-from cronoq import Worker
+from cronoq import Client, CronoqError, Worker
 from cronoq.worker import _connection
 
 # How long the balancer tries a server that is down; longer than gRPC's first backoff.
@@ -51,6 +51,31 @@ async def test_a_worker_gets_past_a_server_that_is_down(server, monkeypatch):
             ending = connections.create_task(stream.end_of_worker())
             ending.add_done_callback(lambda _: stream.end())
     assert made == 2
+
+
+async def test_every_address_of_a_name_gets_connections(server, monkeypatch):
+    """A name may have an address per replica, and the first may be a standby."""
+    reached, make = set(), grpc.insecure_channel
+
+    async def relay(reader, writer):
+        reached.add(writer.get_extra_info("sockname"))
+        responses, requests = await asyncio.open_connection(server.address, server.port)
+        await asyncio.gather(_copy(reader, requests), _copy(responses, writer))
+
+    async with (
+        await asyncio.start_server(relay, "127.0.0.1", 0) as one,
+        await asyncio.start_server(relay, "127.0.0.1", 0) as other,
+    ):
+        ports = [each.sockets[0].getsockname()[1] for each in (one, other)]
+        name = "ipv4:" + ",".join(f"127.0.0.1:{port}" for port in ports)
+        monkeypatch.setattr(grpc, "insecure_channel", lambda _, options: make(name, options))
+        for _ in range(64):
+            async with Client(server.endpoint) as client:
+                with contextlib.suppress(CronoqError):
+                    await client.pools()
+            if len(reached) == 2:
+                break
+    assert len(reached) == 2
 
 
 async def test_grpc_redials_late_and_resolves_soon(server, monkeypatch):

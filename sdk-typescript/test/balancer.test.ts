@@ -1,6 +1,7 @@
 /** Tests a worker behind a TCP balancer without health checks (RR-08). */
 
 import assert from "node:assert/strict";
+import { promises as dns } from "node:dns";
 import { once } from "node:events";
 import net, { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { pipeline } from "node:stream";
@@ -42,6 +43,28 @@ it("gets past a server that is down, when every second connection works", async 
     balancer.close();
     await worker.stop({ drainTimeoutMs: 0 });
   }
+});
+
+/** A name may have an address per replica, and the first may be a standby. */
+it("connects to every address of a name", async (test) => {
+  const server = await new ScriptedServer().start();
+  test.after(() => {
+    server.stop();
+  });
+  const addresses = ["127.0.0.1", "127.0.0.2"].map((address) => ({ address, family: 4 }));
+  test.mock.method(dns, "lookup", () => Promise.resolve(addresses));
+  const dialed = new Set<string>();
+  test.mock.method(net, "connect", (to: { host: string }, ...rest: [() => void]) => {
+    dialed.add(to.host);
+    return net.createConnection({ ...to, host: "127.0.0.1", port: server.port }, ...rest);
+  });
+  const settings = clientSettings({ endpoint: `localhost:${server.port}` });
+  for (let tries = 0; dialed.size < 2 && tries < 64; tries++) {
+    const channel = new Dialer(settings).dial(settings.endpoint, undefined);
+    await channel.unary(TasksService.get, GetRequest.create()).catch(() => undefined);
+    channel.close();
+  }
+  assert.equal(dialed.size, 2);
 });
 
 /** Nothing would ever close such a connection. */

@@ -166,11 +166,14 @@ fn one_connection(
     }
 }
 
-/// Overlaps the tries: an address that drops packets would use up the timeout of every dial.
+/// Tries the addresses in random order, or a standby at the first would get every connection. The
+/// tries overlap: an address that drops packets would use up the timeout.
 pub(super) async fn connect_any<S, F: Future<Output = io::Result<S>>>(
     addresses: impl IntoIterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<S> {
+    let mut addresses = Vec::from_iter(addresses);
+    addresses.sort_by_cached_key(|_| crate::random::bits());
     let mut tries = FuturesUnordered::new();
     let mut last = Err(io::Error::other("the name has no address"));
     for address in addresses {

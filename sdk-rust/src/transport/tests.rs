@@ -216,3 +216,15 @@ async fn a_silent_address_does_not_hide_the_next() {
     });
     assert_eq!(soon(connecting).await.unwrap(), 3);
 }
+
+/// A name may have an address per replica, and the first may be a standby.
+#[tokio::test]
+async fn every_address_gets_connections() {
+    let mut reached = std::collections::BTreeSet::new();
+    for _ in 0..64 {
+        let addresses = [1, 2].map(|port| ([127, 0, 0, 1], port).into());
+        let connecting = super::connection::connect_any(addresses, async |to| Ok(to.port()));
+        reached.insert(connecting.await.unwrap());
+    }
+    assert_eq!(reached.len(), 2);
+}

@@ -32,6 +32,7 @@ import {
 import type { ConnectSettings } from "../options.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
 import { clamped, monotonicMs } from "../util/clock.js";
+import { pickAnyConfig } from "./addresses.js";
 import { CertificateFiles } from "./certificates.js";
 import type { Endpoint } from "./endpoint.js";
 import { NO_ANSWER_MS, OutageLog } from "./outage.js";
@@ -129,6 +130,7 @@ export class Dialer {
       "grpc.max_receive_message_length": UNLIMITED,
       "grpc.max_reconnect_backoff_ms": Math.max(1, Math.round(backoff.maximumMs)),
       "grpc.max_send_message_length": UNLIMITED,
+      "grpc.service_config": pickAnyConfig(),
       "grpc.service_config_disable_resolution": 1,
       "grpc.use_local_subchannel_pool": 1,
       "grpc-node.flow_control_window": FLOW_CONTROL_WINDOW,

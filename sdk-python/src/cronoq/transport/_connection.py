@@ -59,6 +59,8 @@ CLOSE_S = 5.0
 RESOLVE_AFTER_S = 1.0
 # gRPC varies each backoff by up to this fraction, both ways.
 BACKOFF_JITTER = 0.2
+# In the resolver's order, a standby at a name's first address would get every connection.
+SHUFFLED_ADDRESSES = '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}'
 # Time to close a channel before its backoff ends, seconds.
 REDIAL_MARGIN_S = 0.03
 
@@ -110,7 +112,7 @@ class Dialer:
             self._first_backoff_s = max(
                 self._first_backoff_s, min(longest, seconds(options.backoff.maximum))
             )
-        self._channel_options: list[tuple[str, int]] = [
+        self._channel_options: list[tuple[str, int | str]] = [
             # By default, gRPC keeps dialing the old address of a server that moved for 30 s.
             ("grpc.dns_min_time_between_resolutions_ms", _ms(RESOLVE_AFTER_S)),
             # Only of calls that no server has begun, as when a proxy retires its connection. A
@@ -118,6 +120,7 @@ class Dialer:
             ("grpc.enable_retries", 1),
             ("grpc.per_rpc_retry_buffer_size", 8 * 1024 * 1024),
             ("grpc.service_config_disable_resolution", 1),
+            ("grpc.service_config", SHUFFLED_ADDRESSES),
             ("grpc.initial_reconnect_backoff_ms", _ms(self._first_backoff_s)),
             ("grpc.keepalive_permit_without_calls", 1),
             ("grpc.keepalive_time_ms", _ms(options.keepalive.interval)),
