@@ -12,8 +12,10 @@ import grpc
 import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
+from cronoq_server import config, plain_grpc
 from cronoq_server._proto import task_pb2
 from cronoq_server.api.grpc.listener import StandbyHandler
+from cronoq_server.assembly import peer_settings
 from cronoq_server.engine.model import ErrorReason
 from cronoq_server.sharding import Shard
 from cronoq_server.sharding.answers import refusal_of
@@ -117,6 +119,27 @@ async def test_a_leader_is_found_behind_a_balancer_that_knows_no_roles() -> None
             await peer.probe()
             assert peer.answers
             assert not peer.stands_by
+
+
+async def test_a_leader_is_found_at_the_second_address_of_a_name(monkeypatch) -> None:
+    """The name has an address per replica."""
+    make = plain_grpc.insecure_channel
+    async with answering(NOT_SERVING) as standby, answering(SERVING) as leader:
+        name = f"ipv4:127.0.0.1:{standby},127.0.0.1:{leader}"
+        monkeypatch.setattr(plain_grpc, "insecure_channel", lambda _, options: make(name, options))
+        async with peer_at("localhost") as peer:
+            for _ in range(8):
+                await peer.probe()
+            assert peer.answers
+
+
+async def test_peers_get_the_configured_time_to_answer_a_ping(monkeypatch) -> None:
+    """Over a slow link, that answer waits behind a large message."""
+    given = {}
+    monkeypatch.setattr(plain_grpc, "insecure_channel", lambda _, options: given.update(options))
+    settings = peer_settings(config.parse("[limits]\nkeepalive_timeout_s = 120"))
+    open_channel(Shard("gpu", 2, frozenset(), endpoint="http://localhost"), settings)
+    assert given["grpc.keepalive_timeout_ms"] == given["grpc.http2.ping_timeout_ms"] == 120_000
 
 
 async def test_standbys_are_distinguished_from_no_answer() -> None:

@@ -118,6 +118,7 @@ def peer_settings(config: Config) -> PeerSettings:
     tls = config.server.peer_tls
     return PeerSettings(
         timeout_s=config.sharding.peer_timeout_s,
+        ping_timeout_s=config.limits.keepalive_timeout_s,
         message_bytes_max=config.limits.max_message_bytes + RECEIVE_MARGIN,
         ca=tls.ca,
         cert=tls.cert,

@@ -39,8 +39,11 @@ PROBE_EVERY_S: Final = 1.0
 AGAIN_AFTER_S: Final = 0.05
 """Between two tries of a call that reached a standby."""
 
-PROBES_MAX: Final = 3
+PROBES_MAX: Final = 8
 """Connections that one probe makes at most, if it reaches standbys."""
+
+SHUFFLED_ADDRESSES: Final = '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}'
+"""In the resolver's order, a standby at a name's first address would get every connection."""
 
 RETIRED_FOR_S: Final = 3600.0
 """How long calls on a channel that was replaced may go on."""
@@ -72,6 +75,7 @@ class PeerSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         timeout_s: How long reaching a peer, or its part in a read of many, may take, seconds.
+        ping_timeout_s: How long the answer to a ping may take, seconds.
         message_bytes_max: Largest request that is sent, bytes.
         ca: File with the certificates that sign those of peers; None = the system's.
         cert: File with this server's certificate for peers that ask for one.
@@ -79,6 +83,7 @@ class PeerSettings(msgspec.Struct, frozen=True):
     """
 
     timeout_s: float = 2.0
+    ping_timeout_s: float = 10.0
     message_bytes_max: int = 5 * 1024 * 1024
     ca: str | None = None
     cert: str | None = None
@@ -110,14 +115,16 @@ def open_channel(shard: Shard, settings: PeerSettings) -> grpc.aio.Channel:
     return plain_grpc.secure_channel(f"{host}:{port}", credentials, options=options)
 
 
-def _options(settings: PeerSettings) -> list[tuple[str, int]]:
+def _options(settings: PeerSettings) -> list[tuple[str, int | str]]:
     return [
+        ("grpc.service_config", SHUFFLED_ADDRESSES),
+        ("grpc.service_config_disable_resolution", 1),
         ("grpc.use_local_subchannel_pool", 1),  # or a new channel would share old connections
         ("grpc.max_receive_message_length", -1),  # a refused response would hide what was admitted
         ("grpc.max_send_message_length", settings.message_bytes_max),
         ("grpc.keepalive_time_ms", 20_000),
-        ("grpc.keepalive_timeout_ms", 10_000),
-        ("grpc.http2.ping_timeout_ms", 10_000),
+        ("grpc.keepalive_timeout_ms", round(1e3 * settings.ping_timeout_s)),
+        ("grpc.http2.ping_timeout_ms", round(1e3 * settings.ping_timeout_s)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.initial_reconnect_backoff_ms", 100),
         # Also how long a connection may take to be there: to a far peer that is a while.
