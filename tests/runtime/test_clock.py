@@ -37,26 +37,26 @@ class TestSteadyWall:
         assert wall.read(start, 0) == start
         for second in range(1, 10):
             now = seconds(second)
-            assert wall.read(start - HOUR + now, now) == start + now // 2
+            assert wall.read(start - seconds(5) + now, now) == start + now // 2
         assert wall.set_backs == 0
 
     def test_it_runs_normally_again_when_the_clock_has_caught_up(self) -> None:
-        """Set back by ten minutes, that takes twenty; never does it stop or go back."""
+        """Set back by four seconds, that takes eight; never does it stop or go back."""
         wall = SteadyWall()
         start = 100 * HOUR
         wall.read(start, 0)
-        minutes = range(1, 31)
-        readings = [wall.read(start + seconds(60 * (m - 10)), seconds(60 * m)) for m in minutes]
+        ticks = range(1, 13)
+        readings = [wall.read(start + seconds(tick - 4), seconds(tick)) for tick in ticks]
         assert all(a < b for a, b in pairwise(readings))
-        assert readings[18] == start + seconds(60 * 19) // 2
-        assert readings[19:] == [start + seconds(60 * (m - 10)) for m in minutes][19:]
+        assert readings[6] == start + seconds(7) // 2
+        assert readings[7:] == [start + seconds(tick - 4) for tick in ticks][7:]
 
     def test_set_back_by_more_the_new_time_is_taken(self) -> None:
         """And it is counted, so that the engine can be notified."""
         wall = SteadyWall()
         start = 100 * HOUR
         wall.read(start, 0)
-        assert wall.read(start - HOUR - 1, 1) == start - HOUR - 1
+        assert wall.read(start - seconds(6), 1) == start - seconds(6)
         assert wall.set_backs == 1
 
     def test_small_steps_back_add_up(self) -> None:
@@ -64,8 +64,8 @@ class TestSteadyWall:
         wall = SteadyWall()
         start = 100 * HOUR
         wall.read(start, 0)
-        assert wall.read(start - HOUR * 2 // 3, 1) >= start
-        assert wall.read(start - HOUR * 4 // 3, 2) == start - HOUR * 4 // 3
+        assert wall.read(start - seconds(3), 1) >= start
+        assert wall.read(start - seconds(6), 2) == start - seconds(6)
         assert wall.set_backs == 1
 
     def test_half_speed_loses_nothing_to_rounding(self) -> None:
@@ -73,7 +73,7 @@ class TestSteadyWall:
         wall = SteadyWall()
         wall.read(HOUR, 0)
         for mono in range(1, 1001):
-            last = wall.read(mono, mono)
+            last = wall.read(HOUR - seconds(1) + mono, mono)
         assert last == HOUR + 500
 
 
@@ -151,12 +151,12 @@ class TestManualClock:
         clock = ManualClock()
         start = clock.now()
         rung: list[Now] = []
-        clock.set_wall(-seconds(600))
-        clock.call_at(Now(start.wall + seconds(10), NEVER), lambda: rung.append(clock.now()))
+        clock.set_wall(-seconds(4))
+        clock.call_at(Now(start.wall + seconds(2), NEVER), lambda: rung.append(clock.now()))
         await clock.advance(seconds(60))
         (at,) = rung
-        assert at.wall == start.wall + seconds(10)
-        assert at.mono == start.mono + seconds(20)
+        assert at.wall == start.wall + seconds(2)
+        assert at.mono == start.mono + seconds(4)
 
 
 class TestWithin:

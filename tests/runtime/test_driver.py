@@ -793,12 +793,12 @@ class TestTime:
         """The engine sees a wall that goes on."""
         async with scripted() as rig:
             await done(rig.submit())
-            rig.clock.set_wall(-seconds(600))
-            await rig.clock.advance(seconds(10))
+            rig.clock.set_wall(-seconds(4))
+            await rig.clock.advance(seconds(2))
             await done(rig.submit())
             assert rig.scripted.seen(ClockSet) == []
             first, second = rig.scripted.nows[1:]
-            assert second.wall - first.wall == seconds(5)
+            assert second.wall - first.wall == seconds(1)
 
 
 async def test_every_effect_of_the_engine_is_known() -> None:

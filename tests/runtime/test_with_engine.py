@@ -719,11 +719,14 @@ class TestWallClock:
             assert (await view(rig, late)).status == Status.SCHEDULED
 
     async def test_set_back_by_ten_minutes_nothing_stops(self) -> None:
-        """What waits for an instant comes at half speed; leases and retries as ever."""
+        """Later delays and instants count by the corrected clock; leases and retries as ever."""
         async with real() as rig:
             session = await joined(rig, slots=5)
-            (delayed,) = await submitted(rig, task(delay=seconds(60)))
+            corrected = rig.clock.now().wall - seconds(600)
             rig.clock.set_wall(-seconds(600))
+            waiting = await submitted(
+                rig, task(delay=seconds(60)), task(not_before=corrected + seconds(60))
+            )
             (failing,) = await submitted(rig, task(retry=QUICK_RETRY))
             (lease,) = await leases(session)
             session.reported(1, [Failed(lease.lease, "no")])
@@ -731,10 +734,9 @@ class TestWallClock:
             (again,) = await leases(session)
             assert (again.task_id, again.attempt) == (failing, 2)
             session.reported(2, [Completed(again.lease, b"", "")])
-            await rig.clock.advance(seconds(117))
-            assert (await view(rig, delayed)).status == Status.SCHEDULED
-            await rig.clock.advance(seconds(3))
-            assert (await view(rig, delayed)).status == Status.RUNNING
+            for step, status in ((58, Status.SCHEDULED), (2, Status.RUNNING)):
+                await rig.clock.advance(seconds(step))
+                assert [(await view(rig, one)).status for one in waiting] == [status] * 2
 
     async def test_set_back_by_ten_minutes_nothing_happens_twice(self) -> None:
         """Over half an hour every task gets one lease, those due before and those due after."""

@@ -23,8 +23,9 @@ from cronoq_server.safe_logger import SafeLogger
 
 log = SafeLogger(__name__)
 
-SET_BACK_MAX: Duration = 3600 * SECOND
-"""A wall clock set back by more than this is accepted instead of slewed."""
+SET_BACK_MAX: Duration = 5 * SECOND
+"""A wall clock set back by more than this is accepted instead of slewed. While it is slewed, the
+instants that callers name come early by up to this much."""
 
 LOOK_AGAIN: Duration = SECOND
 """How long a wait for a wall instant lasts before the clock, which may be set, is read again."""
