@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import functools
 import os
 import signal
 import sqlite3
@@ -211,6 +212,45 @@ async def test_a_call_in_cleanup_code_outlasts_a_frozen_leader(
                 leader.send_signal(signal.SIGSTOP)
                 await asyncio.to_thread(os.waitid, os.P_PID, leader.pid, os.WSTOPPED | os.WNOWAIT)
             assert await successor.result(await asyncio.create_task(cleanup())) == "X"
+    finally:
+        leader.kill()
+        await leader.communicate()
+
+
+CALLS_A_FROZEN_LEADER = """
+import asyncio, gc, os, signal, sys
+from cronoq_server import Pool, Scheduler, SqliteStore
+from cronoq_server.embedded import forwarding
+from cronoq import errors
+
+async def main(path, leader):
+    store = SqliteStore(path, {"lock_poll_s": 60})
+    async with Scheduler(pools=[Pool("default")], store=store, forward=True) as caller:
+        await caller.remove_schedule("connects")
+        forwarding.CHECK_EVERY_S, forwarding.LEADER_WAIT_S = 0.02, 0.1
+        os.kill(int(leader), signal.SIGSTOP)
+        socket = forwarding.socket_path(True, caller._config)
+        asyncio.get_running_loop().call_later(0.01, os.unlink, socket)
+        try:
+            await caller.submit("x" * 900_000, key="k")
+        except errors.UnavailableError:
+            print("refused")
+
+asyncio.run(main(*sys.argv[1:]))
+gc.collect()
+"""
+
+
+async def test_a_request_that_a_frozen_leader_does_not_read_holds_up_nothing(tmp_path) -> None:
+    """Closing gRPC would wait for it. The leader is probed although its socket file is gone."""
+    path = tmp_path / "q.db"
+    start = functools.partial(asyncio.create_subprocess_exec, stdout=asyncio.subprocess.PIPE)
+    leader = await start(sys.executable, "-c", LEADER, path)
+    try:
+        assert await leader.stdout.readline() == b"leading\n"
+        caller = await start(sys.executable, "-c", CALLS_A_FROZEN_LEADER, path, str(leader.pid))
+        printed, _ = await asyncio.wait_for(caller.communicate(), 60)
+        assert (printed, caller.returncode) == (b"refused\n", 0)
     finally:
         leader.kill()
         await leader.communicate()

@@ -48,6 +48,9 @@ CHECK_EVERY_S = 1.0
 PATH_BYTES_MAX: Final = 90
 """The shortest limit of a socket address (104, macOS), less room for a temporary name."""
 
+SOCKET_BUFFER_MIN: Final = 4096
+"""Bytes that a Unix socket takes on any system, although its peer does not read."""
+
 _PASSWORD: Final = re.compile(r":[^:/@]*@")
 _SERVICE: Final = "cronoq.embedded.v1.Calls"
 _OPTIONS: Final = (
@@ -182,6 +185,7 @@ class Forwarder:
         self._replies = 0
         self._silences = 0
         self._calls_open = 0
+        self._unanswered_bytes = 0
         self._checking: asyncio.Task[None] | None = None
 
     # --- the leader's side -----------------------------------------------------------------------
@@ -292,7 +296,7 @@ class Forwarder:
         )
         began = None
         lost: Refusal | None = None
-        silences = self._silences
+        silences, called_at = self._silences, time.monotonic()
         while True:
             try:
                 if self._replica.leading:
@@ -311,8 +315,11 @@ class Forwarder:
                     details = (*refusal.details, ("executed", "unknown"))
                     raise Refused(Refusal(refusal.reason, text, details)) from refused
                 if is_lost and silences != self._silences:
+                    began = began or called_at  # The silence counts as part of the wait.
                     text = f"the leader may be frozen; {refusal.message}"
-                    raise Refused(Refusal(refusal.reason, text, refusal.details)) from refused
+                    refusal = Refusal(refusal.reason, text, refusal.details)
+                    if time.monotonic() - began >= LEADER_WAIT_S:
+                        raise Refused(refusal) from refused
                 began = began or time.monotonic()
                 if is_lost:
                     lost = refusal  # A refused retry says nothing about this try.
@@ -346,13 +353,16 @@ class Forwarder:
         if _has_inherited_grpc():
             raise RuntimeError(_FORKED)
         method: Any = channel.unary_stream(f"/{_SERVICE}/{name}{suffix}")
-        call = method(msgpack.encode(arguments))
+        request = msgpack.encode(arguments)
+        call, unanswered = method(request), len(request)
         self._calls_open += 1
+        self._unanswered_bytes += unanswered
         if self._checking is None or self._checking.done():
             self._checking = asyncio.create_task(self._check_leader(), name="forwarding")
         try:
             while (reply := await _read(call)) is not grpc.aio.EOF:
                 self._replies += 1
+                self._unanswered_bytes, unanswered = self._unanswered_bytes - unanswered, 0
                 refusal, value = msgpack.decode(reply, type=_types(name)[1])
                 if refusal is not None:
                     raise Refused(refusal)
@@ -376,7 +386,10 @@ class Forwarder:
             while self._calls_open:
                 replies = self._replies
                 await asyncio.sleep(CHECK_EVERY_S)
-                channel = await self._connect() if self._calls_open else None
+                if not self._calls_open:
+                    break
+                await self._connect()
+                channel = self._channel  # It stays open if its socket file is removed.
                 if channel and replies == self._replies and (probe is None or probe.done()):
                     probe = asyncio.create_task(self._probe(channel), name="forwarding")
         finally:
@@ -413,8 +426,14 @@ class Forwarder:
 
     async def _disconnect(self) -> None:
         channel, self._channel = self._channel, None
+        unanswered, self._unanswered_bytes = self._unanswered_bytes, 0
         if channel is not None:
-            _grpc_pids.remove(os.getpid())
+            if unanswered > SOCKET_BUFFER_MIN:
+                # With its last object gRPC joins its polling thread, on the event loop. That
+                # thread waits for a write that a frozen leader does not read, so it is kept.
+                grpc.aio.init_grpc_aio()
+            else:
+                _grpc_pids.remove(os.getpid())
             await channel.close()
 
     async def close(self) -> None:
