@@ -375,6 +375,10 @@ def test_go_sends_an_optional_time_that_is_zero():
     [
         ({"type": ["integer", "null"]}, "[2]*int64"),
         ({"type": "array", "items": STRING}, "[2][]string"),
+        (
+            {"type": "array", "prefixItems": [STRING, STRING], "minItems": 2, "maxItems": 2},
+            "[2][2]string",
+        ),
     ],
 )
 def test_go_has_an_array_for_a_tuple_of_equal_types(item, written):

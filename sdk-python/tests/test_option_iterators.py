@@ -59,6 +59,13 @@ def test_iterator_that_failed_does_not_count_as_empty():
             outbox_text(spec)
 
 
+def test_snapshot_leaves_a_failing_iterator_to_the_submit():
+    """An error here would end a whole `submit_many`."""
+    spec = snapshot(TaskSpec("ship", deps=map(int, "x")), JsonCodec())
+    with pytest.raises(ValueError, match="iterator raised"):
+        list(spec.deps)
+
+
 def test_every_worker_of_an_app_gets_the_items_of_iterators():
     """An app makes one worker per pool."""
     app = App(labels=iter([("a", "b")]), interceptors=iter([contextlib.nullcontext]))

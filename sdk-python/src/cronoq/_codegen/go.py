@@ -70,7 +70,7 @@ func (b ByteList) MarshalJSON() ([]byte, error) {
 \t}
 \treturn json.Marshal(numbers)
 }"""
-_COMPARED_DEPTH_MAX = 8
+_COMPARED_MAX = 256
 _RAW = "json.RawMessage"
 _INCLUDES_NULL = ("any", _RAW, "*struct{}")
 _TAG_PUNCTUATION = "!#$%&()*+-./:;<=>?@[]^_{|}~ "
@@ -279,10 +279,22 @@ def _aligned(rows: list[list[str]]) -> list[str]:
 
 def _is_same(one: Type, other: Type) -> bool:
     """Whether two types of a schema are one type in Go, although they were read separately."""
-    for _ in range(_COMPARED_DEPTH_MAX):  # A list may contain itself.
-        if isinstance(one, Enumeration) and isinstance(other, Enumeration):
-            return repr(one.values) == repr(other.values)  # 1 is not True
-        if not (isinstance(one, ListOf | MapOf | Nullable) and isinstance(other, type(one))):
+    pairs = [(one, other)]
+    for _ in range(_COMPARED_MAX):  # A list may contain itself.
+        if not pairs:
             break
-        one, other = one.item, other.item
-    return one == other
+        one, other = pairs.pop()
+        if one == other:
+            continue
+        if isinstance(one, Enumeration) and isinstance(other, Enumeration):
+            if repr(one.values) != repr(other.values):  # 1 is not True
+                return False
+        elif isinstance(one, ListOf | MapOf | Nullable) and isinstance(other, type(one)):
+            pairs.append((one.item, other.item))
+        elif isinstance(one, TupleOf) and isinstance(other, TupleOf):
+            if len(one.items) != len(other.items):
+                return False
+            pairs += zip(one.items, other.items, strict=True)
+        else:
+            return False
+    return not pairs

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
+import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
@@ -65,6 +67,8 @@ _LEAVES = frozenset(
     | {date, datetime, Decimal, UUID}
 )
 _DEPTH_MAX, _WIDTH_MAX = 8, 100
+# There, the values of `vars(instance)` may count as referents of the instance alone.
+_HIDES_ATTRIBUTES = sys.version_info[:2] == (3, 13)
 
 
 class EncodedSignal(msgspec.Struct):
@@ -87,6 +91,8 @@ def have_plain_payloads(specs: Sequence[object]) -> bool:
         if not classes <= _LEAVES | _CONTAINERS or sum(map(len, containers)) > width_max:
             return False
         level = gc.get_referents(*containers)
+        if _HIDES_ATTRIBUTES:
+            level += [value for one in containers if type(one) is dict for value in one.values()]
     return False
 
 
@@ -105,7 +111,8 @@ def snapshot(spec: object, codec: Codec) -> Any:
         if isinstance(value, Mapping):
             copies[name] = dict(value)
         elif isinstance(value, Collection | Repeatable) and not isinstance(value, str | bytes):
-            copies[name] = list(value)
+            with contextlib.suppress(Exception):  # It fails again at the submit, as an option.
+                copies[name] = list(value)
     return msgspec.structs.replace(spec, payload=encoded, **copies)
 
 
