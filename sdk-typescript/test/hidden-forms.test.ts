@@ -299,3 +299,11 @@ it("restores values in arktype's unions and zod 3's sets", async () => {
 it("does not pass a default through a check that would change it", async () => {
   await arrives(z.object({ region: z.string().toLowerCase().default("EU") }), {}, { region: "EU" });
 });
+
+it("blames only the unknown key of a strict object", async () => {
+  const codec = new JsonCodec();
+  const encoded = encodePayload(defineTask("rent").spec({ id: 1, at: AT, x: 1 }), codec);
+  assert.ok(encoded);
+  const schema = z.strictObject({ id: z.bigint(), at: z.date() });
+  await assert.rejects(async () => decodeValidated(codec, encoded, schema), /schema: Unrec[^;]*$/);
+});

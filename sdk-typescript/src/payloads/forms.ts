@@ -103,8 +103,12 @@ function* inOtherForms(
   }
   const allows = roundLimit(given);
   for (let round = 0; result.issues !== undefined && allows(round); round += 1) {
+    // No other form cures an unknown key, and trying one would undo the conversions of the fields.
+    const curable = ofViableMembers(result.issues, value).filter(
+      ({ code }) => code !== "unrecognized_keys",
+    );
     const paths = new Map(
-      placesOf(ofViableMembers(result.issues, value), [])
+      placesOf(curable, [])
         .map((path) => upToSet(value, path))
         .map((path) => [keyOf(path), path]),
     );
