@@ -438,7 +438,14 @@ fn read_json(
         Ok(()) => source.end().map_err(|error| error.to_string()),
         Err(error) => msgpack::decode_json(payload, marks, read).map_err(|later| {
             // The first error may be about base64 that the second reader has accepted.
-            if marks.has_text() || marks.has_base64 { later } else { error.to_string() }
+            let first = error.to_string();
+            if marks.has_text() || marks.has_base64 {
+                later
+            } else if first.contains(&later) {
+                first
+            } else {
+                format!("{first}; with base64 read as bytes: {later}")
+            }
         }),
     }
 }

@@ -399,3 +399,10 @@ fn a_number_beyond_an_f32_is_refused() {
         read(-1e39).unwrap_err();
     }
 }
+
+#[test]
+fn a_fault_behind_unmarked_base64_is_named() {
+    let payload = br#"["JVBERg==", "zzz"]"#;
+    let error = decode::<(Vec<u8>, bool)>(&JsonCodec, payload, "application/json").unwrap_err();
+    assert!(error.to_string().contains("expected a boolean"), "{error}");
+}
