@@ -237,6 +237,13 @@ async def test_a_gap_stops_the_lines_of_later_batches(
     assert (await terminal.type("submit", "-")).strip() == "2 submitted, 3 refused"
 
 
+async def test_lines_with_printed_binary_get_one_warning(terminal, monkeypatch) -> None:
+    """`get --detail` prints binary so, but a line holds JSON."""
+    monkeypatch.setattr(sys, "stdin", stdin_of('{"payload": {"base64": "/wAB"}}\n' * 2))
+    await terminal.type("submit", "-")
+    assert (terminal.code, terminal.errors.count("not decoded")) == (0, 1)
+
+
 async def test_options_are_defaults_for_lines(
     terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:

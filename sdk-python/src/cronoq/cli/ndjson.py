@@ -10,6 +10,7 @@ import asyncio
 import collections
 import contextlib
 import io
+import re
 import signal
 import sys
 import threading
@@ -38,6 +39,8 @@ from .show import Output, failure_lines, is_verbatim
 
 BATCH_SIZE = 1000
 _CODEC = JsonCodec()
+# How `--json` prints binary content.
+_PRINTED_BINARY = re.compile(rb'\{"base64":"[A-Za-z0-9+/]+=*"\}')
 _DURATIONS = frozenset(
     {"deadline_in", "start_in", "tolerance", "duration_hint", "timeout", "expires_in", "max_delay"}
 )
@@ -177,7 +180,7 @@ async def submit_lines(
     sequences = SequencePlaces()  # A gap also stops the tasks of later batches.
     ids: list[int] = []
     done = refused = unknown = sent = answered = 0
-    total = None
+    total, has_warned = None, False
 
     def summary() -> str:
         return f"{done} submitted, {refused} refused" + (f", {unknown} unknown" if unknown else "")
@@ -192,6 +195,7 @@ async def submit_lines(
         work = bar.add_task("", total=total)
         with bar if sys.stderr.isatty() and not output.as_json else contextlib.nullcontext():
             while batch := _read_batch(tasks):
+                has_warned = has_warned or _warn_of_base64(output, batch)
                 sent = batch[-1][0]
                 outcomes = await client._submit_list((spec for _, spec in batch), sequences)
                 answered = sent
@@ -224,6 +228,17 @@ async def submit_lines(
 def _read_batch(tasks: Iterator[tuple[int, TaskSpec]]) -> list[tuple[int, TaskSpec]]:
     with _interruptible():
         return list(islice(tasks, BATCH_SIZE))
+
+
+def _warn_of_base64(output: Output, batch: list[tuple[int, TaskSpec]]) -> bool:
+    for number, spec in batch:
+        if isinstance(spec.payload, bytes) and _PRINTED_BINARY.fullmatch(spec.payload):
+            output.warn(
+                f'line {number}: a payload {{"base64": …}} is stored as that JSON, not decoded; '
+                "submit binary content with --file and --raw"
+            )
+            return True
+    return False
 
 
 def _show(output: Output, number: int, outcome: TaskHandle | CronoqError) -> None:
