@@ -286,7 +286,7 @@ async def test_a_visitor_logs_in_and_sees_what_the_role_allows(visit: Callable[.
     await page.goto(f"http://{tab.edge.server.http_address}/")
     await page.get_by_label("Token").fill("no-such-token-anywhere")
     await page.get_by_role("button", name="Log in").click()
-    await expect(page.get_by_role("alert")).to_contain_text("no valid credential")
+    await expect(page.get_by_role("alert")).to_contain_text("does not accept this token")
     seen = {}
     for token in (
         "administrators-token-0001", "client-token-for-pool-llm", "metrics-token-for-charts",
