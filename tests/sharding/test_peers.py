@@ -329,7 +329,10 @@ async def test_a_peer_on_loopback_is_reached_without_the_proxy(
 
 
 async def test_a_connection_at_its_limit_of_streams_is_no_outage() -> None:
-    """The probe waits behind the open call, as it does behind nginx or a large upload."""
+    """The probe waits behind the open call, as it does behind nginx or a large upload.
+
+    The next connection reaches a standby.
+    """
     has_begun, may_end = asyncio.Event(), asyncio.Event()
 
     async def wait(request: bytes, _context: object) -> bytes:
@@ -341,7 +344,9 @@ async def test_a_connection_at_its_limit_of_streams_is_no_outage() -> None:
     handler = grpc.method_handlers_generic_handler("any", calls)
     async with (
         answering(SERVING, handler, streams=1) as port,
-        peer_at(f"127.0.0.1:{port}", timeout_s=4) as peer,
+        answering(NOT_SERVING) as standby,
+        Relay([port, standby]) as front,
+        peer_at(front.address, timeout_s=4) as peer,
     ):
         await peer.probe()
         sent = task_pb2.TaskSpec(kind="k")

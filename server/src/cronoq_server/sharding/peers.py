@@ -318,21 +318,25 @@ class Peer:
         return _leader_in(metadata)
 
     async def _leads_on_new_connection(self) -> bool:
-        """Asks the known leader again, in the second half of a probe's time."""
+        """Asks the known leader again, in the second half of a probe's time; passes standbys."""
         await asyncio.sleep(self.timeout_s / 2)
-        try:
-            channel = self._connect(self.shard, self._settings)
-        except OSError:
-            return False
-        try:
-            call = _check_health(channel, self.timeout_s / 2)
-            is_serving = (await call).status == health_pb2.HealthCheckResponse.SERVING
-            metadata = {str(key): str(value) for key, value in await call.trailing_metadata()}
-        except grpc.aio.AioRpcError:
-            return False
-        finally:
-            await channel.close()
-        return is_serving and _leader_in(metadata) == self.leader
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + self.timeout_s / 2
+        for _ in range(PROBES_MAX):
+            try:
+                channel = self._connect(self.shard, self._settings)
+            except OSError:
+                return False
+            try:
+                call = _check_health(channel, max(0.0, ends_at - loop.time()))
+                if (await call).status == health_pb2.HealthCheckResponse.SERVING:
+                    found = {str(key): str(value) for key, value in await call.trailing_metadata()}
+                    return _leader_in(found) == self.leader
+            except grpc.aio.AioRpcError:
+                return False
+            finally:
+                await channel.close()
+        return False
 
     async def _has_route(self) -> bool:
         """Whether a server refuses an unknown call; a proxy may route only cronoq's services."""
