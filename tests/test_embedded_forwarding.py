@@ -217,6 +217,22 @@ async def test_a_call_in_cleanup_code_outlasts_a_frozen_leader(
         await leader.communicate()
 
 
+async def test_cancelled_calls_leave_grpc_free_for_a_later_fork(tmp_path) -> None:
+    """They have no answer either, but their leader has read them."""
+    pools, store = [Pool("default")], SqliteStore(tmp_path / "q.db")
+    async with (
+        Scheduler(pools=pools, store=store, forward=True),
+        Scheduler(pools=pools, store=store, forward=True) as standby,
+    ):
+        task = await standby.submit()
+        waits = [asyncio.create_task(standby.wait(task)) for _ in range(500)]
+        await standby.get(task)
+        for wait in waits:
+            wait.cancel()
+        await asyncio.wait(waits)
+    assert not forwarding._grpc_pids
+
+
 CALLS_A_FROZEN_LEADER = """
 import asyncio, gc, os, signal, sys
 from cronoq_server import Pool, Scheduler, SqliteStore

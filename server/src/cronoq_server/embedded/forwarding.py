@@ -48,6 +48,9 @@ CHECK_EVERY_S = 1.0
 PATH_BYTES_MAX: Final = 90
 """The shortest limit of a socket address (104, macOS), less room for a temporary name."""
 
+CLOSING_PROBE_S: Final = 1.0
+"""How long a leader that may have left requests unread gets to show that it reads."""
+
 SOCKET_BUFFER_MIN: Final = 4096
 """Bytes that a Unix socket takes on any system, although its peer does not read."""
 
@@ -399,7 +402,7 @@ class Forwarder:
     async def _probe(self, channel: grpc.aio.Channel) -> None:
         """A wait may be silent for long, so the leader is asked. A slow one answers in the end."""
         replies = self._replies
-        if not await _answers(channel) and replies == self._replies:
+        if not await _answers(channel, LEADER_WAIT_S) and replies == self._replies:
             self._silences += 1
             await asyncio.shield(self._disconnect())
 
@@ -427,8 +430,13 @@ class Forwarder:
     async def _disconnect(self) -> None:
         channel, self._channel = self._channel, None
         unanswered, self._unanswered_bytes = self._unanswered_bytes, 0
-        if channel is not None:
-            if unanswered > SOCKET_BUFFER_MIN:
+        if channel is None:
+            return
+        may_be_stuck = unanswered > SOCKET_BUFFER_MIN
+        try:
+            may_be_stuck = may_be_stuck and not await _answers(channel, CLOSING_PROBE_S)
+        finally:
+            if may_be_stuck:
                 # With its last object gRPC joins its polling thread, on the event loop. That
                 # thread waits for a write that a frozen leader does not read, so it is kept.
                 grpc.aio.init_grpc_aio()
@@ -444,10 +452,10 @@ class Forwarder:
         await self._disconnect()
 
 
-async def _answers(channel: grpc.aio.Channel) -> bool:
+async def _answers(channel: grpc.aio.Channel, within_s: float) -> bool:
     """Whether the leader refuses an unknown method in time, as every version does."""
     method: Any = channel.unary_stream(f"/{_SERVICE}/-")
-    call = method(b"", timeout=LEADER_WAIT_S)
+    call = method(b"", timeout=within_s)
     try:
         await _read(call)
     except grpc.aio.AioRpcError as error:
