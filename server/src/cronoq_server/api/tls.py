@@ -119,6 +119,8 @@ class Certificates:
             found = await asyncio.to_thread(_read, self._config)
         except OSError:
             found = None
+        except RuntimeError:  # no thread could be started; the next poll tries again
+            return
         if found == self._seen and time() < self._deferred_until:
             return
         self._seen, self._deferred_until = found, math.inf

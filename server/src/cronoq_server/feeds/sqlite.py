@@ -20,6 +20,7 @@ from cronoq_server.stores.sqlite.file import journal_paths
 from cronoq_server.stores.sqlite.guard import inode_of
 from cronoq_server.stores.sqlite.scratch import provide_scratch
 from cronoq_server.stores.sqlite.vacuum import vacuum
+from cronoq_server.stores.threads import in_thread
 
 T = TypeVar("T")
 
@@ -120,6 +121,10 @@ class SqliteVolumes:
         """See `Volumes.scrub`."""
         await self._run(lambda: self._scrub(volume))
 
+    async def compact(self, volume: int) -> int:
+        """See `Volumes.compact`; SQLite reuses the pages of deleted rows at once."""
+        return await self._run(lambda: self._size(volume))
+
     async def rename(self, volume: int, to: int) -> None:
         """See `Volumes.rename`."""
         await self._run(lambda: self._rename(volume, to))
@@ -139,9 +144,10 @@ class SqliteVolumes:
     async def _run(self, work: Callable[[], T]) -> T:
         if self._is_closed:  # a read may have waited for its turn while the leadership ended
             raise Unavailable(f"{self._directory}: the logs were closed")
+        running = in_thread(work, self._thread)
         self._is_used = True
         try:
-            return await asyncio.wrap_future(self._thread.submit(work))
+            return await running
         except (OSError, *SQLITE_ERRORS) as error:
             self._suspects_damage |= _shows_damage(error)
             raise Unavailable(f"{self._directory}: {error}") from error

@@ -20,6 +20,7 @@ from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
 from cronoq_server.stores.sqlite.offline import open_existing
 from cronoq_server.stores.sqlite.vacuum import SPARE_BYTES, vacuum
+from cronoq_server.stores.threads import in_thread
 
 T = TypeVar("T")
 
@@ -103,7 +104,7 @@ class SqliteRows:
                 db.executescript(_SET_UP)
                 return work(db)
 
-        running = asyncio.get_running_loop().run_in_executor(None, run)
+        running = in_thread(run)
         try:
             await asyncio.wait({running})
         except asyncio.CancelledError:

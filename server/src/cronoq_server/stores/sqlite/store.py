@@ -85,6 +85,7 @@ from cronoq_server.stores.sqlite.servers import report_server
 from cronoq_server.stores.sqlite.sql import SALVAGED
 from cronoq_server.stores.sqlite.thread import DbThread, Work, transaction
 from cronoq_server.stores.sqlite.vacuum import vacuum
+from cronoq_server.stores.threads import in_thread
 
 log = SafeLogger(__name__)
 
@@ -588,7 +589,7 @@ class SqliteStore:
         if not self._has_worked:
             raise Unavailable("the store was not opened yet")
         try:
-            return await asyncio.to_thread(report_server, self._settings.path, name, report)
+            return await in_thread(lambda: report_server(self._settings.path, name, report))
         except OSError as error:
             raise Unavailable(str(error)) from error
 

@@ -80,13 +80,18 @@ class DbThread:
         if self._closed:
             return
         self._closed = True
+        if not self._is_started:
+            return
         job = self._submit(self._disconnect)
         self._jobs.put(None)
         await _ended(job.future)
 
     def _submit(self, work: Callable[[], T]) -> _Job[T]:
         if not self._is_started:
-            threading.Thread(target=self._serve, name=self._name, daemon=True).start()
+            try:
+                threading.Thread(target=self._serve, name=self._name, daemon=True).start()
+            except RuntimeError as error:
+                raise Unavailable(f"no thread for the store: {error}") from error
             self._is_started = True
         job = _Job(work)
         self._jobs.put(job)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.sqlite.scratch import scratch_directory
 
 MB: Final = 1_000_000
 
@@ -52,7 +53,9 @@ def vacuum(db: sqlite3.Connection, path: Path, within_s: float = math.inf) -> No
             f"{path} holds {size / MB:.0f} MB, and commits can wait for a rewrite of only "
             f"{most:.0f} MB: {_REMEDY}"
         )
-    _check_space(path, 2 * size + SPARE_BYTES)
+    _check_space(path, path, 2 * size + SPARE_BYTES)
+    if (scratch := scratch_directory()) is not None:  # it may be on another disk
+        _check_space(path, Path(scratch), size + SPARE_BYTES)
     ends_at = time.monotonic() + within_s * BUILD_SHARE
     (cache_size,) = db.execute("PRAGMA cache_size").fetchone()
     db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")  # the copy gets a cache of the same size
@@ -68,13 +71,14 @@ def vacuum(db: sqlite3.Connection, path: Path, within_s: float = math.inf) -> No
         db.execute(f"PRAGMA cache_size = {cache_size}")
 
 
-def _check_space(path: Path, needed: int) -> None:
+def _check_space(path: Path, place: Path, needed: int) -> None:
     try:
-        free = shutil.disk_usage(path).free
+        free = shutil.disk_usage(place).free
     except OSError as error:
-        raise Unavailable(f"{path}: {error.strerror}") from error
+        raise Unavailable(f"{place}: {error.strerror}") from error
     if free < needed:
+        where = "" if place == path else f" in {place} (SQLITE_TMPDIR)"
         raise Unavailable(
-            f"rewriting {path} needs {needed / MB:.0f} MB of free disk space, and there are "
-            f"{free / MB:.0f} MB: make room and try again"
+            f"rewriting {path} needs {needed / MB:.0f} MB of free disk space{where}, and there "
+            f"are {free / MB:.0f} MB: make room and try again"
         )
