@@ -5,6 +5,8 @@ import contextlib
 import itertools
 import json
 import random
+import shutil
+import threading
 
 import asyncpg
 import pytest
@@ -122,6 +124,51 @@ async def test_the_oldest_volumes_are_dropped(store):
         missed, *kept = await read_all(edge, task)
         assert kept == lines[missed:]
         assert 500_000 < edge.server.api.feeds.metrics()["feed_stored_bytes"] <= 800_000
+
+
+async def test_a_talkative_task_does_not_push_out_other_logs(store):
+    """Its trimmed rows make room, although PostgreSQL counts them until a vacuum."""
+    rng = random.Random(1)
+    limits = "[feeds]\ntotal_bytes = 8_000_000\nfeed_bytes = 100_000"
+    async with serving(store + limits) as edge:
+        quiet, writer = await running(edge)
+        await writer.send(block(quiet, LOG, 1, ["charged"]))
+        await writer.complete()
+        await writer.worker.close()
+        loud, writer = await running(edge)
+        for number in range(1, 120):
+            await writer.send(block(loud, LOG, number, [rng.randbytes(50_000).hex()]))
+    async with serving(store + limits) as edge:
+        assert await read_all(edge, quiet) == ["charged"]
+
+
+async def test_storing_pauses_while_no_thread_can_start(tmp_path, monkeypatch):
+    """As at a container's limit of processes; the work that was refused is not done later."""
+
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    volumes = sqlite.SqliteVolumes(str(tmp_path / "q.db"), 1)
+    with monkeypatch.context() as limited:
+        limited.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(Unavailable, match="no thread"):
+            await volumes.insert(1, [])
+    assert await volumes.sizes() == {}
+    await volumes.close()
+
+
+async def test_a_rewrite_needs_room_for_its_temporary_copy(tmp_path, monkeypatch):
+    """That may be on another disk than the logs, such as the store's."""
+    scratch, usage = tmp_path / "scratch", shutil.disk_usage
+    scratch.mkdir()
+    monkeypatch.setenv("SQLITE_TMPDIR", str(scratch))
+    full = usage(scratch)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda at: full if at == scratch else usage(at))
+    volumes = sqlite.SqliteVolumes(str(tmp_path / "q.db"), 1)
+    await volumes.insert(1, [])
+    with pytest.raises(Unavailable, match="SQLITE_TMPDIR"):
+        await volumes.scrub(1)
+    await volumes.close()
 
 
 async def test_a_full_disk_pauses_the_storing_and_nothing_else(file_store, monkeypatch):

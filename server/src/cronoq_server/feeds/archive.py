@@ -92,6 +92,9 @@ class Volumes(Protocol):
     async def scrub(self, volume: int) -> None:
         """Removes what `erase` may have left of rows in a volume's unused space, if it can."""
 
+    async def compact(self, volume: int) -> int:
+        """Frees the space of deleted rows if they take most of a volume; returns its bytes."""
+
     async def rename(self, volume: int, to: int) -> None:
         """Gives a volume a number that no other has."""
 
@@ -114,6 +117,7 @@ class Archive:
         self._lock = asyncio.Lock()
         self._sizes: dict[int, int] = {}
         self._is_listed = False
+        self._closed = 0  # the full volume that compaction has not helped
         self._untrimmed: dict[tuple[Key, int], int] = {}  # bytes since an attempt's last trim
 
     @property
@@ -142,12 +146,24 @@ class Archive:
         full = max(VOLUME_BYTES_MIN, self._config.total_bytes // VOLUMES)
         async with self._operation():
             volume = max(self._sizes, default=0)
-            if volume < self._now() or self._sizes[volume] >= full:
+            if volume < self._now() or not await self._has_room(volume, full):
                 volume = self._next_volume()
             self._sizes[volume] = await self._volumes.insert(volume, rows)
             await self._drop_oldest()
         for key, attempt in self._grown(blocks):
             await self._trim(key, attempt)
+
+    async def _has_room(self, volume: int, full: int) -> bool:
+        """The trimmed rows of one talkative task must not fill volumes, and so push out others."""
+        if self._sizes[volume] < full:
+            return True
+        if volume != self._closed:
+            self._closed = volume  # first, so that a compaction that times out is not repeated
+            with suppress(StoreError):
+                self._sizes[volume] = await self._volumes.compact(volume)
+        if has_room := self._sizes[volume] < full * 3 // 4:
+            self._closed = 0
+        return has_room
 
     async def read_record(self) -> tuple[int, bytes]:
         """The newest version of the record of `gaps`; 0 and empty if there is none."""

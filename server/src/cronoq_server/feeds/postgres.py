@@ -21,11 +21,18 @@ from cronoq_server.stores.postgres.stalled import end_stalled
 
 TABLE: Final = "cronoq_logs_"
 _APPLICATION: Final = "cronoq logs"
+_COMPACT_S: Final = 3.0
+"""The time for each statement of a compaction, while all reads and writes of logs wait."""
 
 _SIZES: Final = f"""
 SELECT c.relname, pg_total_relation_size(c.oid)
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE n.nspname = $1 AND c.relkind = 'r' AND c.relname ~ '^{TABLE}[0-9]+$'
+"""
+# A row's header, other columns and index entry take about 130 bytes.
+_IS_MOSTLY_DEAD: Final = """
+SELECT coalesce(sum(pg_column_size(entries) + 130), 0) < pg_total_relation_size('{table}') / 2
+FROM {table}
 """
 _INSERT: Final = """
 INSERT INTO {table}
@@ -100,6 +107,17 @@ class PostgresVolumes:
 
     async def scrub(self, volume: int) -> None:
         """Leaves dead tuples to autovacuum."""
+
+    async def compact(self, volume: int) -> int:
+        """See `Volumes.compact`; autovacuum comes too late, and `pg_dump` is not waited for."""
+        table = f"{TABLE}{volume}"
+
+        async def work(connection: Connection) -> int:
+            if await connection.fetchval(_IS_MOSTLY_DEAD.format(table=table), timeout=_COMPACT_S):
+                await connection.execute(f"VACUUM (FULL, SKIP_LOCKED) {table}", timeout=_COMPACT_S)
+            return int(await connection.fetchval(f"SELECT pg_total_relation_size('{table}')"))
+
+        return await self._connection.run(work)
 
     async def rename(self, volume: int, to: int) -> None:
         """See `Volumes.rename`; does not wait for a running `pg_dump`."""
