@@ -1,6 +1,6 @@
 """What a step may return, and the journal calls that `run_handler` plays."""
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NoReturn, TypedDict
@@ -62,7 +62,8 @@ async def step_returning(value, hint):
 
 
 @pytest.mark.parametrize(
-    "hint", [Opaque, deque[int], list[Opaque] | None, Payment | Refund, str | bytes]
+    "hint",
+    [Opaque, deque[int], defaultdict[str, int], list[Opaque] | None, Payment | Refund, str | bytes],
 )
 async def test_a_type_that_cannot_be_decoded_is_refused_before_the_function_runs(hint):
     """Its effect could not be recorded."""

@@ -9,8 +9,9 @@ import functools
 import inspect
 import threading
 import time
+from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, get_origin
 
 from cronoq import _forks
 from cronoq._codec.hints import has_untyped_part, is_untyped, return_type, warn_if_untyped
@@ -222,6 +223,8 @@ class StepExecution:
         """Before the function runs: its effect could not be recorded."""
         try:
             if self._as_type is not Any and require_decodable(self._journal.codec, self._as_type):
+                if get_origin(self._as_type) in (defaultdict, OrderedDict):
+                    raise TypeError(f"{self._as_type} cannot be decoded, but dict[…] can")
                 self._records = record_types(self._as_type)
                 self._has_typed_dict = has_typed_dict(self._as_type)
                 warn_of_sets(self._as_type)
