@@ -52,6 +52,19 @@ async def test_tasks_run_now_from_their_page_by_selection_and_by_filter(visit):
         assert (await client.get(child)).priority is Priority.HIGH
 
 
+async def test_the_dialog_stays_modal_when_its_buttons_go(visit):
+    """The render moves it, which takes it out of the top layer."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit(TaskSpec("mail", delay=3600))
+        await tab.open_task(task.id)
+        await tab.page.get_by_role("button", name="Reschedule…").click()
+        await expect(tab.page.locator("dialog:modal")).to_be_visible()
+        await client.cancel(task.id)
+        await expect(tab.page.locator("h1 .badge")).to_have_text("cancelled")
+        await expect(tab.page.locator("dialog:modal")).to_be_visible()
+
+
 async def test_a_replaced_start_is_not_shown_as_the_current_one(visit):
     """The spec keeps the start that a reschedule has replaced."""
     tab = await visit()

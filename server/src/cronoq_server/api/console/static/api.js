@@ -140,7 +140,8 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
   if (isChange) headers["cronoq-change-id"] = await call("/console-data/change-id", { signal, token }).catch(randomId);
   if (token) headers.authorization = `Bearer ${token}`;
   if (json !== undefined) headers["content-type"] = "application/json";
-  const answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json });
+  // Through its cache, Chromium runs equal requests of several windows one after another, even long polls.
+  const answer = await fetch(new URL(`.${path}`, ROOT), { method, headers, signal, body: json, cache: "no-store" });
   if (!answer.ok) {
     const payload = await answer.json().catch(() => null);
     // A proxy may give up after it has passed the request on.

@@ -1,5 +1,5 @@
 // What needs a person. The server finds it; this adds links and actions.
-import { useLayoutEffect, useRef } from "./lib/preact.js";
+import { useRef } from "./lib/preact.js";
 import { html } from "./markup.js";
 import { call, query } from "./api.js";
 import { count, counted, millis } from "./format.js";
@@ -101,15 +101,6 @@ function useAllFailures(path) {
   }, 10_000);
 }
 
-// A dialog stops being modal when its item moves in the list.
-function restoreModals() {
-  for (const dialog of document.querySelectorAll("dialog[open]:not(:modal)")) {
-    // Unlike `close()`, this sends no event that would end the dialog's work.
-    dialog.open = false;
-    dialog.showModal();
-  }
-}
-
 // For all pools, or for the one named `pool`.
 export function Attention({ values, pool }) {
   const hours = PERIODS.find(([one]) => String(one) === values.get("hours"))?.[0] ?? 24;
@@ -117,7 +108,6 @@ export function Attention({ values, pool }) {
   // A stated number keeps the frequent poll from searching far.
   const [found, error, again] = usePoll(`/v1/attention${query({ ...asked, max_failures: FAILURES_PAGE })}`, 3000);
   const [all, countError] = useAllFailures(found?.more_failures && `/v1/attention${query({ ...asked, max_failures: FAILURES_MAX })}`);
-  useLayoutEffect(restoreModals);
   const failures = (all ?? found)?.items.filter(isFailed) ?? [];
   const others = found?.items.filter((item) => !isFailed(item)) ?? [];
   const isFirst = (item) => ["shard_unavailable", "memory_full", "sequence_held"].includes(item.condition);

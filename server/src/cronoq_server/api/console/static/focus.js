@@ -12,11 +12,21 @@ export function isStrayKey() {
   return isStray;
 }
 
+// A dialog stops being modal when a render moves it, as when its item moves in a list or the buttons before it go.
+function restoreModals() {
+  for (const dialog of document.querySelectorAll("dialog[open]:not(:modal)")) {
+    // Unlike `close()`, this sends no event that would end the dialog's work.
+    dialog.open = false;
+    dialog.showModal();
+  }
+}
+
 // The focus goes to the nearest remaining ancestor. On another button, a held key would act again.
 export function keepFocusIn(root) {
   let path = [];
   root.addEventListener("focusin", (event) => { path = event.composedPath().filter((one) => one instanceof Element); });
   new MutationObserver(() => {
+    restoreModals();
     const [focused, ...ancestors] = path;
     if (!focused || ![focused, document.body].includes(document.activeElement) || isUsable(focused)) return;
     const nearest = ancestors.find(isUsable);

@@ -53,7 +53,7 @@ export function History({ who, values }) {
         onChange=${(span) => go({ span, since: "", before: "" })}/></div>
     <form class="row" key=${query(given)} aria-label="Window" onSubmit=${apply}>
       ${Object.entries(TIMES).map(([field, label]) => html`
-        <label>${label}<input type="datetime-local" name=${field} defaultValue=${isTime(given[field]) ? forInput(given[field]) : ""}/></label>`)}
+        <label>${label}<input type="datetime-local" max="2262-01-01T00:00" name=${field} defaultValue=${isTime(given[field]) ? forInput(given[field]) : ""}/></label>`)}
       ${Object.entries(NAMES).filter(([field]) => seesErrors || field !== "tenant").map(([field, label]) => html`
         <label>${label}<input name=${field} size="12" defaultValue=${given[field]}/></label>`)}
       <button class="main">Apply</button>

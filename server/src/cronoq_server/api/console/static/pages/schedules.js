@@ -236,8 +236,8 @@ function Backfill({ path, named, zone }) {
     } catch (error) { setNote({ kind: "bad", text: error.message }); }
   }
   return html`<form class="row" onSubmit=${preview} onInput=${() => setEdits(edits + 1)}>
-    <label>Backfill from<input type="datetime-local" name="from" required/></label>
-    <label>to (in ${zone})<input type="datetime-local" name="to" required/></label>
+    <label>Backfill from<input type="datetime-local" max="2262-01-01T00:00" name="from" required/></label>
+    <label>to (in ${zone})<input type="datetime-local" max="2262-01-01T00:00" name="to" required/></label>
     <button>Count…</button>
     ${plan?.edits === edits && plan.zone === zone && html`<span class="note warn" role="status">${count(plan.created)} would be created.${plan.warning} <button type="button" class="main" disabled=${!plan.created} onClick=${go}>Create them</button></span>`}
     ${note && html`<span class=${`note ${note.kind}`} role="status">${note.text}</span>`}

@@ -142,7 +142,8 @@ function Search({ given, who, tasks, setEdited }) {
             <label>${label}<input name=${field} list=${`known-${field}`} autocomplete="off" autocapitalize="off" defaultValue=${value}/></label>`)}
           <datalist id=${`known-${field}`}>${known(field).map((name) => html`<option value=${name}/>`)}</datalist>`)}
         ${Object.entries(TIMES).map(([field, label]) => html`
-          <label>${label}<input type="datetime-local" name=${field} defaultValue=${isTime(given[field][0]) ? forInput(given[field][0]) : ""}/></label>`)}
+          <label>${label}<input type="datetime-local" max="2262-01-01T00:00" name=${field} defaultValue=${isTime(given[field][0]) ? forInput(given[field][0]) : ""}
+            onBlur=${({ target }) => target.validity.badInput && setEdited(true)} onInvalid=${() => setOpen(true)}/></label>`)}
       </div>
       <button class="main">Apply</button>
     </div>
