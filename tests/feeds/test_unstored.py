@@ -58,6 +58,25 @@ async def test_lines_that_went_with_their_leader_are_reported(store, monkeypatch
             assert [await incomplete(edge, task) for task in tasks] == [[], [1], [1, 2], []]
 
 
+async def test_a_leader_notices_that_the_archive_has_gone_back(tmp_path):
+    """As on a promoted replica, where its last record would vouch for lines that are not there."""
+    volumes = sqlite.SqliteVolumes(str(tmp_path / "q.db"), 1)
+    archive = Archive(volumes, FeedsConfig())
+    await archive.append([])
+    known = gaps.Gaps(archive, 0, 1000, lambda: 40)
+    await known.save(10)
+    replicated = await archive.read_record()
+    await known.save(20)
+    assert not known.affect(12, 15)
+    await volumes.query([*await volumes.sizes()], "DELETE FROM {table}")
+    await archive.write_record(*replicated)
+    await known.save(30)
+    successor = gaps.Gaps(archive, 50, 1000, lambda: 60)
+    await successor.load()
+    assert (successor.affect(5, 9), successor.affect(12, 15)) == (False, True)
+    await volumes.close()
+
+
 async def test_a_read_that_does_not_wait_is_told_before_lines_are_resent(store, monkeypatch):
     """It would otherwise take the empty log of an ended task for the whole."""
     monkeypatch.setattr(service, "RESEND_WAIT_S", 3600)

@@ -92,8 +92,8 @@ class Volumes(Protocol):
     async def scrub(self, volume: int) -> None:
         """Removes what `erase` may have left of rows in a volume's unused space, if it can."""
 
-    async def compact(self, volume: int) -> int:
-        """Frees the space of deleted rows if they take most of a volume; returns its bytes."""
+    async def reclaim(self, volume: int) -> bool:
+        """Makes the space of deleted rows reusable; False unless they take most of a volume."""
 
     async def rename(self, volume: int, to: int) -> None:
         """Gives a volume a number that no other has."""
@@ -117,7 +117,7 @@ class Archive:
         self._lock = asyncio.Lock()
         self._sizes: dict[int, int] = {}
         self._is_listed = False
-        self._closed = 0  # the full volume that compaction has not helped
+        self._reusable = 0  # bytes that the newest volume still takes, although it is full
         self._untrimmed: dict[tuple[Key, int], int] = {}  # bytes since an attempt's last trim
 
     @property
@@ -147,8 +147,9 @@ class Archive:
         async with self._operation():
             volume = max(self._sizes, default=0)
             if volume < self._now() or not await self._has_room(volume, full):
-                volume = self._next_volume()
+                volume, self._reusable = self._next_volume(), 0
             self._sizes[volume] = await self._volumes.insert(volume, rows)
+            self._reusable -= sum(len(block.entries) for _, block in blocks)
             await self._drop_oldest()
         for key, attempt in self._grown(blocks):
             await self._trim(key, attempt)
@@ -157,13 +158,12 @@ class Archive:
         """The trimmed rows of one talkative task must not fill volumes, and so push out others."""
         if self._sizes[volume] < full:
             return True
-        if volume != self._closed:
-            self._closed = volume  # first, so that a compaction that times out is not repeated
+        if self._sizes[volume] >= full * 5 // 4:  # reclaiming has not helped
+            return False
+        if self._reusable <= 0:
             with suppress(StoreError):
-                self._sizes[volume] = await self._volumes.compact(volume)
-        if has_room := self._sizes[volume] < full * 3 // 4:
-            self._closed = 0
-        return has_room
+                self._reusable = full // 2 if await self._volumes.reclaim(volume) else 0
+        return self._reusable > 0
 
     async def read_record(self) -> tuple[int, bytes]:
         """The newest version of the record of `gaps`; 0 and empty if there is none."""

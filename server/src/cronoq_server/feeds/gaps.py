@@ -50,6 +50,7 @@ class Gaps:
         self._keep = keep
         self._gaps: list[Gap] = []
         self._version: int | None = None
+        self._saved = 0  # the last version that the archive has confirmed
 
     def note_eviction(self) -> None:
         """An attempt's unstored lines have all left memory."""
@@ -72,14 +73,23 @@ class Gaps:
     async def save(self, until: Instant) -> None:
         """Records that each line that arrived until then is stored, or in a gap."""
         self._until = until
-        self._version = await self.load() + 1
+        self._version = version = await self.load() + 1
+        await self._note_lost_writes()
         gaps = self._gaps = sorted(gap for gap in self._gaps if gap.end > until - self._keep)
         while len(gaps) > GAPS_MAX:
             index = min(range(1, len(gaps)), key=lambda i: gaps[i].start - gaps[i - 1].end)
             a, b = gaps[index - 1], gaps.pop(index)
             gaps[index - 1] = Gap(a.start, max(a.end, b.end), a.is_resent and b.is_resent)
         raw = msgspec.msgpack.encode(_Record(until, gaps))
-        await self._archive.write_record(self._version, raw)
+        await self._archive.write_record(version, raw)
+        self._saved = version
+
+    async def _note_lost_writes(self) -> None:
+        """A leader may reach a promoted replica before it learns that it no longer leads."""
+        version, raw = await self._archive.read_record() if self._saved else (0, b"")
+        if 0 < version < self._saved:
+            record = msgspec.msgpack.decode(raw, type=_Record)
+            self._gaps.append(Gap(record.until, self.now(), is_resent=False))
 
     def affect(self, started_at: Instant, ended_at: Instant) -> bool:
         """Whether an attempt may have lost its last lines; call `load` first."""

@@ -21,8 +21,9 @@ from cronoq_server.stores.postgres.stalled import end_stalled
 
 TABLE: Final = "cronoq_logs_"
 _APPLICATION: Final = "cronoq logs"
-_COMPACT_S: Final = 3.0
-"""The time for each statement of a compaction, while all reads and writes of logs wait."""
+_RECLAIM_TIMEOUT: Final = "3s"
+"""For each statement that reclaims space, while all reads and writes of logs wait."""
+_SET_TIMEOUT: Final = "SELECT set_config('statement_timeout', $1, false)"
 
 _SIZES: Final = f"""
 SELECT c.relname, pg_total_relation_size(c.oid)
@@ -108,14 +109,20 @@ class PostgresVolumes:
     async def scrub(self, volume: int) -> None:
         """Leaves dead tuples to autovacuum."""
 
-    async def compact(self, volume: int) -> int:
-        """See `Volumes.compact`; autovacuum comes too late, and `pg_dump` is not waited for."""
+    async def reclaim(self, volume: int) -> bool:
+        """See `Volumes.reclaim`; autovacuum comes too late.
+
+        Takes no exclusive lock, which would end a `pg_dump` on a replica.
+        """
         table = f"{TABLE}{volume}"
 
-        async def work(connection: Connection) -> int:
-            if await connection.fetchval(_IS_MOSTLY_DEAD.format(table=table), timeout=_COMPACT_S):
-                await connection.execute(f"VACUUM (FULL, SKIP_LOCKED) {table}", timeout=_COMPACT_S)
-            return int(await connection.fetchval(f"SELECT pg_total_relation_size('{table}')"))
+        async def work(connection: Connection) -> bool:
+            usual = await connection.fetchval("SHOW statement_timeout")
+            await connection.execute(_SET_TIMEOUT, _RECLAIM_TIMEOUT)  # an error ends the session
+            if is_mostly_dead := await connection.fetchval(_IS_MOSTLY_DEAD.format(table=table)):
+                await connection.execute(f"VACUUM (SKIP_LOCKED, TRUNCATE false) {table}")
+            await connection.execute(_SET_TIMEOUT, usual)
+            return bool(is_mostly_dead)
 
         return await self._connection.run(work)
 

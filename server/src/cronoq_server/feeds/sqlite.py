@@ -121,9 +121,9 @@ class SqliteVolumes:
         """See `Volumes.scrub`."""
         await self._run(lambda: self._scrub(volume))
 
-    async def compact(self, volume: int) -> int:
-        """See `Volumes.compact`; SQLite reuses the pages of deleted rows at once."""
-        return await self._run(lambda: self._size(volume))
+    async def reclaim(self, volume: int) -> bool:  # noqa: ARG002 - the protocol has it
+        """Has nothing to do: SQLite reuses the pages of deleted rows at once."""
+        return False
 
     async def rename(self, volume: int, to: int) -> None:
         """See `Volumes.rename`."""
