@@ -323,7 +323,10 @@ class Driver:
             except BaseException as error:  # noqa: BLE001 - raised in the caller
                 restored.set_exception(error)
 
-        threading.Thread(target=restore, name="restore").start()
+        try:
+            threading.Thread(target=restore, name="restore").start()
+        except RuntimeError:  # the process may start no more threads
+            restore()
         return await asyncio.wrap_future(restored)
 
     async def run(self) -> Ending:

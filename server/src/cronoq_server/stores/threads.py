@@ -34,3 +34,12 @@ def in_thread(work: Callable[[], T], pool: Executor | None = None) -> asyncio.Fu
         if result.cancel():
             raise Unavailable(f"no thread for the store: {error}") from error
     return asyncio.wrap_future(result)
+
+
+async def in_thread_if_possible(work: Callable[[], T]) -> T:
+    """Runs work in a thread, or on the event loop if none can be started."""
+    try:
+        running = in_thread(work)
+    except Unavailable:
+        return work()
+    return await running

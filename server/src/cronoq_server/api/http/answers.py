@@ -5,7 +5,6 @@ Refusals get their status code from the table in `api.errors`.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import re
 import zlib
@@ -20,6 +19,7 @@ from cronoq_server.api import errors
 from cronoq_server.api.http import serialize
 from cronoq_server.api.http.responses import Error
 from cronoq_server.engine import ErrorReason, Refusal
+from cronoq_server.stores.threads import in_thread_if_possible
 
 JSON: Final = b"application/json"
 GZIP_MIN: Final = 1024
@@ -107,7 +107,7 @@ async def finish(reply: Reply, accepts_gzip: bool) -> Reply:
     body = reply.body
     if accepts_gzip and len(body) >= GZIP_MIN and not _is_packed(reply):
         if len(body) >= IN_THREAD_MIN:
-            body = await asyncio.to_thread(_gzip, body)
+            body = await in_thread_if_possible(partial(_gzip, body))
         else:
             body = _gzip(body)
         reply.body = body

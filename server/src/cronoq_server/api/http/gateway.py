@@ -46,6 +46,7 @@ from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.ha import Replica
 from cronoq_server.runtime.refusals import Refused
 from cronoq_server.safe_logger import SafeLogger
+from cronoq_server.stores.threads import in_thread_if_possible
 
 Render = Callable[[str, frozenset[str] | None], Awaitable[tuple[str, bytes]]]
 """Makes a scrape from the `Accept` header and the caller's pools: the media type and the body."""
@@ -109,7 +110,7 @@ def application(
     describe = functools.cache(lambda: document(version, routes))
 
     async def openapi(request: Request) -> Response:
-        return await _finish(answers.json(await asyncio.to_thread(describe)), request)
+        return await _finish(answers.json(await in_thread_if_possible(describe)), request)
 
     async def scrape(request: Request) -> Response:
         require(request.scope[WHO], Operation.METRICS)

@@ -27,6 +27,7 @@ from cronoq_server.config import MIB, Address, Config
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.ha import Replica
 from cronoq_server.runtime.refusals import NOT_LEADER, STOPPING, Refused
+from cronoq_server.stores.threads import in_thread_if_possible
 
 Scope: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -254,7 +255,7 @@ async def unpacked(body: bytes, most: int) -> bytes:
     """
     if len(body) < answers.GZIP_MIN:
         return unpack(body, most)
-    return await asyncio.to_thread(unpack, body, most)
+    return await in_thread_if_possible(lambda: unpack(body, most))
 
 
 def unpack(body: bytes, most: int) -> bytes:

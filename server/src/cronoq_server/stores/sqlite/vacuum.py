@@ -13,6 +13,7 @@ import math
 import shutil
 import sqlite3
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -55,7 +56,7 @@ def vacuum(db: sqlite3.Connection, path: Path, within_s: float = math.inf) -> No
         )
     _check_space(path, path, 2 * size + SPARE_BYTES)
     if (scratch := scratch_directory()) is not None:  # it may be on another disk
-        _check_space(path, Path(scratch), size + SPARE_BYTES)
+        _check_space(path, Path(scratch), size + _spare_bytes(Path(scratch), path))
     ends_at = time.monotonic() + within_s * BUILD_SHARE
     (cache_size,) = db.execute("PRAGMA cache_size").fetchone()
     db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")  # the copy gets a cache of the same size
@@ -69,6 +70,14 @@ def vacuum(db: sqlite3.Connection, path: Path, within_s: float = math.inf) -> No
     finally:
         db.set_progress_handler(None, 0)
         db.execute(f"PRAGMA cache_size = {cache_size}")
+
+
+def _spare_bytes(scratch: Path, path: Path) -> int:
+    """Only the store's disk takes commits. A volume of logs lies one directory below the store."""
+    with suppress(OSError):
+        if all(one.stat().st_dev != scratch.stat().st_dev for one in path.parents[:2]):
+            return 0
+    return SPARE_BYTES
 
 
 def _check_space(path: Path, place: Path, needed: int) -> None:
