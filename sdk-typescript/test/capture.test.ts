@@ -42,6 +42,7 @@ it("recognises upper-case, syslog and custom numeric levels", async () => {
   const lines = (...levels: unknown[]): string[] =>
     levels.map((level) => JSON.stringify({ level }));
   const severe = lines("ERROR", "WARN", "crit", "alert", "emerg", 45, 55);
+  severe.push('{"level":50,"time":1,"level":12}');
   const all = JSON.stringify([...severe, ...lines("INFO", "notice", 35, 3, 200, null)]);
   const [, errors] = await captured(`for (const line of ${all}) logStream().write(line)`, "");
   assert.equal(errors, severe.join(""));

@@ -613,16 +613,19 @@ it("a closed client leaves no socket to a peer that has stopped reading", async 
   }).listen(0, "127.0.0.1");
   t.after(() => peer.close());
   await once(peer, "listening");
-  const own = new Deferred<Socket>();
+  const { port } = peer.address() as AddressInfo;
+  const sockets: Socket[] = []; // Also those of earlier tests that are still dialing.
   const note = (message: unknown): void => {
-    own.resolve((message as { socket: Socket }).socket);
+    sockets.push((message as { socket: Socket }).socket);
   };
   subscribe("net.client.socket", note);
   t.after(() => unsubscribe("net.client.socket", note));
-  const client = new Client({ endpoint: `127.0.0.1:${(peer.address() as AddressInfo).port}` });
+  const client = new Client({ endpoint: `127.0.0.1:${port}` });
   const refused = assert.rejects(client.get("marker"), ClosedError);
   await soon(answered.promise);
-  const closed = once(await own.promise, "close");
+  const own = sockets.findLast((socket) => socket.remotePort === port);
+  assert.ok(own);
+  const closed = once(own, "close");
   client.close();
   await soon(Promise.all([refused, closed]));
   (await accepted.promise).destroy();

@@ -182,7 +182,10 @@ function isUsedByWinston(stream: Writable): boolean {
 
 function levelOf(line: string): LogLevel {
   try {
-    const { level } = (line.startsWith("{") ? JSON.parse(line) : {}) as { level?: unknown };
+    // pino writes its level first, and a field of that name after it.
+    const first = /^\{"level":(\d+|"\w+"),"time":/.exec(line)?.[1];
+    const json = first === undefined ? line : `{"level":${first}}`;
+    const { level } = (json.startsWith("{") ? JSON.parse(json) : {}) as { level?: unknown };
     // A custom number counts as the standard level below it.
     const key = typeof level === "number" ? level - (level % 10) : String(level).toLowerCase();
     return JSON_LEVELS.find(([, names]) => names.includes(key))?.[0] ?? "info";
