@@ -225,10 +225,9 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Watched<V> {
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<V::Value, E> {
         // serde casts, which turns a number beyond the range of an `f32` into infinity.
-        if value.is_finite()
-            && (value as f32).is_infinite()
-            && type_name::<V::Value>() == type_name::<f32>()
-        {
+        #[allow(clippy::cast_possible_truncation)]
+        let overflows = value.is_finite() && (value as f32).is_infinite();
+        if overflows && type_name::<V::Value>() == type_name::<f32>() {
             return Err(E::invalid_value(Unexpected::Float(value), &self));
         }
         note_float::<V::Value>(value);
