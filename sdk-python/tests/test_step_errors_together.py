@@ -1,10 +1,21 @@
 """How an attempt ends when several of its concurrent steps raise."""
 
 import asyncio
+import contextlib
 
 import pytest
 
-from cronoq import Attempt, Cancel, Permanent, Reject, Retryable, RetryPolicy, Snooze, Step
+from cronoq import (
+    Attempt,
+    Cancel,
+    Permanent,
+    Reject,
+    Retryable,
+    RetryPolicy,
+    Snooze,
+    Step,
+    StepFailedError,
+)
 from cronoq._codec.payload import JsonCodec
 from cronoq.testing import HandlerOutcome, LocalHost, _prepare, run_handler, run_task
 
@@ -223,3 +234,67 @@ async def test_steps_that_share_an_error_each_use_a_try():
 
     await run_task(handler)
     assert tries == ["often", "once", "often"]
+
+
+async def test_a_task_group_gets_the_failure_of_the_last_step_too():
+    """A replay has both at once, so the first attempt must not cut the later one off."""
+    hotel_has_failed, failed = asyncio.Event(), []
+
+    async def hotel():
+        hotel_has_failed.set()
+        raise Permanent("sold out")
+
+    async def flight():
+        await hotel_has_failed.wait()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        raise Permanent("sold out")
+
+    async def handler(task: Attempt):
+        try:
+            async with asyncio.TaskGroup() as group:
+                for function in (flight, hotel):
+                    group.create_task(task.step(function.__name__, function))
+        except* StepFailedError as errors:
+            failed.extend(error.name for error in errors.exceptions)
+
+    await run_handler(handler)
+    assert failed == ["hotel", "flight"]
+
+
+async def test_a_leaked_cancellation_does_not_hide_a_timeout(monkeypatch):
+    """Before Python 3.13, a task group leaves one behind."""
+    monkeypatch.setattr("cronoq.steps._execution._GROUPS_LEAK_CANCELLATIONS", True)
+
+    async def fetch():
+        asyncio.current_task().cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        await asyncio.Event().wait()
+
+    async def handler(task: Attempt):
+        await task.step(Step("fetch", retries=0, timeout=0.01), fetch)
+
+    assert "exceeded its timeout" in (await run_handler(handler)).failure
+
+
+async def test_work_that_outlives_its_step_gets_no_key_for_the_next():
+    """A consumer that the first step has started still has that step's context."""
+    go_on, consumers = asyncio.Event(), []
+
+    async def handler(task: Attempt):
+        async def consume():
+            await go_on.wait()
+            return task.idempotency_key()
+
+        async def first():
+            consumers.append(asyncio.create_task(consume()))
+
+        async def second():
+            go_on.set()
+            await consumers[0]
+
+        await task.step("first", first)
+        await task.step("second", second)
+
+    assert "take the key in the step" in (await run_handler(handler)).failure

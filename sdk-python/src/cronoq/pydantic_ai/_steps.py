@@ -47,9 +47,9 @@ def idempotency_key() -> str:
         RuntimeError: The caller is not inside a step.
     """
     attempt = current_attempt()
-    if (step := attempt._step) is None:
+    if attempt._step is None:
         raise RuntimeError("not inside a step")
-    return attempt.idempotency_key(step.name)
+    return attempt.idempotency_key()
 
 
 def checked(options: Any, what: str) -> StepOptions:

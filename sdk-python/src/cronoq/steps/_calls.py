@@ -221,8 +221,15 @@ class JournalCalls:
         Raises:
             ValueError: There is no `name`, and the caller is in no step whose name it could take.
         """
-        if name is None and (name := self.step_name) is None:
-            raise ValueError("idempotency_key: outside a step, name is required")
+        if name is None:
+            if (step := self._journal.running.current) is None:
+                raise ValueError("idempotency_key: outside a step, name is required")
+            if (running := step.steps.by_name) and step.name not in running:
+                raise ValueError(
+                    f"idempotency_key: this code was started by step {step.name!r}, which has "
+                    "ended, and may now work for another; take the key in the step, and pass it on"
+                )
+            name = step.name
         entry = self._journal.steps.get(name)
         generation = self._run.message.generation if entry is None else entry.generation
         digest = _FNV_OFFSET

@@ -167,6 +167,7 @@ class Journal:
         for entry in entries:
             self._load(entry)
         self._held_failures = 0
+        self._fresh_failures = 0
         results = [entry for entry in self.steps.values() if _is_result(entry)]
         journal = weakref.ref(self)  # A cycle would keep the entries until a collection.
         self.order = ResultOrder(
@@ -492,9 +493,12 @@ class Journal:
         self._held_failures += 1
         try:
             if self.verdict is None:
-                for _ in range(BEGINNING_TURNS + 2 * self.order.is_holding):
-                    await asyncio.sleep(0)
+                await self._let_siblings_begin()
             await self.running.idle(watch)
+            # Together with a failure that has just come, which a task group would else cut off.
+            while self._fresh_failures and self.verdict is None:
+                await asyncio.sleep(0)
+                await self.running.idle(watch)
             if self.verdict is None:
                 self.running.note_failure_raised()
         except asyncio.CancelledError:
@@ -504,6 +508,16 @@ class Journal:
         finally:
             self._held_failures -= 1
             self.deliver(keys)
+
+    async def _let_siblings_begin(self) -> None:
+        self._fresh_failures += 1
+        try:
+            for _ in range(BEGINNING_TURNS + 2 * self.order.is_holding):
+                await asyncio.sleep(0)
+        finally:
+            self._fresh_failures -= 1
+        if self._held_failures > 1:  # The earlier ones go first.
+            await asyncio.sleep(0)
 
     def hold_back_blocking(self, error: BaseException, keys: list[Key]) -> None:
         """See `hold_back`."""
