@@ -18,6 +18,11 @@ try {
         const args = ["--yes", ...runtime, "examples/trip.ts", server.endpoint];
         const { stdout } = await promisify(execFile)("npx", args, { cwd: root, timeout: 300_000 });
         assert.match(stdout, /released 12A\n[^]*12A for sales\n$/);
+        const rejecting = ["--yes", ...runtime, "scripts/smoke-rejections.mjs"];
+        await assert.rejects(promisify(execFile)("npx", rejecting, { cwd: root }), {
+            stdout: /^survived\n/,
+            stderr: /the program's own/,
+        });
         console.log(`${runtime[0]}: ok`);
     }
 } finally {

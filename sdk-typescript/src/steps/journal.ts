@@ -375,7 +375,9 @@ export class Journal implements DeliveryListener {
     }
     const outer = this.delivery.enclosing;
     if (outer !== undefined) {
-      this.fail(`${label} is inside step '${outer.name}': steps do not nest`);
+      this.fail(
+        `${label} is inside step '${outer.name}': steps do not nest (in a shared queue, use AsyncResource.bind)`,
+      );
     }
     const open = this.#open?.waits[0];
     if (open !== undefined) {

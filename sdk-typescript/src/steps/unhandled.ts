@@ -9,6 +9,7 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 
+import { shared } from "../util/shared.js";
 import { causesOf } from "../util/thrown.js";
 
 /** By error, the promises that it rejected and that nothing handles. */
@@ -65,6 +66,7 @@ function install(): void {
     return;
   }
   isInstalled = true;
+  listenWithoutEmit();
   const emitter: NodeJS.EventEmitter = process;
   // Another copy of the SDK may have been here.
   const earlier = Object.getOwnPropertyDescriptor(emitter, "emit");
@@ -78,6 +80,35 @@ function install(): void {
       current = filters.has(emit) ? emit : filtered((earlier?.get?.call(emitter) ?? emit) as Emit);
     },
   });
+}
+
+/** Deno and Bun do not report rejections through `process.emit`. */
+function listenWithoutEmit(): void {
+  if (process.versions.deno !== undefined) {
+    for (const name of ["unhandledRejection", "rejectionHandled"]) {
+      (globalThis as unknown as EventTarget).addEventListener(name.toLowerCase(), (event) => {
+        const { reason, promise } = event as Event & { reason: unknown; promise: unknown };
+        if (intercepts(name, name === "rejectionHandled" ? [promise] : [reason, promise])) {
+          event.preventDefault();
+        }
+      });
+    }
+  } else if (process.versions.bun !== undefined) {
+    process.on("rejectionHandled", (promise) => intercepts("rejectionHandled", [promise]));
+    shared("rejectionFilters", listenForAllCopies).add(intercepts);
+  }
+}
+
+/** A listener turns off the runtime's default, so as the only one it ends the process itself. */
+function listenForAllCopies(): Set<typeof intercepts> {
+  const ofCopies = new Set<typeof intercepts>();
+  process.on("unhandledRejection", (...args) => {
+    const isOurs = [...ofCopies].some((filter) => filter("unhandledRejection", args));
+    if (!isOurs && process.listenerCount("unhandledRejection") === 1) {
+      throw args[0];
+    }
+  });
+  return ofCopies;
 }
 
 function filtered(emit: Emit): Emit {
