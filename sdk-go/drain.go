@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 )
 
@@ -99,9 +100,21 @@ func (w *workerRun) runStop() {
 	w.closeConnection()
 	w.summarize()
 	w.ends.close()
-	w.hooks.close()
+	w.finishHooks()
 	close(w.stopped)
 	w.changed()
+}
+
+// finishHooks lets the last hooks run, since the program may end once the worker has stopped.
+func (w *workerRun) finishHooks() {
+	var isLast atomic.Bool
+	w.hooks.put(func() {
+		isLast.Store(true)
+		w.changed()
+	})
+	w.setDrainEnd(func(instant) instant { return monotonic() + hooksGrace })
+	w.untilDrained(isLast.Load)
+	w.hooks.close()
 }
 
 // summarize completes the drain report and logs it.

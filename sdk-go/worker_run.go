@@ -27,6 +27,8 @@ const (
 	unknownMax = 1024
 	// stopGrace is what a handler that was asked to stop gets before its attempt is reported anyway.
 	stopGrace = time.Second
+	// hooksGrace is how long a stop waits for the hooks that are still to be called.
+	hooksGrace = 5 * time.Second
 	// gatherTurns bounds how often a report that could be made gives way to handlers that end.
 	gatherTurns = 16
 )

@@ -339,7 +339,13 @@ func TestWorker_DrainsInOrder(t *testing.T) {
 func TestWorker_DeliversOverANewStreamWhileItStops(t *testing.T) {
 	server := newScriptedServer(t)
 	gate := newGate()
-	worker := startWorker(t, WorkerOptions{Endpoint: server.endpoint}, gate)
+	disconnects := make(chan string, 2)
+	worker := startWorker(t, WorkerOptions{Endpoint: server.endpoint, OnDisconnect: func(_, reason string) {
+		for range 10_000 {
+			runtime.Gosched()
+		}
+		disconnects <- reason
+	}}, gate)
 	stream, _ := server.register(t, &pb.Registered{Slots: 1, SessionToken: []byte("a")})
 	stream.lease(lease(1, "gate", ""))
 	gate.wait(t)
@@ -363,6 +369,9 @@ func TestWorker_DeliversOverANewStreamWhileItStops(t *testing.T) {
 	}
 	stream.finish <- nil
 	<-stopped
+	if len(disconnects) != 2 {
+		t.Error("Stop returned before the last hook")
+	}
 }
 
 // TestWorker_FailsWhatOutlastsTheDrain stops a worker at once: the handler is told, and reported.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::attempt::Attempt;
@@ -41,6 +41,8 @@ mod tests;
 
 /// Ends that are taken at a time.
 const ENDS_MAX: usize = 1024;
+/// How long a stop waits for the hooks that are still to be called.
+const HOOKS_GRACE: Duration = Duration::from_secs(5);
 
 /// A command to a running worker.
 #[derive(Clone, Copy, Debug)]
@@ -205,6 +207,10 @@ impl WorkerRun {
             self.publish();
         }
         self.slots.abort();
+        // The program may end once the worker has stopped, so the last hooks are waited for.
+        let (last, called) = oneshot::channel::<()>();
+        let _ = self.hooks.send(Box::new(move || drop(last)));
+        let _ = tokio::time::timeout(HOOKS_GRACE, called).await;
         self.state.send_modify(|state| state.is_over = true);
     }
 

@@ -433,7 +433,7 @@ async fn hooks_hear_of_every_stream_and_its_end() {
     stream.accept();
     assert_eq!(soon(news.recv()).await.unwrap(), "connected");
     stopped(&worker, stream).await;
-    assert_eq!(soon(news.recv()).await.unwrap(), "the server ended the stream");
+    assert_eq!(news.try_recv().unwrap(), "the server ended the stream"); // before the stop returns
 }
 
 /// When the drain's time is up handlers are told to stop and reported as retryable (WP-42).
