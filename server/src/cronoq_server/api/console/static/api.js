@@ -132,7 +132,7 @@ async function send(path, { method = "GET", body, json = JSON.stringify(body), s
     throw new Refused(400, "invalid_field", 'A browser cannot address the names "." and "..". Use the cronoq command.');
   }
   // `fetch` would throw the same error as for a server that is down.
-  if (/[\u0100-\uffff]/.test(token)) throw new Refused(401, "unauthenticated", "The token contains a character that is not allowed, perhaps an invisible one.");
+  if (/[\u0100-\uffff]/.test(token)) throw new Refused(401, "unauthenticated", "The token contains a character that is not allowed, perhaps an invisible one.", { unsent: true });
   const headers = {};
   const isChange = method !== "GET" && !body?.dry_run;
   // A browser silently repeats even a POST if a reused connection breaks. The server refuses the copy.

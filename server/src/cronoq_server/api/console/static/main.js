@@ -59,7 +59,7 @@ function Login({ onDone, message }) {
       onDone(await call("/console-data/server"));
     } catch (problem) {
       session.token = "";
-      setError(problem.reason === "unauthenticated" ? "The server does not accept this token." : problem.message);
+      setError(problem.reason === "unauthenticated" && !problem.details.unsent ? "The server does not accept this token." : problem.message);
     }
   }
   return html`<main class="login card">
