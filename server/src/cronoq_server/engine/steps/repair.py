@@ -148,7 +148,9 @@ def plan_repair(
         abandoned=tuple(calls[key].subtask for key in keys if key in named and calls[key].subtask),
         compensations=len(kept),
         restart=next((e for e in entries.values() if e.kind == EntryKind.RESTART), None),
-        repeats_failure=end.status == Status.FAILED and bool(failures) and not keys,
+        repeats_failure=(
+            end.status == Status.FAILED and (bool(failures) or _blames_signal(end)) and not keys
+        ),
         doubtful_failure=_doubtful_failure(journal, calls, end, kept_failures),
         possible_siblings=_possible_siblings(journal, calls, named, rewind.entry) if rewind else (),
         possible_followers=_possible_followers(journal, named),
@@ -391,18 +393,27 @@ def _unhandled(journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged
         return set()
     reported = end.journal.unhandled or _inferred(calls.values(), end.message)
     steps, waits = set(reported.steps), set(reported.waits)
-    candidates = []
+    candidates, unseen = [], []
     for key, entry in calls.items():
         name = _name_of(entry)
         if entry.state in _FAILURES:
             is_candidate = name in (waits if entry.kind in WAITS else steps)
         else:
             is_candidate = bool(entry.signal_row) and name == reported.signal
+            # No attempt has had its value, whatever the last one recorded on its way there.
+            if is_candidate and end.journal.unhandled and entry.attempt + 1 == end.attempt:
+                unseen.append(key)
+                continue
         if is_candidate:
             candidates.append(key)
     # An earlier attempt may have acted on a failure that the last one did not get past.
     latest = _latest(journal, calls)
-    return _with_parts(calls, [k for k in candidates if not _is_followed(journal, k, latest)])
+    unfollowed = [key for key in candidates if not _is_followed(journal, key, latest)]
+    return _with_parts(calls, unseen + unfollowed)
+
+
+def _blames_signal(end: StatusChanged) -> bool:
+    return bool(end.journal and end.journal.unhandled and end.journal.unhandled.signal)
 
 
 def _doubtful_failure(
