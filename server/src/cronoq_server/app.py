@@ -379,7 +379,8 @@ class Server:
             )
             await self._store.close()
             if self._tracing is not None:
-                await asyncio.to_thread(self._tracing.close)
+                with contextlib.suppress(RuntimeError):  # the process may start no more threads
+                    await asyncio.to_thread(self._tracing.close)
             log.info("stopped", extra={"action": "server_stopped"})
 
     @asynccontextmanager

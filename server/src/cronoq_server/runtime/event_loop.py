@@ -51,6 +51,11 @@ class EventLoop(uvloop.Loop):
             raise found
         return list(found)
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Leaves the threads to the interpreter's exit if none can be started to join them."""
+        with suppress(RuntimeError):
+            await super().shutdown_default_executor(timeout)
+
     async def create_connection(
         self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
     ) -> Any:
