@@ -13,11 +13,12 @@ export function isStrayKey() {
 }
 
 // A dialog stops being modal when a render moves it, as when its item moves in a list or the buttons before it go.
-function restoreModals() {
+function restoreModals(focused) {
   for (const dialog of document.querySelectorAll("dialog[open]:not(:modal)")) {
     // Unlike `close()`, this sends no event that would end the dialog's work.
     dialog.open = false;
     dialog.showModal();
+    if (dialog.contains(focused ?? null)) focused.focus();
   }
 }
 
@@ -26,7 +27,7 @@ export function keepFocusIn(root) {
   let path = [];
   root.addEventListener("focusin", (event) => { path = event.composedPath().filter((one) => one instanceof Element); });
   new MutationObserver(() => {
-    restoreModals();
+    restoreModals(path[0]);
     const [focused, ...ancestors] = path;
     if (!focused || ![focused, document.body].includes(document.activeElement) || isUsable(focused)) return;
     const nearest = ancestors.find(isUsable);
