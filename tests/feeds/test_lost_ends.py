@@ -99,6 +99,8 @@ async def test_a_lost_workers_log_is_marked_when_the_reader_passes_it(edge, web)
     }.items():
         page = (await web.get(f"/v1/tasks/{task}/{path}")).json()
         assert page.get("incomplete_attempts") == expected, path
+    resumed = await web.get(f"/v1/tasks/{task}/log?format=sse", headers={"Last-Event-ID": "3-1"})
+    assert json.loads(events(resumed.text)[-1]["data"])["incomplete_attempts"] == [2]
 
 
 async def test_every_reader_learns_of_an_attempt_that_was_ended_from_outside(edge, web, capsys):

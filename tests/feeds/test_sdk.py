@@ -142,3 +142,25 @@ async def test_a_redrive_that_forgets_the_only_step_clears_the_text(edge, entry)
         await client.redrive(task, from_entry=entry)
         await client.wait(task)
         assert [one.first async for one in client.follow(task, str)] == [True, bool(entry)]
+
+
+async def test_a_new_reader_is_told_where_the_text_of_a_redrive_begins(edge):
+    """No chunk of the attempt before is there, as after a restart of the server."""
+    endpoint = str(edge.server.address)
+    worker = cronoq.Worker(endpoint=endpoint)
+
+    @worker.handler("answer")
+    async def answer(attempt: cronoq.Attempt) -> None:
+        async def model() -> None:
+            if attempt.number > 1:
+                await attempt.emit("a")
+
+        await attempt.step("model", model)
+        raise cronoq.Permanent("cut")
+
+    async with worker, cronoq.Client(endpoint=endpoint) as client:
+        task = await client.submit("answer")
+        await client.wait(task)
+        await client.redrive(task, from_entry="model")
+        await client.wait(task)
+        assert [(one.first, one.missed) async for one in client.follow(task, str)] == [(True, 0)]

@@ -117,6 +117,7 @@ class Archive:
         self._lock = asyncio.Lock()
         self._sizes: dict[int, int] = {}
         self._is_listed = False
+        self._record_volume = 0
         self._reusable = 0  # bytes that the newest volume still takes, although it is full
         self._untrimmed: dict[tuple[Key, int], int] = {}  # bytes since an attempt's last trim
 
@@ -178,7 +179,10 @@ class Archive:
             if self._sizes:
                 volume = max(self._sizes)
                 await self._volumes.insert(volume, [(task, pool, 0, version, version, raw)])
-                await self._volumes.query([volume], _TRIM, task, pool, 0, version - 1)
+                # An older copy must not outlive it, or the archive would seem to have gone back.
+                holders = [volume] if volume == self._record_volume else [*self._sizes]
+                await self._volumes.query(holders, _TRIM, task, pool, 0, version - 1)
+                self._record_volume = volume
 
     def _next_volume(self) -> int:
         closes_at = math.ceil(self._now() + self._config.keep_s / VOLUMES)

@@ -27,6 +27,7 @@ from cronoq_server.api.http.task_routes import named_task
 from cronoq_server.api.messages import validators
 from cronoq_server.api.services.feeds import POLL_BYTES_MAX
 from cronoq_server.engine import Refusal
+from cronoq_server.feeds.blocks import NUMBER_MAX
 from cronoq_server.runtime.refusals import Refused
 
 KEEPALIVE_S = 15.0
@@ -34,6 +35,9 @@ PART_BYTES: Final = 64 * 1024
 """Bytes that are converted in one turn of the event loop."""
 
 PAGE_BYTES: Final = 512 * 1024
+RECALLED_MAX: Final = 20
+"""Attempts before its position that a resumed event stream checks for lost ends."""
+
 END_ID: Final = "end"
 """The id of the last event. A browser that reconnects with it is told to stop."""
 
@@ -85,6 +89,24 @@ class _Cursor:
         request = self.request
         request.attempt, request.after = max((self._only, 0), (int(found[1]), int(found[2])))
         request.last = 0
+
+    async def recall_incomplete(self) -> None:
+        """Adds the attempts that an earlier connection has passed, since it had no `end` event."""
+        request = self.request
+        attempt = max(request.attempt - RECALLED_MAX, self._only, 1)
+        while attempt < request.attempt:
+            past = tasks_pb2.ReadFeedRequest(
+                task=request.task, feed=request.feed, attempt=attempt, after=NUMBER_MAX, wait_s=0
+            )
+            past.max_bytes = 1
+            try:
+                part = await self._read_feed(past)
+            except Refused:  # the stream's own read decides whether it can go on
+                return
+            self.incomplete.update(
+                one for one in part.incomplete_attempts if self._only in (0, one)
+            )
+            attempt = part.attempt if part.count else request.attempt
 
     async def stop_at_newest(self) -> None:
         """Leaves out later entries, which the handler may write faster than they are read."""
@@ -211,6 +233,8 @@ async def _serve(pollers: Pollers, call: HttpCall) -> Response:
             raise validators.invalid("follow", "needs format=text or format=sse")
         return answers.json(await _page(cursor, query))
     form, follow = (_SSE, True) if wanted == "sse" else (_TEXT, query.follow)
+    if last_id and form is _SSE and cursor.is_log:
+        await cursor.recall_incomplete()
     first = await cursor.read(0)  # before the headers, so that a refusal has its status
     if not follow:
         await cursor.stop_at_newest()

@@ -161,6 +161,10 @@ class FeedCalls:
             part = await self._read(task, feed, position, max_bytes, wait_s)
             if feed == LIVE and part.continues:
                 part.continues = not await self._skips_fresh_start(task, position, part.attempt)
+                if not (
+                    part.continues or position.attempt
+                ):  # nothing before it belongs to the text
+                    part.missed = part.first - 1
             if feed == LIVE and part.continues and not part.missed:
                 part.missed = int(await self._skips_lost_attempt(task, position, part.attempt))
             # A reader that does not wait stops here, even if a new leader still withholds the end.
@@ -308,7 +312,7 @@ class FeedCalls:
 
         Workers cannot tell: forgotten rows count as a journal, and an attempt may emit nothing.
         """
-        if not (task.generation and 0 < position.attempt < min(attempt, task.recorded_from)):
+        if not (task.generation and position.attempt < min(attempt, task.recorded_from)):
             return False
         if (detail := await self._detail(task)) is None:
             return False
@@ -319,7 +323,9 @@ class FeedCalls:
                 began = (entry.opened_in or entry.attempt) - max(0, entry.tries - 1)
                 task.recorded_from = min(task.recorded_from, began)
         # Attempts before a later redrive have continued each other.
-        return position.attempt < min(task.recorded_from, detail.view.attempt) <= attempt
+        fresh = min(task.recorded_from, detail.view.attempt)
+        # A new reader that finds a later attempt first must still learn what was lost since.
+        return position.attempt < fresh <= attempt and (position.attempt > 0 or fresh == attempt)
 
     async def _skips_lost_attempt(self, task: _Task, position: Position, attempt: int) -> bool:
         """Whether a former leader may have had output between a position and a later attempt.
@@ -435,6 +441,10 @@ def _spans(detail: TaskDetail) -> dict[int, tuple[Instant, Instant]]:
             woken_at = entry.at
     if view.attempt and view.finished_at is not None:
         spans.setdefault(view.attempt, (view.started_at or view.created_at, view.finished_at))
+    # One that a stopping worker handed back has left only its steps.
+    for entry in reversed(detail.journal):
+        if entry.kind == EntryKind.STEP and entry.attempt < view.attempt:
+            spans.setdefault(entry.attempt, (view.created_at, entry.at))
     return spans
 
 
