@@ -205,7 +205,10 @@ func (f lineFormat) apply(groups []string, attr slog.Attr) slog.Attr {
 		attr.Value = attr.Value.Resolve()
 	}
 	if f.isJSON && attr.Value.Kind() == slog.KindAny && attr.Value.Any() != nil {
-		attr.Value = slog.AnyValue(jsonText{attr.Value.Any()})
+		// The text handler prints a nil pointer whose method panics as <nil>, if it sees the pointer.
+		if value := reflect.ValueOf(attr.Value.Any()); value.Kind() != reflect.Pointer || !value.IsNil() {
+			attr.Value = slog.AnyValue(jsonText{attr.Value.Any()})
+		}
 	}
 	return attr
 }

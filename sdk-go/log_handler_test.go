@@ -44,6 +44,17 @@ func TestLogHandler_StoresNothingThatTheProgramHides(t *testing.T) {
 	}
 }
 
+func TestLogHandler_StoresATypedNilError(t *testing.T) {
+	logger := slog.New(LogHandler(slog.NewJSONHandler(io.Discard, nil)))
+	result := tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		logger.InfoContext(ctx, "done", "err", (*SubtaskFailedError)(nil))
+		return nil
+	})
+	if len(result.Lines) != 1 || result.Lines[0] != "done err=<nil>" {
+		t.Errorf("got %q", result.Lines)
+	}
+}
+
 func TestLogHandler_OmitsFieldsThatJSONOmits(t *testing.T) {
 	type account struct {
 		ID       int

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import io
 import logging
 import queue
 import threading
@@ -92,6 +93,31 @@ async def test_emit_drops_the_oldest_chunks_when_the_server_reads_none(server, m
         stream.end()
     assert sum(block.count for block in blocks) < 10
     assert blocks[-1].first + blocks[-1].count == 101
+
+
+async def test_capturing_keeps_the_redaction_of_other_handlers(monkeypatch):
+    """A traceback is not cached for them, and an event of structlog passes its formatter."""
+    monkeypatch.setattr(LogHandler, "is_used", False)
+
+    class Redacting(logging.Formatter):
+        wrap_for_formatter = None  # as structlog's has
+
+        def format(self, record):
+            return "login ***" if isinstance(record.msg, dict) else super().format(record)
+
+        def formatException(self, _error):  # noqa: N802
+            return "***"
+
+    logger, printing = logging.getLogger("redacted"), logging.StreamHandler(io.StringIO())
+    printing.setFormatter(Redacting())
+    monkeypatch.setattr(logger, "handlers", [LogHandler(), printing])
+
+    async def handler():
+        logger.warning({"event": "login", "password": "secret"}, extra={"_logger": logger})
+        logger.warning("failed", exc_info=ValueError("secret"))
+
+    assert (await run_handler(handler)).log[0] == "login ***"
+    assert printing.stream.getvalue() == "login ***\nfailed\n***\n"
 
 
 async def test_records_that_are_passed_on_later_are_refused(monkeypatch, capsys):

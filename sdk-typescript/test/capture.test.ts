@@ -28,6 +28,18 @@ it("stores what a wrapper of the console has redacted", async () => {
   }
 });
 
+it("passes pino's flushes and configuration on to the destination", async () => {
+  const setUp = `
+    const tell = (name) => (what) => console.log(name, what);
+    const destination = { write() {}, flush: tell("flush"), flushSync: tell("sync"), emit: tell("emit") };
+    const stream = logStream(destination)`;
+  const [printed] = await captured(
+    setUp,
+    'stream.flush("a"); stream.flushSync("b"); stream.emit("message")',
+  );
+  assert.equal(printed, "flush a\nsync b\nemit message\n");
+});
+
 it("does not silence a logger that writes to logStream alone", async () => {
   const [info, error] = ['{"level":30}', '{"level":50}'];
   const body = `stream.write('${info}')`;

@@ -161,7 +161,15 @@ export function logStream(destination?: { write(text: string): unknown } | null)
       done(); // At once: a buffered write would lose its async context.
     },
   });
-  if (destination && Reflect.get(destination, PINO_METADATA) === true) {
+  if (destination) {
+    standInForPino(stream, destination);
+  }
+  return stream;
+}
+
+/** Passes on what pino tells and asks its stream besides the writes. */
+function standInForPino(stream: Writable, destination: object): void {
+  if (Reflect.get(destination, PINO_METADATA) === true) {
     Reflect.set(stream, PINO_METADATA, true);
     for (const name of ["lastLevel", "lastMsg", "lastObj", "lastTime", "lastLogger"]) {
       Object.defineProperty(stream, name, {
@@ -169,7 +177,16 @@ export function logStream(destination?: { write(text: string): unknown } | null)
       });
     }
   }
-  return stream;
+  for (const name of ["flush", "flushSync"]) {
+    const method: unknown = Reflect.get(destination, name);
+    if (typeof method === "function") {
+      Reflect.set(stream, name, method.bind(destination));
+    }
+  }
+  // Some transports wait for the logger's configuration before they take a line.
+  stream.on("message", (message) =>
+    (destination as Partial<EventEmitter>).emit?.("message", message),
+  );
 }
 
 /** Asks pino to set a line's level and other facts on the stream before it writes the line. */
@@ -185,7 +202,8 @@ function levelOf(line: string): LogLevel {
     // pino writes its level first, and a field of that name after it.
     const first = /^\{"level":(\d+|"\w+"),"time":/.exec(line)?.[1];
     const json = first === undefined ? line : `{"level":${first}}`;
-    const { level } = (json.startsWith("{") ? JSON.parse(json) : {}) as { level?: unknown };
+    const fields = (json.startsWith("{") ? JSON.parse(json) : {}) as Record<string, unknown>;
+    const level = fields.level ?? fields.severity;
     // A custom number counts as the standard level below it.
     const key = typeof level === "number" ? level - (level % 10) : String(level).toLowerCase();
     return JSON_LEVELS.find(([, names]) => names.includes(key))?.[0] ?? "info";

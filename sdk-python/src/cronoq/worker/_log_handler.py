@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import sys
 import weakref
@@ -40,6 +41,23 @@ def _is_of_current_attempt(record: logging.LogRecord) -> bool:
     with suppress(KeyError, TypeError):
         return (origin := _origins[record]()) is not None and origin is CURRENT.get()
     return False
+
+
+def _handlers_of(name: str) -> list[logging.Handler]:
+    handlers: list[logging.Handler] = []
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None:
+        handlers += logger.handlers
+        logger = logger.parent if logger.propagate else None
+    return handlers
+
+
+def _structlog_text(record: logging.LogRecord, event: dict[str, Any]) -> str:
+    """Only its formatter renders and redacts an event, so without one the fields stay out."""
+    for handler in _handlers_of(record.name):
+        if hasattr(handler.formatter, "wrap_for_formatter"):
+            return handler.format(record)
+    return str(event.get("event", ""))
 
 
 class LogHandler(logging.Handler):
@@ -100,17 +118,19 @@ class LogHandler(logging.Handler):
 
     def _stands_in(self, name: str) -> bool:
         """Whether a logger has no handlers of another class, and this is its first."""
-        handlers: list[logging.Handler] = []
-        logger: logging.Logger | None = logging.getLogger(name)
-        while logger is not None:
-            handlers += logger.handlers
-            logger = logger.parent if logger.propagate else None
+        handlers = _handlers_of(name)
         return handlers[:1] == [self] and all(isinstance(one, LogHandler) for one in handlers)
 
     def _needs_lock(self) -> bool:
         """Only the standard formatter is known to be safe across threads."""
         is_standard = self.formatter is None or type(self.formatter) is logging.Formatter
         return not is_standard or type(self) is not LogHandler
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Leaves the record as it is, since other formatters would reuse its cached traceback."""
+        if self.formatter is None and isinstance(record.msg, dict) and hasattr(record, "_logger"):
+            return _structlog_text(record, record.msg)
+        return super().format(copy.copy(record) if record.exc_info else record)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Writes one record; never blocks on the server and never raises."""
