@@ -187,6 +187,18 @@ def test_long_tasks_want_no_more_slots_than_permits(permits: int, expected: int)
     assert world.scaled["default"] == expected
 
 
+def test_backlog_behind_a_stuck_slot_wants_another() -> None:
+    """EN-150: no task runs, but the cancelled one's handler keeps the only slot."""
+    world = World(PATIENT, checks=False)
+    world.join(slots=1)
+    hung = world.add(spec())
+    world.add(*[spec()] * 3)
+    world.cancel(hung)
+    world.advance(300 * SECOND)
+
+    assert world.scaled["default"] == 2
+
+
 def test_one_long_task_does_not_make_the_short_ones_long() -> None:
     """EN-150: it takes one slot, and 60 tasks of a second need two more."""
     world = World(PATIENT, checks=False)

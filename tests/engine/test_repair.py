@@ -155,21 +155,25 @@ def test_undecodable_signal_is_dropped_by_its_field_and_never_by_the_message():
     assert forgotten(world.redrive()) == []
 
 
-@pytest.mark.parametrize("is_first_reader", [True, False])
-def test_undecodable_signal_is_kept_only_if_an_earlier_attempt_may_have_used_it(is_first_reader):
+@pytest.mark.parametrize("earlier_end", [None, "suspended", "rejected"])
+def test_undecodable_signal_is_kept_only_if_an_earlier_attempt_may_have_used_it(earlier_end):
     """EN-169: a step that a deploy has renamed runs after the signal, but before its wait."""
     world = start()
     world.suspend(receive())
     world.signal(b"bad")
     world.record("renamed")
-    if not is_first_reader:
+    world.advance(SECOND)
+    if earlier_end == "suspended":
         world.suspend(receive("next"))
         world.signal(b"good")
+    elif earlier_end == "rejected":  # The next run has the same number.
+        world.nack(world.worker)
+        world.advance(5 * SECOND)
     world.give_up(signal="go")
     done = world.redrive()
 
     assert (done.dropped_signals, done.repeats_failure) == (
-        (("go",), False) if is_first_reader else ((), True)
+        (("go",), False) if earlier_end is None else ((), True)
     )
 
 

@@ -322,7 +322,7 @@ def _is_steady(unit: UnitOfWork, pool: Pool) -> bool:
 
 def _attempt_ages(state: State, pool: Pool, mono: Instant) -> tuple[int, Duration]:
     """Returns `long_running` and `stalled` for `Autoscaler.sample`, if there is a backlog."""
-    if not pool.counts[Status.READY] or not pool.counts[Status.RUNNING] or pool.paused:
+    if not pool.counts[Status.READY] or pool.paused:
         return 0, 0
     long_before = mono - pool.settings.autoscale.drain_time
     long_running, has_free_slot = 0, False
@@ -331,6 +331,8 @@ def _attempt_ages(state: State, pool: Pool, mono: Instant) -> tuple[int, Duratio
         if session.pool != pool.settings.name:
             continue
         has_free_slot |= session.connected and session.free > 0
+        if session.connected and session.stuck:  # their handlers may keep the slots for ever
+            long_running += len(session.stuck.keys() - session.waiting.keys())
         attempts = session.leases.values()  # in the order of their starts
         if attempts:
             newest.append(next(reversed(attempts)).began)

@@ -137,7 +137,7 @@ class Autoscaler:
             now: Mono instant, at least one interval after the last sample.
             demands: What the pool's tasks ask for.
             running: Attempts that run now.
-            long_running: Those of them that have run for at least the drain time.
+            long_running: Those that have run for at least the drain time, and stuck slots.
             stalled: The age of the newest attempt if no slot is free, else 0.
             held: Fixed starts that are not yet due, but want a slot kept free.
         """

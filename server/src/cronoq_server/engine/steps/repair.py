@@ -401,7 +401,7 @@ def _unhandled(journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged
         else:
             is_candidate = bool(entry.signal_row) and name == reported.signal
             # No attempt has had its value, whatever the last one recorded on its way there.
-            if is_candidate and end.journal.unhandled and entry.attempt + 1 == end.attempt:
+            if is_candidate and end.journal.unhandled and _is_first_reader(calls, entry, end):
                 unseen.append(key)
                 continue
         if is_candidate:
@@ -410,6 +410,18 @@ def _unhandled(journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged
     latest = _latest(journal, calls)
     unfollowed = [key for key in candidates if not _is_followed(journal, key, latest)]
     return _with_parts(calls, unseen + unfollowed)
+
+
+def _is_first_reader(
+    calls: dict[Key, JournalEntry], wait: JournalEntry, end: StatusChanged
+) -> bool:
+    """Whether only the last run has recorded since a wait; a rejected run shares its number."""
+    began = end.started_at
+    return (
+        wait.attempt + 1 == end.attempt
+        and began is not None
+        and all(one.at >= began for one in calls.values() if one.attempt == end.attempt)
+    )
 
 
 def _blames_signal(end: StatusChanged) -> bool:

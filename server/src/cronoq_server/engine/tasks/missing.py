@@ -9,7 +9,7 @@ from __future__ import annotations
 from cronoq_server.engine.core.lifecycle import Cause
 from cronoq_server.engine.core.records import Task
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
-from cronoq_server.engine.model import FailureInfo, Instant, Status
+from cronoq_server.engine.model import FailureInfo, Instant, MissPolicy, Status
 from cronoq_server.engine.mutations import StoredTask
 from cronoq_server.engine.tasks.ending import finish
 
@@ -24,7 +24,9 @@ def expire(unit: UnitOfWork, task: Task) -> None:
 def is_expired(stored: StoredTask, wall: Instant) -> bool:
     """Whether an ended task has never started, and is past its expiry or missed its start."""
     expires_in, has_run = stored.spec.expires_in, stored.change and stored.change.attempt
-    if stored.change and stored.change.status == Status.MISSED and not has_run:
+    status = stored.change and stored.change.status
+    fails_if_late = stored.spec.on_miss == MissPolicy.FAIL
+    if not has_run and (status == Status.MISSED or (status == Status.FAILED and fails_if_late)):
         return True
     return expires_in is not None and not has_run and stored.created_at + expires_in <= wall
 
