@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 from playwright.async_api import expect
 
-from cronoq import Client, Dep, EdgeCond, Overlap, ScheduleSpec, TaskSpec, TaskStatus
+from cronoq import Client, Dep, EdgeCond, MissPolicy, Overlap, ScheduleSpec, TaskSpec, TaskStatus
 from tests.api.webhooks.receiver import reserved_port
 from tests.api.webhooks.servers import pool, served
 
@@ -43,6 +43,19 @@ async def test_a_redrive_of_selected_tasks_warns_before_it_begins(visit):
         await tab.page.get_by_role("button", name="Redrive 1").click()
         await expect(tab.page.get_by_role("dialog")).to_contain_text("it has expired")
         assert (await client.get(task.id)).status == TaskStatus.MISSED
+
+
+async def test_a_redrive_warns_of_a_start_that_was_missed_with_a_failure(visit):
+    """As it does with `on_miss=skip`."""
+    tab = await visit()
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit(
+            "publish", start_in=0.001, tolerance=0.001, on_miss=MissPolicy.FAIL
+        )
+        await client.wait(task.id)
+        await tab.open_task(task.id)
+        await tab.page.get_by_role("button", name="Redrive").click()
+        await expect(tab.page.get_by_role("dialog")).to_contain_text("runs it all the same")
 
 
 async def test_a_selected_parent_is_redriven_before_its_older_children(visit):

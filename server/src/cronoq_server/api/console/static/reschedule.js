@@ -18,7 +18,7 @@ const CAUSES = {
   memory: "wait for memory",
   expiry: "would expire before that start",
 };
-export const SKIPS_NOTHING = "A new start replaces a delay, a backoff or a snooze. It skips no dependency, sequence or durable sleep.";
+export const SKIPS_NOTHING = "A new start replaces a delay, a fixed start, a backoff or a snooze. It skips no dependency, sequence or durable sleep.";
 
 // A task in a durable sleep is scheduled too, and says what it waits for.
 export const waitsForTime = (task) => task.status === "retrying" || (task.status === "scheduled" && !task.waiting_for?.length);

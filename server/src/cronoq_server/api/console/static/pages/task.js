@@ -33,12 +33,16 @@ export function Task({ parts, who }) {
   const isSnoozed = last?.outcome === "snoozed" && last.message === task.message;
   const isWaiting = Boolean(task.waiting_for?.length || detail.queue || task.next_run_unix_ns);
   const showLog = !who.tenant && !who.hide_contents && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
+  function cancelled(answer) {
+    again();
+    if (!answer.cancelled) throw new Error("Nothing was cancelled: the task had ended, or is compensating.");
+  }
   return html`
     <div class="head"><${Title} id=${task.id} task=${task}/><div class="row">
       ${mayChange(who) && html`<${RescheduleButtons} task=${task} done=${again}/>`}
       ${(task.journal || task.starter) && mayChange(who) ? html`<button disabled=${!isRedrivable(task)} onClick=${() => setFrom({})}>Redrive</button>`
         : html`<${RedriveButton} disabled=${!isRedrivable(task)} id=${task.id} done=${again}/>`}
-      <${Act} label="Cancel" confirm="Cancel the task" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${again}
+      <${Act} label="Cancel" confirm="Cancel the task" kind="danger" disabled=${ended || task.compensating} path=${`/v1/tasks/${task.id}/cancel`} done=${cancelled}
         ask=${`The task ends ${entries.some((one) => one.kind === "compensation") ? "after its compensations" : "now"}. A running handler is told to stop.${children.length > 0 ? " Children that need its success or its failure are skipped." : ""}${spec.hold_on_failure ? " A cancelled task does not hold its sequence." : ""}`}/>
       <${Delete} task=${task} hasChildren=${children.length > 0} owesCompensation=${compensations.isOwed} hasSubtasks=${entries.some((one) => one.kind === "subtask")}/>
     </div></div>
