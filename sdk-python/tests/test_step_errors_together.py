@@ -1,7 +1,6 @@
 """How an attempt ends when several of its concurrent steps raise."""
 
 import asyncio
-import contextlib
 
 import pytest
 
@@ -260,22 +259,6 @@ async def test_a_task_group_gets_the_failure_of_the_last_step_too():
 
     await run_handler(handler)
     assert failed == ["hotel", "flight"]
-
-
-async def test_a_leaked_cancellation_does_not_hide_a_timeout(monkeypatch):
-    """Before Python 3.13, a task group leaves one behind."""
-    monkeypatch.setattr("cronoq.steps._execution._GROUPS_LEAK_CANCELLATIONS", True)
-
-    async def fetch():
-        asyncio.current_task().cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.sleep(0)
-        await asyncio.Event().wait()
-
-    async def handler(task: Attempt):
-        await task.step(Step("fetch", retries=0, timeout=0.01), fetch)
-
-    assert "exceeded its timeout" in (await run_handler(handler)).failure
 
 
 async def test_work_that_outlives_its_step_gets_no_key_for_the_next():

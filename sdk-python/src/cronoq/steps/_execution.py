@@ -7,7 +7,6 @@ import contextlib
 import contextvars
 import functools
 import inspect
-import sys
 import threading
 import time
 from collections import OrderedDict, defaultdict
@@ -54,8 +53,6 @@ ERROR_TYPE_MAX = 128
 CALL_ERRORS = (Exception, SystemExit, Suspended, BaseExceptionGroup)
 _NO_RECORDS: frozenset[type] = frozenset()
 
-# A task group whose error is caught leaves `Task.cancelling` raised, so a timeout stays a cancel.
-_GROUPS_LEAK_CANCELLATIONS = sys.version_info < (3, 13)
 # Makes a context manager around the function of a step; tracing sets it.
 AROUND_STEP: contextvars.ContextVar[Callable[[str], contextlib.AbstractContextManager[Any]]] = (
     contextvars.ContextVar("cronoq_around_step", default=contextlib.nullcontext)
@@ -398,13 +395,8 @@ class StepExecution:
         if running.timeout_s is None:
             return await awaitable
         try:
-            try:
-                async with asyncio.timeout(running.timeout_s) as limit:
-                    return await awaitable
-            except asyncio.CancelledError as cancellation:
-                if _GROUPS_LEAK_CANCELLATIONS and limit.expired() and run.stop is None:
-                    raise TimeoutError from cancellation
-                raise
+            async with asyncio.timeout(running.timeout_s) as limit:
+                return await awaitable
         except Exception as error:
             if limit.expired():
                 if isinstance(error.__context__, asyncio.CancelledError):
