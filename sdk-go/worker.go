@@ -111,8 +111,8 @@ func (w *Worker) WaitReady(ctx context.Context) error {
 
 // Stop stops taking work, lets handlers finish, reports and disconnects; it returns when that is
 // done. Handlers get DrainTimeout, or until the context ends if that is sooner; then they are asked to
-// stop. It may be called again, and by several at once: the shortest time counts. A handler
-// that stops its own worker must call it in a goroutine, or it waits for itself.
+// stop. It may be called again, and by several at once: the shortest time counts. A handler or
+// hook that stops its own worker must call it in a goroutine, or it waits for itself.
 //
 // Stop does nothing if the worker has not started, which may be so just after `go worker.Run(ctx)`.
 // Cancel that context instead, or use Start. The first Run logs a warning after such a Stop.

@@ -366,7 +366,7 @@ impl Worker {
     }
 
     /// Takes no more work, lets handlers finish, reports, disconnects. May be called again, and
-    /// returns when all is over, so a handler must spawn it rather than await it.
+    /// returns when all is over, so a handler or hook must spawn it rather than await it.
     ///
     /// It does nothing before the start, as just after spawning [`run`](Self::run); the first run then
     /// logs a warning. Call [`start`](Self::start) and spawn [`ended`](Self::ended) instead.

@@ -102,9 +102,12 @@ function listenWithoutEmit(): void {
 /** A listener turns off the runtime's default, so as the only one it ends the process itself. */
 function listenForAllCopies(): Set<typeof intercepts> {
   const ofCopies = new Set<typeof intercepts>();
-  process.on("unhandledRejection", (...args) => {
+  const flags = [...process.execArgv, process.env.NODE_OPTIONS].join(" ");
+  const isFatal = !/--unhandled-rejections[= ](warn|none)/.test(flags);
+  // First, so that it counts a listener that is called once.
+  process.prependListener("unhandledRejection", (...args) => {
     const isOurs = [...ofCopies].some((filter) => filter("unhandledRejection", args));
-    if (!isOurs && process.listenerCount("unhandledRejection") === 1) {
+    if (isFatal && !isOurs && process.listenerCount("unhandledRejection") === 1) {
       throw args[0];
     }
   });

@@ -46,6 +46,8 @@ const STOP_GRACE_MS = 1_000;
 const EMIT_TURN_MS = 10;
 // How long the server gets to end a stream that this side has half-closed.
 const END_MS = 2_000;
+/** How long a stop waits for async hooks. */
+const HOOKS_GRACE_MS = 5_000;
 // Handlers that compute are started for so long before heartbeats and aborts get their turn.
 const TURN_MS = 5;
 // Waiting leases start one after another for so long before their reports get a turn. The server
@@ -83,6 +85,7 @@ export class WorkerRun implements Listener, Host {
   #waiters = new Set<() => void>();
   #stopping: Promise<void> | undefined;
   #drainEndsAt = 0;
+  #hooksRunning = 0;
   #emitTurn: { beganAt: number; ended: Promise<void> } | undefined;
   failure: CronoqError | undefined;
   isStopped = false;
@@ -210,11 +213,17 @@ export class WorkerRun implements Listener, Host {
   /** A hook is the user's; its fault must not end the worker. */
   #hook(name: string, call: () => unknown): void {
     // One promise for both: a hook that throws, and an async one that rejects.
-    new Promise((resolve) => {
+    this.#hooksRunning += 1;
+    void new Promise((resolve) => {
       resolve(call());
-    }).catch((error: unknown) => {
-      this.logger.error(`hook ${name} failed: ${textOf(error)}`);
-    });
+    })
+      .catch((error: unknown) => {
+        this.logger.error(`hook ${name} failed: ${textOf(error)}`);
+      })
+      .finally(() => {
+        this.#hooksRunning -= 1;
+        this.changed();
+      });
   }
 
   // --- calls of attempts ------------------------------------------------------------------------
@@ -460,6 +469,7 @@ export class WorkerRun implements Listener, Host {
     await this.#untilDrained(() => this.session.isSettled || this.#connection.isOver); // WP-43
     await this.#briefly(() => this.session.feeds.isSettled);
     await this.#closeConnection();
+    await this.#briefly(() => this.#hooksRunning === 0, HOOKS_GRACE_MS); // The program may end now.
     this.isStopped = true;
     for (const callback of this.onStopped) {
       callback();
@@ -532,8 +542,8 @@ export class WorkerRun implements Listener, Host {
   }
 
   /** Waits for something that takes the server one round trip. */
-  async #briefly(isTrue: () => boolean): Promise<void> {
-    const endsAt = monotonicMs() + END_MS;
+  async #briefly(isTrue: () => boolean, mostMs = END_MS): Promise<void> {
+    const endsAt = monotonicMs() + mostMs;
     while (!isTrue() && monotonicMs() < endsAt) {
       await this.#change(endsAt);
     }

@@ -9,6 +9,7 @@ use super::{Command, Phase, WorkerRun};
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::Stop;
 use crate::clock::Moment;
+use crate::outage::{Severity, announce};
 
 /// What a handler that was told to stop gets before its attempt is reported anyway.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -120,7 +121,7 @@ impl WorkerRun {
         let rest = self.session.open_attempts();
         if !rest.is_empty() {
             let tasks: Vec<u64> = rest.iter().map(|run| run.message.task_id).collect();
-            tracing::warn!(?tasks, "handlers do not end");
+            announce(Severity::Warning, format_args!("handlers do not end: tasks {tasks:?}"));
             let ended = rest.into_iter().map(|run| (run, Outcome::LeftRunning));
             self.session.report(ended.collect(), self.now());
         }
@@ -131,7 +132,8 @@ impl WorkerRun {
     fn close(&mut self) -> Phase {
         let tasks = self.session.unconfirmed_tasks();
         if !tasks.is_empty() {
-            tracing::warn!(?tasks, "stopped before the server confirmed");
+            let text = "stopped before the server confirmed";
+            announce(Severity::Warning, format_args!("{text} tasks {tasks:?}"));
         }
         if !self.connection.is_open() {
             self.connection.abandon();
