@@ -110,13 +110,15 @@ async def test_capturing_keeps_the_redaction_of_other_handlers(monkeypatch):
 
     logger, printing = logging.getLogger("redacted"), logging.StreamHandler(io.StringIO())
     printing.setFormatter(Redacting())
-    monkeypatch.setattr(logger, "handlers", [LogHandler(), printing])
+    capturing = LogHandler()
+    capturing.setFormatter(logging.Formatter("%(name)s: %(message)s"))  # as basicConfig does
+    monkeypatch.setattr(logger, "handlers", [capturing, printing])
 
     async def handler():
         logger.warning({"event": "login", "password": "secret"}, extra={"_logger": logger})
         logger.warning("failed", exc_info=ValueError("secret"))
 
-    assert (await run_handler(handler)).log[0] == "login ***"
+    assert (await run_handler(handler)).log[0] == "redacted: login ***"
     assert printing.stream.getvalue() == "login ***\nfailed\n***\n"
 
 

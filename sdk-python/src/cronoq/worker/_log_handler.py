@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import re
 import sys
 import weakref
 from contextlib import nullcontext, suppress
@@ -15,6 +16,8 @@ from cronoq.attempt import CURRENT, Attempt
 
 # These pass a record on later, when another attempt or none may be current.
 _DEFERRING = (MemoryHandler.flush.__code__, QueueListener.handle.__code__)
+
+_COLORS = re.compile(r"\x1b\[[0-9;]*m")
 
 # Not an attribute of the record, which other handlers would print or pickle.
 _origins: weakref.WeakKeyDictionary[logging.LogRecord, weakref.ref[Attempt]] = (
@@ -56,7 +59,7 @@ def _structlog_text(record: logging.LogRecord, event: dict[str, Any]) -> str:
     """Only its formatter renders and redacts an event, so without one the fields stay out."""
     for handler in _handlers_of(record.name):
         if hasattr(handler.formatter, "wrap_for_formatter"):
-            return handler.format(record)
+            return _COLORS.sub("", handler.format(record))
     return str(event.get("event", ""))
 
 
@@ -128,8 +131,10 @@ class LogHandler(logging.Handler):
 
     def format(self, record: logging.LogRecord) -> str:
         """Leaves the record as it is, since other formatters would reuse its cached traceback."""
-        if self.formatter is None and isinstance(record.msg, dict) and hasattr(record, "_logger"):
-            return _structlog_text(record, record.msg)
+        is_plain = self.formatter is None or type(self.formatter) is logging.Formatter
+        if is_plain and isinstance(record.msg, dict) and hasattr(record, "_logger"):
+            text, record = _structlog_text(record, record.msg), copy.copy(record)
+            record.msg, record.args, record.exc_info, record.exc_text = text, (), None, None
         return super().format(copy.copy(record) if record.exc_info else record)
 
     def emit(self, record: logging.LogRecord) -> None:
