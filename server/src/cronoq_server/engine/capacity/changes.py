@@ -325,20 +325,22 @@ def _attempt_ages(state: State, pool: Pool, mono: Instant) -> tuple[int, Duratio
     if not pool.counts[Status.READY] or pool.paused:
         return 0, 0
     long_before = mono - pool.settings.autoscale.drain_time
-    long_running, has_free_slot = 0, False
+    long_running, stuck, has_free_slot = 0, 0, False
     newest: list[Instant] = []
     for session in state.workers.sessions.values():
         if session.pool != pool.settings.name:
             continue
         has_free_slot |= session.connected and session.free > 0
         if session.connected and session.stuck:  # their handlers may keep the slots for ever
-            long_running += len(session.stuck.keys() - session.waiting.keys())
+            stuck += len(session.stuck.keys() - session.waiting.keys())
         attempts = session.leases.values()  # in the order of their starts
         if attempts:
             newest.append(next(reversed(attempts)).began)
             long_running += sum(1 for _ in takewhile(lambda a: a.began <= long_before, attempts))
     has_free_slot &= not state.placement.is_full(pool.settings.name)
-    return long_running, 0 if has_free_slot else mono - max(newest, default=mono)
+    if has_free_slot:
+        return long_running, 0
+    return long_running + stuck, mono - max(newest, default=mono)
 
 
 def next_sample(state: State) -> int:

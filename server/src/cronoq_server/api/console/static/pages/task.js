@@ -35,7 +35,7 @@ export function Task({ parts, who }) {
   const showLog = !who.tenant && !who.hide_contents && ((number) => { setAttempt(number); document.getElementById("log").focus(); });
   function cancelled(answer) {
     again();
-    if (!answer.cancelled) throw new Error("Nothing was cancelled: the task had ended, or is compensating.");
+    if (!answer.cancelled) throw new Error("Nothing was cancelled: by then the task had ended, or was compensating.");
   }
   return html`
     <div class="head"><${Title} id=${task.id} task=${task}/><div class="row">
