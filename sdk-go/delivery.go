@@ -7,6 +7,7 @@ import (
 	"reflect"
 	"runtime"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -104,7 +105,7 @@ func (j *journal) raise(ctx context.Context, err error) error {
 	j.awaitSteps(ctx)
 	if errors.Is(err, ErrSuspended) {
 		j.cancelIfUnwindingStalls()
-		if isHandlerGoroutine() {
+		if isHandlerGoroutine() && !isInOnceFunc() {
 			runtime.Goexit()
 		}
 	}
@@ -155,13 +156,23 @@ func isHandlerGoroutine() bool { return isCalledFrom(execute) }
 
 func isCalledFrom(function any) bool {
 	name := runtime.FuncForPC(reflect.ValueOf(function).Pointer()).Name()
+	return hasCaller(func(frame runtime.Frame) bool { return frame.Function == name })
+}
+
+// isInOnceFunc reports whether sync.OnceValue or its like is a caller. They take Goexit for a panic,
+// and repeat that in every goroutine that calls them.
+func isInOnceFunc() bool {
+	return hasCaller(func(frame runtime.Frame) bool { return strings.HasSuffix(frame.File, "sync/oncefunc.go") })
+}
+
+func hasCaller(matches func(runtime.Frame) bool) bool {
 	stack := make([]uintptr, 64)
 	for runtime.Callers(0, stack) == len(stack) {
 		stack = make([]uintptr, 2*len(stack))
 	}
 	for frames := runtime.CallersFrames(stack[:runtime.Callers(0, stack)]); ; {
-		if frame, hasMore := frames.Next(); frame.Function == name || !hasMore {
-			return frame.Function == name
+		if frame, hasMore := frames.Next(); matches(frame) || !hasMore {
+			return matches(frame)
 		}
 	}
 }

@@ -152,6 +152,9 @@ func TryHandler[In, Out any](
 func executeAlone(ctx context.Context, found handler, attempt *Attempt, interceptors []Interceptor) outcome {
 	defer attempt.run.cancel(nil)
 	defer context.AfterFunc(ctx, func() { attempt.run.requestStop(stopAborted, "") })()
+	if ctx.Err() != nil { // AfterFunc would race with the handler.
+		attempt.run.requestStop(stopAborted, "")
+	}
 	end := make(chan outcome, 1)
 	go execute(found, attempt, interceptors, func(how outcome) { end <- how })
 	return <-end

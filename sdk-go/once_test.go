@@ -1,0 +1,35 @@
+package cronoq
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"testing"
+	"time"
+)
+
+func TestSuspension_PassesThroughOnceValues(t *testing.T) {
+	var inBranch error
+	tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		nap := sync.OnceValues(Sleep(ctx, "nap", time.Hour).Get)
+		_, err := nap()
+		var branch sync.WaitGroup
+		branch.Go(func() { _, inBranch = nap() })
+		branch.Wait()
+		return err
+	})
+	if !errors.Is(inBranch, ErrSuspended) {
+		t.Errorf("got %v", inBranch)
+	}
+}
+
+func TestTryHandler_SeesAContextThatHasEndedAlready(t *testing.T) {
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for range 100 {
+		check := func(ctx context.Context, _ string) (int, error) { return 1, ctx.Err() }
+		if result, _ := TryHandler(ended, check, "", FakeAttempt{}); result.Succeeded {
+			t.Fatal("the handler was not asked to stop")
+		}
+	}
+}
