@@ -1,6 +1,7 @@
 /** Test helpers: run an attempt or a whole task without a server, or start a server with a manual clock. */
 
 import { type ChildProcess, spawn } from "node:child_process";
+import type { Socket } from "node:net";
 import { createInterface } from "node:readline";
 
 import { StepFailedError, SubtaskFailedError } from "./ends.js";
@@ -252,6 +253,10 @@ class RunningServer implements TestServer {
     // A test that fails before its stop leaves nothing behind.
     this.#killer = () => child.kill("SIGKILL");
     process.once("exit", this.#killer);
+    child.unref(); // Or that test's process would never exit.
+    for (const pipe of [child.stdin, child.stdout, child.stderr]) {
+      (pipe as Partial<Socket> | null)?.unref?.();
+    }
   }
 
   async advance(by: number | Advance): Promise<void> {
@@ -281,6 +286,7 @@ class RunningServer implements TestServer {
     this.#channel.close();
     if (this.#child.exitCode === null && this.#child.signalCode === null) {
       const ended = new Promise((resolve) => this.#child.once("exit", resolve));
+      this.#child.ref();
       this.#child.kill("SIGTERM");
       await ended;
     }

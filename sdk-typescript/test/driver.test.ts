@@ -569,3 +569,12 @@ it("replays a branch between its steps while another runs", async () => {
   });
   assert.deepEqual(run.value(), [1, false]);
 });
+
+it("gives a handler a signal that is aborted already", async () => {
+  let isAborted = false;
+  const handler = (_: unknown, attempt: Attempt): void => {
+    isAborted = attempt.signal.aborted;
+  };
+  await runHandler(handler, null, { signal: AbortSignal.abort() });
+  assert.ok(isAborted);
+});

@@ -1,9 +1,8 @@
 /** Tracks an attempt's failed steps and waits, for its report and for `Attempt.isLast`. */
 
-import { setImmediate as nextTurn } from "node:timers/promises";
-
 import type { Permanent } from "../ends.js";
 import type { LastAttempt, StepRetry } from "../gen/cronoq/v1/workers.js";
+import { nextTurn } from "../util/clock.js";
 import type { FailureDetails } from "../worker/outcome.js";
 import type { JournalEntries } from "./entries.js";
 import { isUnhandled } from "./unhandled.js";

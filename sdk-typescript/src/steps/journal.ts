@@ -5,8 +5,6 @@
  * later call throws it again, and it replaces whatever the handler returns (WP-53 to WP-55).
  */
 
-import { setImmediate as nextTurn } from "node:timers/promises";
-
 import {
   endOf,
   extraSnoozeMs,
@@ -32,6 +30,7 @@ import { type Codec, decodeResult, isSealed, NO_PAYLOAD, type Parser } from "../
 import { decodeValidated, type Schema } from "../payloads/schema.js";
 import { needOfWaits, tooOld } from "../transport/versions.js";
 import { addAbortCallback, removeAbortCallback } from "../util/abort.js";
+import { nextTurn } from "../util/clock.js";
 import { textOf } from "../util/thrown.js";
 import { type Host, JOURNALS_SINCE } from "../worker/host.js";
 import type { Restarted, Suspension } from "../worker/outcome.js";

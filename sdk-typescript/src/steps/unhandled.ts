@@ -7,8 +7,7 @@
  * program's own listener, which usually exits, would still be called. So the event is filtered.
  */
 
-import { setImmediate as nextTurn } from "node:timers/promises";
-
+import { nextTurn } from "../util/clock.js";
 import { shared } from "../util/shared.js";
 import { causesOf } from "../util/thrown.js";
 

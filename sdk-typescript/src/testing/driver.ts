@@ -1,7 +1,5 @@
 /** Runs a handler through all the attempts of its task, without a server. */
 
-import { setImmediate as nextTurn } from "node:timers/promises";
-
 import {
   isDefinition,
   type PayloadArguments,
@@ -17,6 +15,7 @@ import type { LogLevel, TaskStatus } from "../spec.js";
 import { usedJournal } from "../steps/journal.js";
 import { isValidOption } from "../transport/inherited.js";
 import { copyOf } from "../util/bytes.js";
+import { nextTurn } from "../util/clock.js";
 import { checkFields, copyFields, type Shape } from "../util/fields.js";
 import type { FailureInfo } from "../views.js";
 import type { HandlerFunction, TaskHandler } from "../worker/handlers.js";

@@ -139,6 +139,9 @@ export class FakeHost<T> implements Host {
     };
     run.isTest = true;
     addAbortCallback(signal, onAbort);
+    if (signal?.aborted === true) {
+      onAbort();
+    }
     const called = new Handler(as ?? schema, handler, this.codec, interceptors ?? [], SILENT);
     try {
       const logged = this.written.logs.length;

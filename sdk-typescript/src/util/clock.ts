@@ -1,9 +1,14 @@
 /** The monotonic clock, in milliseconds, and abortable sleeps. */
 
+import { setImmediate } from "node:timers/promises";
+
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
 
 // Longer times than this overflow a timer.
 const TIMER_MAX_MS = 2 ** 31 - 1;
+
+/** Waits for the next turn of the event loop. Kept at the import, since fake timers replace the export. */
+export const nextTurn: () => Promise<void> = setImmediate;
 
 /** Returns the monotonic time in milliseconds. */
 export function monotonicMs(): number {
