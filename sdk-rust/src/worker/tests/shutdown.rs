@@ -69,6 +69,7 @@ async fn drain_by_signal(signals_again: bool) -> ExitStatus {
     assert!(matches!(stream.next_but_beats().await, Some(FromWorker::SetSlots(_))));
     assert!(matches!(&stream.reports(1).await[0], Report::Fail(fail) if fail.interrupted));
     stream.finish().await;
+    assert_eq!(soon(lines.recv()).await.unwrap(), "cronoq: handlers do not end: tasks [1001]");
     assert_eq!(soon(lines.recv()).await.unwrap(), "drained");
     if signals_again {
         program.terminate();
