@@ -177,6 +177,17 @@ def test_undecodable_signal_is_kept_only_if_an_earlier_attempt_may_have_used_it(
     )
 
 
+def test_failed_wait_is_forgotten_although_a_new_step_ran_on_the_way_to_it():
+    """EN-169: as the guard of `changed` does after a deploy."""
+    world = start()
+    world.suspend(receive(timeout=SECOND))
+    world.advance(2 * SECOND)
+    world.record("guard")
+    world.give_up(waits=["go"])
+
+    assert forgotten(world.redrive()) == ["go"]
+
+
 def test_marker_of_the_last_release_folds_as_it_did():
     """EN-169."""
     rows = [

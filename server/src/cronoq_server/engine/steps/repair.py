@@ -393,19 +393,19 @@ def _unhandled(journal: Fold, calls: dict[Key, JournalEntry], end: StatusChanged
         return set()
     reported = end.journal.unhandled or _inferred(calls.values(), end.message)
     steps, waits = set(reported.steps), set(reported.waits)
-    candidates, unseen = [], []
+    candidates, unseen = list[Key](), list[Key]()
     for key, entry in calls.items():
         name = _name_of(entry)
         if entry.state in _FAILURES:
             is_candidate = name in (waits if entry.kind in WAITS else steps)
         else:
             is_candidate = bool(entry.signal_row) and name == reported.signal
-            # No attempt has had its value, whatever the last one recorded on its way there.
-            if is_candidate and end.journal.unhandled and _is_first_reader(calls, entry, end):
-                unseen.append(key)
-                continue
-        if is_candidate:
-            candidates.append(key)
+        if not is_candidate:
+            continue
+        # Only the last run has seen this outcome, whatever it recorded on its way to the wait.
+        is_reported = entry.kind in WAITS and end.journal.unhandled is not None
+        is_unseen = is_reported and _is_first_reader(calls, entry, end)
+        (unseen if is_unseen else candidates).append(key)
     # An earlier attempt may have acted on a failure that the last one did not get past.
     latest = _latest(journal, calls)
     unfollowed = [key for key in candidates if not _is_followed(journal, key, latest)]
