@@ -104,7 +104,8 @@ def test_stores_import_only_values_of_the_engine(source: Path) -> None:
 @pytest.mark.parametrize("package", ["api", "runtime"])
 def test_packages_above_the_stores_know_only_their_protocol(package: str) -> None:
     """Which store it is, nobody knows but the composition root."""
-    common = {f"cronoq_server.stores.{name}" for name in ("base", "deletion_budget", "forks")}
+    neutral = ("base", "deletion_budget", "forks", "threads")
+    common = {f"cronoq_server.stores.{name}" for name in neutral}
     for source in sorted((SERVER / package).rglob("*.py")):
         imported = set(imports_of(source, f"cronoq_server.{package}"))
         of_stores = {name for name in imported if name.startswith("cronoq_server.stores")}
