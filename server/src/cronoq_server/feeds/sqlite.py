@@ -151,6 +151,8 @@ class SqliteVolumes:
         except (OSError, *SQLITE_ERRORS) as error:
             self._suspects_damage |= _shows_damage(error)
             raise Unavailable(f"{self._directory}: {error}") from error
+        finally:
+            del running  # its error's traceback leads here
 
     # In the thread
 

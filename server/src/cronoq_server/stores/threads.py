@@ -19,16 +19,8 @@ def in_thread(work: Callable[[], T], pool: Executor | None = None) -> asyncio.Fu
         Unavailable: No thread could be started, and the work will not run.
     """
     result: Future[T] = Future()
-
-    def run() -> None:
-        if result.set_running_or_notify_cancel():
-            try:
-                result.set_result(work())
-            except BaseException as error:  # noqa: BLE001 - raised in the caller
-                result.set_exception(error)
-
     try:
-        asyncio.get_running_loop().run_in_executor(pool, run)
+        asyncio.get_running_loop().run_in_executor(pool, _run, work, [result])
     except RuntimeError as error:
         # The pool has queued it already, so one of its other threads may have begun.
         if result.cancel():
@@ -42,4 +34,18 @@ async def in_thread_if_possible(work: Callable[[], T]) -> T:
         running = in_thread(work)
     except Unavailable:
         return work()
-    return await running
+    try:
+        return await running
+    finally:
+        del running  # see `_run`
+
+
+def _run(work: Callable[[], T], results: list[Future[T]]) -> None:
+    """Lets go of the future, which would form a cycle with its error and so hold payloads."""
+    if results[0].set_running_or_notify_cancel():
+        try:
+            value = work()
+        except BaseException as error:  # noqa: BLE001 - raised in the caller
+            results.pop().set_exception(error)
+        else:
+            results.pop().set_result(value)
