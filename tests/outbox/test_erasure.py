@@ -348,9 +348,10 @@ async def test_the_parents_of_other_customers_rows_are_kept_and_named(shop, caps
         }
         assert (await shop.count(), await shop.count("refused")) == (3, 1)
         assert await client.retry_outbox("shop", ["acme-1"]) == 1
-        for index, key in enumerate(("filler", "acme-1", "other-1", "other-2", "other-3")):
-            await shop.drained(left=4 - index)
-            await client.cancel(key)
+        await client.cancel("filler")
+        for left in reversed(range(4)):  # The relay may have read past the row that is retried.
+            await shop.drained(left=left)
+            await client.cancel((await task_keys(client))[-1])
         await me.ask("erase", "--tenant", "acme", "--yes")
         assert (me.code, await task_keys(client)) == (0, ["filler", *list(rows)[2:]])
 
