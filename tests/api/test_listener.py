@@ -147,6 +147,18 @@ async def test_a_burst_of_calls_is_answered(listener: Listener) -> None:
         assert {await call.code() for call in calls} == {grpc.StatusCode.OK}
 
 
+@pytest.mark.parametrize("closes", [False, True])
+async def test_a_health_watch_reports_the_end_of_leadership(listener: Listener, closes) -> None:
+    """It then ends by itself, so that a stop does not wait for it."""
+    await listener.lead()
+    async with grpc.aio.insecure_channel(str(listener.address)) as channel:
+        watch = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest())
+        assert (await watch.read()).status == health_pb2.HealthCheckResponse.SERVING
+        await (listener.close(5) if closes else listener.stand_by())
+        assert (await watch.read()).status == health_pb2.HealthCheckResponse.NOT_SERVING
+        assert await watch.code() == grpc.StatusCode.OK
+
+
 async def test_roles_change_on_one_port(listener: Listener) -> None:
     """The port is served through every change of role, and says which role it is."""
     for role, status in (

@@ -53,6 +53,7 @@ TESTING = "cronoq.v1.Testing"
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
+SERVICE_UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 log = SafeLogger(__name__)
 
@@ -105,7 +106,7 @@ class Listener:
         self._handlers = handlers
         self._held = hold(address)
         self._server: grpc.aio.Server | None = None
-        self._arrivals = _Arrivals()
+        self._arrivals, self._checks = _Arrivals(), Checks(())
         self._is_leading = False
         self._metadata: tuple[tuple[str, str], ...] = ()
 
@@ -126,6 +127,7 @@ class Listener:
         """Takes no calls any more; those that run get `grace_s` seconds to end."""
         server, self._server = self._server, None
         if server is not None:
+            self._checks.end_watches()
             await _stop(server, self._arrivals, grace_s)
         for keeper in self._held:
             keeper.close()
@@ -150,7 +152,9 @@ class Listener:
                 cause = OSError("gRPC refuses the certificate or key, or the port was just taken")
             raise AddressInUse(self.address, cause) from error
         await server.start()
+        self._checks.end_watches()
         self._server, self._arrivals, self._is_leading = server, arrivals, leading
+        self._checks = checks
         log.info(
             "listening on %s as %s",
             self.address,
@@ -248,6 +252,23 @@ class Checks(health.aio.HealthServicer):  # type: ignore[misc]  # it has no type
     def __init__(self, metadata: tuple[tuple[str, str], ...]) -> None:
         super().__init__()
         self._metadata = metadata
+        self._stopping = asyncio.Event()
+
+    def end_watches(self) -> None:
+        """Tells watchers that this server stops serving. Left open, they would delay its stop."""
+        self._stopping.set()
+
+    async def Watch(  # noqa: N802 - gRPC's name
+        self,
+        request: health_pb2.HealthCheckRequest,
+        context: grpc.aio.ServicerContext[Any, Any],
+    ) -> None:
+        """Each role has a gRPC server of its own, so watchers reconnect to see the next one."""
+        status = self._server_status.get(request.service, SERVICE_UNKNOWN)
+        await context.write(health_pb2.HealthCheckResponse(status=status))
+        await self._stopping.wait()
+        if status == SERVING:
+            await context.write(health_pb2.HealthCheckResponse(status=NOT_SERVING))
 
     async def Check(  # noqa: N802 - gRPC's name
         self,
