@@ -215,6 +215,17 @@ async def test_a_watch_ends_with_any_of_its_streams(cluster: Cluster) -> None:
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
+async def test_the_deadline_of_a_watch_is_not_blamed_on_a_shard(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only calls that have an answer leave time for its way back."""
+    monkeypatch.setattr("cronoq_server.api.shards.remote.WAY_BACK_S", 10)
+    watch = cluster.edges["cpu"].tasks.WatchBatches(tasks_pb2.WatchRequest(), timeout=0.3)
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await watch.read()
+    assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+
+
 async def test_a_silent_shard_is_watched_again(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -129,7 +129,9 @@ class RemoteShard:
     ) -> AsyncGenerator[Any, None]:
         """Makes one call with a stream of responses; see `send`."""
         path, response = METHODS[method]
-        need, timeout_s = needs.of_request(request), self._timeout(extra_s)
+        need = needs.of_request(request)
+        # The caller's deadline ends an endless stream; an earlier one would look like a lost shard.
+        timeout_s = None if extra_s is None else self._timeout(extra_s)
         path += need.suffix
         stream = self._peer.stream(path, request, response, self._metadata(), timeout_s)
         try:
