@@ -24,9 +24,11 @@ from cronoq import (
 from cronoq.client import _stalled_handlers
 from cronoq_server import config
 from cronoq_server._proto import admin_pb2, task_pb2, workers_pb2
+from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.messages import worker_frames
 from cronoq_server.api.services.servers import Servers
 from cronoq_server.engine import model
+from cronoq_server.runtime.refusals import NOT_LEADER, Refused
 from cronoq_server.store_commands import raise_epoch
 from tests.api.conftest import ANY_PORT, serving
 from tests.cli.test_cli import Terminal
@@ -83,6 +85,21 @@ async def test_a_redrive_names_the_children_that_stay_skipped(tmp_path):
                 assert "skipped children" in await bulk_warnings(caller, "charge")
                 (warning,) = (await caller.redrive(parent.id, dry_run=token == "a")).warnings
             assert warning.endswith(f"a redrive of their own: {named}")
+
+
+async def test_a_redrive_says_when_it_could_not_check_the_children(client, monkeypatch):
+    """A server that stops refuses lookups, which does not mean that no child stays skipped."""
+    parent = await client.submit("charge")
+    await client.submit("ship", deps=[parent.id])
+    await parent.cancel()
+
+    async def refuse(*_):
+        raise Refused(NOT_LEADER)
+
+    monkeypatch.setattr(EngineClient, "look_up", refuse)
+    assert "could not be checked" in await bulk_warnings(client, "charge")
+    (warning,) = (await client.redrive(parent.id)).warnings
+    assert "could not be checked" in warning
 
 
 @pytest.mark.parametrize(("length", "rest"), [(10, ""), (11, " and more")])

@@ -27,6 +27,7 @@ from cronoq_server.runtime.refusals import Refused
 
 _Ref = TypeVar("_Ref", bound=TaskRef)
 
+_UNCHECKED = "children could not be checked; skipped ones need a redrive of their own"
 _NAMED_MAX = 10
 _CHILDREN_CHECKED_MAX = 100
 """For each page of a bulk redrive, since each may take a read of the store."""
@@ -56,14 +57,23 @@ async def redrive_warnings(
     others = [e.target for e in before.parents if not e.status and e.target not in parents]
     if gone := _named(await _gone(engine, before.view.spec, others)):
         found.append(f"the outcomes of parents that are not found cannot be read: {gone}")
-    if skipped := await _skipped_descendants(engine, who, before):
-        found.append(f"skipped children need a redrive of their own: {_named(skipped)}")
-    if who.pools is not None and who.tenant is None:  # it sees their ids, but not their statuses
-        hidden = await _with_outcome(engine, who, before.children, ErrorReason.TASK_UNKNOWN)
-        if hidden:
-            found.append(f"children that you cannot see may need a redrive too: {_named(hidden)}")
+    try:
+        found += await _child_warnings(engine, who, before)
+    except Refused:  # as during a stop; the redrive itself has succeeded
+        found.append(_UNCHECKED)
     if rewind is None and done.dropped_signals:
         found.append("if the dropped signal had an id, use a new one: the old one is a duplicate")
+    return found
+
+
+async def _child_warnings(engine: EngineClient, who: Principal, task: TaskDetail) -> list[str]:
+    found = []
+    if skipped := await _skipped_descendants(engine, who, task):
+        found.append(f"skipped children need a redrive of their own: {_named(skipped)}")
+    if who.pools is not None and who.tenant is None:  # it sees their ids, but not their statuses
+        hidden = await _with_outcome(engine, who, task.children, ErrorReason.TASK_UNKNOWN)
+        if hidden:
+            found.append(f"children that you cannot see may need a redrive too: {_named(hidden)}")
     return found
 
 
@@ -72,11 +82,11 @@ async def bulk_warnings(
 ) -> list[str]:
     """The warnings for one page of a bulk call."""
 
-    async def stays_skipped(child: int) -> bool:
+    async def stays_skipped(child: int) -> bool | None:
         try:
             view = await engine.look_up(child, who.pools)
-        except Refused:
-            return False
+        except Refused as refused:
+            return False if refused.refusal.reason is ErrorReason.TASK_UNKNOWN else None
         return (
             view.status == Status.SKIPPED
             and who.tenant in (None, view.spec.tenant)
@@ -84,9 +94,10 @@ async def bulk_warnings(
         )
 
     children = done.ended_children[:_CHILDREN_CHECKED_MAX]
-    if any(await asyncio.gather(*map(stays_skipped, children))):
+    checked = await asyncio.gather(*map(stays_skipped, children))
+    if any(checked):
         return [*done.warnings, "skipped children outside the filter need a redrive of their own"]
-    return list(done.warnings)
+    return [*done.warnings, _UNCHECKED] if None in checked else list(done.warnings)
 
 
 async def _skipped_descendants(engine: EngineClient, who: Principal, task: TaskDetail) -> list[int]:
@@ -120,14 +131,20 @@ async def _with_outcome(
     targets: Sequence[_Ref],
     wanted: Status | ErrorReason,
 ) -> list[_Ref]:
-    """The tasks whose lookup by this caller gives that status or refusal."""
+    """The tasks whose lookup by this caller gives that status or refusal.
+
+    Raises:
+        Refused: A lookup gave no answer about its task.
+    """
     pools, tenant = who.pools, who.tenant
 
     async def outcome(target: TaskRef) -> int | ErrorReason:
         try:
             view = await engine.look_up(target, pools)
         except Refused as refused:
-            return refused.refusal.reason
+            if refused.refusal.reason is not ErrorReason.TASK_UNKNOWN:
+                raise
+            return ErrorReason.TASK_UNKNOWN
         return view.status if tenant in (None, view.spec.tenant) else ErrorReason.TASK_UNKNOWN
 
     outcomes = await asyncio.gather(*map(outcome, targets))
