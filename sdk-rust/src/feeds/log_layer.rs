@@ -2,12 +2,14 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::error::Error;
 use std::fmt::{self, Write as _};
 use std::io;
+use std::iter::successors;
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tracing::field::Field;
+use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::field::RecordFields;
@@ -17,6 +19,9 @@ use tracing_subscriber::layer::{Context, Layer};
 use crate::attempt::Attempt;
 use crate::feeds::log::LogLevel;
 use crate::outage::IS_CAPTURING;
+
+/// An error may be its own source.
+const SOURCES_MAX: usize = 32;
 
 tokio::task_local! {
     /// The attempt whose handler is running.
@@ -194,17 +199,36 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 }
 
 fn text_of(values: &impl RecordFields, is_event: bool) -> String {
-    let (mut message, mut fields) = (String::new(), String::new());
-    values.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+    let mut text = Text { is_event, ..Text::default() };
+    values.record(&mut text);
+    text.message + &text.fields
+}
+
+#[derive(Default)]
+struct Text {
+    is_event: bool,
+    message: String,
+    fields: String,
+}
+
+impl Visit for Text {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         // A value that fails to format leaves what it has written.
         let _ = match field.name() {
-            "message" if is_event => write!(message, "{value:?}"),
+            "message" if self.is_event => write!(self.message, "{value:?}"),
             // Added by the bridge from the `log` crate.
             "log.target" | "log.module_path" | "log.file" | "log.line" => Ok(()),
-            name => write!(fields, " {name}={value:?}"),
+            name => write!(self.fields, " {name}={value:?}"),
         };
-    });
-    message + &fields
+    }
+
+    fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {
+        let mut chain = String::new();
+        for error in successors(Some(value), |&error| error.source()).take(SOURCES_MAX) {
+            let _ = write!(chain, "{}{error}", if chain.is_empty() { "" } else { ": " });
+        }
+        self.record_debug(field, &format_args!("{chain}"));
+    }
 }
 
 #[cfg(test)]
@@ -229,6 +253,32 @@ mod tests {
         };
         let outcome = run_handler(handler, FakeAttempt::default()).await?;
         assert_eq!(outcome.lines, ["read log.offset=7", "sent bytes=1 message=42"]);
+        Ok(())
+    }
+
+    /// The outermost error rarely names the cause.
+    #[tokio::test]
+    async fn the_layer_keeps_the_sources_of_an_error() -> crate::Result<()> {
+        #[derive(Debug)]
+        struct Upload(std::fmt::Error);
+        impl std::fmt::Display for Upload {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("upload")
+            }
+        }
+        impl std::error::Error for Upload {
+            fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+                Some(&self.0)
+            }
+        }
+        let _default =
+            tracing_subscriber::registry().with(super::LogLayer::default()).set_default();
+        let handler = async |_: Attempt, (): ()| {
+            tracing::warn!(error = &Upload(std::fmt::Error) as &dyn std::error::Error, "failed");
+            Ok::<_, HandlerError>(())
+        };
+        let outcome = run_handler(handler, FakeAttempt::default()).await?;
+        assert_eq!(outcome.lines, [format!("failed error=upload: {}", std::fmt::Error)]);
         Ok(())
     }
 }
