@@ -133,6 +133,8 @@ struct State {
     has_parked_calls: bool,
     /// A test driver waits no more for running steps.
     is_replay_overdue: bool,
+    /// The step that may begin although the worker stops; see `delivery::hold_for_stop`.
+    exempt_step: Option<String>,
 }
 
 impl State {
@@ -228,8 +230,8 @@ impl State {
     }
 }
 
-/// Replays the handler if it drops a step that a test driver holds: the hold may have timed it out.
-struct HeldStep<'a>(&'a Journal);
+/// Replays the handler if it drops a step that is being held: the hold may have timed it out.
+pub(crate) struct HeldStep<'a>(pub(crate) &'a Journal);
 
 impl Drop for HeldStep<'_> {
     fn drop(&mut self) {
@@ -424,7 +426,9 @@ impl Journal {
             None => 0,
         };
         let limits = attempt.limits();
-        if limits.is_stopping || (limits.is_replay_due && state.running.is_empty()) {
+        let is_exempt = state.exempt_step.take_if(|name| name == call.name).is_some();
+        if (limits.is_stopping && !is_exempt) || (limits.is_replay_due && state.running.is_empty())
+        {
             return Err(state.decide(Ending::Suspended(proto::Suspend::default()))); // WP-57
         }
         state.entries.changes.note_begun(call.name);
@@ -439,6 +443,19 @@ impl Journal {
             && attempt.limits().is_replay_due
             && !state.entries.has_reached(name)
             && attempt.enclosing_step().is_none()
+    }
+
+    /// Whether a stopping worker has running steps to finish before it hands the task back.
+    pub(crate) fn holds_for_stop(&self, attempt: &impl Owner) -> bool {
+        let state = self.state();
+        !state.running.is_empty()
+            && state.verdict.is_none()
+            && attempt.limits().is_stopping
+            && attempt.enclosing_step().is_none()
+    }
+
+    pub(crate) fn exempt_from_stop(&self, name: &str) {
+        self.state().exempt_step = Some(name.to_owned());
     }
 
     /// Returns when the running steps have ended, or have taken too long.

@@ -8,11 +8,14 @@ use std::time::Duration;
 
 use crate::attempt::Attempt;
 use crate::attempt::running::RunningAttempt;
+use crate::journal::HeldStep;
 use crate::journal::error::JournalError;
 use crate::outage::{Severity, announce};
 
 /// How often a held error checks that the steps it waits for are still being polled.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The same for a step that a stopping worker holds, which may be one of many in a loop.
+const STOP_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Ten minutes. Only time tells a slow reader of a stream of steps from one that has stopped.
 const PATIENT_PROBES: u32 = 2400;
 /// Five seconds.
@@ -136,6 +139,37 @@ async fn until_idle(run: &RunningAttempt, probes: u32) {
                 }
                 _ => (earlier, unanswered) = (probe, 0),
             }
+        }
+    }
+}
+
+/// Holds a step on a stopping worker until the running ones have ended, or lets it run if they
+/// cannot end before it does.
+///
+/// Example: a loop saves each page of a `buffered` stream of fetch steps. Nothing polls the stream
+/// during the loop's body, so the `save` steps run, while the stream's next fetch is held.
+pub(crate) async fn hold_for_stop(run: &RunningAttempt, name: &str) {
+    let held = HeldStep(run.journal());
+    if run.cancelled.run_until_cancelled(are_steps_unpolled(run)).await == Some(true) {
+        run.journal().exempt_from_stop(name);
+    }
+    std::mem::forget(held);
+}
+
+/// False once no step is running; true if the caller's own task holds them without polling them.
+async fn are_steps_unpolled(run: &RunningAttempt) -> bool {
+    let (journal, mut earlier) = (run.journal(), None);
+    loop {
+        let idle = journal.became_idle.notified();
+        if journal.is_idle() {
+            return false;
+        }
+        if tokio::time::timeout(STOP_PROBE_INTERVAL, idle).await.is_err() {
+            let probe = journal.probe_steps().filter(|it| it.is_of_own_task());
+            if probe.zip(earlier).is_some_and(|(now, then)| now.has_same_polls(then)) {
+                return true;
+            }
+            earlier = probe;
         }
     }
 }

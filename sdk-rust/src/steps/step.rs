@@ -9,7 +9,7 @@ use crate::journal::error::JournalError;
 use crate::journal::{Begun, Call, JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, is_name};
 use crate::proto::{self, EntryKind};
 use crate::spec::NewTask;
-use crate::steps::delivery::Held;
+use crate::steps::delivery::{Held, hold_for_stop};
 use crate::steps::options::Step;
 use crate::steps::run::StepRun;
 use crate::transport::convert::write_task;
@@ -54,6 +54,7 @@ impl Attempt {
         if self.run.journal().holds_for_replay(self, &step.name) {
             Box::pin(self.run.journal().await_replay()).await;
         }
+        self.hold_if_stopping(&step.name).await;
         let begun = self.begin_step(&step);
         let is_new = matches!(begun, Ok(Begun::New(_)));
         let running = async {
@@ -115,6 +116,7 @@ impl Attempt {
         if self.run.journal().holds_for_replay(self, &step.name) {
             Box::pin(self.run.journal().await_replay()).await;
         }
+        self.hold_if_stopping(&step.name).await;
         let registering = async {
             let Begun::New(new) = journal.begin_step(self, call, EntryKind::Compensation)? else {
                 return Ok(());
@@ -168,6 +170,7 @@ impl Attempt {
         let step = Step::new(name.as_ref());
         let journal = self.run.journal();
         let before = before.as_ref();
+        self.hold_if_stopping(&step.name).await;
         let is_new = !journal.with_entries(|entries| entries.has_reached(before));
         // WP-89: the answer bypasses the codec.
         let deciding = async {
@@ -202,6 +205,12 @@ impl Attempt {
         before: impl AsRef<str>,
     ) -> Result<bool, JournalError> {
         self.host.runtime().block_on(self.changed(name, before))
+    }
+
+    async fn hold_if_stopping(&self, name: &str) {
+        if self.run.journal().holds_for_stop(self) {
+            Box::pin(hold_for_stop(&self.run, name)).await;
+        }
     }
 
     async fn delivered<T>(&self, result: Result<T, JournalError>) -> Result<T, JournalError> {
