@@ -220,8 +220,7 @@ impl Attempt {
     pub fn wait_cancelled(&self, timeout: Duration) -> bool {
         // The timer must be created inside the runtime, which this thread may not have entered.
         let waiting = async { tokio::time::timeout(timeout, self.cancelled()).await.is_ok() };
-        let runtime = Handle::try_current().unwrap_or_else(|_| self.host.runtime());
-        runtime.block_on(waiting) || self.is_cancelled()
+        self.block_on(waiting) || self.is_cancelled()
     }
 
     /// Reports progress. Updates are coalesced, so only the latest is sent.
@@ -268,7 +267,7 @@ impl Attempt {
 
     /// The same, for handlers that block their thread.
     pub fn output_blocking<T: DeserializeOwned + 'static>(&self, parent: u64) -> Result<T> {
-        block_on(self.output(parent))
+        self.block_on(self.output(parent))
     }
 
     /// Status and output of a parent. A task that depends on others with
@@ -287,7 +286,12 @@ impl Attempt {
 
     /// The same, for handlers that block their thread.
     pub fn parent_result_blocking(&self, parent: u64) -> Result<ParentResult> {
-        block_on(self.parent_result(parent))
+        self.block_on(self.parent_result(parent))
+    }
+
+    /// Threads that a handler has started are outside any runtime.
+    fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        Handle::try_current().unwrap_or_else(|_| self.host.runtime()).block_on(work)
     }
 
     pub(crate) fn current_step(&self) -> Option<CurrentStep> {
@@ -396,12 +400,6 @@ impl fmt::Debug for ParentResult {
             .field("status", &self.status)
             .finish_non_exhaustive()
     }
-}
-
-fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = Handle::try_current()
-        .map_err(|error| Error::new(ErrorKind::Closed, "no runtime here").caused_by(error))?;
-    runtime.block_on(work)
 }
 
 fn borrowed(pairs: &std::collections::HashMap<String, String>) -> BTreeMap<&str, &str> {

@@ -57,12 +57,12 @@ impl TestServer {
             })?;
         let found = match (child.stdout.take(), child.stderr.take()) {
             (Some(stdout), Some(stderr)) => endpoint_in(stdout, stderr).await,
-            _ => None,
+            _ => Err(String::new()),
         };
-        let Some(endpoint) = found else {
+        let endpoint = found.map_err(|last_line| {
             end(&mut child);
-            return Err(failed("the server ended without serving"));
-        };
+            failed(format!("the server ended without serving: {last_line}"))
+        })?;
         let mut given = WorkerOptions { endpoint: endpoint.clone(), ..WorkerOptions::default() };
         // A malformed token is no obstacle without authentication.
         let credential =
@@ -135,9 +135,13 @@ fn end(child: &mut Child) {
 async fn endpoint_in(
     stdout: impl Read + Send + 'static,
     stderr: impl Read + Send + 'static,
-) -> Option<String> {
+) -> Result<String, String> {
     let (found, endpoint) = oneshot::channel();
-    std::thread::spawn(move || std::io::copy(&mut BufReader::new(stderr), &mut std::io::sink()));
+    let (ended, last_error) = oneshot::channel();
+    std::thread::spawn(move || {
+        let last = BufReader::new(stderr).split(b'\n').map_while(Result::ok).last();
+        ended.send(String::from_utf8_lossy(&last.unwrap_or_default()).into_owned())
+    });
     std::thread::spawn(move || {
         let mut found = Some(found);
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -149,5 +153,9 @@ async fn endpoint_in(
             }
         }
     });
-    endpoint.await.ok()
+    if let Ok(endpoint) = endpoint.await {
+        return Ok(endpoint);
+    }
+    let last_error = tokio::time::timeout(Duration::from_secs(1), last_error).await;
+    Err(last_error.ok().and_then(Result::ok).unwrap_or_default())
 }

@@ -360,3 +360,74 @@ async fn a_loop_that_outlives_a_suspension_yields_and_runs_to_its_end() {
     assert!(calls.as_mut().now_or_never().is_none());
     tokio::spawn(calls).await.unwrap();
 }
+
+/// The loop's body keeps the stream from being polled, so its steps must run for the others to end.
+#[tokio::test]
+async fn a_stopping_worker_finishes_a_buffered_stream_of_steps() -> cronoq::Result<()> {
+    let Some(bench) = crate::Bench::new().await else { return Ok(()) };
+    let (began, mut fetched) = tokio::sync::mpsc::unbounded_channel();
+    let gate = tokio_util::sync::CancellationToken::new();
+    let opener = gate.clone();
+    let handler = move |attempt: Attempt, (): ()| {
+        let (began, gate) = (began.clone(), gate.clone());
+        async move {
+            let fetch = async |page: u8| {
+                began.send(page).unwrap();
+                gate.cancelled().await;
+                Ok(page)
+            };
+            let pages =
+                (0..8).map(|page| attempt.step(format!("fetch-{page}"), move || fetch(page)));
+            let mut pages = futures_util::stream::iter(pages.collect::<Vec<_>>()).buffered(4);
+            while let Some(page) = pages.next().await {
+                attempt.step(format!("save-{}", page?), async || Ok(())).await?;
+            }
+            Ok::<_, HandlerError>(())
+        }
+    };
+    let endpoint = bench.server.endpoint().to_owned();
+    let options =
+        cronoq::WorkerOptions { endpoint, drain_timeout: 3600 * SECOND, ..Default::default() };
+    let mut worker = cronoq::Worker::new(options)?;
+    worker.handler("pages", handler)?.start()?;
+    let task = bench.client.submit_task(cronoq::TaskSpec::new("pages", ())).await?;
+    for page in 0..4 {
+        assert_eq!(crate::soon(fetched.recv()).await, Some(page));
+    }
+    let release = async {
+        bench.client.workers().await.unwrap(); // Meanwhile, this thread begins the stop.
+        opener.cancel();
+    };
+    crate::soon(async { tokio::join!(worker.stop(), release) }).await;
+
+    let journal = bench.client.detail(&task).await?.entries;
+    assert_eq!(journal.iter().filter(|it| it.name.starts_with("fetch")).count(), 4);
+    assert!(fetched.try_recv().is_err());
+    bench.end().await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_clock_waits_for_a_blocking_step() {
+    let handler = |attempt: Attempt, (): ()| {
+        attempt.step_with_blocking(cronoq::Step::new("resize").timeout(30 * SECOND), || {
+            for _ in 0..10_000 {
+                std::thread::yield_now();
+            }
+            Ok(attempt.is_cancelled())
+        })
+    };
+    let outcome = run_handler_blocking(handler, FakeAttempt::default()).await.unwrap();
+    assert!(!outcome.value::<bool>().unwrap());
+}
+
+#[tokio::test]
+async fn a_handlers_own_thread_reads_the_output_of_a_parent() {
+    let handler = |attempt: Attempt, (): ()| {
+        std::thread::scope(|scope| scope.spawn(|| attempt.output_blocking::<u8>(7)).join().unwrap())
+    };
+    let outputs = [(7, cronoq::Payload::new(42))].into();
+    let outcome =
+        run_handler_blocking(handler, FakeAttempt { outputs, ..Default::default() }).await;
+    assert_eq!(outcome.unwrap().value::<u8>().unwrap(), 42);
+}
