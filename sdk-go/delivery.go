@@ -105,7 +105,7 @@ func (j *journal) raise(ctx context.Context, err error) error {
 	j.awaitSteps(ctx)
 	if errors.Is(err, ErrSuspended) {
 		j.cancelIfUnwindingStalls()
-		if isHandlerGoroutine() && !isInOnceFunc() {
+		if isHandlerGoroutine() && !isInOnceValues() {
 			runtime.Goexit()
 		}
 	}
@@ -159,10 +159,12 @@ func isCalledFrom(function any) bool {
 	return hasCaller(func(frame runtime.Frame) bool { return frame.Function == name })
 }
 
-// isInOnceFunc reports whether sync.OnceValue or its like is a caller. They take Goexit for a panic,
-// and repeat that in every goroutine that calls them.
-func isInOnceFunc() bool {
-	return hasCaller(func(frame runtime.Frame) bool { return strings.HasSuffix(frame.File, "sync/oncefunc.go") })
+// isInOnceValues reports whether sync.OnceValues is a caller. It takes Goexit for a panic, and repeats that
+// in every goroutine that calls it. OnceFunc and OnceValue do too, but may have no way to pass an error on.
+func isInOnceValues() bool {
+	return hasCaller(func(frame runtime.Frame) bool {
+		return strings.HasSuffix(frame.File, "sync/oncefunc.go") && strings.Contains(frame.Function, "OnceValues")
+	})
 }
 
 func hasCaller(matches func(runtime.Frame) bool) bool {

@@ -23,6 +23,14 @@ func TestSuspension_PassesThroughOnceValues(t *testing.T) {
 	}
 }
 
+func TestSuspension_EndsAHandlerInsideOnceFunc(t *testing.T) {
+	tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		sync.OnceFunc(func() { _, _ = Sleep(ctx, "nap", time.Hour).Get() })()
+		t.Error("the handler went on past an open wait")
+		return nil
+	})
+}
+
 func TestTryHandler_SeesAContextThatHasEndedAlready(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()

@@ -13,7 +13,8 @@ import (
 )
 
 // ErrSuspended means that the attempt has ended and its task continues in a later one. Only goroutines
-// that a handler started see it: the handler's own goroutine exits instead, running its deferred calls.
+// that a handler started see it, and functions inside [sync.OnceValues]: otherwise the handler's own
+// goroutine exits, running its deferred calls.
 var ErrSuspended = top("the attempt is suspended")
 
 // StepFailedError is the recorded result of a step whose function returned [Permanent] or used up its
