@@ -11,6 +11,7 @@ import threading
 import time
 from logging.handlers import MemoryHandler, QueueListener
 
+import pytest
 from scripted_server import PATIENCE_S, make_lease
 
 import cronoq.attempt
@@ -95,7 +96,8 @@ async def test_emit_drops_the_oldest_chunks_when_the_server_reads_none(server, m
     assert blocks[-1].first + blocks[-1].count == 101
 
 
-async def test_capturing_keeps_the_redaction_of_other_handlers(monkeypatch):
+@pytest.mark.parametrize("own", [logging.Formatter, type("InUtc", (logging.Formatter,), {})])
+async def test_capturing_keeps_the_redaction_of_other_handlers(monkeypatch, own):
     """A traceback is not cached for them, and an event of structlog passes its formatter."""
     monkeypatch.setattr(LogHandler, "is_used", False)
 
@@ -111,7 +113,7 @@ async def test_capturing_keeps_the_redaction_of_other_handlers(monkeypatch):
     logger, printing = logging.getLogger("redacted"), logging.StreamHandler(io.StringIO())
     printing.setFormatter(Redacting())
     capturing = LogHandler()
-    capturing.setFormatter(logging.Formatter("%(name)s: %(message)s"))  # as basicConfig does
+    capturing.setFormatter(own("%(name)s: %(message)s"))  # as basicConfig does
     monkeypatch.setattr(logger, "handlers", [capturing, printing])
 
     async def handler():

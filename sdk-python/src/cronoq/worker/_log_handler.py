@@ -131,8 +131,9 @@ class LogHandler(logging.Handler):
 
     def format(self, record: logging.LogRecord) -> str:
         """Leaves the record as it is, since other formatters would reuse its cached traceback."""
-        is_plain = self.formatter is None or type(self.formatter) is logging.Formatter
-        if is_plain and isinstance(record.msg, dict) and hasattr(record, "_logger"):
+        if isinstance(record.msg, dict) and hasattr(record, "_logger"):
+            if hasattr(self.formatter, "wrap_for_formatter"):
+                return _COLORS.sub("", super().format(copy.copy(record)))
             text, record = _structlog_text(record, record.msg), copy.copy(record)
             record.msg, record.args, record.exc_info, record.exc_text = text, (), None, None
         return super().format(copy.copy(record) if record.exc_info else record)
