@@ -1,14 +1,16 @@
 /** The monotonic clock, in milliseconds, and abortable sleeps. */
 
-import { setImmediate } from "node:timers/promises";
+import { scheduler } from "node:timers/promises";
 
 import { addAbortCallback, removeAbortCallback } from "./abort.js";
 
 // Longer times than this overflow a timer.
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
-/** Waits for the next turn of the event loop. Kept at the import, since fake timers replace the export. */
-export const nextTurn: () => Promise<void> = setImmediate;
+/** Waits for the next turn of the event loop. Fake timers replace `setImmediate`, but not the scheduler's. */
+export function nextTurn(): Promise<void> {
+  return scheduler.yield();
+}
 
 /** Returns the monotonic time in milliseconds. */
 export function monotonicMs(): number {
