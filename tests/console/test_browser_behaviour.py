@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from playwright.async_api import Browser, Route, expect
 
 from cronoq import Client
@@ -109,11 +110,19 @@ async def test_a_name_that_was_not_edited_is_kept(visit) -> None:
         assert "kind=a%0Ab+" in tab.page.url
 
 
-async def test_two_values_of_a_tag_allow_no_bulk_change(visit) -> None:
-    """Its body could hold only the last."""
+@pytest.mark.parametrize("search", ["tag=a=1&tag=a=2", "tag=a"])
+async def test_a_tag_with_two_values_or_none_allows_no_bulk_change(visit, search) -> None:
+    """Its body could hold only the last, or an empty one."""
     tab = await visit()
-    await tab.go("tasks?tag=a=1&tag=a=2", "Tasks")
+    await tab.go(f"tasks?{search}", "Tasks")
     assert await tab.page.get_by_role("button", name="Delete all").is_disabled()
+
+
+async def test_an_offset_in_the_address_needs_no_escape(visit) -> None:
+    """Its plus sign is no space."""
+    tab = await visit()
+    async with tab.page.expect_request(re.compile("ended_since_unix_ns=1798761600000000000")):
+        await tab.go("tasks?since=2027-01-01T02:00:00+02:00", "Tasks")
 
 
 async def test_a_hidden_tab_does_not_repeat_a_failed_read(visit) -> None:

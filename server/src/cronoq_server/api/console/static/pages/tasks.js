@@ -56,6 +56,8 @@ function IdMatch({ id }) {
 
 export function Tasks({ who, shards, hasOutboxes, values }) {
   const given = Object.fromEntries(FIELDS.map((field) => [field, values.getAll(field).filter(Boolean)]));
+  // In an address, the plus sign of a typed offset stands for a space.
+  for (const field of Object.keys(TIMES)) given[field] = given[field].map((text) => text.replace(/^(\S+T[\d:.]+) (\d\d:?\d\d)$/, "$1+$2"));
   const after = values.get("after");
   const [listing, filter] = requests(given);
   const [livePage, error, listAgain] = useTasks({ ...listing, after, newest_first: true, payload_previews: true }, LIMIT, after ? 0 : 3000, shards.length > 1);
@@ -68,8 +70,8 @@ export function Tasks({ who, shards, hasOutboxes, values }) {
   const chips = active.filter(([field]) => field !== "status" || !tabOf(given.status));
   // Bulk changes wait until the filter in effect is the one on the screen. They cannot filter by starter.
   const unknown = [...values.keys()].filter((name) => name !== "after" && !FIELDS.includes(name));
-  // The listing refuses two values of one tag; a bulk call's body would hold only the last.
-  const losesTag = Object.keys(filter.tags).length < new Set(given.tag).size;
+  // The listing refuses a tag with two values or none; a bulk call's body would hold the last, or an empty one.
+  const losesTag = Object.keys(filter.tags).length < new Set(given.tag).size || given.tag.some((one) => !one.includes("="));
   const [isEdited, setEdited] = useState(false);
   useLayoutEffect(() => setEdited(false), [to.tasks(given)]);
   useTitle(...active.map(([, text]) => text), "Tasks");
