@@ -115,3 +115,5 @@ class SqliteRows:
             return running.result()
         except (OSError, *SQLITE_ERRORS) as error:
             raise Unavailable(f"{self._path}: {error}") from error
+        finally:
+            del running  # It would form a cycle with its error.
