@@ -452,7 +452,7 @@ def _change_all(
         if counts["refused"]:
             found += f", of which {counts['refused']} would be refused"
         if counts["repeated_steps"]:
-            found += f", and {counted(counts['repeated_steps'], 'finished step')} would run again"
+            found += f", and {_repeated(counts['repeated_steps'])}"
         if not (sys.stdin and sys.stdin.isatty()):
             output.error(f"{found}; pass --yes to continue")
             raise typer.Exit(WRONG)
@@ -470,7 +470,7 @@ def _change_all(
     else:
         output.say(f"{counts['changed']} of {matched} {word}")
     if counts["repeated_steps"]:
-        output.say(f"{counted(counts['repeated_steps'], 'finished step')} would run again")
+        output.say(_repeated(counts["repeated_steps"]))
     if refused:
         output.say(f"{refused} refused; {refusal}")
     if skipped:
@@ -581,3 +581,7 @@ async def all_pages(
         output.warn(f"{counted(left, 'task')} left, as more match than were counted; run it again")
     output.is_incomplete = bool(missing or left)
     return counts, missing, max(filter(None, ends), default=None)
+
+
+def _repeated(steps: int) -> str:
+    return f"{counted(steps, 'finished step')} would run again (a subtask counts as one)"

@@ -156,7 +156,7 @@ export function Bulk({ filter, listing, description, disabled, done }) {
       ${job?.counting && !isReschedule && job.refused > 0 && html`<p class="note warn">${count(job.refused)} of them cannot be ${job.action === "retry" ? "redriven this way" : `${past}: ${left}`}.</p>`}
       ${job?.action === "cancel" && !job.counting && !job.busy && job.matched < job.total && (job.stopped || job.error) && html`<p class="note">Matching tasks that waited for the cancelled ones go on in 30 seconds.</p>`}
       ${job?.surplus > 0 && html`<p class="note warn">${counted(job.surplus, "task")} left, as more match than were counted. Close this and count again.</p>`}
-      ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again.</p>`}
+      ${job?.repeated > 0 && html`<p class="note warn">${counted(job.repeated, "finished step")} will run again. A subtask counts as one.</p>`}
       ${(job?.how.from_entry || job?.how.from_start) && html`<p class="note warn">Interrupted steps and skipped compensations are not counted. Such a step may take effect twice, and forgotten compensations never run, so undo their steps yourself. Redrive failed compensations first: they cannot be redriven once they are forgotten.</p>`}
       ${[...job?.warnings ?? []].map((text) => html`<p class="note warn">Warning: ${text}.</p>`)}
       ${job?.skipped > 0 && html`<p class="note">${counted(job.skipped, "subtask")} skipped: a subtask returns with its starter, or from its own page unless a redrive has forgotten it. Compensations do not return with their starter: select their rows.</p>`}
