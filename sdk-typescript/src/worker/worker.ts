@@ -210,7 +210,11 @@ export class Worker implements AsyncDisposable {
     await workerRun.until(() => this.#isPrepared && workerRun.session.isServing, options.signal);
   }
 
-  /** Takes no more work, lets handlers finish, reports, disconnects. May be called again. */
+  /**
+   * Takes no more work, lets handlers finish, reports, disconnects. May be called again.
+   *
+   * A handler or hook that stops its own worker must not await this, or it waits for itself.
+   */
   async stop(options: StopOptions = {}): Promise<void> {
     // `process.on("SIGTERM", worker.stop.bind(worker))` passes the signal's name.
     if (typeof options !== "string") {
