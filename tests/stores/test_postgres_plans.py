@@ -177,6 +177,26 @@ async def test_a_look_up_handles_few_rows(place: PostgresPlace, name: str) -> No
         assert explained.read_whole == set()
 
 
+async def test_the_superseded_changes_of_a_task_are_skipped(place: PostgresPlace) -> None:
+    """Older versions kept them all, and a long transaction still does."""
+    store = place.open_with()
+    leadership = await lead(store)
+    await store.commit(leadership, batch(1, *map(inserted, range(1, 6))))
+    last = [changed(n, Status.RETRYING, attempt=n) for n in (1, 2, 4)]
+    await store.commit(leadership, batch(2, *last))
+    await place.execute(
+        "INSERT INTO cronoq_changes SELECT segment, id, -n, '' "
+        "FROM cronoq_changes, generate_series(1, 2000) n WHERE id > 1"
+    )
+    async with explaining(place) as explained:
+        await reads.live_pieces(explained, store._segments, [1, 2, 3, 4])
+        found, _ = await reads.live(explained, store._segments, [1, 2, 3, 4])
+        assert [task.change for task in found] == [*last[:2], None, last[2]]
+        assert explained.rows < ROWS_MAX
+        measured = await sizes.of_tasks(explained, store._segments, [1, 2])
+        assert measured[1] < 1000 < 1_000_000 <= measured[2]
+
+
 @pytest.mark.parametrize("number", [600, 601, 890])
 async def test_whether_a_segment_can_be_dropped_is_one_look_at_its_index(
     place: PostgresPlace, number: int

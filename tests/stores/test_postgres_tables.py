@@ -291,3 +291,17 @@ async def test_a_read_finds_tasks_that_move_meanwhile(
         method = partialmethod(overtaken, getattr(asyncpg.Connection, name))
         monkeypatch.setattr(asyncpg.Connection, name, method)
     assert await READS[read](store) == expected
+
+
+async def test_a_long_lived_task_deletes_its_superseded_changes(place: PostgresPlace) -> None:
+    """It keeps the last, and a short-lived neighbour keeps all."""
+    store = await place.open()
+    leadership = await lead(store)
+    await store.commit(leadership, batch(1, inserted(1), inserted(2)))
+    for attempt in range(1, 49):
+        changes = [changed(1, Status.RETRYING, attempt=attempt)]
+        if attempt <= 3:
+            changes.append(changed(2, Status.RETRYING, attempt=attempt))
+        await store.commit(leadership, batch(attempt + 1, *changes))
+    counts = "SELECT id, count(*), max(position) FROM cronoq_changes GROUP BY id ORDER BY id"
+    assert await place.select(counts) == [(1, 1, 49), (2, 3, 4)]

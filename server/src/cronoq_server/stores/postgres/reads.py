@@ -117,6 +117,16 @@ _NAMED = f"{_IDS} {_END_OR_MOVED}"
 _BY_ID = f"{_NAMED} LEFT {_TASK_OF_END} WHERE {_EXEMPT}"
 """An end whose spec row is missing is found too: its children must learn how it ended."""
 
+_LAST_CHANGE = """CROSS JOIN LATERAL (
+    SELECT id, position, change FROM cronoq_changes WHERE segment = $1 AND id >= w.low AND id {}
+    ORDER BY id DESC, position DESC LIMIT 1
+) c"""
+_LAST_CHANGES = f"""WITH RECURSIVE last AS (
+    SELECT w.low, c.* FROM {ID_RANGES} {_LAST_CHANGE.format("<= w.high")}
+    UNION ALL SELECT w.low, c.* FROM last w {_LAST_CHANGE.format("< w.id")}
+)"""
+"""Skips from one id to the next. DISTINCT ON would read every change of a long-lived task."""
+
 _KEYED = """(
     SELECT k.segment, k.id, p.key FROM unnest({}::integer[], {}::text[]) AS p (segment, key)
     CROSS JOIN LATERAL (
@@ -297,11 +307,7 @@ async def last_changes(
 ) -> dict[int, tuple[int, bytes]]:
     """Position and blob of the last change of those of these (signed) ids that have one."""
     changes = await db.fetch(
-        f"SELECT c.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
-        "SELECT DISTINCT ON (id) id, position, change FROM cronoq_changes WHERE segment = $1 "
-        "AND id BETWEEN w.low AND w.high ORDER BY id DESC, position DESC) c",
-        segment,
-        *id_ranges(numbers),
+        f"{_LAST_CHANGES} SELECT id, position, change FROM last", segment, *id_ranges(numbers)
     )
     starts = await db.fetch(
         "SELECT block, position, changes FROM cronoq_starts WHERE segment = $1 AND block = ANY($2)",
@@ -413,10 +419,8 @@ async def live_pieces(db: Connection, segments: Segments, ids: list[int]) -> lis
     sizes: list[tuple[int, int]] = []
     for segment, some in segments.by_segment(ids).items():
         rows = await db.fetch(
-            f"SELECT c.* FROM {ID_RANGES} CROSS JOIN LATERAL ("
-            "SELECT DISTINCT ON (id) id, octet_length(change) AS size FROM cronoq_changes "
-            "WHERE segment = $1 AND id BETWEEN w.low AND w.high ORDER BY id DESC, position DESC) c "
-            f"WHERE c.size > {LARGE_CHANGE_BYTES}",
+            f"{_LAST_CHANGES} SELECT id, octet_length(change) FROM last "
+            f"WHERE octet_length(change) > {LARGE_CHANGE_BYTES}",
             segment,
             *id_ranges(sorted(signed_list(some))),
         )

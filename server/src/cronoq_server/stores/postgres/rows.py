@@ -34,6 +34,7 @@ from cronoq_server.stores.codec import (
     encode_schedule,
     like_changes,
     signed,
+    signed_list,
     task_row,
     unsigned,
 )
@@ -58,6 +59,13 @@ cheaper to delete row by row."""
 _COPY_MIN = 16
 """For fewer rows a prepared INSERT is faster: COPY takes more round trips."""
 
+_TRIM_EVERY = 16
+"""Each change in every attempt with a multiple of this number deletes some superseded changes of
+its task. Short-lived tasks so leave nothing to vacuum."""
+
+_TRIMMED_MAX = 4 * _TRIM_EVERY
+"""For each such change: more than were added, so that the backlog of an older version shrinks."""
+
 _TASKS = ("segment", *SPEC_COLUMNS, "payload", "change")
 _GROUPS = ("segment", *GROUP_COLUMNS)
 _KEYS = ("segment", "id", "key")
@@ -73,6 +81,7 @@ class Plan:
         begins: The new segment that its tasks begin, its first (unsigned) id, and its keys.
         returned: Ids whose end is taken back: tasks redriven, or ended again after that.
         altered: Blocks of living ids that change.
+        trimmed: By segment, the signed ids whose superseded changes are deleted.
         rows: Tasks in the newest segment afterwards.
         segment_rows: Tasks in a full segment.
         segment_since: When the newest segment got its first task, afterwards.
@@ -106,7 +115,10 @@ class Plan:
         for segment, ids in ledger.segments.by_segment(older).items():
             self._changes(segment, [changed[i] for i in ids])
         self._inserts(inserted, changed)
+        self.trimmed: dict[int, list[int]] = {}
         for segment, live in self._live.items():
+            if old := [c.task_id for c in live if c.attempt and not c.attempt % _TRIM_EVERY]:
+                self.trimmed[segment] = signed_list(old)
             has_starts = segment > ledger.segments.newest or segment in ledger.segments.with_starts
             singles, starts = change_rows(live, batch.position, has_starts=has_starts)
             self.changes += [(segment, *row) for row in singles]
@@ -181,7 +193,7 @@ class Plan:
     def only_appends(self) -> bool:
         """Whether `inserts` and `altered` are all of the batch, and need no check."""
         needs_more = self.begins or self.returned or self.outputs or self._may_duplicate
-        return not (needs_more or self._batch.journal or self._batch.others)
+        return not (needs_more or self.trimmed or self._batch.journal or self._batch.others)
 
     @property
     def _may_duplicate(self) -> bool:
@@ -213,6 +225,8 @@ class Plan:
                     f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({marks})", rows
                 )
         await write_blocks(connection, self.altered)
+        for segment, numbers in self.trimmed.items():
+            await _trim_changes(connection, segment, numbers, self._batch.position)
         for task_id, output in self.outputs.items():
             segment = self._ledger.segments.of(task_id)
             await connection.execute(
@@ -238,6 +252,19 @@ class Plan:
         if missing:
             task_id = min(missing)
             raise Rejected(f"task {task_id} does not exist", "StatusChanged", task_id, "task_id")
+
+
+async def _trim_changes(
+    connection: Connection, segment: int, numbers: list[int], before: int
+) -> None:
+    table = f"cronoq_changes_{segment}"
+    await connection.execute(
+        f"DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT c.ctid "
+        f"FROM unnest($1::text::bigint[]) w (id) CROSS JOIN LATERAL (SELECT ctid FROM {table} "
+        f"WHERE id = w.id AND position < $2 ORDER BY position DESC LIMIT {_TRIMMED_MAX}) c))",
+        id_array(numbers),
+        before,
+    )
 
 
 async def _keep_filter(connection: Connection, ledger: Ledger) -> None:

@@ -9,13 +9,17 @@ from cronoq_server.stores.postgres.ledger import Segments
 from cronoq_server.stores.postgres.reads import places
 from cronoq_server.stores.postgres.session import Connection, id_array
 
-# A group's row counts for its last member. The order rules out the index of positions.
+# A group's row counts for its last member. The order rules out the index of positions. Older
+# versions kept all changes of a task: over a thousand count as a megabyte, without being read.
 ROWS = """SELECT w.id, coalesce((
     SELECT length(spec) + coalesce(length(payload), length(payloads), 0) FROM cronoq_tasks
     WHERE segment = w.segment AND id = w.id
 ), 0) + coalesce((
     SELECT length(change) + coalesce(length(output), 0) FROM cronoq_ends
     WHERE segment = w.segment AND id BETWEEN w.id AND w.id ORDER BY id LIMIT 1
+), 0) + coalesce((
+    SELECT 1000000 FROM cronoq_changes WHERE segment = w.segment AND id = w.id
+    ORDER BY position OFFSET 1000 LIMIT 1
 ), 0) FROM unnest($1::integer[], $2::bigint[]) AS w (segment, id)"""
 
 JOURNALS = (
@@ -25,7 +29,7 @@ JOURNALS = (
 
 
 async def of_rows(db: Connection, segments: list[int], numbers: list[int]) -> Counter[int]:
-    """The bytes of each task's spec, payload, end and output; the lists are parallel."""
+    """The bytes of each task's rows, except for its journal; the lists are parallel."""
     rows = await db.fetch(ROWS, segments, numbers) if numbers else ()
     return Counter(dict(map(tuple, rows)))
 
