@@ -28,8 +28,8 @@ pub struct RetryPolicy {
     pub multiplier: f64,
     /// Upper bound.
     pub max_backoff: Duration,
-    /// `true`, the default, takes the pool's setting: the delay is drawn from [0, backoff] unless the
-    /// pool has jitter turned off. `false` turns it off for this task.
+    /// `true`, the default, takes the kind's setting, or else the pool's: the delay is drawn from
+    /// [0, backoff] unless that has jitter turned off. `false` turns it off for this task.
     pub jitter: bool,
 }
 

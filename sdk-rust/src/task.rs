@@ -91,7 +91,8 @@ pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
     type Output: Serialize + DeserializeOwned + Send + Sync + 'static;
 
     /// The options of every task of this kind; its kind and payload are ignored. With none but the
-    /// pool, the tasks get those that the kind's workers have declared.
+    /// pool, the tasks get those that the kind's workers have declared. A sequence is no part of
+    /// them: give it to each task with [`TypedSpec::sequence`].
     #[must_use]
     fn defaults() -> TaskSpec {
         TaskSpec::default()

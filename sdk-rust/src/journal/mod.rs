@@ -133,8 +133,6 @@ struct State {
     has_parked_calls: bool,
     /// A test driver waits no more for running steps.
     is_replay_overdue: bool,
-    /// The step that may begin although the worker stops; see `delivery::hold_for_stop`.
-    exempt_step: Option<String>,
 }
 
 impl State {
@@ -426,9 +424,8 @@ impl Journal {
             None => 0,
         };
         let limits = attempt.limits();
-        let is_exempt = state.exempt_step.take_if(|name| name == call.name).is_some();
-        if (limits.is_stopping && !is_exempt) || (limits.is_replay_due && state.running.is_empty())
-        {
+        // While others run, the caller has held this step for as long as it could.
+        if (limits.is_stopping || limits.is_replay_due) && state.running.is_empty() {
             return Err(state.decide(Ending::Suspended(proto::Suspend::default()))); // WP-57
         }
         state.entries.changes.note_begun(call.name);
@@ -452,10 +449,6 @@ impl Journal {
             && state.verdict.is_none()
             && attempt.limits().is_stopping
             && attempt.enclosing_step().is_none()
-    }
-
-    pub(crate) fn exempt_from_stop(&self, name: &str) {
-        self.state().exempt_step = Some(name.to_owned());
     }
 
     /// Returns when the running steps have ended, or have taken too long.
@@ -494,6 +487,15 @@ impl Journal {
 
     pub(crate) fn note_poll(&self, name: &str, waker: &Waker) {
         self.state().running.note_poll(name, waker);
+    }
+
+    pub(crate) fn is_called_from_spawned_task(&self) -> bool {
+        self.state().running.is_other_than_handler()
+    }
+
+    /// See [`RunningSteps::wake_all`].
+    pub(crate) fn wake_steps(&self) -> Option<u64> {
+        self.state().running.wake_all()
     }
 
     /// See [`RunningSteps::probe`].

@@ -94,10 +94,21 @@ impl RunningSteps {
     }
 
     pub(crate) fn note_handler_poll(&mut self) {
-        if !self.is_empty() {
-            self.handler = Some(Poller::current());
-            self.handler_polls += 1;
+        self.handler = Some(Poller::current());
+        self.handler_polls += u64::from(!self.is_empty());
+    }
+
+    /// Whether the caller is a tokio task, and not known to be the handler's.
+    pub(crate) fn is_other_than_handler(&self) -> bool {
+        tokio::task::try_id().is_some_and(|id| self.handler != Some(Poller::Task(id)))
+    }
+
+    /// Wakes the steps, and returns their count of polls so far; `None` if one is a blocking step.
+    pub(crate) fn wake_all(&self) -> Option<u64> {
+        for step in self.by_name.values() {
+            step.polled_by.as_ref()?.1.wake_by_ref();
         }
+        Some(self.polls)
     }
 
     /// If the caller's task and the handler's hold every step, wakes the steps. A count of polls that

@@ -16,6 +16,8 @@ use crate::outage::{Severity, announce};
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// The same for a step that a stopping worker holds, which may be one of many in a loop.
 const STOP_PROBE_INTERVAL: Duration = Duration::from_millis(10);
+/// Lets tasks on other threads begin their steps, which the handler would abort at the error.
+const SIBLING_GRACE: Duration = Duration::from_millis(2);
 /// Ten minutes. Only time tells a slow reader of a stream of steps from one that has stopped.
 const PATIENT_PROBES: u32 = 2400;
 /// Five seconds.
@@ -27,9 +29,10 @@ const LOOP_WARNING: &str = "its handler keeps calling steps or waits after the e
 pub(crate) struct Held<'a> {
     attempt: &'a Attempt,
     error: JournalError,
-    /// The step, if the error is its recorded failure, and whether this attempt recorded that.
+    /// The step, if the error is its recorded failure, and whether this attempt has recorded that
+    /// or held it for other steps.
     step: Option<(&'a str, bool)>,
-    /// The journal's count of delivered errors when this one arose.
+    /// The journal's count of delivered errors before this one arose.
     deliveries: u64,
 }
 
@@ -38,13 +41,15 @@ impl<'a> Held<'a> {
         Self { attempt, error, step: None, deliveries: attempt.run.journal().deliveries() }
     }
 
-    /// Marks the error as the result of a step.
-    pub(crate) fn of_step(mut self, name: &'a str, is_new: bool) -> Self {
+    /// Marks the error as the result of a step that began after so many deliveries. A later count
+    /// could include an error that the step's end has just released on another thread.
+    pub(crate) fn of_step(mut self, name: &'a str, is_new: bool, deliveries: u64) -> Self {
+        self.deliveries = deliveries;
         self.step = self.error.is_recorded().then_some((name, is_new));
         self
     }
 
-    pub(crate) async fn deliver(self) -> JournalError {
+    pub(crate) async fn deliver(mut self) -> JournalError {
         let run = &self.attempt.run;
         if run.journal().is_looping() {
             // Nothing below yields inside a step, or once a suspended handler was dropped.
@@ -56,6 +61,12 @@ impl<'a> Held<'a> {
         } else if self.attempt.current_step().is_none() {
             // A replayed failure is ready at once, before the branches after it have begun.
             tokio::task::yield_now().await;
+            if self.step.is_some() && run.journal().is_called_from_spawned_task() {
+                tokio::time::sleep(SIBLING_GRACE).await;
+            }
+            if let Some((_, is_delayed)) = &mut self.step {
+                *is_delayed |= !run.journal().is_idle();
+            }
             run.cancelled.run_until_cancelled(until_idle(run, 1)).await;
         }
         self.release()
@@ -104,9 +115,9 @@ impl Drop for Held<'_> {
     /// the failure. Being dropped for the error of another branch is no such case.
     fn drop(&mut self) {
         let journal = self.attempt.run.journal();
-        let Some((name, is_new)) = self.step else { return };
+        let Some((name, is_delayed)) = self.step else { return };
         journal.ledger().deliver_step(name);
-        if journal.deliveries() == self.deliveries && (is_new || !journal.is_idle()) {
+        if journal.deliveries() == self.deliveries && is_delayed {
             journal.note_dropped(name);
         }
     }
@@ -148,28 +159,26 @@ async fn until_idle(run: &RunningAttempt, probes: u32) {
 ///
 /// Example: a loop saves each page of a `buffered` stream of fetch steps. Nothing polls the stream
 /// during the loop's body, so the `save` steps run, while the stream's next fetch is held.
-pub(crate) async fn hold_for_stop(run: &RunningAttempt, name: &str) {
+pub(crate) async fn hold_for_stop(run: &RunningAttempt) {
     let held = HeldStep(run.journal());
-    if run.cancelled.run_until_cancelled(are_steps_unpolled(run)).await == Some(true) {
-        run.journal().exempt_from_stop(name);
-    }
+    run.cancelled.run_until_cancelled(until_idle_or_unpolled(run)).await;
     std::mem::forget(held);
 }
 
-/// False once no step is running; true if the caller's own task holds them without polling them.
-async fn are_steps_unpolled(run: &RunningAttempt) -> bool {
+/// Unlike [`until_idle`], it may take a busy task for a stalled one: that only costs another step.
+async fn until_idle_or_unpolled(run: &RunningAttempt) {
     let (journal, mut earlier) = (run.journal(), None);
     loop {
         let idle = journal.became_idle.notified();
         if journal.is_idle() {
-            return false;
+            return;
         }
         if tokio::time::timeout(STOP_PROBE_INTERVAL, idle).await.is_err() {
-            let probe = journal.probe_steps().filter(|it| it.is_of_own_task());
-            if probe.zip(earlier).is_some_and(|(now, then)| now.has_same_polls(then)) {
-                return true;
+            let polls = journal.wake_steps();
+            if polls.is_some() && polls == earlier {
+                return;
             }
-            earlier = probe;
+            earlier = polls;
         }
     }
 }

@@ -54,7 +54,8 @@ impl Attempt {
         if self.run.journal().holds_for_replay(self, &step.name) {
             Box::pin(self.run.journal().await_replay()).await;
         }
-        self.hold_if_stopping(&step.name).await;
+        self.hold_if_stopping().await;
+        let deliveries = self.run.journal().deliveries();
         let begun = self.begin_step(&step);
         let is_new = matches!(begun, Ok(Begun::New(_)));
         let running = async {
@@ -68,7 +69,7 @@ impl Attempt {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        Err(Held::new(self, error).of_step(&step.name, is_new).deliver().await)
+        Err(Held::new(self, error).of_step(&step.name, is_new, deliveries).deliver().await)
     }
 
     /// [`step`](Self::step) for handlers that block their thread.
@@ -91,11 +92,17 @@ impl Attempt {
         if self.run.journal().holds_for_replay(self, &step.name) {
             self.host.runtime().block_on(self.run.journal().await_replay());
         }
+        if self.run.journal().holds_for_stop(self) {
+            self.host.runtime().block_on(hold_for_stop(&self.run));
+        }
+        let deliveries = self.run.journal().deliveries();
         let result = self.begin_step(&step).and_then(|begun| match begun {
             Begun::Recorded(entry) => self.replay(*entry),
             Begun::New(new) => StepRun::new(self, &step, new).call_blocking(function),
         });
-        result.map_err(|error| Held::new(self, error).of_step(&step.name, false).deliver_blocking())
+        result.map_err(|error| {
+            Held::new(self, error).of_step(&step.name, false, deliveries).deliver_blocking()
+        })
     }
 
     /// Registers a subtask that runs if this task does not succeed: if it fails, uses up its
@@ -116,7 +123,7 @@ impl Attempt {
         if self.run.journal().holds_for_replay(self, &step.name) {
             Box::pin(self.run.journal().await_replay()).await;
         }
-        self.hold_if_stopping(&step.name).await;
+        self.hold_if_stopping().await;
         let registering = async {
             let Begun::New(new) = journal.begin_step(self, call, EntryKind::Compensation)? else {
                 return Ok(());
@@ -170,7 +177,7 @@ impl Attempt {
         let step = Step::new(name.as_ref());
         let journal = self.run.journal();
         let before = before.as_ref();
-        self.hold_if_stopping(&step.name).await;
+        self.hold_if_stopping().await;
         let is_new = !journal.with_entries(|entries| entries.has_reached(before));
         // WP-89: the answer bypasses the codec.
         let deciding = async {
@@ -207,9 +214,9 @@ impl Attempt {
         self.host.runtime().block_on(self.changed(name, before))
     }
 
-    async fn hold_if_stopping(&self, name: &str) {
+    async fn hold_if_stopping(&self) {
         if self.run.journal().holds_for_stop(self) {
-            Box::pin(hold_for_stop(&self.run, name)).await;
+            Box::pin(hold_for_stop(&self.run)).await;
         }
     }
 

@@ -217,12 +217,3 @@ impl Host for FakeHost {
         futures_util::future::ready(answer).boxed()
     }
 }
-
-/// Keeps a paused clock from advancing by itself until the result is dropped.
-///
-/// Tokio does so only during blocking work of its own runtime, and handlers have other threads.
-pub(crate) fn hold_paused_clock() -> std::sync::mpsc::Sender<()> {
-    let (holder, released) = std::sync::mpsc::channel();
-    tokio::task::spawn_blocking(move || released.recv());
-    holder
-}

@@ -127,7 +127,6 @@ impl FakeJournal {
         E: Into<HandlerError> + Send + 'static,
         F: Fn(Attempt, In) -> Result<Out, E> + Send + Sync + 'static,
     {
-        let _clock = crate::testing::fake_host::hold_paused_clock();
         run(typed_blocking(handler), fake, self).await
     }
 

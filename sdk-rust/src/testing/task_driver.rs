@@ -115,7 +115,6 @@ where
     E: Into<HandlerError> + Send + 'static,
     F: Fn(Attempt, In) -> Result<Out, E> + Send + Sync + 'static,
 {
-    let _clock = crate::testing::fake_host::hold_paused_clock();
     Driver::new(script).run(typed_blocking(handler)).await
 }
 

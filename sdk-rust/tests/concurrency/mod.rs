@@ -407,20 +407,6 @@ async fn a_stopping_worker_finishes_a_buffered_stream_of_steps() -> cronoq::Resu
     Ok(())
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_paused_clock_waits_for_a_blocking_step() {
-    let handler = |attempt: Attempt, (): ()| {
-        attempt.step_with_blocking(cronoq::Step::new("resize").timeout(30 * SECOND), || {
-            for _ in 0..10_000 {
-                std::thread::yield_now();
-            }
-            Ok(attempt.is_cancelled())
-        })
-    };
-    let outcome = run_handler_blocking(handler, FakeAttempt::default()).await.unwrap();
-    assert!(!outcome.value::<bool>().unwrap());
-}
-
 #[tokio::test]
 async fn a_handlers_own_thread_reads_the_output_of_a_parent() {
     let handler = |attempt: Attempt, (): ()| {
@@ -430,4 +416,28 @@ async fn a_handlers_own_thread_reads_the_output_of_a_parent() {
     let outcome =
         run_handler_blocking(handler, FakeAttempt { outputs, ..Default::default() }).await;
     assert_eq!(outcome.unwrap().value::<u8>().unwrap(), 42);
+}
+
+/// The second failure's end releases the first, whose delivery aborts the second on another thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_join_set_may_stop_at_the_first_of_two_failures() {
+    for _ in 0..2000 {
+        let outcome = run(|attempt| async move {
+            let (mut set, both) =
+                (JoinSet::new(), std::sync::Arc::new(tokio::sync::Barrier::new(2)));
+            for name in ["a", "b"] {
+                let (attempt, both) = (attempt.clone(), both.clone());
+                let fail = async move || {
+                    both.wait().await;
+                    Err::<(), _>(HandlerError::permanent("no"))
+                };
+                set.spawn(async move { attempt.step(name, fail).await });
+            }
+            assert!(set.join_next().await.unwrap()?.is_err());
+            drop(set);
+            Ok(attempt.step("fallback", async || Ok(())).await?)
+        })
+        .await;
+        assert_eq!(outcome.failure, None);
+    }
 }
