@@ -11,6 +11,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { MessageChannel } from "node:worker_threads";
 
+import { nextTurn } from "../util/clock.js";
 import { Interceptor } from "./unhandled.js";
 
 /** How long a test driver waits for running steps, which may themselves wait for a later one. */
@@ -18,8 +19,11 @@ const REPLAY_WAIT_MS = 1000;
 /** A handler that has caught so many unrecorded errors, one after another, will never stop. */
 const ERROR_ROUNDS_MAX = 100_000;
 
-// Taken at load, because fake timers replace it.
-const nextTick = process.nextTick.bind(process);
+// Taken at load, because fake timers replace it. If they have already, it has their clock.
+const nextTick: (callback: () => void) => void =
+  "clock" in Reflect.get(process, "nextTick")
+    ? (callback) => void nextTurn().then(callback)
+    : process.nextTick.bind(process);
 // Weak, because a socket that a step opens keeps its async context.
 const currentStep = new AsyncLocalStorage<WeakRef<RunningStep>>();
 
