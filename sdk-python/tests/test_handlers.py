@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import enum
+import numbers
 import sys
 from typing import Any
 
@@ -191,6 +192,25 @@ def test_the_test_helper_runs_sync_handlers() -> None:
     )
     assert outcome.value() == ["k", {"a": "b"}, 41, 5]
     assert [(latest.data, latest.fraction) for latest in progress] == [(b"half", 0.5)]
+
+
+def test_progress_takes_any_integer_for_its_digits() -> None:
+    """NumPy's integers are no `int`, and `bytes` would take them for a size."""
+
+    @numbers.Integral.register
+    class Frame:
+        def __index__(self):
+            return 12
+
+        def __str__(self):
+            return "12"
+
+    def handler(attempt: Attempt) -> None:
+        attempt.progress(Frame())
+
+    progress: list[Any] = []
+    run_handler_blocking(handler, on_progress=progress.append).value()
+    assert [latest.data for latest in progress] == [b"12"]
 
 
 def test_the_test_helper_reports_cancels_and_rejects() -> None:

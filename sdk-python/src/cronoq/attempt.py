@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import numbers
 import os
 import threading
 import time
@@ -223,12 +224,13 @@ class Attempt(JournalCalls):
             ValueError: The data is too long or the fraction outside its range.
             TypeError: The data is a float, which belongs in `fraction`.
         """
-        if isinstance(data, float):
-            raise TypeError(
-                f"progress: data must be bytes or a string; did you mean fraction={data}?"
-            )
-        if isinstance(data, int):
+        given: object = data
+        if isinstance(given, numbers.Integral):  # NumPy's too, which `bytes` takes for a size.
             data = str(data)
+        elif isinstance(given, numbers.Real):
+            raise TypeError(
+                f"progress: data must be bytes or a string; did you mean fraction={given}?"
+            )
         raw = data.encode() if isinstance(data, str) else bytes(data)
         if len(raw) > PROGRESS_BYTES_MAX:
             raise ValueError(f"progress: {len(raw)} bytes, at most {PROGRESS_BYTES_MAX}")
