@@ -256,6 +256,7 @@ class Checks(health.aio.HealthServicer):  # type: ignore[misc]  # it has no type
 
     def end_watches(self) -> None:
         """Tells watchers that this server stops serving. Left open, they would delay its stop."""
+        self._server_status.update(dict.fromkeys(self._server_status, NOT_SERVING))
         self._stopping.set()
 
     async def Watch(  # noqa: N802 - gRPC's name
