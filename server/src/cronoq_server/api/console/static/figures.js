@@ -28,7 +28,7 @@ function Tenants({ group, filter }) {
 // `filter` selects these errors on the History page; a tenant's link narrows it.
 export function ErrorTable({ groups, filter, missing, partial }) {
   return html`<${Table} label="Errors" missing=${missing} rows=${groups} id=${(one) => JSON.stringify([one.pool, one.kind, one.signature])} empty=${partial ? "None are recorded by name." : "No errors were recorded in this time."} columns=${[
-    ["Error", (one) => html`<span class="name" title=${visible(one.signature)}>${one.signature}</span>
+    ["Error", (one) => html`<span class="name wraps" title=${visible(one.signature)}>${one.signature}</span>
       ${one.example_ids.length > 0 && html`<div class="dim small">Examples: ${one.example_ids.slice(0, 3).map((id) => html`<${Named} of="task" name=${id}/> `)}</div>`}`, "text bare"],
     ["Kind", kindOf],
     ["Pool", (one) => html`<${Named} of="pool" name=${one.pool}/>`, "hide-small"],

@@ -18,7 +18,7 @@ function use(one) {
   // Only whole tokens can be taken, so a bucket with less than one is used up.
   const [value, of, unit] = one.kind === "semaphore" ? [one.held, one.permits, "permits"] : [one.burst - Math.max(0, Math.floor(one.tokens)), one.burst, "tokens"];
   const holders = one.kind === "semaphore" && html`<${Counted} value=${value} what=${`held of ${one.name}`} filter=${{ resource: one.name, status: "running" }}/>`;
-  return html`${holders || value} of ${of} ${unit}<${Meter} fullAtZero value=${value} of=${of} label=${`${value} of ${of} ${unit} in use`}/>`;
+  return html`${holders || value} of ${of} ${unit}${unit === "tokens" && " used"}<${Meter} fullAtZero value=${value} of=${of} label=${`${value} of ${of} ${unit} in use`}/>`;
 }
 
 export function Resources({ who, values }) {
