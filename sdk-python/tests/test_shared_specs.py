@@ -90,6 +90,8 @@ def test_templates_survive_mutated_options_and_repeated_hours():
         ("delay", "soon"),
         ("timeout", 0),
         ("sequence", 0),
+        ("key", 0),
+        ("tenant", 0),
         ("supersede", True),
         ("hold_on_failure", "yes"),
     ],

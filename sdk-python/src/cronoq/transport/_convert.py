@@ -245,7 +245,7 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.content_type = spec.content_type
     if spec.pool:
         message.pool = spec.pool
-    if spec.key:
+    if spec.key != "" and _is_given(spec.key):
         message.key = spec.key
     if spec.priority is not None:
         message.priority = spec.priority  # type: ignore[assignment]
@@ -255,6 +255,11 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
             raise InvalidFieldError("must be above 0; leave it out for no limit")
     if spec.retry is not None:
         fill_retry(message.retry, spec.retry)
+
+
+def _is_given(name: object) -> bool:
+    """The id 0 is refused like any number, but `condition and name` may give False."""
+    return name is not None and name is not False
 
 
 def fill_retry(message: task_pb2.RetryPolicy, retry: RetryPolicy) -> None:
@@ -300,7 +305,7 @@ def _fill_rare_options(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.tags.update(as_dict(spec.tags))
     if spec.labels:
         message.labels.update(as_dict(spec.labels))
-    if spec.tenant:
+    if spec.tenant != "" and _is_given(spec.tenant):
         message.tenant = spec.tenant
     if spec.trace_context:
         message.trace_context.update(spec.trace_context)
