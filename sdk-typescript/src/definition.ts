@@ -268,12 +268,18 @@ function merged(defaults: TaskDefaults, own: TaskOptions): TaskOptions {
       .forEach((name) => Reflect.deleteProperty(options, name));
   }
   for (const name of MERGED) {
-    if (defaults[name] && own[name]) {
+    if (defaults[name] && own[name] && isMergeable(own[name])) {
       const entries = present(own[name], name, name === "retry" ? copyRetry : undefined);
       Object.assign(options, { [name]: { ...defaults[name], ...entries } });
     }
   }
   return options;
+}
+
+/** Other values stay as they are, so that they are refused. */
+function isMergeable(option: unknown): boolean {
+  const isList = Array.isArray(option) || option instanceof Set;
+  return isList ? [...option].every(Array.isArray) : typeof option === "object";
 }
 
 /** The entries that have a value. Those of a Map or its like would otherwise be lost in a merge. */

@@ -240,3 +240,11 @@ it("replaces a definition's duration by a submit's instant", () => {
   const spec = defineTask("cook", { delayMs: 30, deadlineInMs: 60 }).spec(undefined, { notBefore });
   assert.deepEqual([spec.delayMs, spec.notBefore, spec.deadlineInMs], [undefined, notBefore, 60]);
 });
+
+it("a definition's defaults do not hide an option of the wrong type", () => {
+  const task = defineTask("idle", { retries: 4, tags: { x: "y" } });
+  for (const options of [{ retry: 10 }, { tags: "eu" }, { tags: ["eu"] }, { tags: new Set("e") }]) {
+    assert.throws(() => outboxText(task.spec(1, options as never)), InvalidFieldError);
+  }
+  assert.ok(outboxText(task.spec(1, { tags: new Map([["a", "b"]]) as never })));
+});
