@@ -489,6 +489,10 @@ impl Journal {
         self.state().running.note_poll(name, waker);
     }
 
+    pub(crate) fn note_pending(&self, name: &str) {
+        self.state().running.note_pending(name);
+    }
+
     pub(crate) fn is_called_from_spawned_task(&self) -> bool {
         self.state().running.is_other_than_handler()
     }

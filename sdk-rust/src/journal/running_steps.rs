@@ -25,6 +25,8 @@ struct Running {
     durable: CancellationToken,
     /// `None` for a blocking step.
     polled_by: Option<(Poller, Waker)>,
+    /// It is in the middle of a poll, which lasts if its function blocks.
+    is_busy: bool,
 }
 
 #[derive(Default)]
@@ -90,6 +92,13 @@ impl RunningSteps {
         self.polls += 1;
         if let Some(step) = self.by_name.get_mut(name) {
             step.polled_by = Some((Poller::current(), waker.clone()));
+            step.is_busy = true;
+        }
+    }
+
+    pub(crate) fn note_pending(&mut self, name: &str) {
+        if let Some(step) = self.by_name.get_mut(name) {
+            step.is_busy = false;
         }
     }
 
@@ -103,10 +112,10 @@ impl RunningSteps {
         tokio::task::try_id().is_some_and(|id| self.handler != Some(Poller::Task(id)))
     }
 
-    /// Wakes the steps, and returns their count of polls so far; `None` if one is a blocking step.
+    /// Wakes the steps, and returns their count of polls so far; `None` if one blocks its thread.
     pub(crate) fn wake_all(&self) -> Option<u64> {
         for step in self.by_name.values() {
-            step.polled_by.as_ref()?.1.wake_by_ref();
+            step.polled_by.as_ref().filter(|_| !step.is_busy)?.1.wake_by_ref();
         }
         Some(self.polls)
     }

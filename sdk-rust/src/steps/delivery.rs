@@ -6,6 +6,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
+
 use crate::attempt::Attempt;
 use crate::attempt::running::RunningAttempt;
 use crate::journal::HeldStep;
@@ -18,6 +20,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const STOP_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Lets tasks on other threads begin their steps, which the handler would abort at the error.
 const SIBLING_GRACE: Duration = Duration::from_millis(2);
+/// A sibling could loop until it learns of the error.
+const GRACE_ROUNDS_MAX: u32 = 16;
 /// Ten minutes. Only time tells a slow reader of a stream of steps from one that has stopped.
 const PATIENT_PROBES: u32 = 2400;
 /// Five seconds.
@@ -61,15 +65,32 @@ impl<'a> Held<'a> {
         } else if self.attempt.current_step().is_none() {
             // A replayed failure is ready at once, before the branches after it have begun.
             tokio::task::yield_now().await;
-            if self.step.is_some() && run.journal().is_called_from_spawned_task() {
-                tokio::time::sleep(SIBLING_GRACE).await;
-            }
-            if let Some((_, is_delayed)) = &mut self.step {
-                *is_delayed |= !run.journal().is_idle();
-            }
-            run.cancelled.run_until_cancelled(until_idle(run, 1)).await;
+            run.cancelled.run_until_cancelled(self.await_siblings()).await;
         }
         self.release()
+    }
+
+    /// On another thread, a sibling may be between two steps, or not have begun its first.
+    async fn await_siblings(&mut self) {
+        let run = &self.attempt.run;
+        let has_parallel_siblings = self.step.is_some()
+            && run.journal().is_called_from_spawned_task()
+            && Handle::current().runtime_flavor() != RuntimeFlavor::CurrentThread;
+        for _ in 0..GRACE_ROUNDS_MAX {
+            if has_parallel_siblings {
+                tokio::time::sleep(SIBLING_GRACE).await;
+            }
+            if run.journal().is_idle() {
+                return;
+            }
+            if let Some((_, is_delayed)) = &mut self.step {
+                *is_delayed = true;
+            }
+            until_idle(run, 1).await;
+            if !(has_parallel_siblings && run.journal().is_idle()) {
+                return;
+            }
+        }
     }
 
     /// A restart waits for the running steps, so it fails if nothing polls them.
@@ -165,7 +186,7 @@ pub(crate) async fn hold_for_stop(run: &RunningAttempt) {
     std::mem::forget(held);
 }
 
-/// Unlike [`until_idle`], it may take a busy task for a stalled one: that only costs another step.
+/// Unlike [`until_idle`], it does not ask who holds the steps, since a mistake drops none.
 async fn until_idle_or_unpolled(run: &RunningAttempt) {
     let (journal, mut earlier) = (run.journal(), None);
     loop {

@@ -111,7 +111,11 @@ impl<'a> StepRun<'a> {
         let mut work = pin!(work);
         poll_fn(|context| {
             self.attempt.run.journal().note_poll(&self.step.name, context.waker());
-            work.as_mut().poll(context)
+            let polled = work.as_mut().poll(context);
+            if polled.is_pending() {
+                self.attempt.run.journal().note_pending(&self.step.name);
+            }
+            polled
         })
         .await
     }
