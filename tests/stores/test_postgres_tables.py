@@ -294,7 +294,7 @@ async def test_a_read_finds_tasks_that_move_meanwhile(
 
 
 async def test_a_long_lived_task_deletes_its_superseded_changes(place: PostgresPlace) -> None:
-    """It keeps the last, and a short-lived neighbour keeps all."""
+    """It keeps its first ones and the last, and a short-lived neighbour keeps all."""
     store = await place.open()
     leadership = await lead(store)
     await store.commit(leadership, batch(1, inserted(1), inserted(2)))
@@ -304,4 +304,4 @@ async def test_a_long_lived_task_deletes_its_superseded_changes(place: PostgresP
             changes.append(changed(2, Status.RETRYING, attempt=attempt))
         await store.commit(leadership, batch(attempt + 1, *changes))
     counts = "SELECT id, count(*), max(position) FROM cronoq_changes GROUP BY id ORDER BY id"
-    assert await place.select(counts) == [(1, 1, 49), (2, 3, 4)]
+    assert await place.select(counts) == [(1, 15, 49), (2, 3, 4)]

@@ -59,12 +59,9 @@ cheaper to delete row by row."""
 _COPY_MIN = 16
 """For fewer rows a prepared INSERT is faster: COPY takes more round trips."""
 
-_TRIM_EVERY = 16
-"""Each change in every attempt with a multiple of this number deletes some superseded changes of
-its task. Short-lived tasks so leave nothing to vacuum."""
-
-_TRIMMED_MAX = 4 * _TRIM_EVERY
-"""For each such change: more than were added, so that the backlog of an older version shrinks."""
+_LONG_LIVED_FROM = 16
+"""From this attempt on, each change deletes the one before it. Other tasks leave nothing to vacuum.
+A search for more rows would pass all the deleted ones that a long transaction keeps."""
 
 _TASKS = ("segment", *SPEC_COLUMNS, "payload", "change")
 _GROUPS = ("segment", *GROUP_COLUMNS)
@@ -81,7 +78,7 @@ class Plan:
         begins: The new segment that its tasks begin, its first (unsigned) id, and its keys.
         returned: Ids whose end is taken back: tasks redriven, or ended again after that.
         altered: Blocks of living ids that change.
-        trimmed: By segment, the signed ids whose superseded changes are deleted.
+        trimmed: By segment, the signed ids whose previous change is deleted.
         rows: Tasks in the newest segment afterwards.
         segment_rows: Tasks in a full segment.
         segment_since: When the newest segment got its first task, afterwards.
@@ -117,7 +114,7 @@ class Plan:
         self._inserts(inserted, changed)
         self.trimmed: dict[int, list[int]] = {}
         for segment, live in self._live.items():
-            if old := [c.task_id for c in live if c.attempt and not c.attempt % _TRIM_EVERY]:
+            if old := [c.task_id for c in live if c.attempt >= _LONG_LIVED_FROM]:
                 self.trimmed[segment] = signed_list(old)
             has_starts = segment > ledger.segments.newest or segment in ledger.segments.with_starts
             singles, starts = change_rows(live, batch.position, has_starts=has_starts)
@@ -261,7 +258,7 @@ async def _trim_changes(
     await connection.execute(
         f"DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT c.ctid "
         f"FROM unnest($1::text::bigint[]) w (id) CROSS JOIN LATERAL (SELECT ctid FROM {table} "
-        f"WHERE id = w.id AND position < $2 ORDER BY position DESC LIMIT {_TRIMMED_MAX}) c))",
+        "WHERE id = w.id AND position < $2 ORDER BY position DESC LIMIT 1) c))",
         id_array(numbers),
         before,
     )
