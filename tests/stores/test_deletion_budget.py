@@ -17,6 +17,8 @@ from cronoq_server.rescue.deleting import delete
 from cronoq_server.runtime.refusals import STOPPING, Refused
 from cronoq_server.stores import deletion_budget
 from cronoq_server.stores.base import Unavailable
+from cronoq_server.stores.postgres import sizes
+from cronoq_server.stores.sqlite import pruning
 from cronoq_server.testing.builders import EPOCH_START, changed, inserted, output
 from cronoq_server.testing.store_suite import lead
 from tests.api.conftest import serving
@@ -68,6 +70,22 @@ async def test_a_step_of_pruning_ends_at_its_budget(place, part, was_needed):
         await log.write(TasksPruned(EPOCH_START + HOUR, 1000))
         assert await log.stored() == set(range(first_left, 9))
         assert log.store.has_more_to_prune() == (first_left < 9)
+
+
+async def test_a_step_of_pruning_measures_few_more_tasks_than_it_takes(place, monkeypatch):
+    """Measuring reads every row of a journal, inside the commit."""
+    log = await Log(place, await place.open()).take_over()
+    await log.write(*(row for number in range(1, 101) for row in large_task(number, "journal")))
+    measured = []
+
+    def counting(measure):
+        return lambda db, numbers: measured.extend(numbers) or measure(db, numbers)
+
+    monkeypatch.setattr(sizes, "of_journals", counting(sizes.of_journals))
+    monkeypatch.setattr(pruning, "stored_sizes", counting(pruning.stored_sizes))
+    await log.write(TasksPruned(EPOCH_START + HOUR, 1000))
+    assert min(await log.stored()) == 4
+    assert 3 <= len(measured) <= 32
 
 
 async def test_a_move_of_live_tasks_ends_at_the_budget(postgres):

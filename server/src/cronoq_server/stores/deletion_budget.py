@@ -6,13 +6,16 @@ no bound: a thousand tasks can hold gigabytes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 BYTES_PER_TASK: Final = 4 * 1024
 """The budget grows with a step's limit, so that pruning can catch up with any load."""
 
 TASKS_MIN: Final = 1000
+
+_FIRST_PART: Final = 32
+_PART_MAX: Final = 512
 
 
 def budget_bytes(limit: int = 0) -> int:
@@ -28,3 +31,14 @@ def count_within_budget(ids: Sequence[int], sizes: Mapping[int, int], limit: int
         if room <= 0:
             return count
     return len(ids)
+
+
+def parts_to_measure(count: int, sizes: Mapping[int, int], limit: int = 0) -> Iterator[slice]:
+    """Parts of so many tasks, until the sizes that the caller has added exhaust the budget.
+
+    Measuring a journal reads all its rows, and a step may take only a few of its candidates.
+    """
+    start, length = 0, _FIRST_PART
+    while start < count and sum(sizes.values()) < budget_bytes(limit):
+        yield slice(start, start + length)
+        start, length = start + length, min(4 * length, _PART_MAX)

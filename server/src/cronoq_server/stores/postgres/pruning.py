@@ -21,7 +21,7 @@ from typing import Any
 from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import KeysReplaced, TasksPruned
 from cronoq_server.stores.codec import signed, signed_list, unsigned
-from cronoq_server.stores.deletion_budget import count_within_budget
+from cronoq_server.stores.deletion_budget import count_within_budget, parts_to_measure
 from cronoq_server.stores.postgres import sizes
 from cronoq_server.stores.postgres.ledger import STRAGGLERS, Ledger
 from cronoq_server.stores.postgres.partitions import drop_segment
@@ -127,7 +127,10 @@ class Pruning:
         if await self._retire_segment({end["segment"] for end in overdue}, step):
             return True
         ids = [end["id"] for end in overdue]
-        due = overdue[: count_within_budget(ids, await self._row_sizes(overdue), step.limit)]
+        costs = Counter[int]()
+        for part in parts_to_measure(len(ids), costs, step.limit):
+            costs += await self._row_sizes(overdue[part])
+        due = overdue[: count_within_budget(ids, costs, step.limit)]
         for segment, numbers in _by_segment(due).items():
             await self._delete(segment, numbers)
         if due:
@@ -147,8 +150,10 @@ class Pruning:
             return step.before
         # Hiding a task deletes its journal, and keeping one copies its rows.
         ids = [end["id"] for end in expired]
-        costs = await sizes.of_journals(self._db, ids)
-        costs += await self._row_sizes([end for end in expired if end["id"] in keep])
+        costs = Counter[int]()
+        for part in parts_to_measure(len(ids), costs, step.limit):
+            costs += await sizes.of_journals(self._db, ids[part])
+            costs += await self._row_sizes([end for end in expired[part] if end["id"] in keep])
         del expired[count_within_budget(ids, costs, step.limit) :]
         self._mark = (expired[-1]["position"], expired[-1]["id"])
         await self._db.execute(
@@ -179,7 +184,10 @@ class Pruning:
         )
         if rows:
             ids = [row["id"] for row in rows]
-            costs = await self._row_sizes(rows) + await sizes.of_journals(self._db, ids)
+            costs = Counter[int]()
+            for part in parts_to_measure(len(ids), costs, step.limit):
+                costs += await self._row_sizes(rows[part])
+                costs += await sizes.of_journals(self._db, ids[part])
             count = count_within_budget(ids, costs, step.limit)
             self.gone += await self._delete(STRAGGLERS, ids[:count])
             self.is_behind |= count == step.limit or count < len(ids)

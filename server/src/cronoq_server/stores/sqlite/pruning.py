@@ -14,7 +14,7 @@ import msgspec
 from cronoq_server.engine.model import Instant
 from cronoq_server.engine.mutations import KeysReplaced, Mutation, TaskDeleted, TasksPruned
 from cronoq_server.stores.codec import signed_list, unsigned
-from cronoq_server.stores.deletion_budget import count_within_budget
+from cronoq_server.stores.deletion_budget import count_within_budget, parts_to_measure
 from cronoq_server.stores.groups import ERASED_COLUMNS, Group, in_parts
 from cronoq_server.stores.parent_keys import blob_with_ids
 from cronoq_server.stores.sqlite import children, live, tombstones
@@ -84,7 +84,10 @@ class Pruning:
         oldest = sorted(msgspec.json.decode(text), key=itemgetter(1, 0))
         expired = list(takewhile(lambda end: end[2] < before, oldest))
         numbers = [number for number, _, _ in expired]
-        count = count_within_budget(numbers, stored_sizes(self._db, numbers), limit)
+        costs: dict[int, int] = {}
+        for part in parts_to_measure(len(numbers), costs, limit):
+            costs |= stored_sizes(self._db, numbers[part])
+        count = count_within_budget(numbers, costs, limit)
         if count:
             self._db.execute(
                 "UPDATE cronoq_leader SET forgotten = max(forgotten, ?) WHERE one = 1",
