@@ -181,6 +181,18 @@ async def test_lines_are_kept_for_their_time_and_an_eighth_more(store):
     assert sizes == {}
 
 
+@pytest.mark.parametrize(("total_mib", "count"), [(16, 4), (64, 2)])
+async def test_sqlite_keeps_its_volumes_small_but_few(tmp_path, total_mib, count):
+    """All logs wait while one is rewritten, and each read visits them all."""
+    volumes = SqliteVolumes(str(tmp_path / "q.db"), high_water=99)
+    volumes.preferred_bytes = 500_000
+    archive = Archive(volumes, config.FeedsConfig(total_bytes=total_mib << 20))
+    for task in range(1, 5):
+        await archive.append([((task, ""), Block(1, 1, 1, bytes(600_000)))])
+    assert len(await volumes.sizes()) == count
+    await volumes.close()
+
+
 async def test_a_shorter_time_applies_to_earlier_and_new_lines(store):
     """The volume that was open would have taken lines for days."""
     hour, start = 3600, 1_800_000_000

@@ -25,6 +25,9 @@ from cronoq_server.stores.deletion_budget import count_within_budget
 VOLUMES: Final = 8
 """Parts that `total_bytes` and `keep_s` are divided into."""
 
+VOLUMES_MAX: Final = 64
+"""Of `total_bytes`, where volumes should be small: each read visits them all."""
+
 DATED_FROM: Final = 1_000_000_000
 """A lower number of a volume is a count, not a time."""
 
@@ -73,6 +76,9 @@ def stored_id(task_id: int) -> int:
 
 class Volumes(Protocol):
     """Numbered tables of `COLUMNS`. Methods raise `StoreError`."""
+
+    preferred_bytes: int
+    """The size that a volume should not exceed."""
 
     async def prepare(self) -> None:
         """Does what can't wait for the first use."""
@@ -144,7 +150,9 @@ class Archive:
             (stored_id(task_id), pool, block.attempt, block.first, block.last, block.entries)
             for (task_id, pool), block in blocks
         ]
-        full = max(VOLUME_BYTES_MIN, self._config.total_bytes // VOLUMES)
+        total = self._config.total_bytes
+        preferred = min(total // VOLUMES, self._volumes.preferred_bytes)
+        full = max(VOLUME_BYTES_MIN, preferred, total // VOLUMES_MAX)
         async with self._operation():
             volume = max(self._sizes, default=0)
             if volume < self._now() or not await self._has_room(volume, full):

@@ -53,6 +53,8 @@ async def _connect(settings: PostgresSettings) -> Connection:
 class PostgresVolumes:
     """See `Volumes`."""
 
+    preferred_bytes = 1 << 63
+
     def __init__(self, settings: PostgresSettings) -> None:
         self._schema = settings.schema
         self._stalled_after = settings.commit_timeout

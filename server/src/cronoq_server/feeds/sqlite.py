@@ -77,6 +77,9 @@ def _is_damaged(file: Path) -> bool:
 class SqliteVolumes:
     """See `Volumes`."""
 
+    preferred_bytes = 128 << 20
+    """Reads and writes of all logs wait while one volume is scrubbed."""
+
     def __init__(self, store_path: str, high_water: int) -> None:
         """Opens nothing yet; `high_water` is the highest task id that the store has given out."""
         self._directory = directory_of(store_path)
