@@ -7,6 +7,7 @@ import re
 import pytest
 from playwright.async_api import expect
 
+from cronoq import Attempt, Client, Permanent, Worker
 from tests.api.orders import shop_of
 from tests.console.test_stories import Operator
 
@@ -285,3 +286,26 @@ async def test_a_long_journal_keeps_an_early_failure_and_what_is_being_read(visi
         return [...box.querySelectorAll(".what b")].map((name) => name.textContent);
     }""")
     assert names == ["s3", *(f"s{n}" for n in range(40, 150))]
+
+
+async def test_a_wait_is_redriven_without_the_step_of_its_name(visit):
+    """The name alone would mean both."""
+    tab = await visit()
+    address = str(tab.edge.server.address)
+    worker = Worker(endpoint=address)
+
+    @worker.handler("hire")
+    async def hire(attempt: Attempt) -> None:
+        await attempt.step("approval", lambda: None)
+        await attempt.receive("approval")
+        raise Permanent("declined")
+
+    async with worker, Client(address) as client:
+        task = await client.submit("hire")
+        await client.signal(task, "approval", "no")
+        await task.wait()
+        await tab.open_task(task.id)
+        await tab.page.get_by_role("button", name="Redrive from here: receive approval").click()
+        dialog = tab.page.get_by_role("dialog")
+        await expect(dialog).to_contain_text("sent againapproval")
+        await expect(dialog).not_to_contain_text("will run again")

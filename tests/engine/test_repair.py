@@ -188,6 +188,28 @@ def test_failed_wait_is_forgotten_although_a_new_step_ran_on_the_way_to_it():
     assert forgotten(world.redrive()) == ["go"]
 
 
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("go", ["go", "hold", "go", "step:hold"]),
+        ("step:go", ["go", "hold", "go", "step:hold"]),
+        ("wait:go", ["go", "step:hold"]),
+        ("step:hold", ["step:hold"]),
+    ],
+)
+def test_a_prefix_tells_a_wait_from_a_step_of_its_name(name, expected):
+    """An entry whose whole name has such a prefix comes first."""
+    world = start()
+    world.record("go")
+    world.record("hold")
+    world.suspend(receive())
+    world.signal()
+    world.record("step:hold")
+    world.give_up()
+
+    assert forgotten(world.redrive(Rewind(name))) == expected
+
+
 def test_marker_of_the_last_release_folds_as_it_did():
     """EN-169."""
     rows = [

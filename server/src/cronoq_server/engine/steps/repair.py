@@ -111,7 +111,8 @@ def plan_repair(
     journal = Fold(rows)
     entries = journal.entries
     calls = {key: entry for key, entry in entries.items() if _is_call(entry)}
-    named = _rewound(journal, calls, rewind) if rewind else set()
+    targets, name = _targets(calls, rewind.entry) if rewind else (set(), "")
+    named = _rewound(journal, calls, targets) if name else set(calls if rewind else ())
     if rewind and rewind.entry and not named:
         message = f"from_entry: task {end.task_id} has no journal entry {rewind.entry!r}"
         if whole := next((e.first for e in calls.values() if e.name == rewind.entry), ""):
@@ -152,10 +153,10 @@ def plan_repair(
             end.status == Status.FAILED and (bool(failures) or _blames_signal(end)) and not keys
         ),
         doubtful_failure=_doubtful_failure(journal, calls, end, kept_failures),
-        possible_siblings=_possible_siblings(journal, calls, named, rewind.entry) if rewind else (),
+        possible_siblings=_possible_siblings(journal, calls, named, name) if rewind else (),
         possible_followers=_possible_followers(journal, named),
         possible_fallbacks=_possible_fallbacks(journal, calls, unnamed, end),
-        unfinished_siblings=_unfinished_siblings(calls, named, rewind.entry) if rewind else (),
+        unfinished_siblings=_unfinished_siblings(calls, named, name) if rewind else (),
     )
 
 
@@ -280,14 +281,27 @@ class _RetriedOutcomes:
         return tried is not None and not outcomes.precede_try(tried.horizons)
 
 
-def _rewound(journal: Fold, calls: dict[Key, JournalEntry], rewind: Rewind) -> set[Key]:
+def _targets(calls: dict[Key, JournalEntry], given: str) -> tuple[set[Key], str]:
+    """The entries that an operator has named, and the name by which to look for a step among them.
+
+    A step and a wait may share a name. `step:NAME` and `wait:NAME` mean only one of them, unless
+    that is an entry's whole name.
+    """
+    found = {key for key, entry in calls.items() if _name_of(entry) == given}
+    prefix, _, name = given.partition(":")
+    if found or not name or prefix not in ("step", "wait"):
+        return found, given
+    is_wait = prefix == "wait"
+    found = {k for k, e in calls.items() if _name_of(e) == name and (e.kind in WAITS) == is_wait}
+    return found, given if is_wait else name
+
+
+def _rewound(journal: Fold, calls: dict[Key, JournalEntry], targets: set[Key]) -> set[Key]:
     """The named entries, and all that began after the handler received one of them."""
-    if not rewind.entry:
-        return set(calls)
     found: set[Key] = set()
     outcomes = _RetriedOutcomes(journal)
     for key in sorted(calls, key=journal.rows.__getitem__):
-        if _name_of(calls[key]) == rewind.entry or outcomes.precede(key):
+        if key in targets or outcomes.precede(key):
             found.add(key)
             outcomes.add(key)
     return found

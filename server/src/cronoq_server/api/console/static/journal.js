@@ -15,6 +15,11 @@ const PAGE = 100;
 
 // Signals and restarts happen to a task; the other entries are calls of its handler.
 const isCall = (entry) => !["signal", "restart"].includes(entry.kind);
+const callName = (entry) => entry.first ?? entry.name;
+const namespace = (entry) => (["step", "compensation"].includes(entry.kind) ? "step" : "wait");
+// A step and a wait may share a name, which alone would mean both.
+const redriveName = (entry, entries) => (entries.some((other) => isCall(other) && callName(other) === callName(entry) && namespace(other) !== namespace(entry))
+  ? `${namespace(entry)}:${callName(entry)}` : callName(entry));
 const isRegistration = (entry) => entry.kind === "compensation" && entry.state === "open" && !entry.task_id;
 
 // From when to when an entry lasted, in milliseconds. An open one lasts until `endMs`.
@@ -66,7 +71,7 @@ export function Journal({ task, entries, omitted = 0, repaired, changed, redrive
     <ol class="journal" ref=${list}>${rows.map(({ entry, number, ...span }) => html`
       <${Entry} key=${isCall(entry) ? `${entry.kind}/${entryName(entry)}` : number} task=${task} entry=${entry} index=${omitted + number} span=${span} axis=${axis}
         receiver=${receivers.get(entry.signal)} isRepaired=${repaired.has(entry.task_id)}
-        redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: entry.first ?? entry.name }))} sent=${sent}/>`)}</ol>
+        redrive=${canRedrive && isCall(entry) && (() => redrive({ from_entry: redriveName(entry, entries) }))} sent=${sent}/>`)}</ol>
     ${[...signalErrors].map(([name, error]) => error && html`<${SignalError} key=${name} error=${error}/>`)}
   </section>`;
 }

@@ -90,6 +90,7 @@ export function Log({ task, attempt, setAttempt }) {
   const filter = { attempt: attempt || "", level: level === "debug" ? "" : level };
   const { entries, error, incomplete, missed } = useFeed(task, "log", filter);
   const numbers = Array.from({ length: Math.min(task.attempt, 200) }, (_, index) => task.attempt - index);
+  if (Number(attempt) > 0 && !numbers.includes(Number(attempt))) numbers.push(Number(attempt));
   async function download() {
     try {
       const answer = await call(`/v1/tasks/${task.id}/log${query({ ...filter, format: "text" })}`, { raw: true });
