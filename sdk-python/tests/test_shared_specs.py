@@ -14,7 +14,7 @@ from cronoq import NO_PAYLOAD, JsonCodec, Priority, TaskSpec
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.client._columns import TEMPLATES_KEPT, EncodedTask, SpecEncoder, as_columns, as_rows
 from cronoq.errors import InvalidFieldError
-from cronoq.transport._convert import fill_spec, uses_sequence
+from cronoq.transport._convert import _warn_of_zero, fill_spec, uses_sequence
 
 
 class Word(enum.Enum):
@@ -90,8 +90,6 @@ def test_templates_survive_mutated_options_and_repeated_hours():
         ("delay", "soon"),
         ("timeout", 0),
         ("sequence", 0),
-        ("key", 0),
-        ("tenant", 0),
         ("supersede", True),
         ("hold_on_failure", "yes"),
     ],
@@ -116,3 +114,14 @@ def test_tasks_that_differ_only_in_columns_share_one_template():
     assert len(as_columns([EncodedTask(*encoder.encode(spec)) for spec in specs]).templates) == 1
     first, *_ = (encoder.encode(TaskSpec(timeout=n + 1))[0] for n in range(TEMPLATES_KEPT + 1))
     assert encoder.encode(TaskSpec(timeout=1))[0] is not first
+
+
+@pytest.mark.parametrize("name", ["key", "tenant"])
+def test_a_name_of_zero_is_dropped_with_a_warning(name, caplog):
+    """Any other number is refused, but released programs may pass zero for none."""
+    _warn_of_zero.cache_clear()
+    for value in (None, False, []):
+        SpecEncoder(JsonCodec()).encode(TaskSpec("job", **{name: value}))
+    assert not caplog.records
+    SpecEncoder(JsonCodec()).encode(TaskSpec("job", **{name: 0}))
+    assert f"{name}=0 counts as no {name}" in caplog.text

@@ -6,6 +6,8 @@ Only fields that the caller set are filled, since building protobuf dominates a 
 from __future__ import annotations
 
 import enum
+import functools
+import numbers
 import operator
 import reprlib
 from collections.abc import Iterable, Mapping
@@ -17,6 +19,7 @@ import msgspec
 from cronoq._codec.given_types import type_to_send
 from cronoq._codec.payload import TRANSFORM_MARK, Codec
 from cronoq._proto import task_pb2, tasks_pb2, workers_pb2
+from cronoq._safe_logger import SafeLogger
 from cronoq.errors import CronoqError, InvalidFieldError, PayloadError
 from cronoq.failures import FailureInfo
 from cronoq.options import seconds
@@ -245,7 +248,7 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.content_type = spec.content_type
     if spec.pool:
         message.pool = spec.pool
-    if spec.key != "" and _is_given(spec.key):
+    if spec.key != "" and _is_given("key", spec.key):
         message.key = spec.key
     if spec.priority is not None:
         message.priority = spec.priority  # type: ignore[assignment]
@@ -257,9 +260,16 @@ def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         fill_retry(message.retry, spec.retry)
 
 
-def _is_given(name: object) -> bool:
-    """The id 0 is refused like any number, but `condition and name` may give False."""
-    return name is not None and name is not False
+def _is_given(field: str, name: object) -> bool:
+    """Zero counts as none, like the other values that `condition and name` may give."""
+    if not name and name is not False and isinstance(name, numbers.Number):
+        _warn_of_zero(field)
+    return bool(name)
+
+
+@functools.cache
+def _warn_of_zero(field: str) -> None:
+    SafeLogger("cronoq.client").warning("%s=0 counts as no %s; pass a string", field, field)
 
 
 def fill_retry(message: task_pb2.RetryPolicy, retry: RetryPolicy) -> None:
@@ -305,7 +315,7 @@ def _fill_rare_options(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
         message.tags.update(as_dict(spec.tags))
     if spec.labels:
         message.labels.update(as_dict(spec.labels))
-    if spec.tenant != "" and _is_given(spec.tenant):
+    if spec.tenant != "" and _is_given("tenant", spec.tenant):
         message.tenant = spec.tenant
     if spec.trace_context:
         message.trace_context.update(spec.trace_context)
