@@ -395,7 +395,7 @@ async fn a_stopping_worker_finishes_a_buffered_stream_of_steps() -> cronoq::Resu
         assert_eq!(crate::soon(fetched.recv()).await, Some(page));
     }
     let release = async {
-        bench.client.workers().await.unwrap(); // Meanwhile, this thread begins the stop.
+        while !has_stopping_worker(&bench).await {}
         opener.cancel();
     };
     crate::soon(async { tokio::join!(worker.stop(), release) }).await;
@@ -440,4 +440,48 @@ async fn a_join_set_may_stop_at_the_first_of_two_failures() {
         .await;
         assert_eq!(outcome.failure, None);
     }
+}
+
+/// A step in the middle of a poll makes no further polls, but is not stalled.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_stopping_worker_begins_no_step_beside_one_that_blocks() -> cronoq::Result<()> {
+    let Some(bench) = crate::Bench::new().await else { return Ok(()) };
+    let (began, mut beginnings) = tokio::sync::mpsc::unbounded_channel();
+    let gate = tokio_util::sync::CancellationToken::new();
+    let opener = gate.clone();
+    let handler = move |attempt: Attempt, (): ()| {
+        let (began, gate) = (began.clone(), gate.clone());
+        async move {
+            let (other, sender, open) = (attempt.clone(), began.clone(), gate.clone());
+            let resize = async move || {
+                sender.send("resize").unwrap();
+                let runtime = tokio::runtime::Handle::current();
+                let work = async { open.cancelled().then(|()| sleep(SECOND / 5)).await };
+                tokio::task::block_in_place(|| runtime.block_on(work));
+                Ok(())
+            };
+            let resizing = tokio::spawn(async move { other.step("resize", resize).await });
+            gate.cancelled().await;
+            attempt.step("next", async || Ok(began.send("next")?)).await?;
+            Ok::<_, HandlerError>(resizing.await??)
+        }
+    };
+    let endpoint = bench.server.endpoint().to_owned();
+    let mut worker = cronoq::Worker::new(cronoq::WorkerOptions { endpoint, ..Default::default() })?;
+    worker.handler("images", handler)?.start()?;
+    bench.client.submit_task(cronoq::TaskSpec::new("images", ())).await?;
+    assert_eq!(crate::soon(beginnings.recv()).await, Some("resize"));
+    let release = async {
+        while !has_stopping_worker(&bench).await {}
+        opener.cancel();
+    };
+    crate::soon(async { tokio::join!(worker.stop(), release) }).await;
+
+    assert!(beginnings.try_recv().is_err());
+    bench.end().await;
+    Ok(())
+}
+
+async fn has_stopping_worker(bench: &crate::Bench) -> bool {
+    bench.client.workers().await.unwrap().iter().any(|it| it.slots == 0)
 }
