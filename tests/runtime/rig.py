@@ -57,6 +57,10 @@ class ScriptedEngine(Engine):
         self.wanted: list[list[str]] = []
         self._last_id = 0
 
+    def memory_shortage(self) -> str:
+        """It has no tables."""
+        return ""
+
     def load(self, chunk: RecoveredChunk) -> None:
         """Nothing is taken over."""
         assert chunk == RecoveredChunk()

@@ -166,6 +166,14 @@ def test_readings_are_spaced_and_pressure_is_logged_once(caplog: pytest.LogCaptu
     assert [vars(record)["action"] for record in caplog.records] == ["memory_pressure"]
 
 
+def test_a_shortage_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+    """Nothing else tells afterwards that submits were refused."""
+    watch = MemoryWatch(None)
+    for second, text in ((0, ""), (1, "first"), (2, "second"), (61, "third"), (200, "")):
+        watch.log_shortage(second * SECOND, text.lower)
+    assert [record.args for record in caplog.records] == [("first",), ("third",)]
+
+
 def test_the_gauge_compares_resident_pages_with_the_cgroup(tmp_path: Path) -> None:
     """Pages of files do not count, and without /proc there is no reading."""
     assert MemoryGauge(tmp_path)() is None

@@ -325,6 +325,10 @@ class Engine:
         """What its tables take."""
         return upkeep.view(self._state)
 
+    def memory_shortage(self) -> str:
+        """For people: which submits are refused for lack of memory; empty if none are."""
+        return limits.shortage(self._state)
+
     @property
     def pressure(self) -> Pressure:
         """What it knows of the process's real memory, which outlasts a leadership."""

@@ -494,6 +494,7 @@ class Driver:
                 events = [reading, *events]
             self._engine.report_lag = self.inbox.report_lag(now.mono)
             self._note(self._engine.step(events, now), now)
+            self._memory.log_shortage(now.mono, self._engine.memory_shortage)
 
     def _made(self) -> int:
         """Position of the last batch that holds anything, on its way or still forming."""

@@ -1,4 +1,4 @@
-"""Reads the process's real memory for the engine, and logs when it gets near its cap."""
+"""Reads the process's real memory for the engine, and logs when memory runs short."""
 
 from __future__ import annotations
 
@@ -30,6 +30,16 @@ class MemoryWatch:
         self._gauge = gauge
         self._read_at: Instant | None = None
         self._logged_at: Instant | None = None
+        self._shortage_due: Instant | None = None
+
+    def log_shortage(self, mono: Instant, shortage: Callable[[], str]) -> None:
+        """Leaves a trace of refused submits, whose attention item ends with the shortage."""
+        if self._shortage_due is not None and mono < self._shortage_due:
+            return
+        text = shortage()
+        self._shortage_due = mono + (LOGGED_EVERY if text else READ_EVERY)
+        if text:
+            log.warning("memory is short. %s", text, extra={"action": "memory_full"})
 
     def read(self, mono: Instant) -> MemoryRead | None:
         """A new reading, if one is due."""
