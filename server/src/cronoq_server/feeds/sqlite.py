@@ -32,6 +32,7 @@ ROWS_PER_STATEMENT: Final = 500
 
 _SETUP: Final = (
     "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = ON;"
+    "PRAGMA cache_size = -512;"  # KiB, for each of many volumes
     f"CREATE TABLE IF NOT EXISTS blocks {COLUMNS.format(bytes='blob')}"
 )
 

@@ -16,6 +16,7 @@ TASKS_MIN: Final = 1000
 
 _FIRST_PART: Final = 32
 _PART_MAX: Final = 512
+_PARTS_MAX: Final = 32
 
 
 def budget_bytes(limit: int = 0) -> int:
@@ -41,4 +42,4 @@ def parts_to_measure(count: int, sizes: Mapping[int, int], limit: int = 0) -> It
     start, length = 0, _FIRST_PART
     while start < count and sum(sizes.values()) < budget_bytes(limit):
         yield slice(start, start + length)
-        start, length = start + length, min(4 * length, _PART_MAX)
+        start, length = start + length, min(4 * length, max(_PART_MAX, count // _PARTS_MAX))
