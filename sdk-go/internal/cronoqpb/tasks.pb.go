@@ -3452,6 +3452,7 @@ type RedriveRequest struct {
 	Task *TaskRef `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
 	// Also forget the journal entry of this name, and all that began after the handler received it.
 	// Excludes from_start. Empty: forget only failures that the handler has not acted on.
+	// `step:NAME` or `wait:NAME` selects one of two entries that share a name.
 	FromEntry string `protobuf:"bytes,2,opt,name=from_entry,json=fromEntry,proto3" json:"from_entry,omitempty"`
 	// Whether to forget every entry since the last restart.
 	FromStart bool `protobuf:"varint,3,opt,name=from_start,json=fromStart,proto3" json:"from_start,omitempty"`

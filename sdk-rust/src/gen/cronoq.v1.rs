@@ -3882,6 +3882,7 @@ pub struct RedriveRequest {
     pub task: ::core::option::Option<TaskRef>,
     /// Also forget the journal entry of this name, and all that began after the handler received it.
     /// Excludes from_start. Empty: forget only failures that the handler has not acted on.
+    /// `step:NAME` or `wait:NAME` selects one of two entries that share a name.
     #[prost(string, tag="2")]
     pub from_entry: ::prost::alloc::string::String,
     /// Whether to forget every entry since the last restart.

@@ -186,7 +186,11 @@ def redrive(
     yes: Yes = False,
     from_entry: Annotated[
         str | None,
-        typer.Option("--from", metavar="NAME", help="Forget this step or wait, and all after it."),
+        typer.Option(
+            "--from",
+            metavar="NAME",
+            help="Forget this step or wait, and all after it; `wait:NAME` spares a step.",
+        ),
     ] = None,
     from_start: Annotated[
         bool, typer.Option("--from-start", help="Forget all steps and waits.")

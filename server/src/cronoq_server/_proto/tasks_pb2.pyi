@@ -1965,6 +1965,7 @@ class RedriveRequest(_message.Message):
     from_entry: _builtins.str
     """Also forget the journal entry of this name, and all that began after the handler received it.
     Excludes from_start. Empty: forget only failures that the handler has not acted on.
+    `step:NAME` or `wait:NAME` selects one of two entries that share a name.
     """
     from_start: _builtins.bool
     """Whether to forget every entry since the last restart."""

@@ -115,7 +115,8 @@ def plan_repair(
     named = _rewound(journal, calls, targets) if name else set(calls if rewind else ())
     if rewind and rewind.entry and not named:
         message = f"from_entry: task {end.task_id} has no journal entry {rewind.entry!r}"
-        if whole := next((e.first for e in calls.values() if e.name == rewind.entry), ""):
+        part = rewind.entry.removeprefix("wait:")
+        if whole := next((e.first for e in calls.values() if e.name == part), ""):
             message += f" of its own; redrive it from its `first`, {whole!r}"
         return Refusal(ErrorReason.INVALID_FIELD, message)
     kept = [e for key, e in calls.items() if e.kind == EntryKind.COMPENSATION and key not in named]
