@@ -170,3 +170,40 @@ def test_an_extra_key_that_replaces_a_field_is_refused():
 
     with pytest.raises(PayloadError, match="collides"):
         JsonCodec(strict=True).encode(Document.model_validate({"meta": {"id": "a"}, "id": "b"}))
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(strict=True), MsgpackCodec(strict=True)])
+@pytest.mark.parametrize(
+    "hint",
+    [
+        Annotated[list[Options], pydantic.Field(min_length=1, strict=True)],
+        Annotated[list[Options], pydantic.Field(min_length=1), "a note"] | None,
+        pydantic.conlist(Options, max_length=2),
+        list[Annotated[Options, pydantic.Field(description="one")]],
+    ],
+)
+def test_a_constrained_field_is_written_for_its_declared_class(codec, hint):
+    """A constraint cannot choose a subclass."""
+    parcel = pydantic.create_model("Parcel", options=(hint, ...))
+    sent = codec.encode(parcel(options=[Renamed(CENTS=5)]))
+    assert codec.decode(*sent, parcel).options == [Options(cents=5)]
+
+
+@pytest.mark.parametrize("codec_class", [JsonCodec, MsgpackCodec])
+def test_a_key_that_fills_two_fields_is_reported(codec_class, caplog):
+    """The reader looks up an absent alias by name, which may be another field's alias."""
+
+    class Shifted(pydantic.BaseModel):
+        a: int = pydantic.Field(0, alias="b")
+        b: int = pydantic.Field(0, alias="c")
+
+    both = pydantic.create_model(codec_class.__name__, rows=(list[Shifted], ...), rest=(dict, {}))
+    lax, strict = codec_class(), codec_class(strict=True)
+    for rows in ([{"b": 1, "c": 2}], [{"c": 2}], [{}]):
+        strict.decode(*lax.encode({"rows": rows, "rest": {"b": "b"}}), both)
+    sent = lax.encode({"rows": [{"b": 1, "c": 2}, {"b": 1}]})
+    with pytest.raises(PayloadError, match="fills both a and b"):
+        strict.decode(*sent, both)
+    for _ in range(2):
+        assert lax.decode(*sent, both).rows[1].b == 1
+    assert caplog.text.count("fills both a and b") == 1

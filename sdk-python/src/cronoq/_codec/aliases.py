@@ -1,4 +1,4 @@
-"""Finds the fields that pydantic writes under a key that it does not read."""
+"""Finds the fields that pydantic writes under a key that it does not read, or that share a key."""
 
 from __future__ import annotations
 
@@ -22,6 +22,33 @@ def unread_aliases(wanted: Any) -> Iterator[tuple[type, str, str]]:
             is_optional = field["schema"]["type"] == "default" or not field.get("required", True)
             if alias != name and not is_read and is_optional:
                 yield node["cls"], name, alias
+
+
+def shared_keys(wanted: Any) -> Iterator[tuple[type, str, str, frozenset[str]]]:
+    """Finds aliased fields whose name, which the reader also looks up, is another field's alias.
+
+    Yields the class, that name, the other field, and the keys that either field prefers to it.
+    """
+    for node in nodes_in(core_schema_of(wanted), {}):
+        config = node.get("config", {})
+        if not hasattr(node.get("cls"), "__pydantic_fields__") or node.get("root_model"):
+            continue
+        if node.get("custom_init") or config.get("validate_by_name"):  # The model decides.
+            continue
+        paths = {name: _paths_of(name, field) for name, field in _fields_of(node).items()}
+        for other, choices in paths.items():
+            for index, (name, *rest) in enumerate(choices):
+                if not rest and name in paths:
+                    preferred = frozenset(path[0] for path in paths[name] + choices[:index])
+                    if name not in preferred:
+                        yield node["cls"], name, other, preferred
+
+
+def _paths_of(name: str, field: Node) -> list[list[Any]]:
+    alias = field.get("validation_alias", name)
+    if isinstance(alias, str):
+        return [[alias]]
+    return list(alias) if isinstance(alias[0], list) else [alias]
 
 
 def has_aliased_plain_record(model: type) -> bool:

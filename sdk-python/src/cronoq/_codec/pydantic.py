@@ -349,11 +349,28 @@ def models_in(hint: Any) -> frozenset[type]:
     """The models that a hint names itself; none if it may read their subclasses as such."""
     parts = [hint]
     for part in parts:
-        if part is Any or typing.get_origin(part) is typing.Annotated:
+        inner = typing.get_args(part)
+        is_annotated = typing.get_origin(part) is typing.Annotated
+        if part is Any or (is_annotated and not all(map(_is_constraint, inner[1:]))):
             return frozenset()
-        parts += typing.get_args(part)
+        parts += inner[:1] if is_annotated else inner
     classes = (part for part in parts if isinstance(part, type))
     return frozenset(each for each in classes if hasattr(each, "__pydantic_fields__"))
+
+
+def _is_constraint(item: Any) -> bool:
+    """Whether metadata only checks or describes a value, and leaves its class and keys alone."""
+    if isinstance(item, str):
+        return True
+    if model_base() is None or hasattr(item, "__get_pydantic_core_schema__"):
+        return False
+    import annotated_types
+    from pydantic.fields import FieldInfo
+
+    if isinstance(item, FieldInfo):
+        is_chosen_by_code = not isinstance(item.discriminator, str | None)
+        return not is_chosen_by_code and all(map(_is_constraint, item.metadata))
+    return isinstance(item, annotated_types.BaseMetadata | annotated_types.Len)
 
 
 def _sees_raw_input(model: Any) -> bool:
@@ -401,7 +418,8 @@ def _layout(model: Any) -> dict[str, _Field | None]:
             key = next((choice for choice in choices if isinstance(choice, str)), name)
         is_annotated = any(isinstance(item, serializers) for item in info.metadata)
         has_serializer = is_annotated or name in custom or "*" in custom
-        hint = Any if info.metadata or _sees_raw_input(model) else info.annotation
+        is_plain = all(map(_is_constraint, info.metadata)) and not _sees_raw_input(model)
+        hint = info.annotation if is_plain else Any
         aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
         has_only_paths = all(getattr(alias, "path", [key]) != [key] for alias in aliases)
         is_unreadable = has_only_paths and ignores_names(model)

@@ -9,12 +9,12 @@ import functools
 import itertools
 import types
 import typing
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
 
-from .aliases import unread_aliases
+from .aliases import shared_keys, unread_aliases
 from .binary_fields import (
     restore_dropped_bytes,
     with_base64_where_decoded,
@@ -168,6 +168,10 @@ def read(
             else payload.count(key) > payload.count(name_key)
         ):
             reason = f"{model.__name__} writes {name} as {alias}, which it does not read; use alias"
+            refuse_or_warn(str(wanted), reason, strict=strict)
+    for model, name, other, preferred in _shared_keys(wanted):
+        if _is_read_twice(untyped(payload, is_json=media == _JSON), value, model, name, preferred):
+            reason = f"the key {name} fills both {other} and {name} of {model.__name__}; rename one"
             refuse_or_warn(str(wanted), reason, strict=strict)
     field = BASE64_MARK in content_type and _text_bytes_field(wanted)
     if field and has_undecoded(value, whole or payload, content_type, is_json=media == _JSON):
@@ -348,6 +352,24 @@ def _unread_aliases(media: str, wanted: Any) -> list[tuple[type, str, str, bytes
 
 
 @functools.lru_cache(maxsize=1024)
+def _shared_keys(wanted: Any) -> list[tuple[type, str, str, frozenset[str]]]:
+    return list(shared_keys(wanted)) if mentions_model(wanted) else []
+
+
+def _is_read_twice(sent: Any, value: Any, model: Any, name: str, preferred: frozenset[str]) -> bool:
+    """Whether one of `shared_keys` has filled both of its fields."""
+    objects = [part for part in _walk(sent) if isinstance(part, dict)]
+    if not any(name in each and preferred.isdisjoint(each) for each in objects):
+        return False
+    # That object may be of another type: then the preferred keys explain each filled field.
+    filled = sum(
+        isinstance(part, model) and name in getattr(part, "model_fields_set", (name,))
+        for part in _walk(value)
+    )
+    return filled > sum(not preferred.isdisjoint(each) for each in objects)
+
+
+@functools.lru_cache(maxsize=1024)
 def _fields_outside_init(wanted: Any) -> dict[tuple[type, str], Any]:
     """The hints of dataclass fields that pydantic ignores, or `__post_init__` may overwrite."""
     found: dict[tuple[type, str], Any] = {}
@@ -415,15 +437,20 @@ def _has_model(value: Any) -> bool:
 
 def _has_unset(value: Any, model: Any, name: str) -> bool:
     """Whether some instance of a model in a value has left a field to its default."""
+    return any(
+        isinstance(part, model) and name not in part.model_fields_set for part in _walk(value)
+    )
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    """A value and all that it holds, except scalars."""
     pending, seen = [value], set[int]()
     for part in pending:
         if type(part) in SCALARS or id(part) in seen:
             continue
-        if isinstance(part, model) and name not in part.model_fields_set:
-            return True
+        yield part
         seen.add(id(part))  # A validator may have given a part its parent.
         pending += children_of(part)
-    return False
 
 
 def takes_no_arguments(wanted: Any) -> bool:
