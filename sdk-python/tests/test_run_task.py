@@ -597,3 +597,20 @@ async def test_attempts_get_parents_progress_and_a_deadline():
     given = {"outputs": {9: 1}, "deadline": deadline, "last_progress": before}
     await run_task(join, on_progress=seen.append, **given)
     assert seen == [1, deadline, before, Progress(b"b")]
+
+
+def test_declared_options_that_a_plain_payload_leaves_out_are_reported(caplog):
+    """Only those that the run would have noticed, and that the test has not set itself."""
+
+    @App().task(retries=0, timeout=5)
+    def limited(number: int) -> None: ...
+
+    @App().task
+    def plain(number: int) -> None: ...
+
+    run_task_blocking(plain, 1)
+    run_task_blocking(limited, limited.spec(1))
+    run_task_blocking(limited, 1, max_attempts=1, timeout_s=5)
+    assert "ignores" not in caplog.text
+    run_task_blocking(limited, 1)
+    assert "(retry, timeout); pass its .spec(...)" in caplog.text

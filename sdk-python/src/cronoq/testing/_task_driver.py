@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from cronoq._codec.payload import Codec
 from cronoq._iterators import repeatable
 from cronoq._proto import task_pb2, workers_pb2
+from cronoq._safe_logger import SafeLogger
+from cronoq.app._task_function import TaskFunction
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.failures import FailureInfo
 from cronoq.outcomes import Cancel, Permanent, ReceiveTimeoutError, SubtaskFailedError, failure_of
@@ -45,6 +47,8 @@ from ._subtask_options import subtask_problem
 DEFAULT_MAX_ATTEMPTS = 3
 # So many entries that a replay passes by mean that names differ from attempt to attempt.
 SKIPPED_MAX = 50
+
+_logger = SafeLogger("cronoq")
 
 Signals = Mapping[str, Any] | Iterable[tuple[str, Any]]
 Execute = Callable[[Handler, Attempt, RunningAttempt], Awaitable[Outcome]]
@@ -153,6 +157,26 @@ def _raise(error: BaseException) -> None:
     raise error
 
 
+def _warn_of_ignored_options(
+    declared: TaskSpec, max_attempts: int | None, fields: Mapping[str, Any]
+) -> None:
+    """Logs, since `warnings.warn` would fail existing tests that treat warnings as errors."""
+    budget = declared.retry.max_attempts if declared.retry else 0
+    matters = {
+        "retry": budget and budget != DEFAULT_MAX_ATTEMPTS and not max_attempts,
+        "timeout": declared.timeout and "timeout_s" not in fields,
+        "deadline": (declared.deadline_in or declared.deadline_at) and "deadline" not in fields,
+    }
+    for name in ("key", "pool", "priority", "tags"):
+        matters[name] = getattr(declared, name) and name not in fields
+    if ignored := [name for name, is_ignored in matters.items() if is_ignored]:
+        _logger.warning(
+            "run_task ignores the options of %r (%s); pass its .spec(...) as the payload",
+            declared.kind,
+            ", ".join(ignored),
+        )
+
+
 class _Driver:
     """Runs one task; a subtask that is scripted as a handler gets a driver of its own."""
 
@@ -173,6 +197,8 @@ class _Driver:
         fields = dict(fields)
         outputs, on_progress = fields.pop("outputs", None) or {}, fields.pop("on_progress", None)
         prepared, lease = prepare(handler, payload, self._codec, fields, self._script.interceptors)
+        if isinstance(handler, TaskFunction) and not isinstance(payload, TaskSpec):
+            _warn_of_ignored_options(handler._spec, max_attempts, fields)
         retry = payload.retry if isinstance(payload, TaskSpec) else None
         budget = max_attempts or (retry.max_attempts if retry else 0) or DEFAULT_MAX_ATTEMPTS
         task = self._task = SimulatedTask(self._codec, lease, budget, outputs, on_progress)
