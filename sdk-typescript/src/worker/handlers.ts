@@ -24,11 +24,11 @@ import { capturing } from "../feeds/capture.js";
 import type { RecurringRequest } from "../gen/cronoq/v1/admin.js";
 import type { Logger } from "../logger.js";
 import { builtInTypeOf, BYTES, type Codec, encodeOutput } from "../payloads/codecs.js";
-import { type Path, runAsync, runSync } from "../payloads/forms.js";
+import { isRecord, type Path, runAsync, runSync } from "../payloads/forms.js";
 import { withOmitted } from "../payloads/omitted.js";
 import { resultWithDefaults } from "../payloads/outgoing.js";
 import { isParser, parsePayload, type Schema, validatePayload } from "../payloads/schema.js";
-import { accepted, asPayload, tryParse } from "../payloads/validation.js";
+import { accepted, asPayload, isNone, tryParse } from "../payloads/validation.js";
 import { usedJournal } from "../steps/journal.js";
 import { describe, textOf } from "../util/thrown.js";
 import { type Attempt, type Interceptor, PASSES_OUTPUT } from "./attempt.js";
@@ -142,7 +142,7 @@ export class Handler {
       if (RUNS_ELSEWHERE in this.#function) {
         const wanted = this.#wanted === BYTES ? undefined : this.#wanted;
         run.payloadCheck = wanted && {
-          encoded: (codecType) => this.#checkEncoded(run, codecType),
+          encoded: (codecType) => this.#checkEncoded(attempt, run, codecType),
           decoded: (copy) => this.#checkDecoded(attempt, run, wanted, copy),
         };
       } else {
@@ -205,6 +205,7 @@ export class Handler {
   }
 
   async #checkEncoded(
+    { kind }: Attempt,
     { input }: RunningAttempt,
     threadType: string | undefined,
   ): Promise<Outcome | "undecided" | undefined> {
@@ -212,15 +213,17 @@ export class Handler {
     if (!ownType || !threadType || (input.contentType === "" && ownType !== threadType)) {
       return "undecided"; // The thread may read another value from the same bytes.
     }
+    let given: unknown;
     try {
-      parsePayload(this.#codec, input, undefined);
+      given = parsePayload(this.#codec, input, undefined);
     } catch {
       return "undecided"; // The thread's own codec may be able to read it.
     }
     try {
-      await (isParser(this.#wanted)
+      const validated = await (isParser(this.#wanted)
         ? parsePayload(this.#codec, input, this.#wanted)
         : validatePayload(this.#codec, input, this.#wanted));
+      this.#warnIfChanged(kind, given, validated);
       return undefined;
     } catch (error) {
       return refusedPayload(error);
@@ -242,15 +245,32 @@ export class Handler {
     }
     try {
       const forms = asPayload(copy.value, input.contentType);
-      accepted(
+      const validated = accepted(
         isParser(wanted)
           ? runSync(forms, (form) => tryParse(wanted, form))?.value
           : await runAsync(forms, wanted),
       );
+      this.#warnIfChanged(kind, copy.value, validated);
       return undefined;
     } catch (error) {
       return refusedPayload(error);
     }
+  }
+
+  /** A thread without a schema gets the payload as it was given, not as it was validated. */
+  #warnIfChanged(kind: string, given: unknown, validated: unknown): void {
+    const hasNoArguments = (validated === undefined || validated === null) && isNone(given);
+    try {
+      if (this.#warnings.has("changed") || hasNoArguments || isPartOf(validated, given)) {
+        return;
+      }
+    } catch {
+      return; // A value that cannot be compared, such as a circular one, is still valid.
+    }
+    this.#warnOnce(
+      "changed",
+      `the schema of '${kind}' adds or changes a value, but its thread gets the payload as it was sent; pass the schema to serveThread`,
+    );
   }
 
   #call(depth: number, payload: unknown, attempt: Attempt, run: RunningAttempt): unknown {
@@ -395,6 +415,26 @@ export class Handler {
     }
     return delayed(failed(describe(thrown)), longestDelayMs(thrown));
   }
+}
+
+/** Whether a value equals another, except for keys that it lacks at any depth. */
+function isPartOf(part: unknown, whole: unknown): boolean {
+  if (Object.is(part, whole)) {
+    return true;
+  }
+  if (isRecord(part) && isRecord(whole)) {
+    return Object.keys(part).every((key) => isPartOf(part[key], whole[key]));
+  }
+  if (Array.isArray(part) && Array.isArray(whole)) {
+    return part.length === whole.length && part.every((item, at) => isPartOf(item, whole[at]));
+  }
+  if (
+    (part instanceof Map && whole instanceof Map) ||
+    (part instanceof Set && whole instanceof Set)
+  ) {
+    return isPartOf([...part], [...whole]);
+  }
+  return isDeepStrictEqual(part, whole);
 }
 
 /** WP-14. An asynchronous validator's own error may be temporary. */
