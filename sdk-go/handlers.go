@@ -167,9 +167,18 @@ func called(found handler, attempt *Attempt, interceptors []Interceptor) outcome
 	return completed{output, contentType}
 }
 
-// encodeOutput encodes a handler's output, a step's result or a chunk.
+// encodeOutput encodes a handler's output, a restart's payload or a chunk.
 func encodeOutput(codec Codec, value any) ([]byte, string, error) {
-	output, contentType, err := encodeOwned(codec, nilIfEmpty(value))
+	output, contentType, err := encodeStepResult(codec, value)
+	if err == nil {
+		warnOfNamedBytes(value, contentType)
+	}
+	return output, contentType, err
+}
+
+// encodeStepResult is encodeOutput for a value that only Go reads back, as the same type.
+func encodeStepResult(codec Codec, value any) ([]byte, string, error) {
+	output, contentType, err := encodeQuietly(codec, nilIfEmpty(value))
 	if err == nil && strings.ContainsFunc(contentType, func(letter rune) bool { return letter > 126 }) {
 		// One bad report would take the whole message with it.
 		err = errors.New("its content type is not ASCII")

@@ -7,10 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"math"
 	"reflect"
 	"slices"
 	"strings"
+	"sync"
 	"unicode/utf8"
 
 	"github.com/vmihailenco/msgpack/v5/msgpcode"
@@ -268,6 +270,37 @@ func encodeAs(encode func(any) ([]byte, string, error), value any) ([]byte, stri
 
 // encodeOwned encodes into bytes that neither the caller nor the codec can change afterwards.
 func encodeOwned(codec Codec, value any) ([]byte, string, error) {
+	payload, contentType, err := encodeQuietly(codec, value)
+	if err == nil {
+		warnOfNamedBytes(value, contentType)
+	}
+	return payload, contentType, err
+}
+
+// warnedNamedBytes holds the types that warnOfNamedBytes has logged.
+var warnedNamedBytes sync.Map
+
+// warnOfNamedBytes logs once for each named []byte that is written as a value. Not even a Strict
+// codec refuses it, since a reader of the same type gets the right bytes.
+func warnOfNamedBytes(value any, contentType string) {
+	of, raw := reflect.TypeOf(value), reflect.TypeFor[[]byte]()
+	if of == nil || of == raw || of.Kind() != reflect.Slice || !of.ConvertibleTo(raw) || !isPlainBytes(of) {
+		return
+	}
+	if info := infoOf(of); info.writesMsgpack || info.writesBinary {
+		return
+	}
+	if media := mediaOf(contentType); media != jsonType && media != msgpackType {
+		return // A custom codec may send it as bytes.
+	}
+	if _, hasWarned := warnedNamedBytes.LoadOrStore(of, true); !hasWarned {
+		slog.Warn("cronoq: a named slice of bytes is encoded as a value, so a reader of raw bytes gets "+
+			"that encoding, such as quoted base64; to send the bytes, convert it to []byte", "type", of.String())
+	}
+}
+
+// encodeQuietly is encodeOwned without the warning for readers of raw bytes.
+func encodeQuietly(codec Codec, value any) ([]byte, string, error) {
 	payload, contentType, err := codec.Encode(value)
 	switch codec.(type) {
 	case JSONCodec, MsgpackCodec:

@@ -267,7 +267,7 @@ func plain(err error) error {
 }
 
 func (s *openStep) recordValue(call stepCall, value any, record *pb.StepRecord) error {
-	output, contentType, err := encodeOutput(call.codec, value)
+	output, contentType, err := encodeStepResult(call.codec, value)
 	if err != nil {
 		return s.fail(Permanent("step %q: result not encodable: %w", s.name, err))
 	}

@@ -64,7 +64,7 @@ func (h *fakeHost) entryOf(result any) (entry *pb.JournalEntry, err error) {
 			entry.State = pb.EntryState(EntryTimedOut)
 		}
 	default:
-		entry.Content, entry.ContentType, err = encodeOutput(h.encoding, result)
+		entry.Content, entry.ContentType, err = encodeStepResult(h.encoding, result)
 	}
 	if failure, isError := result.(error); isError {
 		entry.Failure = writeFailure(FailureOf(failure))
