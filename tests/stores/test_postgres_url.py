@@ -273,3 +273,13 @@ async def test_an_inaccessible_home_ends_the_start(
     )
     with pytest.raises(Unusable, match="set HOME"):
         await log_in(url)
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_used"),
+    [("", False), ("&sslmode=prefer", False), ("&sslmode=require", True), ("&ssl=verify-ca", True)],
+)
+def test_a_ca_file_that_verifies_nothing_is_reported(monkeypatch, mode, is_used) -> None:
+    """Its owner believes that the server is verified."""
+    monkeypatch.delenv("PGSSLMODE", raising=False)
+    assert (parse_url(f"postgres://db/q?sslrootcert=ca.pem{mode}").ignored == ()) == is_used

@@ -148,6 +148,9 @@ def parse_url(url: str) -> Target:
         if value is not None and value not in harmless:
             raise ValueError(f"{name}={value} is not supported: remove it")
     wants_binding = _translate_tls(params)
+    mode = params.get("sslmode") or _inherited_sslmode(service) or "prefer"
+    if "sslrootcert" in params and mode in ("allow", "prefer"):
+        ignored += ("sslrootcert without sslmode=verify-full",)
     timeout = _integer(params, "connect_timeout")
     keepalives = _integer(params, "keepalives", default=1) != 0
     tcp = {option: n for name, option in _TCP_OPTIONS.items() if (n := _integer(params, name))}
