@@ -304,6 +304,16 @@ async def test_pools_are_paused_where_they_run(cluster: Cluster) -> None:
     }  # fmt: skip
 
 
+async def test_a_new_schedule_warns_of_a_shard_that_may_have_its_name(cluster):
+    """Once, although two servers check, and not when it is put again."""
+    await cluster.stop("gpu")
+    put = admin_pb2.RecurringRequest(name="s", cron="0 3 * * *", template=spec("mail"))
+    admin = cluster.edges["web"].admin
+    (warning,) = (await admin.PutRecurring(put)).warnings
+    assert "'gpu'" in warning
+    assert not (await admin.PutRecurring(put)).warnings
+
+
 async def test_a_schedule_is_not_put_into_a_second_shard(cluster):
     """It would run in both. Within its shard it may change its pool."""
 

@@ -245,6 +245,9 @@ async def change_schedule(
     return await read_schedule(shards, method, request, changes=True)
 
 
+_UNCHECKED = "shard {!r} could not be asked: if it has a schedule of this name, both will run"
+
+
 async def put_schedule(
     shards: ShardClient,
     method: Unary[admin_pb2.RecurringRequest, Response],
@@ -255,11 +258,12 @@ async def put_schedule(
     A shard that can't be asked does not prevent the put; the answer names it as missing.
     """
     pool = request.template.pool or shards.reader.default_pool
-    owner = shards.pool_owner(pool)
+    owner, unchecked = shards.pool_owner(pool), list[Shard]()
     if pool in owner.pools and caller().may_use(pool):
         lookup = admin_pb2.GetRecurringRequest(name=validators.name(request.name, "name"))
         route = shards.fan_out(OnName(changes=False))
-        found, _ = await shards.gather(route, shards.get_schedule, lookup)
+        found, missing = await shards.gather(route, shards.get_schedule, lookup)
+        unchecked = [] if found else missing
         if found and all(shard is not owner for shard, _ in found):
             other, schedule = found[0]
             text = (
@@ -268,6 +272,19 @@ async def put_schedule(
             )
             details = (("shards", other.name), ("pool", schedule.info.pool))
             raise Refused(Refusal(ErrorReason.KEY_AMBIGUOUS, text, details))
+    saved = await _put_at(shards, owner, method, request)
+    if (warnings := getattr(saved, "warnings", None)) is not None:  # the oldest call has none
+        notes = [_UNCHECKED.format(shard.name) for shard in unchecked]
+        warnings.extend([note for note in notes if note not in warnings])  # the owner checks too
+    return saved
+
+
+async def _put_at(
+    shards: ShardClient,
+    owner: Shard,
+    method: Unary[admin_pb2.RecurringRequest, Response],
+    request: admin_pb2.RecurringRequest,
+) -> Response:
     if owner is shards.own:
         return await method.local(request)
     if request.kind_defaults:
