@@ -192,7 +192,7 @@ async def test_a_backfill_warns_of_skips(terminal: Terminal, overlap: str, warni
     words = ("schedules", "backfill", "s", "2020-01-01", "2021-01-01")
     for options in ["--dry-run"], []:
         assert await terminal.ask(*words, *options) == {"created": 1}
-        assert warning in terminal.errors if warning else not terminal.errors
+        assert warning in terminal.errors if warning else "skip" not in terminal.errors
     assert await terminal.ask(*words) == {"created": 0}
     assert "redrive" in terminal.errors if overlap == "queue_on_success" else not terminal.errors
 

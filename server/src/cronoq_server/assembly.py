@@ -253,6 +253,7 @@ def engine_settings(config: Config, leadership: Leadership, store: Store) -> Eng
         key_retention=nanoseconds(limits.key_retention_s),
         finished_max=limits.finished_max,
         max_list=limits.max_list,
+        store_retention=nanoseconds(config.store.keep_finished_s),
         store_remembers=store.capabilities.remembers,
         store_journals=store.capabilities.journals,
         store_holds=store.capabilities.holds,

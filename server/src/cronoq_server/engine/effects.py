@@ -251,12 +251,14 @@ class Backfilled(msgspec.Struct, frozen=True, gc=False):
         next_at: Where to go on, if the bound cut it; None = the range is done.
         foreign_keys: How many were left out because another tenant's task has their key.
         may_repeat: Whether some may have run in commits that the store has lost within a day.
+        is_past_retention: Whether some are so old that an earlier run would be forgotten.
     """
 
     created: int
     next_at: Instant | None
     foreign_keys: int = 0
     may_repeat: bool = False
+    is_past_retention: bool = False
 
 
 class ResourceView(msgspec.Struct, frozen=True, gc=False):

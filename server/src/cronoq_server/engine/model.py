@@ -642,6 +642,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
         key_retention: How long a finished task keeps its key, nanoseconds.
         finished_max: How many finished tasks are remembered at most.
         max_list: Longest page of a listing.
+        store_retention: How long a store that remembers keeps finished tasks, nanoseconds.
         store_remembers: Whether the store knows finished tasks that the engine forgot.
         catch_up_max: Most missed occurrences that one schedule creates after a pause.
         catch_up_window: How old a missed occurrence may be to be created, nanoseconds.
@@ -694,6 +695,7 @@ class EngineSettings(msgspec.Struct, frozen=True):
     store_declarations: bool = True
     webhook_timeouts: tuple[tuple[str, Duration], ...] = ()
     lost_until: Instant | None = None
+    store_retention: Duration = 604_800 * SECOND
     store_tombstones: bool = True
     store_children: bool = True
     strict_tenant_keys: bool = False

@@ -318,7 +318,7 @@ class OperatorCalls:
         stored = await self._stored(request)
         created, foreign_keys, left = 0, 0, self._engine.limits.backfill_max
         next_at: int | None = start
-        may_repeat = False
+        may_repeat = is_old = False
         while left and next_at is not None:
             limit = left if request.dry_run else min(left, occurrences_per_step(stored.spec))
             part = BackfillSchedule(0, name, next_at, end - 1, request.dry_run, scope, limit=limit)
@@ -332,11 +332,14 @@ class OperatorCalls:
             created, left, next_at = created + done.created, left - limit, done.next_at
             foreign_keys += done.foreign_keys
             may_repeat |= done.may_repeat
+            is_old |= done.is_past_retention
         return admin_pb2.BackfillRecurringResponse(
             created=created,
             next_unix_ns=next_at,
             warnings=[
-                *backfill_warnings(stored, created, foreign_keys, may_repeat=may_repeat),
+                *backfill_warnings(
+                    stored, created, foreign_keys, may_repeat=may_repeat, is_past_retention=is_old
+                ),
                 *range_warnings(stored, start, end if next_at is None else next_at),
             ],
         )

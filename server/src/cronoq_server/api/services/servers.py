@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Final, NoReturn, TypeAlias
 
 import msgspec
+import tzdata  # type: ignore[import-untyped]
 
 from cronoq_server._proto import admin_pb2
 from cronoq_server.config import (
@@ -106,7 +107,9 @@ class Servers:
 
     def reloaded(self, config: Config, restart_required: tuple[str, ...]) -> None:
         """Notes the configuration in effect, and which changed settings are not."""
-        self._own = _Report(self._own.version, "", restart_required, dict(_digests(config, "")))
+        # A failover to other zone data can shift or repeat occurrences.
+        settings = dict(_digests(config, ""), tzdata=tzdata.IANA_VERSION)
+        self._own = _Report(self._own.version, "", restart_required, settings)
         self._changed.set()
 
     def reload_failed(self) -> None:

@@ -376,7 +376,10 @@ def backfill(unit: UnitOfWork, event: BackfillSchedule) -> None:
     lost_until = unit.state.settings.lost_until or 0
     is_recent = unit.now.wall - lost_until < _LOSS_NAMED
     may_repeat = is_recent and any(instant < lost_until for instant in created)
-    unit.reply(event.call, Backfilled(len(created), following, len(foreign), may_repeat))
+    settings = unit.state.settings
+    kept = settings.store_retention if settings.store_remembers else settings.key_retention
+    is_old = any(instant < unit.now.wall - kept for instant in created)
+    unit.reply(event.call, Backfilled(len(created), following, len(foreign), may_repeat, is_old))
 
 
 def _nominal(times: Timetable, event: BackfillSchedule, limit: int) -> list[Instant]:

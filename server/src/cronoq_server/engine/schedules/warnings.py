@@ -42,10 +42,23 @@ def schedule_warnings(stored: StoredSchedule) -> list[str]:
 
 
 def backfill_warnings(
-    stored: StoredSchedule, created: int, foreign_keys: int, *, may_repeat: bool
+    stored: StoredSchedule,
+    created: int,
+    foreign_keys: int,
+    *,
+    may_repeat: bool,
+    is_past_retention: bool,
 ) -> list[str]:
     """Returns notes on the occurrences that do not run despite a backfill, or because of it."""
     found = _overlap_warnings(stored, created)
+    if created > 1 and stored.spec.template.supersede:
+        found.append(
+            "with `supersede`, these occurrences can cancel each other; make one at a time"
+        )
+    if is_past_retention and stored.last_task:
+        found.append(
+            "some occurrences are older than the retention, so any that have run, run again"
+        )
     if foreign_keys:
         found.append("occurrences were left out because tasks of another tenant have their keys")
     if may_repeat:
