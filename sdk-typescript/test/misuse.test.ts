@@ -82,6 +82,7 @@ describe("a client", () => {
       [/^timeout: unknown option; did you mean timeoutMs/, () => submit({ timeout: 5 })],
       [/^retry: /, () => submit({ retry: 3 })],
       [/^filter\.keys: is empty/, () => client.rescheduleMany({ keys: [] })],
+      [/^filter\.sequence: is empty/, () => client.redriveMany({ sequence: "" })],
       [/^filter\.tenants: is empty/, () => client.rescheduleMany({ tenants: [] })],
       [/^retry\.attempts: unknown/, () => submit({ retry: { attempts: 3 } })],
       [/^deps: /, () => submit({ deps: "build" })],

@@ -280,3 +280,29 @@ async def test_a_malformed_name_is_not_taken_for_another(web: httpx.AsyncClient)
         assert (await web.put(f"/v1/kinds/{valid}", json={})).status_code == 200
         assert refused(await web.delete(f"/v1/kinds/{malformed}"))[:2] == (400, "invalid_field")
     assert refused(await web.get("/v1/task-by-key?key=caf%E9"))[:2] == (400, "invalid_field")
+
+
+@pytest.mark.parametrize("path", ["bulk", "redrives", "reschedules"])
+async def test_an_empty_condition_of_a_bulk_call_is_named(web: httpx.AsyncClient, path) -> None:
+    """It selects all tasks, where its caller may mean none."""
+    order = {"dry_run": True} | ({"action": "cancel"} if path == "bulk" else {})
+    order["filter"] = {"statuses": ["ready"]}
+    wanted = order["filter"] | {"keys": [], "tenants": ["acme"], "sequence": ""}
+    answer = (await web.post(f"/v1/{path}", json=order | {"filter": wanted})).json()
+    assert [warning.split()[1] for warning in answer["warnings"]] == ["keys", "sequence"]
+    assert not (await web.post(f"/v1/{path}", json=order)).json().get("warnings")
+
+
+async def test_a_backfill_warns_of_forgotten_and_superseded_occurrences(web) -> None:
+    """The memory store keeps keys for an hour, and a new schedule has forgotten nothing."""
+    task = {"kind": "report", "sequence": "report", "supersede": "waiting"}
+    await put(web, cron="0 * * * *", tz="UTC", overlap="allow", template=task)
+    (following,) = (await web.get("/v1/schedules/nightly/next?count=1")).json()["at_unix_ns"]
+    found = []
+    for days in (1, 2):
+        start = int(following) - days * DAY_NS
+        order = {"from_unix_ns": str(start), "to_unix_ns": str(start + DAY_NS // 8)}
+        found.append((await web.post("/v1/schedules/nightly/backfill", json=order)).json())
+    assert [len(answer["warnings"]) for answer in found] == [1, 2]
+    assert "supersede" in found[0]["warnings"][0]
+    assert "run again" in found[1]["warnings"][1]

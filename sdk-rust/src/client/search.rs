@@ -26,11 +26,12 @@ use crate::views::BulkOutcome;
 pub struct TaskSearch {
     filter: proto::TaskFilter,
     starter: u64,
+    has_empty_sequence: bool,
 }
 
 impl From<TaskFilter> for TaskSearch {
     fn from(filter: TaskFilter) -> Self {
-        Self { filter: write_filter(&filter), starter: 0 }
+        Self { filter: write_filter(&filter), ..Self::default() }
     }
 }
 
@@ -66,9 +67,10 @@ impl TaskSearch {
     }
 
     /// In a sequence of this name. Sequences of several pools and tenants may share a name; the
-    /// filter can tell them apart. An empty name is no condition.
+    /// filter can tell them apart. An empty name is no condition in a listing, and a bulk change refuses it.
     pub fn sequence(mut self, name: impl Into<String>) -> Self {
         self.filter.sequence = name.into();
+        self.has_empty_sequence = self.filter.sequence.is_empty();
         self
     }
 
@@ -134,7 +136,7 @@ impl Client {
     /// Lists the tasks that a search finds, in id order.
     #[must_use]
     pub fn search(&self, wanted: &TaskSearch, options: ListOptions) -> TaskPages {
-        let TaskSearch { filter, starter } = wanted.clone();
+        let TaskSearch { filter, starter, .. } = wanted.clone();
         let request = proto::ListTasksRequest {
             pools: filter.pools,
             statuses: filter.statuses,
@@ -172,6 +174,12 @@ impl Client {
     ) -> Result<BulkOutcome> {
         if wanted.starter != 0 {
             return Err(Error::invalid_field("starter", "only listings take it"));
+        }
+        if wanted.has_empty_sequence {
+            return Err(Error::invalid_field(
+                "sequence",
+                "is empty, which would select every task",
+            ));
         }
         let force = change == BulkChange::ForceCancel;
         let action = i32::from(match change {

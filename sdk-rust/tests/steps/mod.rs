@@ -100,6 +100,7 @@ async fn order_and_follow(client: &cronoq::Client) -> cronoq::Result<()> {
     assert_eq!(client.logs(&task).attempt(1).last(1).next().await.unwrap()?.text, "spelling tea");
     let search = TaskSearch::default().text("SPEL");
     let (delete, all) = (cronoq::BulkChange::Delete, BulkOptions::default());
+    assert!(client.bulk_change(delete.clone(), &search.clone().sequence(""), all).await.is_err());
     let by_starter = client.bulk_change(delete.clone(), &search.clone().starter(1), all).await;
     assert_eq!(by_starter.unwrap_err().details()["field"], "starter");
     assert_eq!(client.bulk_change(delete, &search, all).await?.changed, 1);

@@ -830,9 +830,9 @@ function writeBulkFilter(
   refused: readonly string[] = [],
 ): ReturnType<typeof writeFilter> {
   const filter = writeFilter(wanted);
-  for (const name of ["pools", "statuses", "kinds", "keys", "tenants"] as const) {
+  for (const name of ["sequence", "pools", "statuses", "kinds", "keys", "tenants"] as const) {
     if (wanted[name] !== undefined && filter[name].length === 0) {
-      if (refused.includes(name)) {
+      if (refused.includes(name) || wanted[name] === "") {
         throw new InvalidFieldError(
           `filter.${name}: is empty, which would select every task; omit it for that`,
         );

@@ -137,4 +137,4 @@ async def _redrive_tasks(call: HttpCall) -> Response:
         limit=order.limit,
         after=names.whole(order.after, "after", validators.ID_MAX),
     )
-    return await bulk_step(call.backend[calls.REDRIVE_MANY](request))
+    return await bulk_step(call, call.backend[calls.REDRIVE_MANY](request))

@@ -100,4 +100,4 @@ async def _reschedule_tasks(call: HttpCall) -> Response:
         limit=order.limit,
         after=names.whole(order.after, "after", validators.ID_MAX),
     )
-    return await bulk_step(call.backend[calls.RESCHEDULE_MANY](request))
+    return await bulk_step(call, call.backend[calls.RESCHEDULE_MANY](request))

@@ -470,13 +470,31 @@ async def _change_tasks(call: HttpCall) -> Response:
         request.selection.ids.extend(
             names.whole(one, "ids", validators.ID_MAX) for one in order.ids or ()
         )
-    return await bulk_step(call.backend[calls.BULK](request))
+    return await bulk_step(call, call.backend[calls.BULK](request))
 
 
-async def bulk_step(pending: Awaitable[tasks_pb2.BulkResponse]) -> Response:
+class _Narrowing(msgspec.Struct):
+    """The conditions that callers compute, and so may leave empty by mistake; None = omitted."""
+
+    keys: list[str] | None = None
+    tenants: list[str] | None = None
+    sequence: str | None = None
+
+
+class _Narrowed(msgspec.Struct):
+    filter: _Narrowing = msgspec.field(default_factory=_Narrowing)
+
+
+async def bulk_step(call: HttpCall, pending: Awaitable[tasks_pb2.BulkResponse]) -> Response:
     """The response to a bulk call; a refusal names the filter's fields as the JSON does."""
     try:
-        return answers.json(serialize.bulked(await pending))
+        response = await pending
+        response.warnings.extend(
+            f"filter: {name} is empty, so it does not narrow this bulk change"
+            for name, value in msgspec.structs.asdict(call.body(_Narrowed).filter).items()
+            if value is not None and not value
+        )
+        return answers.json(serialize.bulked(response))
     except Refused as refused:
         field = dict(refused.refusal.details).get("field", "")
         if field.partition("[")[0] in TaskFilter.__struct_fields__:

@@ -89,7 +89,8 @@ export function Bulk({ filter, listing, description, disabled, done }) {
         const isSurplus = !counting && mine.matched >= total;
         const isDry = counting || isSurplus;
         const limit = isDry ? 0 : total - mine.matched; // The server sizes the pages.
-        const page = { ...how, filter: { ...wanted, ...mine.bounds }, after, limit, dry_run: isDry };
+        const conditions = Object.entries(wanted).filter(([, value]) => value?.length !== 0); // The server warns of empty ones.
+        const page = { ...how, filter: { ...Object.fromEntries(conditions), ...mine.bounds }, after, limit, dry_run: isDry };
         const own = action === "reschedule" ? "/v1/reschedules" : (how.from_entry || how.from_start) && "/v1/redrives";
         const [path, body] = own ? [own, page] : ["/v1/bulk", { action, ...page }];
         if (uncounted.length && !isDry) await requireMissing(uncounted, path, body);
