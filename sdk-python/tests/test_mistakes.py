@@ -197,8 +197,6 @@ async def test_bulk_changes_warn_of_an_empty_list(server, client, caplog):
     await client.reschedule_many(TaskFilter(kinds=iter([])))
     warned = [record.args for record in caplog.records if "is empty" in record.message]
     assert warned == [("keys",), ("tenants",), ("kinds",)]
-    with pytest.raises(InvalidFieldError, match="sequence: is empty"):
-        await client.bulk(BulkAction.DELETE, TaskFilter(sequence=""))
 
 
 @pytest.mark.parametrize("field", ["keys", "tenants"])

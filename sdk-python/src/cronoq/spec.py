@@ -309,7 +309,7 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
         ended_before: Ended before this instant.
         signature: Failed with this signature, see `TaskDetail`.
         resource: Needs this resource, or any value of it.
-        sequence: In a sequence of this name, of any pool and tenant. Bulk calls refuse `""`.
+        sequence: In a sequence of this name, of any pool and tenant.
         without_tenant: Has no tenant; cannot be combined with `tenants`.
         excluded_shards: Shards to treat as unavailable, such as those that a dry run lacked.
         last_ids: For bulk calls: the highest id that may match in each shard, so that later tasks
@@ -328,7 +328,7 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     ended_before: datetime | None = None
     signature: str = ""
     resource: str = ""
-    sequence: str | None = None
+    sequence: str = ""
     without_tenant: bool = False
     excluded_shards: Sequence[str] = ()
     last_ids: Sequence[int] = ()

@@ -101,7 +101,7 @@ def task_filter(
         ended_before=ended_before,
         signature=signature or "",
         resource=resource or "",
-        sequence=sequence or None,
+        sequence=sequence or "",
         without_tenant=without_tenant,
     )
 

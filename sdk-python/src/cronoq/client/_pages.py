@@ -110,10 +110,10 @@ def fill_bulk_filter(
     An empty list is an error in the fields that `refused` names.
     """
     fill_filter(message, wanted)
-    for name in ("sequence", "pools", "statuses", "kinds", "keys", "tenants"):
-        # Those are the defaults.
-        if not getattr(message, name) and not isinstance(getattr(wanted, name), tuple | None):
-            if name in refused or name == "sequence":
+    for name in ("pools", "statuses", "kinds", "keys", "tenants"):
+        # The empty tuple is the default.
+        if not getattr(message, name) and not isinstance(getattr(wanted, name), tuple):
+            if name in refused:
                 raise InvalidFieldError(
                     f"filter.{name}: is empty, which would select every task; omit it for that",
                     details={"field": f"filter.{name}"},

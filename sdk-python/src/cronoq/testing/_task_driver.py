@@ -167,7 +167,7 @@ def _warn_of_ignored_options(
         "timeout": declared.timeout and "timeout_s" not in fields,
         "deadline": (declared.deadline_in or declared.deadline_at) and "deadline" not in fields,
     }
-    for name in ("key", "pool", "priority", "tags"):
+    for name in ("key", "priority", "tags"):
         matters[name] = getattr(declared, name) and name not in fields
     if ignored := [name for name, is_ignored in matters.items() if is_ignored]:
         _logger.warning(

@@ -359,7 +359,7 @@ def fill_filter(
         value = getattr(wanted, name)
         try:
             if name in ("schedule", "text", "signature", "resource", "sequence", "without_tenant"):
-                setattr(message, name, "" if name == "sequence" and value is None else value)
+                setattr(message, name, value)
             elif name in ("ended_since", "ended_before"):
                 if value is not None:
                     setattr(message, f"{name}_unix_ns", unix_ns(value))
