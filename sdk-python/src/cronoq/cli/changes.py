@@ -189,7 +189,8 @@ def redrive(
         typer.Option(
             "--from",
             metavar="NAME",
-            help="Forget this step or wait, and all after it; `wait:NAME` spares a step.",
+            help="Forget this step or wait, and all after it. "
+            "If both share the name, `step:NAME` or `wait:NAME` selects one.",
         ),
     ] = None,
     from_start: Annotated[
