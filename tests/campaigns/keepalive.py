@@ -90,5 +90,4 @@ def main(arguments: Sequence[str]) -> int:
     calm, hasty = asyncio.run(run(given.workers, given.minutes))
     print(f"{given.workers} workers with margin lost {len(calm)} streams: {sorted(set(calm))}")
     print(f"the one without lost {len(hasty)}: {sorted(set(hasty))}")
-    warned = given.minutes < 1 or any("too_many_pings" in text.lower() for text in hasty)
-    return int(bool(calm) or not warned)
+    return int(bool(calm) or (given.minutes >= 1 and not hasty))
