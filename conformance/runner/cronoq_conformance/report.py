@@ -212,7 +212,8 @@ def with_summary(text: str, outcomes: Sequence[Outcome], languages: Sequence[str
     if not begin or not end:
         raise ValueError(f"no {SUMMARY_BEGIN} and {SUMMARY_END} in it")
     totals = ", ".join(f"{language} {_cell(outcomes, None, language)}" for language in languages)
-    line = f"The SDKs pass the same [conformance scenarios](conformance/RESULTS.md): {totals}."
+    scenarios = "[conformance scenarios](conformance/RESULTS.md)"
+    line = f"The SDKs and the Java example pass the same {scenarios}: {totals}."
     return f"{head}{begin}\n\n{line}\n\n{end}{tail}"
 
 
