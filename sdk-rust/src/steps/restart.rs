@@ -75,6 +75,7 @@ impl Attempt {
 }
 
 #[cfg(test)]
+#[cfg(feature = "testing")]
 mod tests {
     use crate::testing::{FakeAttempt, run_handler};
     use crate::{Attempt, HandlerError, Payload, Task};
