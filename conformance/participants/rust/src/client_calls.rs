@@ -157,8 +157,11 @@ impl ClientCalls {
             "bulk" | "redrive_many" => {
                 let (limit, dry_run) = (number_in(fields, "limit"), flag_in(fields, "dry_run"));
                 let options = BulkOptions { limit, dry_run, ..BulkOptions::default() };
-                let wanted = TaskSearch::from(to_filter(&fields["filter"]))
-                    .sequence(text_in(&fields["filter"], "sequence"));
+                let mut wanted = TaskSearch::from(to_filter(&fields["filter"]));
+                let sequence = text_in(&fields["filter"], "sequence");
+                if !sequence.is_empty() {
+                    wanted = wanted.sequence(sequence);
+                }
                 let change = match BulkAction::from_word(&text_in(fields, "action")) {
                     Some(BulkAction::Cancel) if flag_in(fields, "force") => BulkChange::ForceCancel,
                     Some(action) => action.into(),
