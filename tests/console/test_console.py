@@ -248,7 +248,7 @@ async def test_bulk_counts_before_it_changes(visit: Callable[..., Any]) -> None:
     await expect(tab.page.get_by_role("status")).to_contain_text("7 tasks found")
     assert {await tab.edge.status(task_id) for task_id in ids} == {3}
     await tab.page.get_by_role("button", name="Cancel 7 tasks").click()
-    await expect(tab.page.get_by_role("status")).to_contain_text("7 tasks cancelled")
+    await expect(tab.page.get_by_role("status")).to_contain_text("7 of 7 tasks cancelled")
     assert {await tab.edge.status(task_id) for task_id in ids} == {9}
     assert await tab.edge.status(other) == 3
 
