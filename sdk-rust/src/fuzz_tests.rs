@@ -355,7 +355,10 @@ fn payloads_of_any_value() {
     hold("rust-payloads, values", &(json_values(), codecs), |(value, name)| {
         let codec = packing(name);
         let encoded = encode(&codec, &value).map_err(|e| TestCaseError::fail(e.to_string()))?;
-        let unpacked = TransformingCodec::new(packing(name), Vec::new());
+        let unpacked = match name {
+            "json" => TransformingCodec::new(JsonCodec, Vec::new()),
+            _ => TransformingCodec::new(MsgpackCodec, Vec::new()),
+        };
         let plain = match name {
             "json" => encode(&JsonCodec, &value),
             _ => encode(&MsgpackCodec, &value),
