@@ -309,7 +309,8 @@ class _Renamed(pydantic.BaseModel):
         return {"apiKey": self.key}
 
 
-class _Grant(pydantic.BaseModel, extra="allow", ser_json_temporal="seconds"):
+class _Grant(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(extra="allow", ser_json_temporal="seconds")
     until: date = date(2030, 1, 1)
     uses: dict[pydantic.SecretStr, int] = {}
 
