@@ -229,7 +229,7 @@ async def test_the_empty_tenant_also_selects_stored_tasks(tmp_path: Path) -> Non
 async def test_an_apps_task_as_a_handler_warns(caplog: pytest.LogCaptureFixture) -> None:
     """Its options would be lost in silence. The form that the warning advises works."""
 
-    @cronoq.App().task(retries=0)
+    @cronoq.App(pool="default").task(timeout=None)
     async def add(left: int, right: int) -> int:
         return left + right
 
@@ -238,3 +238,11 @@ async def test_an_apps_task_as_a_handler_warns(caplog: pytest.LogCaptureFixture)
     assert "@app.task" not in caplog.text
     Scheduler(pools=[Pool("default", add)])
     assert "@app.task" in caplog.text
+
+
+@pytest.mark.parametrize("function", [lambda: None, asyncio.sleep])
+def test_options_behind_an_apps_handler_warn(function, caplog: pytest.LogCaptureFixture) -> None:
+    """A task that is declared without retries would be retried in silence."""
+    task = cronoq.App().task(kind="charge", retries=0, timeout=5, schedule="0 3 * * *")(function)
+    Scheduler(pools=[Pool("default", {"charge": task.handler()})])
+    assert "(timeout, retry, schedule)" in caplog.text

@@ -6,6 +6,7 @@ Another package imports these names: keep them working.
 from ._cancelled_reads import GuardedGenerator
 from ._proto import task_pb2, workers_pb2
 from ._zones import zone_name
+from .app._task_function import task_option_names
 from .options import check_prefetch, seconds
 from .steps._journal import Journal, JournalLimits
 from .steps._lease import Stop
@@ -54,6 +55,7 @@ __all__ = [
     "read_reschedule",
     "seconds",
     "signature_of",
+    "task_option_names",
     "task_pb2",
     "type_hints",
     "unix_ns",

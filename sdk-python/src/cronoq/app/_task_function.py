@@ -46,6 +46,7 @@ Ts = TypeVarTuple("Ts")
 Async: TypeAlias = Coroutine[Any, Any, R]
 
 DESCRIPTION_MAX = 4096
+_OPTION_NAMES = "_cronoq_option_names"
 
 
 class Submitter(Protocol):
@@ -204,13 +205,26 @@ class TaskFunction(Generic[P, T]):
                 bound = read(attempt)
                 return checked(await function(*bound.args, **bound.kwargs))
 
-            return run_async
+            return self._with_option_names(run_async)
 
         def run(attempt: Attempt) -> Any:
             bound = read(attempt)
             return checked(function(*bound.args, **bound.kwargs))
 
-        return run
+        return self._with_option_names(run)
+
+    def _with_option_names(self, handler: Callable[..., Any]) -> Callable[..., Any]:
+        """Notes on a handler which options it leaves behind, for `task_option_names`."""
+        bare = TaskSpec(self.kind, pool=self.pool)
+        names = [
+            name
+            for name in self._options
+            if name != "skip_kind_defaults" and getattr(self._spec, name) != getattr(bare, name)
+        ]
+        if self.schedule is not None:
+            names.append("schedule")
+        setattr(handler, _OPTION_NAMES, names)
+        return handler
 
     def _checked(self, value: Any) -> Any:
         if "return" not in self._arguments.hints:
@@ -258,6 +272,11 @@ def task_function(task: Any) -> TaskFunction[..., Any]:
         return task
     name = getattr(task, "__name__", repr(task))
     raise TypeError(f"submit: {name} is not a task function: decorate it with @app.task")
+
+
+def task_option_names(handler: object) -> list[str]:
+    """Names the options, except the pool, of the task function that returned this handler."""
+    return getattr(handler, _OPTION_NAMES, []) if inspect.isfunction(handler) else []
 
 
 def _spec(

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import cronoq
-from cronoq._embedding import Handler, Stop, signature_of
+from cronoq._embedding import Handler, Stop, signature_of, task_option_names
 from cronoq_server.safe_logger import SafeLogger
 
 log = SafeLogger(__name__)
@@ -53,6 +53,13 @@ class Handlers:
                     "dict, and give the options to `submit` or `put_schedule`",
                     pool,
                     function,
+                )
+            elif ignored := task_option_names(function):
+                log.warning(
+                    "pool %r: an embedded scheduler ignores the options of @app.task (%s); "
+                    "give them to `submit` or `put_schedule` instead",
+                    pool,
+                    ", ".join(ignored),
                 )
             return Handler(function, codec, interceptors, signature=_signature(function))
 
