@@ -71,9 +71,9 @@ describe("a client", () => {
     }
     await client.bulk("delete", { pools: ["mail"], keys: [] });
     await client.redriveMany({ tenants: [] });
-    await client.rescheduleMany({ kinds: [], sequence: "" });
+    await client.rescheduleMany({ kinds: [] });
     const log = warn.mock.calls.map((call) => String(call.arguments[0])).join();
-    assert.deepEqual(log.match(/\w+(?= is empty)/g), ["keys", "tenants", "sequence", "kinds"]);
+    assert.deepEqual(log.match(/\w+(?= is empty)/g), ["keys", "tenants", "kinds"]);
   });
 
   it("refuses wrong options by name, and sends nothing", async () => {
@@ -82,6 +82,7 @@ describe("a client", () => {
       [/^timeout: unknown option; did you mean timeoutMs/, () => submit({ timeout: 5 })],
       [/^retry: /, () => submit({ retry: 3 })],
       [/^filter\.keys: is empty/, () => client.rescheduleMany({ keys: [] })],
+      [/^filter\.sequence: is empty/, () => client.redriveMany({ sequence: "" })],
       [/^filter\.tenants: is empty/, () => client.rescheduleMany({ tenants: [] })],
       [/^retry\.attempts: unknown/, () => submit({ retry: { attempts: 3 } })],
       [/^deps: /, () => submit({ deps: "build" })],

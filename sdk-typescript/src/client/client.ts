@@ -832,7 +832,7 @@ function writeBulkFilter(
   const filter = writeFilter(wanted);
   for (const name of ["sequence", "pools", "statuses", "kinds", "keys", "tenants"] as const) {
     if (wanted[name] !== undefined && filter[name].length === 0) {
-      if (refused.includes(name)) {
+      if (refused.includes(name) || wanted[name] === "") {
         throw new InvalidFieldError(
           `filter.${name}: is empty, which would select every task; omit it for that`,
         );
