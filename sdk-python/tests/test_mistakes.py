@@ -195,8 +195,10 @@ async def test_bulk_changes_warn_of_an_empty_list(server, client, caplog):
     await client.bulk(BulkAction.DELETE, TaskFilter(pools=["mail"], keys=[]))
     await client.redrive_many(TaskFilter(tenants=set()))
     await client.reschedule_many(TaskFilter(kinds=iter([])))
+    for sequence in ("", None):  # Programs of 0.5 may pass either; the first is the default.
+        await client.bulk(BulkAction.DELETE, TaskFilter(pools=["mail"], sequence=sequence))
     warned = [record.args for record in caplog.records if "is empty" in record.message]
-    assert warned == [("keys",), ("tenants",), ("kinds",)]
+    assert warned == [("keys",), ("tenants",), ("kinds",), ("sequence",)]
 
 
 @pytest.mark.parametrize("field", ["keys", "tenants"])

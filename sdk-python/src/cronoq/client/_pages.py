@@ -110,9 +110,9 @@ def fill_bulk_filter(
     An empty list is an error in the fields that `refused` names.
     """
     fill_filter(message, wanted)
-    for name in ("pools", "statuses", "kinds", "keys", "tenants"):
-        # The empty tuple is the default.
-        if not getattr(message, name) and not isinstance(getattr(wanted, name), tuple):
+    for name in ("sequence", "pools", "statuses", "kinds", "keys", "tenants"):
+        default_type = str if name == "sequence" else tuple
+        if not getattr(message, name) and not isinstance(getattr(wanted, name), default_type):
             if name in refused:
                 raise InvalidFieldError(
                     f"filter.{name}: is empty, which would select every task; omit it for that",

@@ -358,6 +358,8 @@ def fill_filter(
     for name in TaskFilter.__struct_fields__:
         value = getattr(wanted, name)
         try:
+            if name == "sequence" and value is None:  # Bulk calls of 0.5 accept it.
+                continue
             if name in ("schedule", "text", "signature", "resource", "sequence", "without_tenant"):
                 setattr(message, name, value)
             elif name in ("ended_since", "ended_before"):
