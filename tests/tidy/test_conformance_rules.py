@@ -68,7 +68,7 @@ def test_the_readme_gets_one_line_of_totals(scenarios: list[Scenario]) -> None:
     written = with_summary(readme, outcomes, ["go"])
     lines = zip(readme.splitlines(), written.splitlines(), strict=True)
     (changed,) = [new for old, new in lines if old != new]
-    assert changed.endswith("(conformance/RESULTS.md): go 1/2.")
+    assert changed.endswith(": go 1/2.")
 
 
 def test_lists_of_known_failures_are_not_stale(scenarios: list[Scenario]) -> None:

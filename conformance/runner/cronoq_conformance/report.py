@@ -213,7 +213,7 @@ def with_summary(text: str, outcomes: Sequence[Outcome], languages: Sequence[str
         raise ValueError(f"no {SUMMARY_BEGIN} and {SUMMARY_END} in it")
     totals = ", ".join(f"{language} {_cell(outcomes, None, language)}" for language in languages)
     scenarios = "[conformance scenarios](conformance/RESULTS.md)"
-    line = f"The SDKs and the Java example pass the same {scenarios}: {totals}."
+    line = f"The SDKs pass the same {scenarios}, and the Java example a subset: {totals}."
     return f"{head}{begin}\n\n{line}\n\n{end}{tail}"
 
 
