@@ -229,7 +229,7 @@ async def test_the_empty_tenant_also_selects_stored_tasks(tmp_path: Path) -> Non
 async def test_an_apps_task_as_a_handler_warns(caplog: pytest.LogCaptureFixture) -> None:
     """Its options would be lost in silence. The form that the warning advises works."""
 
-    @cronoq.App(pool="default").task(timeout=None)
+    @cronoq.App(pool="default").task(timeout=None, tags={}, deps=[])
     async def add(left: int, right: int) -> int:
         return left + right
 

@@ -446,3 +446,17 @@ def test_the_last_block_closes_the_blocking_client():
     assert outer.is_closed
     with outer:
         assert not outer.is_closed
+
+
+def test_declaring_a_task_evaluates_no_lazy_option() -> None:
+    """Django's lazy objects may need settings that are not loaded at import."""
+
+    class Lazy:
+        def evaluate(self, *_other):
+            raise AssertionError("evaluated")
+
+        __class__ = property(evaluate)
+        __bool__ = __ne__ = evaluate
+
+    task = App().task(kind="mail", tags=Lazy())(lambda: 3)
+    assert run_handler_blocking(task.handler()).value() == 3

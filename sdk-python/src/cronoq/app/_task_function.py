@@ -215,11 +215,10 @@ class TaskFunction(Generic[P, T]):
 
     def _with_option_names(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Notes on a handler which options it leaves behind, for `task_option_names`."""
-        bare = TaskSpec(self.kind, pool=self.pool)
         names = [
             name
-            for name in self._options
-            if name != "skip_kind_defaults" and getattr(self._spec, name) != getattr(bare, name)
+            for name, value in self._options.items()
+            if name not in ("pool", "skip_kind_defaults") and not _is_unset(value)
         ]
         if self.schedule is not None:
             names.append("schedule")
@@ -279,12 +278,18 @@ def task_option_names(handler: object) -> list[str]:
     return getattr(handler, _OPTION_NAMES, []) if inspect.isfunction(handler) else []
 
 
+def _is_unset(value: object) -> bool:
+    """Looks only into built-in types: others may be lazy, or have no truth value."""
+    return value is None or (type(value) in (str, bool, tuple, list, dict, set) and not value)
+
+
 def _spec(
     kind: str, options: dict[str, Any], payload: bytes = b"", content_type: str = ""
 ) -> TaskSpec:
     whole = {**options, "content_type": content_type}
     for name, value in options.items():
-        if isinstance(value, (dict, list, set)):  # A loop may change it for its next spec.
+        # A loop may change it for its next spec. `isinstance` would evaluate a lazy object.
+        if issubclass(type(value), (dict, list, set)):
             whole[name] = value.copy()
     try:
         return TaskSpec(kind, payload, **whole)
