@@ -309,6 +309,11 @@ class _Renamed(pydantic.BaseModel):
         return {"apiKey": self.key}
 
 
+_needs_units = pytest.mark.skipif(
+    "ser_json_temporal" not in pydantic.ConfigDict.__annotations__, reason="needs pydantic 2.12"
+)
+
+
 class _Grant(pydantic.BaseModel):
     model_config = pydantic.ConfigDict(extra="allow", ser_json_temporal="seconds")
     until: date = date(2030, 1, 1)
@@ -322,7 +327,7 @@ class _Grant(pydantic.BaseModel):
         (_Located(address={"city": "Oslo"}), "validate_by_name"),
         (_Renamed(apiKey="k"), "asterisks"),
         (_Grant(uses={"k": 1}), "asterisks"),
-        (_Grant(until=date.max), "as milliseconds"),
+        pytest.param(_Grant(until=date.max), "as milliseconds", marks=_needs_units),
         (_Grant(more={None: 1}), "the key None"),
     ],
 )
@@ -354,6 +359,7 @@ def test_the_lost_fields_of_a_nested_subclass_are_reported(codec):
     assert codec.decode(*codec.encode(sent), dict) == {"messages": [{"text": ""}]}
 
 
+@_needs_units
 @each_codec
 def test_a_model_that_makes_up_for_a_loss_is_not_refused(codec):
     """It reads seconds as such, however large."""

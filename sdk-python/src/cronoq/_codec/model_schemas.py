@@ -178,10 +178,14 @@ class ResultSchema(PayloadSchema):
         serializer = schema.get("serialization", {})
         function = serializer.get("function")
         module = str(getattr(getattr(function, "func", function), "__module__", ""))
-        if not serializer or "ref" in schema or module.startswith("pydantic."):
+        # Pydantic 2.11 implements `SerializeAsAny` with a function.
+        is_any = serializer.get("type") == "any" or "SerializeAsAny." in getattr(
+            function, "__qualname__", ""
+        )
+        if not serializer or "ref" in schema or (module.startswith("pydantic.") and not is_any):
             return described
         inner = [*nodes_in(schema, self._referenced)]
-        has_subclasses = serializer["type"] == "any" and any("cls" in node for node in inner)
+        has_subclasses = is_any and any("cls" in node for node in inner)
         return {} if has_subclasses or any(map(_is_renamed, inner)) else described
 
     def tagged_union_schema(self, schema: Any) -> JsonSchemaValue:
