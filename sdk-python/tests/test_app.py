@@ -456,7 +456,7 @@ def test_declaring_a_task_evaluates_no_lazy_option() -> None:
             raise AssertionError("evaluated")
 
         __class__ = property(evaluate)
-        __bool__ = __ne__ = evaluate
+        __bool__ = __eq__ = __ne__ = __hash__ = evaluate
 
     task = App().task(kind="mail", tags=Lazy())(lambda: 3)
     assert run_handler_blocking(task.handler()).value() == 3

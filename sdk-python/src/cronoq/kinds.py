@@ -9,6 +9,7 @@ from typing import Any, Literal
 import msgspec
 
 from ._durations import Seconds
+from ._unset import is_unset
 from .spec import RetryPolicy, TaskSpec
 
 Overflow = Literal["wait", "reject", "shed_lowest", "shed_oldest"]
@@ -34,11 +35,7 @@ DECLARABLE = (
 
 def declarable_options(spec: TaskSpec) -> TaskSpec | None:
     """Returns the options of a spec that a kind can declare, or None if it sets none of them."""
-    options = {
-        name: value
-        for name in DECLARABLE
-        if (value := getattr(spec, name)) not in (None, "", {}) and value is not False
-    }
+    options = {name: value for name in DECLARABLE if not is_unset(value := getattr(spec, name))}
     return TaskSpec(**options) if options else None
 
 

@@ -26,6 +26,7 @@ from cronoq._codec.hints import model_bound, warn_if_untyped
 from cronoq._codec.payload import Codec
 from cronoq._codec.schemas import schema_of
 from cronoq._iterators import repeatable_options
+from cronoq._unset import is_unset
 from cronoq.attempt import Attempt, Permanent
 from cronoq.client import TaskOptions
 from cronoq.errors import PayloadError
@@ -218,7 +219,7 @@ class TaskFunction(Generic[P, T]):
         names = [
             name
             for name, value in self._options.items()
-            if name not in ("pool", "skip_kind_defaults") and not _is_unset(value)
+            if name not in ("pool", "skip_kind_defaults") and not is_unset(value)
         ]
         if self.schedule is not None:
             names.append("schedule")
@@ -276,11 +277,6 @@ def task_function(task: Any) -> TaskFunction[..., Any]:
 def task_option_names(handler: object) -> list[str]:
     """Names the options, except the pool, of the task function that returned this handler."""
     return getattr(handler, _OPTION_NAMES, []) if inspect.isfunction(handler) else []
-
-
-def _is_unset(value: object) -> bool:
-    """Looks only into built-in types: others may be lazy, or have no truth value."""
-    return value is None or (type(value) in (str, bool, tuple, list, dict, set) and not value)
 
 
 def _spec(
