@@ -89,6 +89,8 @@ async def test_misuse_is_refused_by_name() -> None:
             await scheduler.submit(float("nan"))
         with pytest.raises(errors.InvalidFieldError, match="overlap"):
             await scheduler.put_schedule("s", "@hourly", overlap="never")
+        with pytest.raises(errors.InvalidFieldError, match="cron"):
+            await scheduler.put_schedule("s", cronoq.Cron(cron="@hourly"))
         with pytest.raises(errors.TaskUnknownError) as caught:
             await scheduler.get("none")
         assert caught.value.reason == cronoq.ErrorReason.TASK_UNKNOWN

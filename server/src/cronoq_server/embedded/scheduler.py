@@ -63,6 +63,7 @@ from cronoq_server.embedded.settling import holding_clock
 from cronoq_server.embedded.values import (
     DefaultCodec,
     TaskOptions,
+    cron_of,
     filter_of,
     held_sequence_of,
     message_of,
@@ -700,7 +701,7 @@ class Scheduler:
         Raises:
             SchedulerError: The expression or something else was refused.
         """
-        request = admin_pb2.RecurringRequest(name=name, cron=cron, tz=zone_of(zone))
+        request = admin_pb2.RecurringRequest(name=name, cron=cron_of(cron), tz=zone_of(zone))
         request.overlap = overlap_of(overlap)  # type: ignore[assignment]
         request.template.CopyFrom(message_of(payload, options, self._codec))
         put = needing(self._calls, "put_schedule", needs.of_recurring_request(request))

@@ -139,6 +139,13 @@ def overlap_of(overlap: str | cronoq.Overlap) -> int:
         raise InvalidArgument(f"overlap: must be one of {known}, not {overlap!r}") from None
 
 
+def cron_of(cron: str | cronoq.Cron) -> str:
+    """A schedule's cron expression; the SDK's `Cron` has options that only a server applies."""
+    if isinstance(cron, cronoq.Cron):
+        raise InvalidArgument("cron: must be a cron expression as a string, not a `Cron`")
+    return cron
+
+
 def zone_of(zone: str | tzinfo) -> str:
     """The IANA name of a schedule's zone."""
     try:
