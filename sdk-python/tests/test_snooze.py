@@ -136,6 +136,22 @@ async def test_a_group_is_a_snooze_only_without_other_errors(other, failure, is_
         assert failure in outcome.failure
 
 
+@pytest.mark.parametrize("retries", [None, 1])
+async def test_a_snooze_beside_an_error_keeps_its_delay_after_a_step_timeout(retries):
+    async def work() -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            raise ExceptionGroup("parts", [Snooze(60, "429"), OSError("disk full")]) from None
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        await attempt.step(Step("work", timeout=0.001, retries=retries), work)
+
+    outcome = await run_handler(handler)
+    assert "exceeded its timeout" in outcome.failure
+    assert outcome.retry_after_s == 60
+
+
 @pytest.mark.parametrize("step", [Step("call"), Step("call", retries=5)], ids=["plain", "retried"])
 async def test_a_handler_can_answer_the_error_of_a_step_with_a_snooze(step):
     """WP-94: the task's only attempt is not used, and the step runs again."""

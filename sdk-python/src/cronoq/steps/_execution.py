@@ -466,10 +466,11 @@ class StepExecution:
             journal.give_back(error)
             return False
         record.error_type = clean_message(type(meaning).__name__[:ERROR_TYPE_MAX])
+        least_delay_s = longest_delay_s(error)  # A timeout's error would hide it.
         if running.has_timed_out and not isinstance(meaning, Permanent | Cancel):
             record.error_type = "TimeoutError"
             text = f"step {self._name!r} exceeded its timeout of {running.timeout_s} s"
-            delay_s = longest_delay_s(error) if replaces_backoff(error) else None
+            delay_s = least_delay_s if replaces_backoff(error) else None
             meaning = with_failure(Retryable(text, retry_after=delay_s), failure_of(meaning))
             meaning.__cause__, error = error, meaning
             self._error = error
@@ -495,10 +496,10 @@ class StepExecution:
             self._error.__cause__ = error
             return True
         if not is_try or policy is None:
-            journal.fail_attempt(self._name, error)
+            journal.fail_attempt(self._name, error, least_delay_s=least_delay_s)
             return False
         retry = workers_pb2.StepRetry(policy=policy, tries=running.tries)
-        journal.fail_attempt(self._name, error, retry)
+        journal.fail_attempt(self._name, error, retry, least_delay_s=least_delay_s)
         record.will_retry = self._is_retried = True
         return True
 

@@ -397,12 +397,17 @@ class Journal:
         return is_special or _ends_task(error) or not self._failed_step
 
     def fail_attempt(
-        self, step: str, error: BaseException, retry: workers_pb2.StepRetry | None = None
+        self,
+        step: str,
+        error: BaseException,
+        retry: workers_pb2.StepRetry | None = None,
+        *,
+        least_delay_s: float = 0,
     ) -> None:
         """A step ended without an outcome; with `retry`, by a try of its own."""
         with self.lock:
             self._step_errors += 1
-            self._delay_s = max(self._delay_s, longest_delay_s(error))
+            self._delay_s = max(self._delay_s, longest_delay_s(error), least_delay_s)
             if not replaces_backoff(error):
                 self._wants_backoff = True
                 if retry is not None:
