@@ -56,11 +56,24 @@ def test_a_missing_server_program_is_reported(
 
 
 TESTS = """
+import os
+
+os.environ["CRONOQ_TOKEN"] = "for development"
+AT_IMPORT = dict(os.environ)
+
 def test_without_a_loop(cronoq_server):
     cronoq_server.advance_blocking(60)
 
+def test_that_undoes_its_patches(cronoq_server, monkeypatch):
+    monkeypatch.setenv("CRONOQ_ENDPOINT", "127.0.0.1:1")
+    monkeypatch.setenv("OTHER_SETTING", "1")
+    monkeypatch.undo()
+    assert os.environ["CRONOQ_ENDPOINT"] == cronoq_server.endpoint
+    assert not {"CRONOQ_TOKEN", "OTHER_SETTING"} & os.environ.keys()
+    monkeypatch.setenv("CRONOQ_ENDPOINT", "127.0.0.1:2")
+
 def test_that_needs_none():
-    pass
+    assert dict(os.environ, PYTEST_CURRENT_TEST="") == dict(AT_IMPORT, PYTEST_CURRENT_TEST="")
 """
 
 
@@ -89,9 +102,9 @@ def test_tests_get_a_server_from_a_fixture(is_there: bool, tmp_path: Path) -> No
     )
     if is_there:
         assert run.returncode == 0, run.stdout
-        assert "2 passed" in run.stdout
+        assert "3 passed" in run.stdout
     else:
-        assert "1 passed, 1 error" in run.stdout
+        assert "1 passed, 2 errors" in run.stdout
         assert "cronoq_server: " in run.stdout
         assert "No such file or directory" in run.stdout
 

@@ -7,6 +7,7 @@ it before a test asks for a server.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import re
@@ -104,6 +105,29 @@ def _start(args: Sequence[str]) -> tuple[_Hosted, TestServer]:
             pytest.fail(f"cronoq_server: {error}", pytrace=False)
 
 
+@contextlib.contextmanager
+def _pointing_at(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Sets the variables, and sets them again after a test's `monkeypatch.undo()`.
+
+    It shares the test's patches, so that all changes of a variable are undone in order.
+    """
+
+    def point() -> None:
+        monkeypatch.setenv("CRONOQ_ENDPOINT", endpoint)
+        monkeypatch.setenv("CRONOQ_TEST_ENDPOINT", endpoint)
+        monkeypatch.delenv("CRONOQ_TOKEN", raising=False)
+
+    def undo_others() -> None:
+        undo()
+        point()
+
+    undo = monkeypatch.undo
+    point()
+    with pytest.MonkeyPatch.context() as own:
+        own.setattr(monkeypatch, "undo", undo_others)
+        yield
+
+
 @pytest.fixture
 def cronoq_server(
     cronoq_server_args: Sequence[str], monkeypatch: pytest.MonkeyPatch
@@ -114,10 +138,8 @@ def cronoq_server(
     backend and worker use it whatever their settings say.
     """
     hosted, server = _start(cronoq_server_args)
-    monkeypatch.setenv("CRONOQ_ENDPOINT", server.endpoint)
-    monkeypatch.setenv("CRONOQ_TEST_ENDPOINT", server.endpoint)
-    monkeypatch.delenv("CRONOQ_TOKEN", raising=False)
-    yield server
+    with _pointing_at(server.endpoint, monkeypatch):
+        yield server
     if (backend := sys.modules.get("cronoq.django._backend")) is not None:
         backend.close_clients(server.endpoint)
     hosted.stop()
