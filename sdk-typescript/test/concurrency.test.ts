@@ -170,16 +170,28 @@ describe("a step's failure", () => {
     assert.equal(ended.code, 0, ended.stderr);
   });
 
-  it("leaves other unhandled rejections to Node", async () => {
-    const source = `
+  for (const mode of ["throw", "strict"]) {
+    const flags = [`--unhandled-rejections=${mode}`, "--input-type=module", "-e"];
+    const failStep = `
       import { runHandler } from "./build/src/testing.js";
-      await runHandler((_, attempt) => void attempt.step("a", () => x).then(String));
-      console.log("survived");
-      Promise.reject(new Error("unrelated"));`;
-    const ended = await runProgram(process.execPath, ["--input-type=module", "-e", source]);
-    assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
-    assert.match(ended.stderr, /unrelated/);
-  });
+      const error = new Error("of a step");
+      await runHandler((_, attempt) => void attempt.step("a", () => { throw error; }).then(String));
+      await new Promise(setImmediate);
+      console.log("survived");`;
+
+    it(`leaves other unhandled rejections to Node in ${mode} mode`, async () => {
+      const source = `${failStep} Promise.reject(new Error("unrelated"));`;
+      const ended = await runProgram(process.execPath, [...flags, source]);
+      assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
+      assert.match(ended.stderr, /Error: unrelated/);
+    });
+
+    it(`lets a step's error end the main module in ${mode} mode`, async () => {
+      const ended = await runProgram(process.execPath, [...flags, `${failStep} throw error;`]);
+      assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
+      assert.match(ended.stderr, /Error: of a step/);
+    });
+  }
 });
 
 describe("a race of steps", () => {

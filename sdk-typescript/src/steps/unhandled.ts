@@ -16,6 +16,8 @@ const unhandledByError = new WeakMap<object, Set<unknown>>();
 const setOfPromise = new WeakMap<object, Set<unknown>>();
 /** A string or `undefined` has no identity, so it is hidden only while its attempt lasts. */
 const primitivesOfAttempts = new Set<Set<unknown>>();
+/** Errors that were hidden as exceptions, until their `unhandledRejection` follows. */
+const awaitingRejection = new Set<unknown>();
 let isInstalled = false;
 
 /** Hides unhandled rejections with an attempt's errors, or errors that wrap them, from the process. */
@@ -101,8 +103,7 @@ function listenWithoutEmit(): void {
 /** A listener turns off the runtime's default, so as the only one it ends the process itself. */
 function listenForAllCopies(): Set<typeof intercepts> {
   const ofCopies = new Set<typeof intercepts>();
-  const flags = [...process.execArgv, process.env.NODE_OPTIONS].join(" ");
-  const isFatal = !/--unhandled-rejections[= ](warn|none)/.test(flags);
+  const isFatal = !hasRejectionMode("warn") && !hasRejectionMode("none");
   // First, so that it counts a listener that is called once.
   process.prependListener("unhandledRejection", (...args) => {
     const isOurs = [...ofCopies].some((filter) => filter("unhandledRejection", args));
@@ -111,6 +112,11 @@ function listenForAllCopies(): Set<typeof intercepts> {
     }
   });
   return ofCopies;
+}
+
+function hasRejectionMode(mode: string): boolean {
+  const flags = [...process.execArgv, process.env.NODE_OPTIONS].join(" ");
+  return new RegExp(`--unhandled-rejections[= ]${mode}`).test(flags);
 }
 
 function filtered(emit: Emit): Emit {
@@ -125,13 +131,37 @@ export function isUnhandled(error: object): boolean {
   return (unhandledByError.get(error)?.size ?? 0) > 0;
 }
 
+/**
+ * In strict mode, Node raises a rejection as an exception, and at once emits `unhandledRejection`.
+ * The main module's failure has the same origin but no such event, so it is thrown again.
+ */
+function interceptsException(event: string, error: unknown): boolean {
+  const isOurs = [error, ...causesOf(error)].some((one) => unhandledByError.has(one as object));
+  if (!isOurs || !hasRejectionMode("strict")) {
+    return false;
+  }
+  if (event === "uncaughtException") {
+    awaitingRejection.add(error);
+    process.nextTick(() => {
+      if (awaitingRejection.delete(error)) {
+        throw error;
+      }
+    });
+  }
+  return true;
+}
+
 function intercepts(event: string | symbol, [first, second]: unknown[]): boolean {
   if (event === "rejectionHandled") {
     return setOfPromise.get(first as object)?.delete(first) ?? false;
   }
+  if (event === "uncaughtException" || event === "uncaughtExceptionMonitor") {
+    return second === "unhandledRejection" && interceptsException(event, first);
+  }
   if (event !== "unhandledRejection" || !(second instanceof Object)) {
     return false;
   }
+  awaitingRejection.delete(first);
   for (const error of [first, ...causesOf(first)]) {
     const promises = unhandledByError.get(error as object);
     if (promises !== undefined) {
