@@ -7,6 +7,7 @@ import functools
 import inspect
 import json
 import sys
+from collections import ChainMap
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Any, NoReturn
@@ -166,7 +167,7 @@ def test_different_types_of_one_name_stay_apart():
 def test_only_a_definition_with_declarable_options_skips_the_defaults():
     """The options of one call do not count."""
     app = App(pool="shop")
-    plain = app.task(kind="plain", tenant="acme", tags={})(lambda: None)
+    plain = app.task(kind="plain", tenant="acme", tags={}, labels=ChainMap())(lambda: None)
     limited = app.task(kind="limited", delay=0)(lambda: None)
     assert not plain.spec().skip_kind_defaults
     assert not plain.options(timeout=5).call().skip_kind_defaults

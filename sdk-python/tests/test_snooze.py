@@ -138,6 +138,8 @@ async def test_a_group_is_a_snooze_only_without_other_errors(other, failure, is_
 
 @pytest.mark.parametrize("retries", [None, 1])
 async def test_a_snooze_beside_an_error_keeps_its_delay_after_a_step_timeout(retries):
+    """The error that names the timeout replaces the group."""
+
     async def work() -> None:
         try:
             await asyncio.Event().wait()
