@@ -116,7 +116,7 @@ function listenForAllCopies(): Set<typeof intercepts> {
 
 function hasRejectionMode(mode: string): boolean {
   const flags = [...process.execArgv, process.env.NODE_OPTIONS].join(" ");
-  return new RegExp(`--unhandled-rejections[= ]${mode}`).test(flags);
+  return new RegExp(`--unhandled[-_]rejections[= ]"?${mode}`).test(flags);
 }
 
 function filtered(emit: Emit): Emit {
