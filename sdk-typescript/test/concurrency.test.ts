@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { AsyncResource } from "node:async_hooks";
+import { once } from "node:events";
 import { describe, it } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
@@ -15,6 +16,7 @@ import {
   logStream,
   Permanent,
   Retryable,
+  Snooze,
   StepFailedError,
 } from "../src/index.js";
 import { type FakeAttempt, type HandlerOutcome, runHandler } from "../src/testing.js";
@@ -170,8 +172,26 @@ describe("a step's failure", () => {
     assert.equal(ended.code, 0, ended.stderr);
   });
 
-  for (const mode of ["throw", "strict"]) {
-    const flags = [`--unhandled-rejections=${mode}`, "--input-type=module", "-e"];
+  it("keeps the longest delay of a group after the step's timeout", async () => {
+    const late = async (signal: AbortSignal): Promise<never> => {
+      await once(signal, "abort");
+      throw new AggregateError([new Error("disk full"), new Snooze(60_000, "429")]);
+    };
+    for (const policy of [{}, { retries: 1 }]) {
+      const outcome = await execute((attempt) =>
+        attempt.step("work", late, { timeoutMs: 1, ...policy }),
+      );
+      assert.match(outcome.failure ?? "", /timed out/);
+      assert.equal(outcome.retryAfterMs, 60_000);
+    }
+  });
+
+  for (const flag of [
+    "--unhandled-rejections=throw",
+    "--unhandled-rejections=strict",
+    "--unhandled_rejections=strict",
+  ]) {
+    const flags = [flag, "--input-type=module", "-e"];
     const failStep = `
       import { runHandler } from "./build/src/testing.js";
       const error = new Error("of a step");
@@ -179,14 +199,14 @@ describe("a step's failure", () => {
       await new Promise(setImmediate);
       console.log("survived");`;
 
-    it(`leaves other unhandled rejections to Node in ${mode} mode`, async () => {
+    it(`leaves other unhandled rejections to Node with ${flag}`, async () => {
       const source = `${failStep} Promise.reject(new Error("unrelated"));`;
       const ended = await runProgram(process.execPath, [...flags, source]);
       assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
       assert.match(ended.stderr, /Error: unrelated/);
     });
 
-    it(`lets a step's error end the main module in ${mode} mode`, async () => {
+    it(`lets a step's error end the main module with ${flag}`, async () => {
       const ended = await runProgram(process.execPath, [...flags, `${failStep} throw error;`]);
       assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
       assert.match(ended.stderr, /Error: of a step/);

@@ -246,11 +246,12 @@ export class Journal implements DeliveryListener {
 
   /**
    * The same for the error of a step, which a stop that waited for the step must not hide. Nor must
-   * a milder error of another step. `retry` is set if the step's own policy retries it.
+   * a milder error of another step. `retry` is set if the step's own policy retries it, and
+   * `original` if `thrown` has replaced the function's error, whose delays still apply.
    */
-  failStep(thrown: unknown, retry?: StepRetry): unknown {
+  failStep(thrown: unknown, retry?: StepRetry, original: unknown = thrown): unknown {
     this.#stepErrors += 1;
-    this.#delayMs = Math.max(this.#delayMs, longestDelayMs(thrown));
+    this.#delayMs = Math.max(this.#delayMs, longestDelayMs(original));
     if (severityOf(thrown) === SEVERITIES.retryable && !replacesBackoff(thrown)) {
       this.#wantsBackoff = true;
       if (retry !== undefined) {

@@ -287,7 +287,7 @@ class StepTry {
     const isTry = kind === "retryable" && policy !== undefined && !journal.run.isStopped();
     if (kind !== "permanent" && !isTry) {
       journal.failures.stepThrew(name);
-      return journal.failStep(thrown);
+      return journal.failStep(thrown, undefined, raw);
     }
     journal.throwIfStopped();
     const text = endOf(thrown) === undefined ? describe(thrown) : messageOfEnd(thrown);
@@ -302,7 +302,7 @@ class StepTry {
     if (isTry && this.#running.isLastTry === false) {
       const retry = { policy, tries: this.#tries };
       journal.failures.stepThrew(name, retry);
-      const verdict = journal.failStep(thrown, retry);
+      const verdict = journal.failStep(thrown, retry, raw);
       await this.#record({ failure, failureInfo, errorType, willRetry: true });
       return verdict;
     }
