@@ -206,6 +206,20 @@ describe("a step's failure", () => {
       assert.match(ended.stderr, /Error: unrelated/);
     });
 
+    it(`survives only a step's thrown values without a stack with ${flag}`, async () => {
+      const source = `
+        import { runHandler } from "./build/src/testing.js";
+        for (const value of ["text", undefined, { status: 500 }]) {
+          await runHandler((_, attempt) => void attempt.step("a", () => { throw value; }).then(String));
+          await new Promise(setImmediate);
+        }
+        console.log("survived");
+        Promise.reject("unrelated");`;
+      const ended = await runProgram(process.execPath, [...flags, source]);
+      assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);
+      assert.match(ended.stderr, /the reason "unrelated"/);
+    });
+
     it(`lets a step's error end the main module with ${flag}`, async () => {
       const ended = await runProgram(process.execPath, [...flags, `${failStep} throw error;`]);
       assert.deepEqual([ended.stdout, ended.code], ["survived\n", 1]);

@@ -16,8 +16,11 @@ const unhandledByError = new WeakMap<object, Set<unknown>>();
 const setOfPromise = new WeakMap<object, Set<unknown>>();
 /** A string or `undefined` has no identity, so it is hidden only while its attempt lasts. */
 const primitivesOfAttempts = new Set<Set<unknown>>();
-/** Errors that were hidden as exceptions, until their `unhandledRejection` follows. */
-const awaitingRejection = new Set<unknown>();
+/** The rejection that Node raised last as an exception; and those that are hidden until their event follows. */
+const raised = shared("raisedRejections", (): { last?: unknown; hidden: Set<unknown> } => ({
+  hidden: new Set(),
+}));
+let hasStacklessValues = false;
 let isInstalled = false;
 
 /** Hides unhandled rejections with an attempt's errors, or errors that wrap them, from the process. */
@@ -27,6 +30,7 @@ export class Interceptor {
 
   add(error: unknown): void {
     install();
+    hasStacklessValues ||= !Object.hasOwn(Object(error) as object, "stack");
     if (typeof error !== "object" || error === null) {
       primitivesOfAttempts.add((this.#primitives ??= new Set()).add(error));
       if (this.#isClosed) {
@@ -133,17 +137,22 @@ export function isUnhandled(error: object): boolean {
 
 /**
  * In strict mode, Node raises a rejection as an exception, and at once emits `unhandledRejection`.
- * The main module's failure has the same origin but no such event, so it is thrown again.
+ * Only that event tells whose it is: Node replaces a value without a stack by an error of its own, and
+ * the main module's failure has the same origin but no such event. Any other exception is thrown again.
  */
 function interceptsException(event: string, error: unknown): boolean {
-  const isOurs = [error, ...causesOf(error)].some((one) => unhandledByError.has(one as object));
-  if (!isOurs || !hasRejectionMode("strict")) {
+  raised.last = error;
+  const mayBeOurs =
+    [error, ...causesOf(error)].some((one) => unhandledByError.has(one as object)) ||
+    (hasStacklessValues &&
+      (Object(error) as { code?: unknown }).code === "ERR_UNHANDLED_REJECTION");
+  if (!mayBeOurs || !hasRejectionMode("strict")) {
     return false;
   }
   if (event === "uncaughtException") {
-    awaitingRejection.add(error);
+    raised.hidden.add(error);
     process.nextTick(() => {
-      if (awaitingRejection.delete(error)) {
+      if (raised.hidden.delete(error)) {
         throw error;
       }
     });
@@ -161,16 +170,23 @@ function intercepts(event: string | symbol, [first, second]: unknown[]): boolean
   if (event !== "unhandledRejection" || !(second instanceof Object)) {
     return false;
   }
-  awaitingRejection.delete(first);
-  for (const error of [first, ...causesOf(first)]) {
+  const isOurs = interceptsRejection(first, second);
+  if (isOurs) {
+    raised.hidden.delete(raised.last);
+  }
+  return isOurs;
+}
+
+function interceptsRejection(reason: unknown, promise: object): boolean {
+  for (const error of [reason, ...causesOf(reason)]) {
     const promises = unhandledByError.get(error as object);
     if (promises !== undefined) {
-      setOfPromise.set(second, promises.add(second));
+      setOfPromise.set(promise, promises.add(promise));
       return true;
     }
   }
-  if ([...primitivesOfAttempts].some((primitives) => primitives.has(first))) {
-    setOfPromise.set(second, new Set([second]));
+  if ([...primitivesOfAttempts].some((primitives) => primitives.has(reason))) {
+    setOfPromise.set(promise, new Set([promise]));
     return true;
   }
   return false;
