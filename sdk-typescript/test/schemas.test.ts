@@ -308,6 +308,10 @@ describe("a payload's schema", () => {
       [z.any().or(slot), null],
       [z.literal(null).or(slot), null],
       [z.coerce.boolean().default(true), null, false],
+      [z.coerce.number().default(7), null, 0],
+      [z.coerce.date().default(new Date(5)), undefined, new Date(5)],
+      [z.array(z.coerce.date().prefault(5)), [undefined], [new Date(5)]],
+      [z.coerce.date().nullable().default(new Date(5)), null],
       [z.coerce.number().optional().pipe(z.number()), null, 0],
       [z.object({ slots: z.array(slot) }), { slots: [new Date(5), undefined] }],
     ];

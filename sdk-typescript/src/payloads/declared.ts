@@ -21,8 +21,8 @@ export interface Declared {
   readonly takes?: string;
   /** Whether it replaces what it refuses, as zod's `catch` does. */
   readonly hasFallback?: boolean;
-  /** Whether it converts any value, as zod's `coerce` does. */
-  readonly coerces?: boolean;
+  /** The type that it converts any value into, as zod's `coerce` does. */
+  readonly coercesTo?: string;
   /** The schema that a pipe hands its value to. */
   readonly piped?: Declared;
   /** Whether it is a union that tries its members in turn. */
@@ -73,7 +73,7 @@ function describe(schema: Fields): Declared {
       ...ofZod(def),
       takes,
       keys,
-      coerces: def["coerce"] === true,
+      ...(def["coerce"] === true && { coercesTo: zodTypeOf(def) }),
       piped: later(def["out"]),
       hasFallback: type === "catch",
       isComplete: true,

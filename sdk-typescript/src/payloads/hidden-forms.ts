@@ -62,23 +62,30 @@ function isHiding(part: Declared): boolean {
 }
 
 function hidesUndefined(part: Declared): boolean {
-  return ["optional", "union"].includes(part.takes ?? "") && wantsUndefined(layersOf(part, null));
+  return (
+    ["optional", "union", "default", "prefault"].includes(part.takes ?? "") &&
+    wantsUndefined(layersOf(part, null))
+  );
 }
 
 /** Whether they allow `undefined`, and could only coerce null, such as into a date of 1970. */
 function wantsUndefined(layers: readonly Declared[]): boolean {
+  // Beside a default, a real null may be meant as 0 or false, but not as a date.
+  const isDate = layers.every((it) => (it.coercesTo ?? "date") === "date");
   const hasUseForNull = ({ const: literal, inner, makeDefault, takes = "" }: Declared): boolean =>
-    makeDefault !== undefined ||
+    (makeDefault !== undefined && !isDate) ||
     literal === null ||
     takes.startsWith("null") ||
     (OPAQUE.has(takes) && inner === undefined);
-  const allowing = layers.findIndex((it) => it.takes === "optional" || it.takes === "undefined");
+  const allowing = layers.findIndex(
+    (it) => it.takes === "optional" || it.takes === "undefined" || it.makeDefault !== undefined,
+  );
   const piped = layers.slice(0, allowing).flatMap((it) => it.piped?.inner?.() ?? []);
   return (
     allowing >= 0 &&
-    layers.some((it) => it.coerces) &&
+    layers.some((it) => it.coercesTo) &&
     piped.every((it) => it.takes === "optional" || it.takes === "transform") &&
-    !layers.some((it) => it.coerces !== true && hasUseForNull(it))
+    !layers.some((it) => it.coercesTo === undefined && hasUseForNull(it))
   );
 }
 
