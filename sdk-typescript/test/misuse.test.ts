@@ -72,8 +72,14 @@ describe("a client", () => {
     await client.bulk("delete", { pools: ["mail"], keys: [] });
     await client.redriveMany({ tenants: [] });
     await client.rescheduleMany({ kinds: [] });
+    await client.bulk(
+      "cancel",
+      untyped({ tags: null, schedule: "", text: null, endedBefore: null }),
+    );
+    await client.bulk("cancel", { tags: { a: "b" }, text: undefined, endedSince: new Date(0) });
     const log = warn.mock.calls.map((call) => String(call.arguments[0])).join();
-    assert.deepEqual(log.match(/\w+(?= is empty)/g), ["keys", "tenants", "kinds"]);
+    const fields = log.match(/\w+(?= is empty)/g)?.join(" ");
+    assert.equal(fields, "keys tenants kinds schedule text tags endedBefore");
   });
 
   it("refuses wrong options by name, and sends nothing", async () => {

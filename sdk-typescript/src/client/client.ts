@@ -820,8 +820,21 @@ export class Client extends KindCalls implements AsyncDisposable {
   }
 }
 
+const SIZED_CONDITIONS = [
+  "sequence",
+  "pools",
+  "statuses",
+  "kinds",
+  "keys",
+  "tenants",
+  "schedule",
+  "text",
+  "signature",
+  "resource",
+] as const;
+
 /**
- * Returns a bulk call's filter; warns of an empty list, whose caller may mean no task.
+ * Returns a bulk call's filter; warns of an empty or null field, whose caller may mean no task.
  * An empty list is an error in the fields that `refused` names.
  */
 function writeBulkFilter(
@@ -830,9 +843,16 @@ function writeBulkFilter(
   refused: readonly string[] = [],
 ): ReturnType<typeof writeFilter> {
   const filter = writeFilter(wanted);
-  for (const name of ["sequence", "pools", "statuses", "kinds", "keys", "tenants"] as const) {
-    if (wanted[name] !== undefined && filter[name].length === 0) {
-      if (refused.includes(name) || wanted[name] === "") {
+  const sizes = {
+    ...Object.fromEntries(SIZED_CONDITIONS.map((name) => [name, filter[name].length])),
+    tags: filter.tags.size,
+    endedSince: Number(filter.endedSinceUnixNs !== undefined),
+    endedBefore: Number(filter.endedBeforeUnixNs !== undefined),
+  };
+  for (const [name, size] of Object.entries(sizes)) {
+    const given = wanted[name as keyof TaskFilter];
+    if (given !== undefined && size === 0) {
+      if (refused.includes(name) || (name === "sequence" && given === "")) {
         throw new InvalidFieldError(
           `filter.${name}: is empty, which would select every task; omit it for that`,
         );
