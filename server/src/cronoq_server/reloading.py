@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from cronoq_server.config import Config, ConfigError, Problem, ResourceConfig
+from cronoq_server.config import Config, ConfigError, Problem, ResourceConfig, WebhookConfig
 from cronoq_server.config.contradictions import OUTBOX_KEY_RETENTION_S
 from cronoq_server.config.store_limits import within_store_limits
 
@@ -105,10 +105,10 @@ def _with_new_pools(now: Config, read: Config) -> Config:
 
 
 def _with_webhooks(now: Config, read: Config) -> Config:
-    """Gives the pools their new webhooks, or takes them away."""
+    """Gives the pools their new webhooks, or takes them away, also from a removed pool."""
     webhooks = {pool.name: pool.webhook for pool in read.pools}
     pools = tuple(
-        dataclasses.replace(pool, webhook=webhooks.get(pool.name, pool.webhook))
+        dataclasses.replace(pool, webhook=webhooks.get(pool.name, WebhookConfig()))
         for pool in now.pools
     )
     return dataclasses.replace(now, pools=pools)

@@ -394,6 +394,19 @@ async def test_a_reload_changes_secrets_and_the_url_and_removes_it(receiver: Rec
         await server.workers(lambda found: not found)
 
 
+async def test_a_pool_that_leaves_the_file_loses_its_webhook_at_once(receiver: Receiver) -> None:
+    """The pool itself stays until a restart, and its tasks wait."""
+    kept = "[[pools]]\nname = 'kept'\n"
+    async with served(pool(receiver.url) + kept) as server:
+        await server.workers()
+        assert server.reload(kept) == ("pools",)
+        task_id = await server.submit(pool="default")
+        assert (await server.get(f"tasks/{task_id}"))["status"] == "ready"
+        await server.workers(lambda found: not found)
+        assert server.reload(pool(receiver.url) + kept) == ()
+        assert (await receiver.next()).task["id"] == task_id
+
+
 async def test_a_certificate_must_be_of_a_trusted_ca(tmp_path: Path) -> None:
     """A reload that names the CA ends the outage at once."""
     ca = trustme.CA()

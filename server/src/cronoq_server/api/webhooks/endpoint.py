@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import errno
 import os
 import socket
 import ssl
@@ -48,6 +49,8 @@ HANDSHAKE_ALERTS: Final = ("_ALERT_CERTIFICATE_REQUIRED", "_ALERT_BAD_CERTIFICAT
 SECRET_PART_MIN: Final = 12
 """A path segment or query value of this length may be a token."""
 
+_NO_FILES: Final = (errno.EMFILE, errno.ENFILE)
+
 
 class Response(NamedTuple):
     """A response whose body may have been cut off just past its limit."""
@@ -71,6 +74,10 @@ class NoResponse(Exception):
 
 class InvalidResponse(NoResponse):
     """The endpoint is there and has answered, but with an invalid header or invalid chunks."""
+
+
+class OutOfFiles(Exception):
+    """The server has no file left for a connection, which says nothing about the endpoint."""
 
 
 class Upload:
@@ -230,6 +237,10 @@ class Connections:
     def __init__(self, endpoint: Endpoint) -> None:
         import httpx  # slow to import, and most servers have no webhook
 
+        # It imports httpx. By the first request there may be no file left to read it with.
+        from cronoq_server.api.webhooks.sockets import take_over
+
+        self._take_over = take_over
         self.endpoint = endpoint
         self._url = httpx.URL(endpoint.url)
         self._headers = {"user-agent": "cronoq", "accept-encoding": "identity"}
@@ -264,6 +275,7 @@ class Connections:
 
         Raises:
             NoResponse: The connection could not be made, or broke.
+            OutOfFiles: Nothing was sent, for want of a file.
         """
         if self._idle and (isinstance(body, Upload) or transmission.is_last):
             await self._idle.pop(0).transport.aclose()  # the new one takes its place
@@ -307,6 +319,8 @@ class Connections:
                 content = await _read(response, bytes_max, transmission)
             is_reusable = not self._is_closed and early.is_clean and not _has_surplus(response)
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError) as error:
+            if _lacked_files(error):
+                raise OutOfFiles from None
             message = f"cannot connect to the endpoint: {_cause(error)}"
             raise NoResponse(message, was_sent=False) from None
         except Exception as error:  # noqa: BLE001  # nothing that a peer sends may stop the server
@@ -339,8 +353,6 @@ class Connections:
 
     def _extensions(self, transmission: Transmission, early: EarlyReads) -> dict[str, Any]:
         """A request's options for httpcore. Opening a tunnel counts as connecting."""
-        from cronoq_server.api.webhooks.sockets import take_over  # it imports httpx
-
         timeouts = dict(self._timeouts)
         opened: list[Any] = []
         if self._is_tunnelled:
@@ -361,7 +373,7 @@ class Connections:
                 timeouts.pop("read", None)
             elif event == "connection.connect_tcp.complete":
                 transmission.has_connected = True
-                await take_over(details["return_value"], early)
+                await self._take_over(details["return_value"], early)
                 opened.append(details["return_value"])
             elif event.endswith(".start_tls.started"):
                 # No certificate has the last dot of an absolute name. httpcore's `sni_hostname`
@@ -489,6 +501,23 @@ def _is_parse_error(error: BaseException) -> bool:
     while cause is not None and not hasattr(cause, "error_status_hint"):  # h11's errors have it
         cause = cause.__cause__ or cause.__context__
     return cause is not None
+
+
+def _lacked_files(error: BaseException | None) -> bool:
+    """Whether a connection failed at the limit on open files of the process or the system."""
+    if error is None:
+        return False
+    if isinstance(error, socket.gaierror):  # a resolver without files may report an unknown name
+        try:
+            socket.socket().close()
+        except OSError as probed:
+            return probed.errno in _NO_FILES
+        return False
+    if isinstance(error, BaseExceptionGroup):  # one error for each address of the host
+        return any(map(_lacked_files, error.exceptions))
+    if isinstance(error, OSError) and error.errno in _NO_FILES:
+        return True
+    return _lacked_files(error.__cause__ or error.__context__)
 
 
 def _cause(error: BaseException) -> str:

@@ -21,6 +21,7 @@ from cronoq_server.api.webhooks.endpoint import (
     Endpoint,
     InvalidResponse,
     NoResponse,
+    OutOfFiles,
     Response,
     Transmission,
     Upload,
@@ -67,7 +68,9 @@ STALL_GRACE_MAX: Final = SECOND
 CANCEL_AGAIN_S: Final = 1.0
 
 REREAD_PAUSE: Final = SECOND
-"""How long a lease is kept after a failed read, since one that goes back returns at once."""
+"""How long a lease is kept that can't be sent now, since one that goes back returns at once."""
+
+NO_FILES_WARNING_PAUSE: Final = 60 * SECOND
 
 _TRANSIENT: Final = frozenset(
     {
@@ -195,6 +198,7 @@ class WebhookWorker:
         self._lease_ttl: Duration = 0
         self._lingering = 0  # deliveries in `_await_timeout`, which must not hold up probes
         self._has_warned_of_length = False
+        self._warned_of_files_at: Instant | None = None
         self._session: StreamSession = term.driver.sessions.open(self._registration)
         self._session.limit_payload_reads(SMALL_BYTES)
 
@@ -352,6 +356,16 @@ class WebhookWorker:
             text = "the webhook of pool %s gets requests at its full concurrency again"
             log.info(text, pool, extra={"action": "webhook_up", "pool": pool})
 
+    def _warn_of_files(self) -> None:
+        now, last = self._clock.now().mono, self._warned_of_files_at
+        if last is None or now - last >= NO_FILES_WARNING_PAUSE:
+            self._warned_of_files_at = now
+            text = (
+                "requests to the webhook of pool %s wait, because this server has too many open "
+                "files: raise its limit, or lower the webhooks' concurrency"
+            )
+            log.warning(text, self._pool, extra={"action": "webhook_no_files", "pool": self._pool})
+
     # --- attempts --------------------------------------------------------------------------------
 
     def _accept(self, leases: list[Lease]) -> None:
@@ -372,6 +386,9 @@ class WebhookWorker:
         except Withdrawn:
             self._end_without_result(delivery)
         except _PayloadUnread:
+            await self._give_back_later(delivery)
+        except OutOfFiles:
+            self._warn_of_files()
             await self._give_back_later(delivery)
         except _PayloadLost:
             del self._deliveries[delivery.lease.lease]
