@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from proj.celery import app
 from test_z_cronoq import client, other_app
 
-from cronoq import Cancel, Permanent, Retryable, TaskFilter, TaskStatus
+from cronoq import Cancel, Permanent, Retryable, Snooze, TaskFilter, TaskStatus
 from cronoq.attempt import CURRENT
 from cronoq.blocking import Client
 from cronoq.celery._counting import count_members_once
@@ -24,6 +24,7 @@ from cronoq.celery._notes import read_note, write_note
 from cronoq.celery._outages import on_behalf_of
 from cronoq.celery._runner import Runner
 from cronoq.errors import PermissionDeniedError, QueueFullError, UnavailableError
+from cronoq.steps._lease import Stop
 from cronoq.views import AttemptRecord
 from cronoq.worker import Interrupted
 
@@ -428,6 +429,105 @@ def test_a_redrive_repeats_no_callbacks_after_an_unserializable_result(monkeypat
     canvas.run(canvas.parent, 3)
     assert canvas.run_the_rest() == (["parent"] * 3 + ["a", "b"], ["EncodeError"] * 2)
     assert canvas.app.AsyncResult(canvas.id).result == "parent"
+
+
+def lock_in_apply_async(canvas, library):
+    """Makes what follows the parent lock as a library does; returns the locks that are held."""
+    locks, task = {}, canvas.app.tasks[canvas.kind]
+    cls, publish = type(task), task.apply_async
+
+    def apply_async(_, args, kwargs, task_id=None, **options):
+        if args[0] in locks:
+            return canvas.app.AsyncResult(locks[args[0]])
+        locks[args[0]] = task_id = task_id or uuid.uuid4().hex
+        return publish(args, kwargs, task_id=task_id, **options)
+
+    cls.apply_async = apply_async
+    if library == "celery-singleton":
+        cls.singleton_backend, cls.generate_lock = None, lambda _, _name, args, _kwargs: args[0]
+        cls.get_existing_task_id, cls.unlock = locks.get, locks.pop
+    elif library == "celery-once":
+        cls.once_backend = SimpleNamespace(clear_lock=locks.pop)
+        cls.get_key = lambda _, args, _kwargs: args[0]
+    return locks
+
+
+LIBRARIES = ["celery-singleton", "celery-once"]
+
+
+@pytest.mark.parametrize(
+    ("shape", "options"), [("link", {"backend": None}), ("chain in chord", {}), ("replace", {})]
+)
+@pytest.mark.parametrize("library", [*LIBRARIES, "another"])
+def test_a_function_that_outlasts_its_lease_leaves_no_lock(monkeypatch, library, shape, options):
+    """With the libraries, even if its worker has not noticed yet."""
+    canvas = Canvas(monkeypatch, shape, **options)
+    locks = lock_in_apply_async(canvas, library)
+
+    def outlast():
+        attempt = CURRENT.get()
+        attempt.is_cancelled, attempt.cancel_reason = library == "another", "expired"
+        attempt._run = SimpleNamespace(stop=Stop.EXPIRED)
+        canvas.meanwhile = snooze  # The repeat begins, but publishes nothing yet.
+        with contextlib.suppress(Snooze):
+            canvas.run(canvas.parent, 2)
+        canvas.meanwhile = lambda: None
+
+    def snooze():
+        raise Snooze(1)
+
+    canvas.meanwhile = outlast
+    canvas.run(canvas.parent)
+    assert locks == {}
+    canvas.run(canvas.parent, 3)
+    assert canvas.run_the_rest() == (["parent"] * 3 + [*SHAPES.get(shape, "ab")], [])
+
+
+@pytest.mark.parametrize("options", [{}, {"backend": None}])
+def test_a_cancelled_attempt_that_nobody_has_closed_still_publishes(monkeypatch, options):
+    canvas = Canvas(monkeypatch, "link", **options)
+    lease = SimpleNamespace(stop=Stop.STOPPED)
+    canvas.meanwhile = lambda: vars(CURRENT.get()).update(is_cancelled=True, _run=lease)
+    canvas.run(canvas.parent)
+    assert canvas.run_the_rest() == (["parent", "a", "b"], [])
+
+
+@pytest.mark.parametrize("shape", ["link", "replace", "body"])
+@pytest.mark.parametrize("is_resent", [False, True])
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_only_a_published_task_keeps_its_lock_after_a_refusal(
+    monkeypatch, library, is_resent, shape
+):
+    canvas, submit = Canvas(monkeypatch, shape), Client.submit
+    locks = lock_in_apply_async(canvas, library)
+    if is_resent:
+        canvas.run_until_first_publish()
+        assert list(locks) == ["a", "b"]  # They are stored.
+    monkeypatch.setattr(Client, "submit", lambda *a: (refuse if canvas.tasks()[1:] else submit)(*a))
+    canvas.run(canvas.parent, 2 if is_resent else 1)
+    assert list(locks) == ["a"]
+
+
+@pytest.mark.parametrize("cut", ["before the claim", "in the claim", "after a failed claim"])
+def test_an_interruption_leaves_no_lock_for_what_is_not_stored(monkeypatch, cut):
+    canvas = Canvas(monkeypatch, "link")
+    locks = lock_in_apply_async(canvas, "celery-singleton")
+
+    def interrupt(*_):
+        assert locks
+        CURRENT.get().is_cancelled = True
+        raise Interrupted("the worker stops")
+
+    with monkeypatch.context() as patch:
+        if cut == "before the claim":
+            patch.setattr(canvas.app.backend, "mark_as_done", interrupt)
+        else:
+            write = interrupt if cut == "in the claim" else refuse
+            patch.setattr("cronoq.celery._outcomes.write_note", write)
+        patch.setattr(Client, "submit", interrupt)
+        canvas.run(canvas.parent)
+    canvas.run(canvas.parent, 2)
+    assert canvas.run_the_rest() == (["parent", "parent", "a", "b"], [])
 
 
 def test_a_repeat_that_publishes_no_callback_warns(monkeypatch, caplog):

@@ -28,6 +28,7 @@ from cronoq.steps._lease import Stop
 from cronoq.worker import Interrupted
 
 from ._broker import Broker, broker_of
+from ._locks import release_locks
 from ._messages import Publish, encode_publishes, priority_class, priority_number, warn_once
 from ._notes import forget_note, write_note
 from ._outages import OUTAGES
@@ -58,13 +59,24 @@ def publish(broker: Broker, message: Publish) -> None:
     if (held := _HELD.get()) and broker_of(held[0]).endpoint == broker.endpoint:
         held[1].append(message)
     elif (outbox := OUTBOX.get()) is None or not outbox.takes(broker, message):
-        _send(broker, [message])
+        _send(broker, message)
 
 
-def _send(broker: Broker, messages: list[Publish]) -> None:
-    for message in messages:
-        with operational_errors(message.pool):
-            submit(broker.client, message)
+def _send(broker: Broker, message: Publish) -> None:
+    with operational_errors(message.pool):
+        submit(broker.client, message)
+
+
+def _send_held(app: Any, messages: list[Publish], *, is_stored: bool = False) -> None:
+    """Releases the locks of those that nobody will send."""
+    for index, message in enumerate(messages):
+        try:
+            _send(broker_of(app), message)
+        except BaseException as error:
+            is_outage = isinstance(error.__cause__, OUTAGES)
+            if not is_stored or (isinstance(error, OperationalError) and not is_outage):
+                release_locks(app, messages[index:])
+            raise
 
 
 @contextlib.contextmanager
@@ -85,13 +97,20 @@ def stores_result(request: Any) -> bool:
 class Outbox:
     """The outbox of one attempt."""
 
-    __slots__ = ("_attempt", "_callbacks", "_claimed", "_has_sent_callbacks", "_request")
+    __slots__ = (
+        "_attempt",
+        "_callbacks",
+        "_claimed",
+        "_has_sent_callbacks",
+        "_is_stored",
+        "_request",
+    )
 
     def __init__(self, request: Any, attempt: Attempt, *, has_callbacks: bool) -> None:
         """`has_callbacks` includes a chain."""
         self._request, self._attempt = request, attempt
         self._claimed: Outcome | None = None
-        self._has_sent_callbacks = False
+        self._has_sent_callbacks = self._is_stored = False
         self._callbacks: list[Publish] | None = [] if has_callbacks else None
         task = request.task
         if "replace" not in vars(task):
@@ -128,6 +147,33 @@ class Outbox:
             self._callbacks.append(message)
         return True
 
+    def require_open(self) -> None:
+        """Keeps an attempt that has ended out of `apply_async`, which may take any kind of lock.
+
+        Only a cancelled attempt pays for the read; `send` decides for the others.
+        """
+        if not self._attempt.is_cancelled:
+            return
+        is_closed = self._is_aborted()
+        with contextlib.suppress(Exception):  # `claim` meets the same error, and warns.
+            outcomes = outcomes_of(self._request, self._attempt)
+            is_closed = is_closed or outcomes.is_closed(self._attempt.number)
+        if is_closed:
+            raise AttemptClosed
+
+    def _is_aborted(self) -> bool:
+        """A function on a thread outlasts its cancellation."""
+        return self._attempt.is_cancelled and self._attempt._run.stop is Stop.ABORTED
+
+    def precede_callbacks(self) -> None:
+        """Follows the function's return."""
+        if self._callbacks is not None:
+            self.require_open()
+
+    def drop_callbacks(self) -> None:
+        """Follows an interrupted tracer."""
+        release_locks(self._request.app, self._callbacks or ())
+
     def send_callbacks(self, result: Any) -> None:
         """Precedes the storing of the result."""
         if self._callbacks is None:
@@ -149,12 +195,16 @@ class Outbox:
 
     def send(self, state: str, messages: list[Publish], result: Any = None) -> None:
         """Raises `AttemptClosed` instead if the attempt has ended without this outcome."""
-        # A function on a thread outlasts its cancellation.
-        is_aborted = self._attempt.is_cancelled and self._attempt._run.stop is Stop.ABORTED
-        if is_aborted or not self.claim(state, messages, result):
+        is_claimed = False
+        try:
+            is_claimed = not self._is_aborted() and self.claim(state, messages, result)
+        finally:
+            if not is_claimed:
+                release_locks(self._request.app, messages)
+        if not is_claimed:
             raise AttemptClosed
         try:
-            _send(broker_of(self._request.app), messages)
+            _send_held(self._request.app, messages, is_stored=self._is_stored)
         except OperationalError:
             self.finish(has_failed=True)
             raise
@@ -166,16 +216,18 @@ class Outbox:
         result = _storable(request, result)
         self._claimed = Outcome(self._attempt.number, state, messages, result)
         try:
-            return outcomes.claim(self._claimed)
+            self._is_stored = outcomes.claim(self._claimed)
         except Exception as error:  # noqa: BLE001 - such as a size limit, which Celery would not meet
             logger.warning(_NOT_STORED, request.id, error)
+            self._is_stored = False
             return True
+        return self._is_stored
 
     def finish(self, *, has_failed: bool) -> None:
         """Follows the tracer, unless that was interrupted."""
         if self._callbacks:  # A later one has raised, and the errbacks were held back too.
             try:
-                _send(broker_of(self._request.app), self._callbacks)
+                _send_held(self._request.app, self._callbacks)
             except OperationalError as error:
                 if not has_failed:  # Celery has skipped a duplicate, and would requeue it.
                     raise exceptions.Reject(error, requeue=True) from error
@@ -250,6 +302,7 @@ def _replace(task: Any, *arguments: Any, **options: Any) -> Any:
     replace = functools.partial(type(task).replace, task, *arguments, **options)
     if (outbox := OUTBOX.get()) is None or not outbox.is_of(task.request):
         return replace()
+    outbox.require_open()
     messages: list[Publish] = []
     try:
         with _holding(task.app, messages):
@@ -258,9 +311,12 @@ def _replace(task: Any, *arguments: Any, **options: Any) -> Any:
         outbox.send(states.IGNORED, messages)
         raise
     except Exception:  # A custom `on_replace` may end in any way.
-        _send(broker_of(task.app), messages)
+        _send_held(task.app, messages)
         raise
-    _send(broker_of(task.app), messages)
+    except BaseException:
+        release_locks(task.app, messages)
+        raise
+    _send_held(task.app, messages)
     return value
 
 
@@ -294,18 +350,18 @@ def _send_body(backend: Any, group_id: str, delay: Callable[[], Any]) -> Any:
     messages: list[Publish] = []
     with _holding(backend.app, messages):
         value = delay()
-    broker, note_id = broker_of(backend.app), body_note_id(group_id)
+    note_id = body_note_id(group_id)
     try:
         write_note(backend, note_id, encode_publishes(messages))
     except Exception as error:  # noqa: BLE001 - as in `Outbox.claim`
         logger.warning(_NOT_STORED, f"the chord {group_id}", error)
         try:
-            _send(broker, messages)
+            _send_held(backend.app, messages)
         except Interrupted as interruption:  # Celery then fails the chord, which would hang.
             raise OperationalError("cut off while it published the body") from interruption
         return value
     try:
-        _send(broker, messages)
+        _send_held(backend.app, messages, is_stored=True)
     except OperationalError as error:
         if isinstance(error.__cause__, OUTAGES):  # Outside an attempt; `record_end` tries again.
             return value

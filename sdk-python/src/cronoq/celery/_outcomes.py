@@ -73,6 +73,9 @@ class _InBackend:
                 self.withdraw(outcome)
         return closed_to < outcome.attempt
 
+    def is_closed(self, attempt: int) -> bool:
+        return attempt <= self._fence()[0]
+
     def close(self, last_attempt: int) -> Outcome | None:
         closed_to, void_to = self._fence()
         if last_attempt <= void_to:
@@ -129,6 +132,13 @@ class _InJournal:
         if content is None:
             raise ValueError("together with the task, it exceeds max_message_bytes")
         return bool(content)
+
+    def is_closed(self, attempt: int) -> bool:
+        detail = self._detail()
+        names = (entry.name.partition(":") for entry in detail.entries)
+        return detail.task.status.is_terminal or any(
+            event == _CLOSED and attempt <= int(number) for event, _, number in names
+        )
 
     def close(self, last_attempt: int) -> Outcome | None:
         try:

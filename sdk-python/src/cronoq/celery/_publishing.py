@@ -108,13 +108,6 @@ def submit(client: Client, message: Publish) -> None:
     while_leased(lambda: client.submit(replace(spec, key=f"{key}:{nonce}")))
 
 
-def submit_missing(client: Client, messages: list[Publish]) -> None:
-    """Submits those that the server lacks."""
-    for message in messages:
-        if not has_arrived(client, message):
-            submit(client, message)
-
-
 def has_arrived(client: Client, message: Publish) -> bool:
     """Whether the server has the task; a listing also finds one whose key has lapsed."""
     key = first_key(message.celery_id)

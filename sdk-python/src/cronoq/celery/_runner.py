@@ -272,7 +272,7 @@ class Runner:
             task.__trace__ = trace.build_tracer(
                 task.name, task, app=self._app, hostname=self._hostname, Info=SnoozingInfo
             )
-        _end_forks_with_function(task)
+        _wrap_function(task)
         has_callbacks = bool(fields.get("chain") or fields.get("callbacks"))
         token = OUTBOX.set(outbox := Outbox(request, attempt, has_callbacks=has_callbacks))
         try:
@@ -280,6 +280,9 @@ class Runner:
                 traced = trace.trace_task(task, request.id, request.args, request.kwargs, fields)
         except exceptions.Reject:
             outbox.finish(has_failed=True)
+            raise
+        except BaseException:
+            outbox.drop_callbacks()
             raise
         finally:
             OUTBOX.reset(token)
@@ -408,8 +411,15 @@ def _let_snooze_pass(task: Any) -> None:
     task.retry = retry
 
 
-def _end_forks_with_function(task: Any) -> None:
-    """Keeps a forked child's end from being stored, or retried, as that of the task.
+def _call_function(function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    value = _forks.call(function, *args, **kwargs)
+    if (outbox := OUTBOX.get()) is not None:
+        outbox.precede_callbacks()
+    return value
+
+
+def _wrap_function(task: Any) -> None:
+    """Tells the outbox when it returns, and keeps a forked child's end from counting as the task's.
 
     The tracer has no hook for that. Its own variable is replaced, since programs inspect `run`.
     """
@@ -419,7 +429,7 @@ def _end_forks_with_function(task: Any) -> None:
     if inspect.isfunction(tracer):
         for name, cell in zip(tracer.__code__.co_freevars, tracer.__closure__ or (), strict=True):
             if name == "fun":
-                cell.cell_contents = functools.partial(_forks.call, cell.cell_contents)
+                cell.cell_contents = functools.partial(_call_function, cell.cell_contents)
     if "_orig_run" in vars(task) and "_cronoq_tracer" not in vars(task):  # for `autoretry_for`
         task._orig_run = functools.partial(_forks.call, task._orig_run)
     task._cronoq_tracer = task.__trace__

@@ -15,13 +15,14 @@ from cronoq.errors import CronoqError
 
 from ._broker import broker_of
 from ._counting import count_members_once, counts_members
+from ._locks import release_locks
 from ._marks import MARK_KIND
-from ._messages import decode_publishes, first_task_ids
+from ._messages import Publish, decode_publishes, first_task_ids
 from ._notes import forget_note, read_note
 from ._outages import OUTAGES, while_leased
 from ._outbox import body_note_id, receipt_note_id, stores_result
 from ._outcomes import Outcome, Outcomes, outcomes_of
-from ._publishing import first_key, has_arrived, resending, submit_missing
+from ._publishing import first_key, has_arrived, resending, submit
 from ._repeats import has_successor
 
 logger = SafeLogger("cronoq.celery")
@@ -66,7 +67,7 @@ def settle(
             return None
         return _fail_lost(request, outcomes, outcome)
     try:
-        submit_missing(client, outcome.publishes)
+        _submit_missing(request.app, outcome.publishes)
     except OUTAGES:
         raise
     except CronoqError as error:  # It would have failed the attempt too.
@@ -82,6 +83,20 @@ def settle(
             backend.mark_as_done(request.id, outcome.result, request._context, is_stored)
     outcomes.complete(outcome)
     return outcome
+
+
+def _submit_missing(app: Any, messages: list[Publish]) -> None:
+    """Submits those that the server lacks. After a refusal, nobody sends the rest."""
+    client = broker_of(app).client
+    for index, message in enumerate(messages):
+        try:
+            if not has_arrived(client, message):
+                submit(client, message)
+        except OUTAGES:
+            raise
+        except CronoqError:
+            release_locks(app, messages[index:])
+            raise
 
 
 def _fail_lost(request: Any, outcomes: Outcomes, outcome: Outcome) -> Outcome:
@@ -108,7 +123,7 @@ def send_stored_body(request: Any) -> None:
         return
     try:
         with resending():
-            submit_missing(broker_of(request.app).client, decode_publishes(note))
+            _submit_missing(request.app, decode_publishes(note))
     except OUTAGES:
         raise
     except CronoqError as error:
