@@ -430,6 +430,34 @@ def test_a_log_handler_may_make_a_call_that_logs(
     assert (sent, refused) == (["disk full"], [("outage", False)])  # The exit waits for it.
 
 
+@pytest.mark.parametrize("is_fed", [False, True])
+def test_a_log_handler_that_the_loop_waits_for_gets_an_error(monkeypatch, is_fed):
+    """A hook logs on the loop to the handler whose lock the caller holds."""
+    thread, logger = LoopThread(), logging.getLogger("shop")
+    refused, has_finished = [], threading.Event()
+
+    async def send(_items=()):
+        logger.warning("submitting")
+
+    class Pager(logging.Handler):
+        def emit(self, record):
+            if record.levelno == logging.ERROR:
+                try:
+                    thread.feed(send, iter([])) if is_fed else thread.run(send())
+                except RuntimeError as error:
+                    refused.append(str(error))
+                    has_finished.set()
+
+    monkeypatch.setattr("cronoq.client._loop_thread._DEADLOCK_CHECK_S", 0.001)
+    monkeypatch.setattr(logger, "handlers", [Pager()])
+    threading.Thread(target=logger.error, args=("disk full",), daemon=True).start()
+    assert has_finished.wait(PATIENCE_S)
+    thread.run(send())
+    thread.close()
+    assert len(refused) == 1
+    assert "logs to the Pager" in refused[0]
+
+
 def test_a_stuck_log_handler_costs_one_thread_and_keeps_the_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -29,6 +29,8 @@ T = TypeVar("T")
 
 _THREAD_NAME = "cronoq-blocking"
 _LOG_QUEUE = LogQueue()
+_DEADLOCK_CHECK_S = 1.0
+_LOCKING_CODE = (logging.Handler.handle.__code__, logging.Handler.acquire.__code__)
 # The loop's thread whose record is being handled. Calls to it could log again, without end.
 _LOGGING_FOR = contextvars.ContextVar[threading.Thread]("cronoq_logging_for")
 
@@ -50,6 +52,24 @@ def _log_off_loop(logger: logging.Logger, record: logging.LogRecord) -> bool:
 for _logger in map(logging.getLogger, ("cronoq", "cronoq.client", "cronoq.worker")):
     # First, so that other filters see a record once.
     _logger.filters.insert(0, partial(_log_off_loop, _logger))
+
+
+def _refuse_log_deadlock(loop_thread: threading.Thread | None) -> None:
+    """Raises if the loop waits for a log handler whose lock the calling thread holds.
+
+    The user's own loggers have no filter, and a hook or codec may log to them on the loop.
+    """
+    frame = sys._current_frames().get((loop_thread and loop_thread.ident) or 0)
+    if frame is None or frame.f_code not in _LOCKING_CODE:
+        return
+    handler = frame.f_locals.get("self")
+    is_owned = getattr(getattr(handler, "lock", None), "_is_owned", None)
+    if is_owned is not None and is_owned():
+        raise RuntimeError(
+            f"a hook or codec logs to the {type(handler).__name__} that makes this blocking call, "
+            "so neither can go on, and the call may yet take effect: keep those records from "
+            "the handler with its level or a filter"
+        )
 
 
 class _Call(Generic[T]):
@@ -85,10 +105,11 @@ class _Call(Generic[T]):
         """Cancels the coroutine without waiting for it."""
         self.schedule(lambda: self._task and self._task.cancel())
 
-    def result(self) -> T:
+    def result(self, loop_thread: threading.Thread | None = None) -> T:
         """Waits for the coroutine; an interrupt cancels it."""
         try:
-            self._running.acquire()
+            while not self._running.acquire(timeout=_DEADLOCK_CHECK_S):
+                _refuse_log_deadlock(loop_thread)
         except BaseException:
             self.cancel()
             raise
@@ -166,9 +187,9 @@ class LoopThread:
 
         Raises:
             ClosedError: The loop was ended meanwhile.
-            RuntimeError: Called from the loop itself, which would wait for ever.
+            RuntimeError: Called from the loop itself, or from a log handler that it waits for.
         """
-        return self._begin(work).result()
+        return self._begin(work).result(self._thread)
 
     def feed(
         self,
@@ -196,7 +217,7 @@ class LoopThread:
 
         running = self._begin(call(items()), lambda: wanted.put(None))
         try:
-            while (chunk := wanted.get()) is not None:
+            while (chunk := self._next_wanted(wanted)) is not None:
                 chunk.fill(next(unread, None))
                 if chunk.is_late:
                     running.schedule(chunk.set)
@@ -204,6 +225,12 @@ class LoopThread:
             running.cancel()
             raise
         return running.result()
+
+    def _next_wanted(self, wanted: queue.SimpleQueue[NextChunk | None]) -> NextChunk | None:
+        while True:
+            with contextlib.suppress(queue.Empty):
+                return wanted.get(timeout=_DEADLOCK_CHECK_S)
+            _refuse_log_deadlock(self._thread)
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         """Iterates over an async iterator; leaving early closes it."""
