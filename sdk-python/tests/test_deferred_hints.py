@@ -23,3 +23,10 @@ def test_only_the_return_hint_must_resolve(hint):
     assert return_type(define(f"(db: {hint})")) is NO_HINT
     with pytest.raises(NameError, match="Missing"):
         return_type(define(f"(db: {hint}) -> list[Missing]"))
+
+
+def test_a_parameter_may_name_a_submodule_that_is_not_imported():
+    """Evaluating such a hint raises `AttributeError`, as a builtin's missing hints do."""
+    assert return_type(define("(db: Decimal.missing) -> list[Decimal]")) == list[Decimal]
+    assert return_type(define("(db: Decimal.missing)")) is NO_HINT
+    assert return_type(print) is NO_HINT

@@ -48,9 +48,14 @@ def return_type(function: Callable[..., Any]) -> Any:
     elif not isinstance(function, types.FunctionType):
         function = type(function).__call__
     try:
-        hint = getattr(function, "__annotations__", {}).get("return", NO_HINT)
+        hint = function.__annotations__.get("return", NO_HINT)
     except (NameError, TypeError):  # Since Python 3.14, that evaluates the parameters' hints too.
         hint = _annotations(function).get("return", NO_HINT)
+    except AttributeError:  # A builtin, or a hint in a submodule that is not imported.
+        try:
+            return _resolve(_annotations(function)["return"], function)
+        except (AttributeError, KeyError, NameError, TypeError):
+            return NO_HINT
     if hint is NO_HINT or hint is Any or type(hint) is type:
         return hint
     # By code, since a nested function is a new object in every attempt.
