@@ -106,6 +106,12 @@ describe("a client", () => {
       [/^filter: .* await/, () => client.bulk("delete", untyped(Promise.resolve({})))],
       [/^tags: .* await/, () => client.redriveMany({ tags: untyped(Promise.resolve({})) })],
       [/^options: .* await/, () => client.bulk("delete", {}, untyped(Promise.resolve({})))],
+      [/^options: .* await/, () => client.redrive(1n, untyped(Promise.resolve({})))],
+      [/^options: .* await/, () => client.reschedule(1n, untyped(Promise.resolve({})))],
+      [
+        /^options: .* await/,
+        () => client.backfillSchedule("a", new Date(0), new Date(1), untyped(Promise.resolve({}))),
+      ],
       [/^timezone: unknown/, () => client.putSchedule(untyped({ timezone: "UTC" }))],
     ];
     for (const [message, call] of calls) {

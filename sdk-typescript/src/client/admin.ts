@@ -9,7 +9,7 @@ import type { Method } from "../transport/channel.js";
 import { instantOf, maybeInstant, taskIdOf, unixNs } from "../transport/convert.js";
 import { lacksCall, tooOld } from "../transport/versions.js";
 import { monotonicMs } from "../util/clock.js";
-import { type AnyShape, checkFields, copyFields } from "../util/fields.js";
+import { type AnyShape, checkAwaited, checkFields, copyFields } from "../util/fields.js";
 import {
   readHeld,
   readPool,
@@ -310,6 +310,7 @@ export class AdminCalls {
     end: Instant,
     options: BackfillOptions = {},
   ): Promise<Backfill> {
+    checkAwaited(options, "options");
     const dryRun = options.dryRun ?? false;
     const request = {
       name,

@@ -399,6 +399,7 @@ export function writeListFilter(wanted: ListFilter): WireFilter & { starter: big
 
 /** Returns the options of a reschedule as fields of its request. */
 export function writeReschedule(options: RescheduleOptions): Omit<RescheduleRequest, "task"> {
+  checkAwaited(options, "options");
   if (isTime(options)) {
     throw new InvalidFieldError("options: is a time; give { notBefore } or { delayMs }");
   }
@@ -411,12 +412,9 @@ export function writeReschedule(options: RescheduleOptions): Omit<RescheduleRequ
 }
 
 /** Returns the options of a redrive as fields of its request. */
-export function writeRedrive({
-  dryRun,
-  from,
-  fromStart,
-  keepCompensations,
-}: RedriveOptions): Omit<RedriveRequest, "task"> {
+export function writeRedrive(options: RedriveOptions): Omit<RedriveRequest, "task"> {
+  checkAwaited(options, "options");
+  const { dryRun, from, fromStart, keepCompensations } = options;
   if (from === "") {
     throw new InvalidFieldError("from: must name a journal entry");
   }
