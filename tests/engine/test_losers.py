@@ -291,7 +291,7 @@ def test_going_back_waits_for_a_compensation_that_is_being_repaired(fails_over):
 async def test_going_back_to_a_failed_subtask_replaces_siblings_that_cannot_resume(
     is_deleted, is_nested
 ):
-    """EN-172: a success is kept, and a plain failure keeps its id."""
+    """EN-172: a success is kept, and a plain failure keeps its id. A gone one needs consent."""
     world = Trees()
     world.task = world.add(spec())
     done, plain, *starters = world.waits(world.task, *map(subtask, "abcd"))
@@ -311,14 +311,41 @@ async def test_going_back_to_a_failed_subtask_replaces_siblings_that_cannot_resu
     for each in broken if is_deleted else ():
         world.ask(events.Delete(world.call(), each))
 
-    async def redrive(entry):
-        event = world.redrive_event(Rewind(entry))
-        loader = HistoryLoader(LedgerReader(world.ledger), 2**20)
-        await loader.add(event.found[world.task], event.rewind)
-        return world.ask(replace(event, histories=loader.histories))
-
-    assert (await redrive("a")).reason == ErrorReason.NOT_REDRIVABLE
-    answer = await redrive("c")
+    assert (await go_back(world, "a")).reason == ErrorReason.NOT_REDRIVABLE
+    answer = await go_back(world, "with-gone:c" if is_deleted else "c")
     assert list(answer.redriven_subtasks) == [plain]
     assert set(world.entries()) == {"a", "b"}
     assert answer.warnings
+
+
+async def go_back(world, entry):
+    """Redrives the task from an entry, with the histories that the runtime loads."""
+    event = world.redrive_event(Rewind(entry))
+    loader = HistoryLoader(LedgerReader(world.ledger), 2**20)
+    await loader.add(event.found[world.task], event.rewind)
+    return world.ask(replace(event, histories=loader.histories))
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_going_back_repeats_no_gone_subtask_that_was_not_named(is_nested):
+    """EN-172: `pay` had charged before it failed, and its journal no longer shows that."""
+    world = Trees()
+    world.task = world.add(spec())
+    pay, ship = world.waits(world.task, subtask("pay"), subtask("ship"))
+    (charging,) = world.waits(pay, subtask("card")) if is_nested else (pay,)
+    with world.acting_as(charging):
+        world.record("charge")
+        world.give_up()
+    if is_nested:
+        with world.acting_as(pay):
+            world.give_up(waits=["card"])
+    world.end(ship, failure="down")
+    world.give_up(waits=["pay", "ship"])
+    world.ask(events.Delete(world.call(), charging))
+
+    refusal = await go_back(world, "ship")
+    assert dict(refusal.details) == {"cause": "subtask_gone", "task_id": str(charging)}
+    assert "'with-gone:ship'" in refusal.message
+    assert world.status(world.task) == Status.FAILED
+    answer = await go_back(world, "with-gone:ship")
+    assert [entry.name for entry in answer.forgotten] == ["pay", "ship"]

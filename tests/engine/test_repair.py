@@ -817,19 +817,75 @@ def test_bulk_redrive_says_why_it_refuses(dry_run):
         assert why in warning
 
 
-def test_a_second_rewind_warns_of_a_step_that_may_have_changed_its_input():
-    """`book` took the first of two quotes: `a` at first, and then `b`."""
+def quoted_and_booked(first_try="succeeded"):
+    """`book` began after `a`, beside `b`. The task has just gone back to `a`."""
     world = start()
     world.record("a")
-    world.record("b", overlaps=1)
-    world.record("book", overlaps=1)
+    world.record("b", overlaps=1, siblings=("book",))
+    if first_try == "succeeded":
+        world.record("book", overlaps=1)
+    elif first_try == "failed":
+        world.record("book", overlaps=1, failure="busy", tries=1, will_retry=True)
     world.give_up()
-    assert not world.redrive(Rewind("a")).warnings
+    world.redrive(Rewind("a"))
+    return world
+
+
+@pytest.mark.parametrize("is_quoted_again", [False, True])
+@pytest.mark.parametrize("first_try", ["succeeded", "failed", "unrecorded"])
+def test_a_second_rewind_forgets_a_step_that_has_changed_its_input(first_try, is_quoted_again):
+    """EN-173: `book` takes the first of two quotes: `a` at first, and then the replayed `b`."""
+    world = quoted_and_booked(first_try)
+    if is_quoted_again:
+        world.record("a", siblings=("book",))
+    world.record("book", overlaps=int(is_quoted_again))
+    world.record("confirm")
+    world.give_up()
+
+    answer = world.redrive(Rewind("b"))
+    assert forgotten(answer) == ["b", "book", "confirm"]
+    assert any(w.endswith("new idempotency keys: book") for w in answer.warnings)
+
+
+def test_a_second_rewind_keeps_a_step_that_follows_the_same_steps_again():
+    """EN-173: `book` waits for `a` in both runs, so only new code could make it use `b`."""
+    world = quoted_and_booked()
+    world.record("a")
     world.record("book")
     world.give_up()
     assert any("earlier redrive" in warning for warning in bulk_warnings(world, Rewind("b")))
-    (warning,) = world.redrive(Rewind("b")).warnings
-    assert warning.endswith("after an earlier redrive: book")
+
+    answer = world.redrive(Rewind("b"))
+    assert forgotten(answer) == ["b"]
+    (warning,) = answer.warnings
+    assert warning.endswith("after an earlier redrive: a, book")
+
+
+@pytest.mark.parametrize("is_lost_earlier", [False, True])
+@pytest.mark.parametrize("is_wait", [False, True])
+def test_a_redrive_warns_of_a_lost_attempt_that_may_have_begun_a_fallback(is_wait, is_lost_earlier):
+    """EN-169: a dead worker names no steps. One that died before the failure began no fallback."""
+    world = start()
+
+    def lose_worker():
+        world.lose(world.worker)
+        world.advance(120 * SECOND)
+        world.worker = world.join(protocol=6)
+
+    if is_lost_earlier:
+        lose_worker()
+    if is_wait:
+        world.suspend(receive("card", 0))
+    else:
+        world.record("card", failure="declined")
+    if not is_lost_earlier:
+        lose_worker()
+    world.give_up(["card"], ["card"])
+
+    assert any("fallback" in warning for warning in bulk_warnings(world)) != is_lost_earlier
+    answer = world.redrive()
+    assert forgotten(answer) == ["card"]
+    assert ["fallback" in warning for warning in answer.warnings] == [True] * (not is_lost_earlier)
 
 
 @pytest.mark.parametrize("named_by", ["", "card", "stock"])

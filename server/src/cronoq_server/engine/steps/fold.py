@@ -53,6 +53,8 @@ class Fold:
         horizons: For steps that began beside others, the rows from which on successes, and failed
             steps, had not reached the handler. Any other step began after all earlier rows.
         earlier_tries: For steps that were retried or redriven, their former records, oldest first.
+        forgotten_successes: By the row of each redrive, the successful steps that it forgot, as
+            their rows and keys in order.
     """
 
     __slots__ = (
@@ -66,6 +68,7 @@ class Fold:
         "_siblings",
         "earlier_tries",
         "entries",
+        "forgotten_successes",
         "horizons",
         "rows",
     )
@@ -75,6 +78,7 @@ class Fold:
         self.rows: dict[Key, int] = {}
         self.horizons: dict[Key, tuple[int, int]] = {}
         self.earlier_tries: dict[Key, list[Try]] = {}
+        self.forgotten_successes: dict[int, list[tuple[int, Key]]] = {}
         # By attempt: row, name and siblings of its records, from the first that has siblings.
         self._siblings: dict[int, list[tuple[int, str, str]]] = {}
         self._count = 0
@@ -214,6 +218,7 @@ class Fold:
         self._generation = row.generation
         self._failures = []
         self.earlier_tries.clear()
+        self.forgotten_successes.clear()
         self._siblings.clear()
         self._forgotten_waits.clear()
 
@@ -237,6 +242,9 @@ class Fold:
             is_forgotten = self.rows[key] in forgotten
             if entry.kind == _STEP and (is_forgotten or entry.state == _OPEN):
                 self._keep_try(key, entry, row.attempt)
+                if entry.state == EntryState.DONE:
+                    successes = self.forgotten_successes.setdefault(self._count, [])
+                    successes.append((self.rows[key], key))
                 if not is_rewind and keeps_older_key(entry, row.generation):
                     kept[key] = JournalEntry(
                         _STEP, entry.name, _OPEN, row.at, row.attempt, generation=entry.generation
@@ -262,6 +270,11 @@ def keeps_older_key(step: JournalEntry, generation: int) -> bool:
     """
     has_key = step.began_at is not None or step.state == _OPEN
     return has_key and step.generation != generation
+
+
+def first_attempt(entry: JournalEntry) -> int:
+    """The attempt in which an entry began, if its tries were in consecutive ones."""
+    return (entry.opened_in or entry.attempt) - max(0, entry.tries - 1)
 
 
 def _from_end(numbers: list[int], count: int, default: int) -> int:

@@ -10,6 +10,7 @@ import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
+from itertools import accumulate
 
 import msgspec
 
@@ -17,6 +18,7 @@ from cronoq_server.engine.model import (
     EntryKind,
     EntryState,
     ErrorReason,
+    Outcome,
     Refusal,
     Rewind,
     Status,
@@ -33,6 +35,12 @@ from cronoq_server.engine.steps.fold import WAITS, Fold, Key, Try
 _FAILURES = (EntryState.FAILED, EntryState.TIMED_OUT)
 _NEVER = 1 << 63
 
+# After these, the worker may not have said which steps had begun.
+_UNREPORTED = (Outcome.TIMED_OUT, Outcome.LEASE_EXPIRED, Outcome.WORKER_LOST, Outcome.LEADER_LOST)
+
+WITH_GONE = "with-gone:"
+"""Before an entry's name: also start those of its siblings anew that were pruned or deleted."""
+
 # Workers of protocol 5 have no field for this.
 _UNDECODABLE = re.compile(r"the signal for '(.{1,256}?)' is not decodable: ")
 
@@ -48,6 +56,7 @@ class Repair(msgspec.Struct, frozen=True):
         dropped: The signals that forgotten receives had taken.
         resendable: Digests of the ids of dropped signals that may be used again.
         abandoned: Subtasks that are forgotten with their entries.
+        unconfirmed: Those of them that only failed beside the named one, unless `WITH_GONE`.
         compensations: How many registrations are kept.
         restart: The entry of the last restart, if any.
         repeats_failure: Whether the handler will replay to the same recorded failure.
@@ -56,6 +65,7 @@ class Repair(msgspec.Struct, frozen=True):
         possible_followers: Finished steps that are kept, but may have used a forgotten outcome.
         unfinished_siblings: Steps without an outcome that began before or beside the entry.
         possible_fallbacks: Steps without a record that may have reacted to a forgotten failure.
+        unreported_attempt: An attempt that may have begun such a step without naming it; 0 = none.
     """
 
     forgotten: tuple[JournalEntry, ...] = ()
@@ -65,6 +75,7 @@ class Repair(msgspec.Struct, frozen=True):
     dropped: tuple[JournalEntry, ...] = ()
     resendable: tuple[bytes, ...] = ()
     abandoned: tuple[int, ...] = ()
+    unconfirmed: tuple[int, ...] = ()
     compensations: int = 0
     restart: JournalEntry | None = None
     repeats_failure: bool = False
@@ -73,6 +84,7 @@ class Repair(msgspec.Struct, frozen=True):
     possible_followers: tuple[str, ...] = ()
     possible_fallbacks: tuple[str, ...] = ()
     unfinished_siblings: tuple[str, ...] = ()
+    unreported_attempt: int = 0
 
 
 def not_redrivable(task_id: int, cause: str, message: str) -> Refusal:
@@ -111,11 +123,12 @@ def plan_repair(
     journal = Fold(rows)
     entries = journal.entries
     calls = {key: entry for key, entry in entries.items() if _is_call(entry)}
-    targets, name = _targets(calls, rewind.entry) if rewind else (set(), "")
-    named = _rewound(journal, calls, targets) if name else set(calls if rewind else ())
+    given, with_gone = _without_consent(calls, rewind.entry) if rewind else ("", False)
+    targets, name = _targets(calls, given) if rewind else (set(), "")
+    named, moved = _rewound(journal, calls, targets) if name else (set(calls if rewind else ()), [])
     if rewind and rewind.entry and not named:
-        message = f"from_entry: task {end.task_id} has no journal entry {rewind.entry!r}"
-        part = rewind.entry.removeprefix("wait:")
+        message = f"from_entry: task {end.task_id} has no journal entry {given!r}"
+        part = given.removeprefix("wait:")
         if whole := next((e.first for e in calls.values() if e.name == part), ""):
             message += f" of its own; redrive it from its `first`, {whole!r}"
         return Refusal(ErrorReason.INVALID_FIELD, message)
@@ -129,13 +142,17 @@ def plan_repair(
         )
         return not_redrivable(end.task_id, "compensated", message)
     unnamed = _never_woke(calls, end) | _unhandled(journal, calls, end)
+    replaced: set[Key] = set()
     if rewind and any(calls[key].subtask for key in unnamed & named):
-        named |= _with_parts(calls, [key for key in unnamed if calls[key].subtask in unresumable])
+        replaced = _with_parts(calls, [k for k in unnamed if calls[k].subtask in unresumable])
+    unconfirmed = () if with_gone else {calls[key].subtask for key in replaced - named} - {0}
+    named |= replaced
     unnamed -= named
     keys = [key for key in calls if key in named or key in unnamed]
     taken = [row for key in keys if (row := calls[key].signal_row) in entries and row]
     failures = [key for key, entry in calls.items() if entry.state in _FAILURES]
     kept_failures = [key for key in failures if key not in named and key not in unnamed]
+    siblings = _possible_siblings(journal, calls, named, name) if rewind else ()
     return Repair(
         forgotten=tuple(calls[key] for key in keys),
         kept=tuple(e for key, e in calls.items() if key not in named and key not in unnamed),
@@ -148,16 +165,18 @@ def plan_repair(
             if key in named and (row := calls[key].signal_row) in entries and row
         ),
         abandoned=tuple(calls[key].subtask for key in keys if key in named and calls[key].subtask),
+        unconfirmed=tuple(sorted(unconfirmed)),
         compensations=len(kept),
         restart=next((e for e in entries.values() if e.kind == EntryKind.RESTART), None),
         repeats_failure=(
             end.status == Status.FAILED and (bool(failures) or _blames_signal(end)) and not keys
         ),
         doubtful_failure=_doubtful_failure(journal, calls, end, kept_failures),
-        possible_siblings=_possible_siblings(journal, calls, named, name) if rewind else (),
+        possible_siblings=tuple(dict.fromkeys((*siblings, *finished_steps(moved)))),
         possible_followers=_possible_followers(journal, named),
         possible_fallbacks=_possible_fallbacks(journal, calls, unnamed, end),
         unfinished_siblings=_unfinished_siblings(calls, named, name) if rewind else (),
+        unreported_attempt=_unreported_attempt(calls, unnamed, end),
     )
 
 
@@ -256,18 +275,23 @@ class _RetriedOutcomes:
         else:
             self._steps_by_attempt[_recorded_in(entry)].add(key)
 
-    def precede(self, key: Key) -> bool:
-        """Whether an entry began after one of the outcomes, and no try ran beside that."""
+    def precede(self, key: Key, moves: _Moves | None = None) -> bool:
+        """Whether an entry began after one of the outcomes, and no try ran beside that.
+
+        With `moves`, a try does not count if the step has left its place since.
+        """
         if not self._all.precede(key):
             return False
         if self._journal.entries[key].kind != EntryKind.STEP or self._waits.precede(key):
             return True
         return any(
-            outcomes.precede(key) and not self._was_tried_beside(key, outcomes, attempt)
+            outcomes.precede(key) and not self._was_tried_beside(key, outcomes, attempt, moves)
             for attempt, outcomes in reversed(self._steps_by_attempt.items())
         )
 
-    def _was_tried_beside(self, key: Key, outcomes: _Outcomes, attempt: int) -> bool:
+    def _was_tried_beside(
+        self, key: Key, outcomes: _Outcomes, attempt: int, moves: _Moves | None
+    ) -> bool:
         """Tries before the outcomes' attempt show nothing: new code may have ordered the steps.
 
         An outcome that this attempt replayed does count. It was forgotten since, and they were
@@ -277,9 +301,53 @@ class _RetriedOutcomes:
         if attempt not in self._unrecorded_tries:
             self._unrecorded_tries[attempt] = self._journal.unrecorded_tries(attempt)
         if row := self._unrecorded_tries[attempt].get(step.name):
-            return not outcomes.precede_try((row, row))
-        tried = _try_since(self._journal, key, attempt)
-        return tried is not None and not outcomes.precede_try(tried.horizons)
+            horizons = row, row
+        elif tried := _try_since(self._journal, key, attempt):
+            horizons = tried.horizons
+        else:
+            return False
+        return not (outcomes.precede_try(horizons) or (moves and moves.has_left(key, horizons[0])))
+
+
+class _Moves:
+    """Finds the steps that no longer follow a step that a redrive made run again.
+
+    Such a step may be what follows a race. Its former winner was forgotten, so a loser that was
+    kept has won the replay, although the step once ran beside that loser.
+    """
+
+    def __init__(self, journal: Fold) -> None:
+        self._journal = journal
+        # By redrive: the forgotten rows, and the last row that replaces any of those up to each.
+        self._redrives = {
+            marker: (
+                [row for row, _ in steps],
+                list(accumulate((self._new_row(key) for _, key in steps), max)),
+            )
+            for marker, steps in journal.forgotten_successes.items()
+        }
+
+    def _new_row(self, key: Key) -> int:
+        entry = self._journal.entries.get(key)
+        return self._journal.rows[key] if entry and entry.state == EntryState.DONE else _NEVER
+
+    def has_left(self, key: Key, horizon: int) -> bool:
+        """Whether a step began without a success that its try with this horizon had followed."""
+        row = self._journal.rows[key]
+        began, _ = self._journal.horizons.get(key, (row, row))
+        return any(
+            (count := bisect_left(old, horizon)) and new[count - 1] >= began
+            for marker, (old, new) in self._redrives.items()
+            if horizon < marker < row
+        )
+
+
+def _without_consent(calls: dict[Key, JournalEntry], given: str) -> tuple[str, bool]:
+    """Splits off `WITH_GONE`, unless that is part of an entry's name."""
+    name = given.removeprefix(WITH_GONE)
+    if name in (given, "") or any(_name_of(entry) == given for entry in calls.values()):
+        return given, False
+    return name, True
 
 
 def _targets(calls: dict[Key, JournalEntry], given: str) -> tuple[set[Key], str]:
@@ -297,15 +365,25 @@ def _targets(calls: dict[Key, JournalEntry], given: str) -> tuple[set[Key], str]
     return found, given if is_wait else name
 
 
-def _rewound(journal: Fold, calls: dict[Key, JournalEntry], targets: set[Key]) -> set[Key]:
-    """The named entries, and all that began after the handler received one of them."""
-    found: set[Key] = set()
+def _rewound(
+    journal: Fold, calls: dict[Key, JournalEntry], targets: set[Key]
+) -> tuple[set[Key], list[JournalEntry]]:
+    """The named entries, and all that began after the handler received one of them.
+
+    Returns:
+        Their keys, and those steps among them that once ran beside these entries (`_Moves`).
+    """
+    found, moved = set[Key](), list[JournalEntry]()
     outcomes = _RetriedOutcomes(journal)
+    moves = _Moves(journal) if journal.forgotten_successes else None
     for key in sorted(calls, key=journal.rows.__getitem__):
-        if key in targets or outcomes.precede(key):
-            found.add(key)
-            outcomes.add(key)
-    return found
+        if key not in targets and not outcomes.precede(key):
+            if moves is None or not outcomes.precede(key, moves):
+                continue
+            moved.append(calls[key])
+        found.add(key)
+        outcomes.add(key)
+    return found, moved
 
 
 def _possible_siblings(
@@ -378,15 +456,26 @@ def _possible_fallbacks(
     The failure is forgotten all the same. Most such steps are siblings that began late, or belong
     to older code, and keeping it would make each plain redrive of their tasks fail.
     """
-    # The handler receives a wait's failure in the attempt after it.
-    received = [
-        key for key in failures if calls[key].attempt + (calls[key].kind in WAITS) < end.attempt
-    ]
+    received = [key for key in failures if _received_in(calls[key]) < end.attempt]
     if end.journal is None or not end.journal.tried or not received:
         return ()
     first = min(received, key=journal.rows.__getitem__)
     known = set(map(_name_of, calls.values())) | journal.running_at(first)
     return tuple(name for name in end.journal.tried if name not in known)
+
+
+def _unreported_attempt(
+    calls: dict[Key, JournalEntry], failures: set[Key], end: StatusChanged
+) -> int:
+    """An attempt that could receive one of these failures, and ended without a report."""
+    since = min((_received_in(calls[key]) for key in failures), default=_NEVER)
+    lost = (past.number for past in end.history if past.outcome in _UNREPORTED)
+    return next((number for number in lost if number >= since), 0)
+
+
+def _received_in(entry: JournalEntry) -> int:
+    """The first attempt to see an outcome: for a wait, the one after it."""
+    return entry.attempt + (entry.kind in WAITS)
 
 
 def _try_since(journal: Fold, key: Key, attempt: int) -> Try | None:

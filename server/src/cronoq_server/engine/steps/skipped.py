@@ -8,11 +8,24 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Sequence
 
 from cronoq_server.engine.events import Histories
-from cronoq_server.engine.model import FIRST_TERMINAL, EntryKind, EntryState, Status
+from cronoq_server.engine.model import (
+    FIRST_TERMINAL,
+    EntryKind,
+    EntryState,
+    Refusal,
+    Rewind,
+    Status,
+)
 from cronoq_server.engine.mutations import JournalEntry, StoredTask
 from cronoq_server.engine.steps.fold import fold
 from cronoq_server.engine.steps.registrations import listed
-from cronoq_server.engine.steps.repair import Repair, failed_compensations, finished_steps
+from cronoq_server.engine.steps.repair import (
+    WITH_GONE,
+    Repair,
+    failed_compensations,
+    finished_steps,
+    not_redrivable,
+)
 
 
 def subtasks_of(entries: Iterable[JournalEntry]) -> list[int]:
@@ -69,6 +82,21 @@ def gone_warning(repair: Repair, histories: Histories) -> str:
         "forgotten subtasks were pruned or deleted, so any steps that they had finished are not "
         f"listed, and run again with new idempotency keys: {listed(gone)}"
     )
+
+
+def gone_refusal(root: int, repair: Repair, rewind: Rewind, histories: Histories) -> Refusal | None:
+    """Refuses to repeat the unknown steps of a subtask that the operator has not named."""
+    is_unchecked = root in histories.unchecked
+    for task_id, _ in _walk(repair.unconfirmed, histories):
+        if task_id in histories.gone or (is_unchecked and task_id not in histories.subtasks):
+            was = "was" if task_id in histories.gone else "may have been"
+            message = (
+                f"subtask {task_id}, which failed beside that entry, {was} pruned or deleted; a "
+                "new one would repeat its finished steps with new idempotency keys; check what it "
+                f"did, then confirm with a redrive from {WITH_GONE + rewind.entry!r}"
+            )
+            return not_redrivable(task_id, "subtask_gone", message)
+    return None
 
 
 def _started_anew(repair: Repair) -> list[int]:

@@ -26,7 +26,10 @@ _BY_CAUSE: Final = {
         "a compensation that they keep may not undo the new run; redrive them from its entry"
     ),
     "several_winners": "several subtasks of a `first` have succeeded; redrive them from its entry",
-    "subtask_gone": "a subtask was pruned or deleted; redrive them from its entry",
+    "subtask_gone": (
+        "a subtask was pruned or deleted, and a new one would repeat its finished steps; "
+        "a task's own dry run says how to start one"
+    ),
     "superseded": "they or their subtasks were superseded",
     "holds_sequence": (
         "they hold a sequence and depend on a task behind them; "

@@ -61,6 +61,7 @@ from cronoq_server.engine.steps.repair import (
 )
 from cronoq_server.engine.steps.skipped import (
     dropped_below,
+    gone_refusal,
     gone_warning,
     hold_warning,
     left_behind_warnings,
@@ -280,6 +281,12 @@ def _fallback_warning(plans: list[_Plan]) -> str:
                 "among them may have taken effect, although the failure before it is forgotten: "
                 f"{listed(names)}"
             )
+        if attempt := plan.repair.unreported_attempt:
+            return (
+                f"attempt {attempt} of task {plan.stored.task_id} ended without a report; if it "
+                "began a fallback, that may have taken effect, although the failure before it is "
+                "forgotten"
+            )
     return ""
 
 
@@ -406,7 +413,10 @@ def _ended_subtask(
         return None
     if stored is None or task_id in state.tasks.deleted or _has_succeeded(stored):
         entry = f"entry {wait.first!r}" if wait.first else "that entry"
-        message = f"{name} was pruned or deleted; a redrive from {entry} starts a new one"
+        message = (
+            f"{name} was pruned or deleted; a redrive from {entry} starts a new one, which "
+            "repeats its finished steps with new idempotency keys"
+        )
         return not_redrivable(task_id, "subtask_gone", message)
     return stored
 
@@ -448,6 +458,8 @@ def _plan(
         return repair
     if rewind and (stale := stale_refusal(stored, repair, rewind)):
         return stale
+    if rewind and (gone := gone_refusal(stored.task_id, repair, rewind, histories)):
+        return gone
     edges = check_edges(state, stored, found)
     if isinstance(edges, Refusal):
         return edges
