@@ -122,6 +122,38 @@ async def test_a_redrive_from_the_start_clears_the_text_of_a_task_that_waits_fir
     assert text == ("ab|ab" if from_start else "abab")
 
 
+@pytest.mark.parametrize("entry", ["", "search"])
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_a_redrive_clears_the_text_of_a_task_that_restarts_afterwards(
+    edge, entry, is_interrupted
+):
+    """The restarts erase the entries of the redriven run. Neither they nor a repair clear it."""
+    endpoint = str(edge.server.address)
+    worker = cronoq.Worker(endpoint=endpoint)
+    failing_pages = [0, 0, 1] if is_interrupted else [0]
+
+    @worker.handler("answer")
+    async def answer(page: int, attempt: cronoq.Attempt) -> None:
+        async def check() -> None:
+            if failing_pages[:1] == [page]:
+                raise cronoq.Permanent(f"page {failing_pages.pop(0)} is cut")
+
+        await attempt.sleep("search", 0)
+        await attempt.step("model", attempt.emit, str(page))
+        await attempt.step("check", check)
+        if page < 2:
+            await attempt.restart(page + 1)
+
+    async with worker, cronoq.Client(endpoint=endpoint) as client:
+        task = await client.submit("answer", 0)
+        await client.wait(task)
+        await client.redrive(task, from_start=not entry, from_entry=entry)
+        while (await client.wait(task)).status != cronoq.TaskStatus.SUCCEEDED:
+            await client.redrive(task)
+        text = "".join(["|" * one.first + one.value async for one in client.follow(task, str)])
+    assert text == "0|012"
+
+
 @pytest.mark.parametrize("entry", ["", "model"])
 async def test_a_redrive_that_forgets_the_only_step_clears_the_text(edge, entry):
     """The forgotten rows are still stored. A plain redrive continues, as a retry does."""

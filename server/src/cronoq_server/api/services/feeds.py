@@ -318,7 +318,7 @@ class FeedCalls:
             return False
         for entry in detail.journal:
             if entry.kind == EntryKind.RESTART:  # the text goes on across it
-                task.recorded_from = 0
+                task.recorded_from = min(task.recorded_from, entry.opened_in)
             elif entry.kind != EntryKind.SIGNAL:
                 began = (entry.opened_in or entry.attempt) - max(0, entry.tries - 1)
                 task.recorded_from = min(task.recorded_from, began)

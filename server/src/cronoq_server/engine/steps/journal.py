@@ -49,6 +49,9 @@ class Journal(msgspec.Struct, gc=False, eq=False):
         deadlock: Why its compensations fail rather than wait for their turn; empty = they wait.
         awaits_newer_worker: The last attempt that outdated code gave back, and the mono instant
             from which on that fails the task.
+        began_in: The attempt that wrote the oldest entry that going back has left; None until one
+            does, 0 if it has not gone back. Each restart records it, since it erases that entry.
+            A new leader starts at 0: it has none of the live output that this divides.
     """
 
     rows: int = 0
@@ -87,6 +90,7 @@ class Journal(msgspec.Struct, gc=False, eq=False):
     earlier_end: Ending | None = None
     joined: int = 0
     unread_sizes: tuple[int, ...] = ()
+    began_in: int | None = 0
 
     @classmethod
     def restored(cls, stored: JournalState) -> Journal:
@@ -179,6 +183,11 @@ class Journal(msgspec.Struct, gc=False, eq=False):
         # After a marker there is nothing to replay, and no live output to continue.
         is_cleared = self.generation > 0 and self.handler_rows == 1 and not self.extended
         return (rows if self.has_handler_rows and not is_cleared else 0), size
+
+    def note_entry(self, attempt: int) -> None:
+        """Notes that the handler writes an entry in this attempt."""
+        if self.began_in is None:
+            self.began_in = attempt
 
     def add_unread(self, name: str, digest: bytes, size: int) -> None:
         """Notes that its last row is a signal which no receive has taken."""

@@ -34,6 +34,7 @@ def recorded(unit: UnitOfWork, session: Session, attempt: Attempt, report: Recor
         refuse_record(unit, session, attempt, f"{what} {report.name!r}: {problem}")
         return
     journal = state.use_journal(task, extended=row.state == EntryState.OPEN)
+    journal.note_entry(task.attempt)
     unit.append(task, journal, row)
     if not journal.has_change and _excludes_older_workers(session, report):
         journal.has_change = True

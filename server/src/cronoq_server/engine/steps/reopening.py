@@ -17,7 +17,7 @@ from cronoq_server.engine.mutations import (
     Output,
     OutputStored,
 )
-from cronoq_server.engine.steps.fold import keeps_older_key, marker
+from cronoq_server.engine.steps.fold import first_attempt, keeps_older_key, marker
 from cronoq_server.engine.steps.journal import Journal
 from cronoq_server.engine.steps.repair import Repair, to_abandon
 from cronoq_server.engine.steps.restart import is_unfinished, rewrite
@@ -62,6 +62,8 @@ def reopen_journal(
         has_change=stored.has_change and not from_start,
     )
     journal = unit.state.restore_journal(task, kept)
+    if generation:
+        journal.began_in = _began_in(repair)
     if from_start or is_unfinished(rows):
         head = repair.restart or marker(unit.now.wall, task.attempt, generation)
         rewrite(unit, task, journal, replace(head, generation=generation), rows)
@@ -71,6 +73,14 @@ def reopen_journal(
     for subtask in to_abandon(repair, unit.state.tasks.live):
         abandon(unit, task, subtask, reason)
     return journal
+
+
+def _began_in(repair: Repair) -> int | None:
+    """See `Journal.began_in`."""
+    if repair.restart is not None:
+        return repair.restart.opened_in
+    stay = (e for e in repair.kept if e.kind != EntryKind.STEP or e.state != EntryState.OPEN)
+    return min(map(first_attempt, (*stay, *repair.reopened)), default=None)
 
 
 def contenders(

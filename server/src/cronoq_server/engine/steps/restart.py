@@ -21,6 +21,7 @@ from cronoq_server.engine.tasks.ending import finish
 def begin_restart(unit: UnitOfWork, task: Task, report: Restarted) -> Journal:
     """Records a restart. The journal is then `restarting` if it has to wait for its old rows."""
     journal = unit.state.use_journal(task, extended=True)
+    journal.note_entry(task.attempt)
     journal.generation += 1
     journal.compensations = 0
     journal.tried, journal.has_change = (), False
@@ -34,6 +35,7 @@ def begin_restart(unit: UnitOfWork, task: Task, report: Restarted) -> Journal:
         report.payload,
         report.content_type,
         generation=journal.generation,
+        opened_in=journal.began_in or 0,
         last_id=unit.state.ids.last,
     )
     unit.state.totals.entries[EntryKind.RESTART] += 1

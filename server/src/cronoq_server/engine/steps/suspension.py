@@ -51,6 +51,7 @@ def suspended(unit: UnitOfWork, session: Session, attempt: Attempt, report: Susp
         return
     journal = state.use_journal(task, extended=bool(report.first))
     journal.first = report.first
+    journal.note_entry(task.attempt)
     subtasks = []
     waits = _contenders(unit, journal, report.waits) if report.first else report.waits
     for wait in waits:
