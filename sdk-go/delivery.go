@@ -65,7 +65,7 @@ func (j *journal) deliver(ctx context.Context, keys ...entryKey) {
 	mayHaveSiblings := !isHandlerGoroutine()
 	for range withholdRoundsMax {
 		if mayHaveSiblings {
-			time.Sleep(siblingGrace)
+			pause(siblingGrace, nil)
 		}
 		if mayHaveSiblings = j.awaitSteps(ctx); !mayHaveSiblings {
 			break

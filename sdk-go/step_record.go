@@ -141,10 +141,7 @@ func (s *openStep) suspendForReplay() error {
 		}
 		ready := s.replay.ready
 		s.mu.Unlock()
-		select {
-		case <-ready:
-		case <-time.After(replayWait):
-		}
+		pause(replayWait, ready)
 		s.mu.Lock()
 	}
 	if s.hasWorkingStep() {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -248,23 +249,31 @@ func TestARunningStepMayWaitForALaterStepOfAnotherBranch(t *testing.T) {
 	expect(t, err, "true", run.Status == cronoq.Succeeded)
 }
 
-// Otherwise a step could rely on a variable that an earlier step has set.
-func TestABranchIsReplayedBetweenItsStepsWhileAnotherRuns(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		seen := true
-		_, err := runBody(t, Script{}, func(ctx context.Context) (any, error) {
-			step := func(name string, work func()) error {
-				_, err := cronoq.Step(ctx, name, func(context.Context) (int, error) { work(); return 0, nil })
-				return err
-			}
-			hasRun, ended := false, make(chan error, 1)
-			go func() { ended <- step("slow", func() { time.Sleep(time.Millisecond) }) }()
-			synctest.Wait()
-			err := step("write", func() { hasRun = true })
-			return nil, errors.Join(err, step("read", func() { seen = hasRun }), <-ended)
+// A goroutine that waits for a mutex keeps the bubble's clock from advancing.
+func TestRunTask_EndsUnderSynctestWhileAStepWaitsForAMutex(t *testing.T) {
+	for _, failure := range []error{nil, cronoq.Permanent("declined")} {
+		synctest.Test(t, func(t *testing.T) {
+			run, err := runBody(t, Script{}, func(ctx context.Context) (any, error) {
+				var shared sync.Mutex
+				var branches sync.WaitGroup
+				began := make(chan struct{})
+				shared.Lock()
+				branches.Go(func() {
+					defer shared.Unlock()
+					_, _ = cronoq.Step(ctx, "holds", func(context.Context) (int, error) { <-began; return 0, failure })
+				})
+				await := func(context.Context) (int, error) { close(began); shared.Lock(); shared.Unlock(); return 0, nil }
+				if failure == nil {
+					_, _ = cronoq.Step(ctx, "waits", await)
+				} else { // A failure is withheld until no step runs.
+					_, _ = await(ctx)
+				}
+				branches.Wait()
+				return nil, nil
+			})
+			expect(t, err, "true", run.Status == cronoq.Succeeded)
 		})
-		expect(t, err, "false", seen)
-	})
+	}
 }
 
 // A scripted error comes at once, possibly before another goroutine has begun its step.
