@@ -56,6 +56,7 @@ async def test_schedule_is_put_shown_and_removed(web: httpx.AsyncClient) -> None
         "payload": {"of": "day"},
         "content_type": "application/json",
         "priority": "normal",
+        "inherited_priority": "normal",
         "on_miss": "run_late",
         "timeout_s": 60.0,
     }

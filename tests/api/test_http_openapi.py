@@ -130,7 +130,7 @@ def test_body_of_a_task_knows_every_field_of_the_contract() -> None:
     """What a task may say over gRPC it may say over HTTP, under the same name."""
     fields = {field.name for field in task_pb2.TaskSpec.DESCRIPTOR.fields}
     known = set(requests.NewTask.__struct_fields__)
-    assert known - fields == {"payload_text", "payload_base64"}
+    assert known - fields == {"payload_text", "payload_base64", "inherited_priority"}
     assert fields <= known
 
 

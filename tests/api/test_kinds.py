@@ -144,7 +144,30 @@ async def test_http_always_gets_defaults(edge, web):
     await web.put("/v1/schedules/s", json={"every_s": 999, "template": {"kind": "greet"}})
     ids.append((await web.post("/v1/schedules/s/trigger")).json()["task_id"])
     assert await priorities(edge, ids) == [HIGH, NORMAL] * 3 + [HIGH]
-    assert (await web.get("/v1/schedules/s")).json()["kind_priority"]
+
+
+@pytest.mark.parametrize("declared", ["high", None])
+async def test_a_schedule_that_is_put_back_follows_its_kind(web, declared):
+    """Also if the kind gets its priority later. An edited or stated priority stays."""
+
+    async def put(template):
+        answer = await web.put("/v1/schedules/s", json={"every_s": 999, "template": template})
+        assert answer.is_success, answer.text
+        task_id = (await web.post("/v1/schedules/s/trigger")).json()["task_id"]
+        shown = (await web.get("/v1/schedules/s")).json()["template"]
+        return shown, (await web.get(f"/v1/tasks/{task_id}")).json()["priority"]
+
+    if declared:
+        await web.put(KIND, json={"options": {"priority": declared}})
+    shown, priority = await put({"kind": "greet"})
+    assert await put(shown) == (shown, priority)
+    assert shown["priority"] == priority == (declared or "normal")
+    await web.put(KIND, json={"options": {"priority": "low"}})
+    assert (await put(shown))[1] == "low"
+    assert (await web.post("/v1/tasks", json=shown)).is_success
+    assert (await put(shown | {"priority": "critical"}))[1] == "critical"
+    stated, priority = await put({"kind": "greet", "priority": "normal"})
+    assert (priority, await put(stated)) == ("normal", (stated, "normal"))
 
 
 async def test_no_task_passes_a_refused_one_of_its_kind_s_sequence(web):

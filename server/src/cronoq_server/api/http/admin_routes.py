@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 
 from starlette.responses import Response
 
-from cronoq_server._proto import admin_pb2, task_pb2
+from cronoq_server._proto import admin_pb2, kinds_pb2, task_pb2
 from cronoq_server.api import calls
 from cronoq_server.api.backend import Call
 from cronoq_server.api.call_context import missing_shards
@@ -26,6 +26,8 @@ from cronoq_server.api.http.requests import (
 )
 from cronoq_server.api.http.routes import ID, NOW, Answers, HttpCall, Routes, answered
 from cronoq_server.api.messages import validators
+from cronoq_server.engine import ErrorReason
+from cronoq_server.runtime.refusals import Refused
 
 T = TypeVar("T")
 
@@ -97,9 +99,26 @@ async def _list_schedules(call: HttpCall) -> Response:
 )
 async def _get_schedule(call: HttpCall) -> Response:
     request = admin_pb2.GetRecurringRequest(**_schedule(call))
-    shown = serialize.schedule_detail(await call.backend[calls.GET_RECURRING](request))
-    shown.unavailable_shards = missing_shards()
+    detail = await call.backend[calls.GET_RECURRING](request)
+    missing = list(missing_shards())  # before another call adds to them
+    shown = serialize.schedule_detail(detail, await _inherited_priority(call, detail.spec))
+    shown.unavailable_shards = missing
     return answers.json(shown)
+
+
+async def _inherited_priority(call: HttpCall, schedule: admin_pb2.RecurringRequest) -> int:
+    """The priority that occurrences get from their kind now; 0 if the template has its own."""
+    template = schedule.template
+    if template.priority or not schedule.kind_defaults:
+        return 0
+    reference = kinds_pb2.KindRef(pool=template.pool, name=template.kind)
+    try:
+        kind = await call.backend[calls.GET_KIND](reference)
+    except Refused as refused:
+        if refused.refusal.reason is not ErrorReason.POOL_UNKNOWN:  # a schedule outlives its pool
+            raise
+        return task_pb2.PRIORITY_NORMAL
+    return kind.declaration.options.priority or task_pb2.PRIORITY_NORMAL
 
 
 @_on_schedule(

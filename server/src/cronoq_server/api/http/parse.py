@@ -199,7 +199,7 @@ def fill_task(target: task_pb2.TaskSpec, task: NewTask) -> None:
                 getattr(target, name).update(value)
         elif value is not None and value != "":
             setattr(target, name, names.SUPERSEDES[value] if name == "supersede" else value)
-    if task.priority is not None:
+    if task.priority is not None and task.priority != task.inherited_priority:
         target.priority = names.PRIORITIES[task.priority]  # type: ignore[assignment]
     target.on_miss = names.MISS_POLICIES[task.on_miss]  # type: ignore[assignment]
     for name in _INSTANTS:

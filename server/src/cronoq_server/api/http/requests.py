@@ -121,6 +121,13 @@ class NewTask(TaskOptions, forbid_unknown_fields=True):
     retry: Annotated[Retry | None, Meta(description="Absent: its kind's, or the pool's.")] = None
     deps: Annotated[list[NewDep], Meta(description="Tasks that must end before.")] = []
     not_before_unix_ns: Annotated[Whole | None, Meta(description="Not before.")] = None
+    inherited_priority: Annotated[
+        PriorityName | None,
+        Meta(
+            description="A `priority` that equals this counts as absent. So a schedule's template "
+            "that is read and put back still follows its kind."
+        ),
+    ] = None
 
 
 class WaitRef(Request, kw_only=True):

@@ -276,6 +276,10 @@ class Spec(TaskOptions):
     start_unix_ns: Digits | None = None
     retry: RetryPolicy | None = None
     deps: list[Dep] = msgspec.field(default_factory=list)
+    inherited_priority: Annotated[
+        PriorityName | None,
+        Meta(description="Repeats `priority` if a schedule's template follows its kind's."),
+    ] = None
     not_before_unix_ns: Digits | None = None
 
 
@@ -400,13 +404,6 @@ class ScheduleDetail(Answer, kw_only=True):
     kind_defaults: Annotated[bool, Meta(description="Occurrences get their kind's defaults.")] = (
         False
     )
-    kind_priority: Annotated[
-        bool,
-        Meta(
-            description="Their kind's priority replaces `normal`. To keep it so, "
-            "put the template back without `priority`."
-        ),
-    ] = False
 
 
 class Schedules(Answer, kw_only=True):

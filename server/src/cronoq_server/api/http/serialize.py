@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 from google.protobuf.message import Message
@@ -275,11 +275,15 @@ def _bound(message: Message, field: str) -> str | None:
     return str(getattr(message, field)) if message.HasField(field) else None
 
 
-def schedule_detail(message: admin_pb2.RecurringDetail) -> responses.ScheduleDetail:
-    """A schedule in full."""
+def schedule_detail(message: admin_pb2.RecurringDetail, inherited: int) -> responses.ScheduleDetail:
+    """A schedule in full; `inherited` is the priority that it takes from its kind, or 0."""
+    template = spec(message.spec.template)
+    if inherited:
+        word = cast(names.PriorityName, names.PRIORITY_WORDS[inherited])
+        template.priority = template.inherited_priority = word
     return responses.ScheduleDetail(
         schedule=_schedule(message.info),
-        template=spec(message.spec.template),
+        template=template,
         skipped=message.skipped,
         chain_broken=message.chain_broken,
         start_unix_ns=_bound(message.spec, "start_unix_ns"),
@@ -287,7 +291,6 @@ def schedule_detail(message: admin_pb2.RecurringDetail) -> responses.ScheduleDet
         jitter_s=message.spec.jitter_s,
         both_days=message.spec.both_days,
         kind_defaults=message.spec.kind_defaults,
-        kind_priority=not message.spec.template.priority,
     )
 
 
