@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from cronoq_server.engine.events import Failed, ForgetBuckets, ForgetIdleNames
+from cronoq_server.engine.events import (
+    Failed,
+    ForgetBuckets,
+    ForgetCustomer,
+    ForgetIdleNames,
+    ListIdleNames,
+)
 from cronoq_server.engine.model import SECOND, PoolSettings, ResourceSettings
 from cronoq_server.engine.mutations import BucketsSaved
 from tests.engine.harness import World, spec
-from tests.engine.test_capacity import NANO, resize, shown
+from tests.engine.test_capacity import NANO, reconfigure, resize, shown
 
 HOUR = 3600 * SECOND
 QUOTA = ResourceSettings("quota", "token_bucket", rate=3 / 86_400, burst=3)
@@ -107,14 +113,53 @@ def test_level_of_a_clock_that_was_ahead_refills_from_now() -> None:
 
 
 def test_level_is_removed_once_it_says_nothing() -> None:
-    """EN-144: when its bucket is full, or no longer configured."""
+    """EN-144: when its bucket is full, or a month after its last use if it is not configured."""
     world = World(resources=(QUOTA, PER_USER))
     run(world, "quota", 3)
     run(world, "user:ann", 1)
     world.leap(9 * HOUR)
     assert list(world.ledger.buckets) == ["quota"]
     world.crash(resources=(PER_USER,))
+    world.leap(30 * 24 * HOUR)
+    world.crash()
+    assert list(world.ledger.buckets) == ["quota"]
+    world.leap(16 * HOUR)
     assert not world.ledger.buckets
+
+
+@pytest.mark.parametrize("name", ["quota", "user:ann"])
+@pytest.mark.parametrize("waiting", [0, 1])
+@pytest.mark.parametrize("by_reload", [False, True])
+def test_level_outlasts_a_leader_that_lacks_the_bucket(
+    name: str, waiting: int, by_reload: bool
+) -> None:
+    """EN-144: it has refilled meanwhile, by one token."""
+    world = World(resources=(QUOTA, PER_USER))
+    assert run(world, name, 3 + waiting) == 3
+    world.crash(resources=())
+    world.leap(9 * HOUR)
+    if by_reload:
+        reconfigure(world, QUOTA, PER_USER)
+    else:
+        world.crash(resources=(QUOTA, PER_USER))
+    assert run(world, name, 3) == 1
+    world.crash(resources=(QUOTA, PER_USER))
+    assert run(world, name) == 0
+
+
+def test_erasure_reaches_the_levels_of_a_missing_bucket() -> None:
+    """By a customer's name, and as names without tasks. A shared bucket names nobody."""
+    world = World(resources=(QUOTA, PER_USER))
+    for name in ("quota", "user:ann", "user:bob"):
+        run(world, name, 1)
+    world.crash(resources=())
+    world.ask(ForgetCustomer(world.call(), (), ("ann",)))
+    assert list(world.ledger.buckets) == ["quota", "user:bob"]
+    assert world.ask(ListIdleNames(world.call())).buckets == ("user:bob",)
+    world.ask(ForgetIdleNames(world.call(), (), ("quota", "user:bob")))
+    reconfigure(world, QUOTA, PER_USER)
+    assert list(world.ledger.buckets) == ["quota"]
+    assert run(world, "user:ann", 4) == 3
 
 
 def test_store_without_the_capability_gets_no_levels() -> None:

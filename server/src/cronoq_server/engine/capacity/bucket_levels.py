@@ -10,10 +10,14 @@ gains in `TOLERANCE`. It is committed with the starts that caused it, before the
 
 A prediction is kept as the monotonic instant at which it reaches the burst. Its row is removed
 then, or at a later `Resource.kept_until`, so values that were used once leave nothing behind.
+
+A level is *dormant* if this leader has no bucket of its name, as after a faulty configuration. Its
+rate is then unknown, so it is kept for `DORMANT_KEPT`, and applies if the bucket comes back.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from heapq import heappop, heappush
 
 from cronoq_server.engine.core.timers import NEVER
@@ -23,6 +27,9 @@ from cronoq_server.engine.placement import Resource, Resources
 
 TOLERANCE: Duration = 10 * SECOND
 """A failover adds at most this much refill to a bucket."""
+
+DORMANT_KEPT: Duration = 31 * 86_400 * SECOND
+"""Counts from the level's own instant, and covers a monthly quota."""
 
 STEP_REMOVALS_MAX = 1000
 
@@ -35,6 +42,7 @@ class BucketLevels:
         self._full_at: dict[str, Instant] = {}
         self._removals: list[tuple[Instant, str]] = []  # a heap; an entry may be too early
         self._forgotten: list[str] = []
+        self._dormant: dict[str, BucketLevel] = {}
 
     def __len__(self) -> int:
         return len(self._full_at)
@@ -48,14 +56,41 @@ class BucketLevels:
                 resources.set_level(account.name, account.capacity, 0)
         resources.unsaved.clear()
         for level in levels:
-            elapsed = max(0, now.wall - level.at)
-            restored = resources.set_level(level.name, level.tokens, elapsed, is_stored=True)
-            self._predict(level.name, now.mono if restored is None else _full_at(restored))
-            if restored is not None and level.at > now.wall:
-                resources.unsaved[restored] = True  # it was written by a clock that was ahead
+            if not self._apply(level, now):
+                self._dormant[level.name] = level
+                self._predict(level.name, now.mono + DORMANT_KEPT - max(0, now.wall - level.at))
+
+    def resume(self, now: Now) -> None:
+        """Applies the dormant levels of buckets that are back. Their sizes must have been set."""
+        if self._dormant:
+            self._resources.advance(now.mono)
+            dormant = self._dormant.items()
+            self._dormant = {name: one for name, one in dormant if not self._apply(one, now)}
+
+    def _apply(self, level: BucketLevel, now: Now) -> bool:
+        """Sets a bucket from its stored level; False if no bucket has that name."""
+        elapsed = max(0, now.wall - level.at)
+        account = self._resources.set_level(level.name, level.tokens, elapsed, is_stored=True)
+        if account is None:
+            return False
+        self._predict(level.name, _full_at(account))
+        if level.at > now.wall:
+            self._resources.unsaved[account] = True  # it was written by a clock that was ahead
+        return True
+
+    def idle_dormant(self) -> list[str]:
+        """The dormant levels of values that no live task needs; a value may name a customer."""
+        accounts = ((name, self._resources.find(name)) for name in self._dormant if ":" in name)
+        return [name for name, account in accounts if account is None or not account.refs]
+
+    def forget_dormant(self, names: Iterable[str]) -> None:
+        """Has this step remove those of these levels that are `idle_dormant`."""
+        for name in filter(set(names).__contains__, self.idle_dormant()):
+            self.forget(name)
 
     def forget(self, name: str) -> None:
         """Has this step remove the stored level of a bucket that was made full or dropped."""
+        self._dormant.pop(name, None)
         if self._full_at.pop(name, None) is not None:
             self._forgotten.append(name)
 
@@ -100,6 +135,7 @@ class BucketLevels:
                 heappush(removals, (full_at, name))
             else:
                 del self._full_at[name]
+                self._dormant.pop(name, None)
                 full.append(name)
         return tuple(full)
 

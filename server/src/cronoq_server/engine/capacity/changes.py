@@ -16,7 +16,7 @@ import msgspec
 
 from cronoq_server.engine.capacity.adding import add_pool
 from cronoq_server.engine.capacity.placeholders import replace_placeholders
-from cronoq_server.engine.capacity.table import largest_size, resource_rules
+from cronoq_server.engine.capacity.table import ends_in_value, largest_size, resource_rules
 from cronoq_server.engine.core.records import Pool, Task
 from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.timers import NEVER
@@ -193,6 +193,7 @@ def apply_resources(unit: UnitOfWork, *, keeps_resizes: bool) -> None:
         capacity.readmit(name)
     for dormant in capacity.take_dormant():
         _resume_resize(unit, dormant, fits_any_size=keeps_resizes)
+    capacity.bucket_levels.resume(unit.now)
 
 
 def _base_rules(state: State) -> list[ResourceRules]:
@@ -222,7 +223,9 @@ def _end_resize(unit: UnitOfWork, resized: ResourceResized) -> None:
 
 
 def end_dormant_resizes(unit: UnitOfWork, values: Container[str]) -> None:
-    """Ends the stored resizes of these values that are not in effect, for want of a resource."""
+    """Ends the stored resizes and bucket levels of these values that lack their resource."""
+    levels = unit.state.capacity.bucket_levels
+    levels.forget_dormant(name for name in levels.idle_dormant() if ends_in_value(name, values))
     for resized in unit.state.capacity.take_dormant(values):
         _end_resize(unit, resized)
 

@@ -16,11 +16,12 @@ def list_idle_names(unit: UnitOfWork, event: ListIdleNames) -> None:
     tenants = tuple(name for usage in usages for name, one in usage.items() if not one.live)
     tenants += past_tenants(unit.state.schedules)
     buckets = filter(capacity.resources.is_idle_bucket, capacity.resources.all())
-    unit.reply(event.call, IdleNames(tenants, tuple(account.name for account in buckets)))
+    names = (*(account.name for account in buckets), *capacity.bucket_levels.idle_dormant())
+    unit.reply(event.call, IdleNames(tenants, names))
 
 
 def forget_idle_names(unit: UnitOfWork, event: ForgetIdleNames) -> None:
-    """The buckets may limit someone who stays, so this leader keeps their levels."""
+    """The buckets may limit someone who stays, so this leader keeps their levels if it can."""
     capacity = unit.state.capacity
     unit.state.placement.drop_unused_demands()
     for pool in capacity.pools.values():
@@ -28,4 +29,5 @@ def forget_idle_names(unit: UnitOfWork, event: ForgetIdleNames) -> None:
     forget_past_tenants(unit, event.tenants)
     for name in capacity.resources.forget_names(event.buckets):
         capacity.bucket_levels.forget(name)
+    capacity.bucket_levels.forget_dormant(event.buckets)
     unit.reply(event.call, Done(True))

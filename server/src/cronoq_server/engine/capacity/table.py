@@ -228,10 +228,14 @@ class Capacity:
 
 
 def _is_of(resized: ResourceResized, values: Container[str]) -> bool:
-    """Whether one of these values was resized. In an old row, any colon may start the value."""
-    name = resized.name
+    """Whether one of these values was resized; an old row does not name its resource."""
+    return ends_in_value(resized.name, values, resized.resource)
+
+
+def ends_in_value(name: str, values: Container[str], resource: str = "") -> bool:
+    """Whether a name has one of these values. Without its resource, any colon may start that."""
     return any(
-        letter == ":" and resized.resource in ("", name[:at]) and name[at + 1 :] in values
+        letter == ":" and resource in ("", name[:at]) and name[at + 1 :] in values
         for at, letter in enumerate(name)
     )
 
