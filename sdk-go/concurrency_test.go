@@ -407,3 +407,25 @@ func TestStep_AnErrorThatWaitsLongForASiblingIsWarnedOf(t *testing.T) {
 		}
 	}
 }
+
+// The consumer's error would cancel the group, but is withheld while the producer runs.
+func TestErrgroup_AStepTimeoutFreesAStepThatWaitsForAFailedOne(t *testing.T) {
+	result := inBubble(t, FakeAttempt{}, func(ctx context.Context) error {
+		group, inner := errgroup.WithContext(ctx)
+		group.Go(func() error {
+			_, err := StepWith(inner, "produce", StepOptions{Timeout: time.Minute}, func(ctx context.Context) (int, error) {
+				<-ctx.Done()
+				return 0, ctx.Err()
+			})
+			return err
+		})
+		synctest.Wait()
+		group.Go(func() error {
+			return stepError(inner, "consume", func(context.Context) (int, error) { return 0, io.EOF })
+		})
+		return group.Wait()
+	})
+	if result.Failure != "EOF" {
+		t.Error(result)
+	}
+}

@@ -105,12 +105,25 @@ func (j *journal) raise(ctx context.Context, err error) error {
 	j.awaitSteps(ctx)
 	if errors.Is(err, ErrSuspended) {
 		j.cancelIfUnwindingStalls()
-		if isHandlerGoroutine() && !isInOnceValues() {
+		if isHandlerGoroutine() && !isInOnce("OnceValues") {
+			j.warnIfInOnce()
 			runtime.Goexit()
 		}
 	}
-	j.noteRefusal(err)
+	if j.noteRefusal(err) {
+		j.exitEndlessLoop()
+	}
 	return err
+}
+
+// warnIfInOnce explains the panic that follows. OnceFunc and OnceValue cannot be given the error instead:
+// their function may have no way to pass it on, and the handler would run past an open wait.
+func (j *journal) warnIfInOnce() {
+	if isInOnce("Once") {
+		j.attempt.host.logger().Warn("cronoq: a handler is suspended inside sync.OnceFunc or sync.OnceValue, "+
+			"which now panics in every goroutine that calls it; use sync.OnceValues, and return the error",
+			"task", j.attempt.TaskID())
+	}
 }
 
 func (j *journal) warnOfWithheldError() {
@@ -128,28 +141,49 @@ func (j *journal) cancelIfUnwindingStalls() {
 	if j.unwinding == nil {
 		j.unwinding = time.AfterFunc(stallAfter, func() {
 			if j.attempt.run.ctx.Err() == nil {
-				j.attempt.host.logger().Warn("cronoq: a suspended handler has not returned, so its context ends; "+
-					"a goroutine must pass ErrSuspended on to the handler", "task", j.attempt.TaskID())
+				j.attempt.host.logger().Warn("cronoq: a handler has not returned at the end of its attempt, so its "+
+					"context ends; a goroutine must pass ErrSuspended on to the handler", "task", j.attempt.TaskID())
 			}
 			j.attempt.run.cancel(ErrSuspended)
 		})
 	}
 }
 
-// noteRefusal warns once more calls were refused than a journal may have rows.
-//
-// It ends no goroutine, not even the handler's: the loop may be finite, and the code after it may have to
-// unlock a mutex, or wait for the senders on a channel that a deferred call closes.
-func (j *journal) noteRefusal(err error) {
+// noteRefusal reports whether more calls were refused than a journal may have rows, and then warns.
+func (j *journal) noteRefusal(err error) bool {
 	count := j.refusals.Add(1)
 	if count <= defaultJournalRows || count <= uint64(j.attempt.host.journalLimits().rows) {
-		return
+		return false
 	}
 	j.loopWarning.Do(func() {
 		j.attempt.host.logger().Warn("cronoq: a handler keeps calling steps or waits after the error that ends "+
 			"its attempt, so none can succeed; return that error, and retry a step with StepOptions.Retry",
 			"task", j.attempt.TaskID(), "error", cleanMessage(fmt.Sprint(err)))
 	})
+	return true
+}
+
+// exitEndlessLoop ends the handler's goroutine if it has gone on with too many refused calls for
+// stallAfter. A stopping worker may end it at any step, so it has deferred its cleanup.
+//
+// Other goroutines go on: their loop may be finite, and the code after it may have to unlock a mutex, or
+// send a result to the handler.
+func (j *journal) exitEndlessLoop() {
+	switch {
+	case !isHandlerGoroutine():
+	case j.loop.since.IsZero():
+		j.loop.since = time.Now()
+	case time.Since(j.loop.since) >= stallAfter && !isInOnce("Once"):
+		j.loop.wasExited = true
+		j.cancelIfUnwindingStalls()
+		runtime.Goexit()
+	}
+}
+
+// refusedLoop belongs to the handler's goroutine.
+type refusedLoop struct {
+	since     time.Time // Of its first call beyond the limit.
+	wasExited bool
 }
 
 func isHandlerGoroutine() bool { return isCalledFrom(execute) }
@@ -159,11 +193,11 @@ func isCalledFrom(function any) bool {
 	return hasCaller(func(frame runtime.Frame) bool { return frame.Function == name })
 }
 
-// isInOnceValues reports whether sync.OnceValues is a caller. It takes Goexit for a panic, and repeats that
-// in every goroutine that calls it. OnceFunc and OnceValue do too, but may have no way to pass an error on.
-func isInOnceValues() bool {
+// isInOnce reports whether sync.OnceFunc, OnceValue or OnceValues is a caller, with this in its name. They
+// take Goexit for a panic, and repeat that in every goroutine that calls them.
+func isInOnce(name string) bool {
 	return hasCaller(func(frame runtime.Frame) bool {
-		return strings.HasSuffix(frame.File, "sync/oncefunc.go") && strings.Contains(frame.Function, "OnceValues")
+		return strings.HasSuffix(frame.File, "sync/oncefunc.go") && strings.Contains(frame.Function, name)
 	})
 }
 

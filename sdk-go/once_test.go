@@ -3,6 +3,8 @@ package cronoq
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -29,6 +31,18 @@ func TestSuspension_EndsAHandlerInsideOnceFunc(t *testing.T) {
 		t.Error("the handler went on past an open wait")
 		return nil
 	})
+}
+
+func TestSuspension_InsideOnceValueIsWarnedOf(t *testing.T) {
+	var logged strings.Builder
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&logged, nil)))
+	tryBody(t, FakeAttempt{}, func(ctx context.Context) error {
+		return sync.OnceValue(func() error { return All(Sleep(ctx, "nap", time.Hour)) })()
+	})
+	if !strings.Contains(logged.String(), "use sync.OnceValues") {
+		t.Errorf("got %q", logged.String())
+	}
 }
 
 func TestTryHandler_SeesAContextThatHasEndedAlready(t *testing.T) {
