@@ -1,4 +1,4 @@
-"""The SDK with SQLAlchemy, SQLModel and pendulum, on which the project does not depend."""
+"""The SDK with Pydantic AI, SQLAlchemy, SQLModel and pendulum, which the main tests lack."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ from tests.integrations.environments import ROOT, python_with, run
 
 def test_their_types_in_payloads_and_agents(tmp_path):
     """See the files of cases."""
-    for name in "orm_cases.py", "pendulum_cases.py":
+    for name in "hook_cases.py", "orm_cases.py", "pendulum_cases.py":
         shutil.copy(Path(__file__).with_name(name), tmp_path / f"test_{name}")
     env = os.environ | {"PYTHONPATH": str(ROOT / "sdk-python/src")}
     run(python_with("newest"), "-m", "pytest", "--tb=short", cwd=tmp_path, env=env)

@@ -14,6 +14,7 @@ from pydantic_ai import (
     CallToolsNode,
     DeferredToolRequests,
     DeferredToolResults,
+    ModelRequestNode,
     RunContext,
 )
 from pydantic_ai import durable_exec as durable
@@ -39,8 +40,9 @@ from ._backend import METADATA_KEY, StepBackend
 from ._deps import deps_log
 from ._failures import FAILURES, deciding_failures
 from ._foreign import AGENT_PACKAGES, warn_once
+from ._late_calls import begin_turn, current_turn
 from ._live_output import emit_text
-from ._names import current_names, scope
+from ._names import current_attempt, current_names, scope
 from ._outcomes import execute_tool, process_output
 from ._overlaps import current_overlaps
 from ._runs import current_runs
@@ -196,19 +198,28 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
                     return await self._run(ctx, handler)
 
     async def _run(self, ctx: RunContext[Any], handler: WrapRunHandler) -> AgentRunResult[Any]:
+        log, path = deps_log(ctx.deps), current_names().run(self.name, ctx)
         with current_names().running(self.name, ctx):
             async with deciding_failures():
+                log.begin_run(path)
                 try:
                     return await super().wrap_run(ctx, handler=handler)
+                except Exception as error:
+                    # After an error such as too many retries, a redrive asks the hooks again.
+                    can_record = current_attempt()._journal.verdict is None
+                    if can_record and not is_permanent(error) and (turn := current_turn(ctx)):
+                        await turn.record_refusals()
+                    raise
                 finally:
-                    log = deps_log(ctx.deps)
+                    log.end_run(path)
                     log.settle()
-                    log.leave_node(current_names().run(self.name, ctx))
+                    log.leave_node(path)
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """Notes what `deps` holds before a node's tool calls."""
         if self.in_durable_context and isinstance(node, CallToolsNode):
             deps_log(ctx.deps).begin_node(current_names().run(self.name, ctx))
+            begin_turn(self.name, ctx)
         return await super().before_node_run(ctx, node=node)
 
     async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:
@@ -219,9 +230,14 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
                     f"agent {self.name!r} has work in ctx.in_flight, which a replay repeats and "
                     "may deliver to another request; do it in a tool or a subtask"
                 )
-            log = deps_log(ctx.deps)
+            log, path = deps_log(ctx.deps), current_names().run(self.name, ctx)
             log.settle()
-            await log.end_node(current_names().run(self.name, ctx))
+            calls = node.model_response.tool_calls if isinstance(node, CallToolsNode) else []
+            may_race = log.may_race(path, is_parallel=len(calls) > 1)
+            await log.end_node(path)
+            if calls and (turn := current_turn(ctx)):
+                told = result.request if isinstance(result, ModelRequestNode) else ctx.messages[-1]
+                await turn.end(ctx, told.parts, may_race=may_race)
         return await super().after_node_run(ctx, node=node, result=result)
 
     async def on_run_error(
@@ -261,7 +277,9 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         await failures.record_handled(call.tool_call_id)
         if tool_def.sequential:
             deps_log(ctx.deps).begin_sequential_call()
-        with scope(path):
+        turn = current_turn(ctx)
+        noting = turn.noting_refusal(call.tool_call_id) if turn else contextlib.nullcontext()
+        with scope(path), noting:
             return await execute_tool(
                 path, call.tool_call_id, failures, ctx, execute, typed=self._typed_results
             )
@@ -270,6 +288,8 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         """Runs after the same hook of other capabilities."""
         if self.in_durable_context:
             deps_log(ctx.deps).observer.end_hooks()
+            if (turn := current_turn(ctx)) is not None:
+                turn.admit(ctx, arguments["call"])
         return await super().before_tool_execute(ctx, **arguments)
 
     async def after_tool_execute(self, ctx: RunContext[Any], **arguments: Any) -> Any:

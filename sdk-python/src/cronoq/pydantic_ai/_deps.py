@@ -53,6 +53,26 @@ class DepsLog:
         self._watching: list[Call] = []
         self._changed_by: dict[str, list[list[Any]]] = {}  # paths, by the calls that ran
         self._has_skipped_tool = False
+        self._runs: set[str] = set()
+        self._sharing: set[str] = set()  # the runs that have overlapped with others
+
+    def begin_run(self, path: str) -> None:
+        """Notes the runs beside it. One that contains it waits for it."""
+        if others := {one for one in self._runs if not path.startswith(f"{one}/")}:
+            self._sharing |= {path, *others}
+        self._runs.add(path)
+
+    def end_run(self, path: str) -> None:
+        """It is over, or has failed."""
+        self._runs.discard(path)
+        self._sharing.discard(path)
+
+    def may_race(self, path: str, *, is_parallel: bool) -> bool:
+        """Whether the hooks of a run's node may have seen other changes than a replay would."""
+        if path in self._sharing:
+            return not isinstance(self._deps, _snapshots.SCALARS)
+        node = self.observer.nodes.get(path)
+        return is_parallel and node is not None and (node.has_changes or bool(node.parallel))
 
     def begin_node(self, path: str) -> None:
         """Notes the values before the tool calls of a model response."""

@@ -57,6 +57,7 @@ class Names:
     def __init__(self) -> None:
         self._uses: Counter[str] = Counter()
         self._taken: set[str] = set()  # given out, or reserved for a call by its position
+        self._given: set[str] = set()
         self._unreserved_turns: set[str] = set()
         self._runs: dict[str | None, str] = {}
         self._unnumbered: dict[str | None, str] = {}
@@ -69,10 +70,15 @@ class Names:
         while (name := _numbered(path, self._uses[path])) in self._taken and name != path:
             self._uses[path] += 1
         self._taken.add(name)
+        self._given.add(name)
         return name
 
+    def is_used(self, path: str) -> bool:
+        """Whether this attempt has asked for the name, or for a repetition with that number."""
+        return self._uses[path] > 0 or path in self._given
+
     def upcoming(self, path: str) -> Iterator[str]:
-        """The names of a request's next uses; an earlier run with its id may have had some."""
+        """The names of a path's next uses; an earlier run with its id may have had some."""
         return (_numbered(path, number) for number in itertools.count(self._uses[path] + 1))
 
     def note_response(self, turn: str, recorded: Any) -> None:

@@ -28,12 +28,14 @@ class Node:
         parallel: The paths that parallel calls have changed, in this attempt or before.
         replayed: Their changes from earlier attempts.
         by_hooks: The paths that changed outside recorded calls in this attempt.
+        has_changes: Whether anything has changed while a call ran in this attempt.
     """
 
     before: Snapshot
     parallel: list[list[Any]] = field(default_factory=list)
     replayed: list[Replayed] = field(default_factory=list)
     by_hooks: list[list[Any]] = field(default_factory=list)
+    has_changes: bool = False
 
     def decides(self, change: Change) -> bool:
         """Whether hooks have changed the same value, which its end then restores or refuses."""

@@ -158,6 +158,8 @@ class Observer:
         else:
             for call in self.running:
                 call.suspected += paths
+            for node in self.nodes.values():
+                node.has_changes |= bool(paths)
         if last and self.running:
             paths = [*paths, *_authors.opaque_changes(last, self._seen, [])]
             names = {one.name for one in ([author] if author else self.running)}

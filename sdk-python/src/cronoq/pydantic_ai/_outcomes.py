@@ -25,6 +25,7 @@ from . import _actions, _results, _values
 from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import Failures
+from ._late_calls import current_turn
 from ._names import current_names
 from ._steps import fail_task, is_recorded, record, record_shielded
 from ._strict import doubt
@@ -94,6 +95,8 @@ async def execute_tool(
     if is_recorded(name):
         names.unique(path)  # The call that failed took a name.
         log.note_skipped_tool()
+        if (turn := current_turn(ctx)) is not None:
+            turn.note_answered(call_id)
         return _load_result(await _replay(name, ctx, meter))
     actions = _actions.Actions(ctx)
     with log.watching(path, meter) as call, actions.noting():

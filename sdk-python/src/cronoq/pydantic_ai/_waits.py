@@ -22,6 +22,7 @@ from cronoq.outcomes import ReceiveTimeoutError
 from cronoq.steps._attempt_threads import start_in_thread
 
 from ._failures import FAILURES
+from ._late_calls import UNREACHED_KEY, current_turn
 from ._names import SCOPE, current_attempt, current_names
 from ._steps import run_step
 
@@ -85,12 +86,18 @@ async def resolve_calls(
     """Announces each deferred call in a step, and waits until all are answered or timed out."""
     task = current_attempt()
     await _record_handled()
+    if (turn := current_turn(ctx)) is not None:
+        for part in (*requests.approvals, *requests.calls):
+            turn.note_answered(part.tool_call_id)
+        await turn.record_refusals()
     pending: dict[str, PendingCall] = {}
     waits: dict[str, str] = {}  # The signal of each wait.
     # Sorted, because calls that a tool deferred are listed as they finished.
     for part in sorted([*requests.approvals, *requests.calls], key=lambda one: one.tool_call_id):
         call = pending[part.tool_call_id] = _pending_call(agent, ctx, requests, part)
-        waits[call.signal] = await _announce(call, on_pending)
+        is_unreached = call.needs_approval and turn and not turn.has_reached(part.tool_call_id)
+        marks = {UNREACHED_KEY: True} if is_unreached else {}
+        waits[call.signal] = await _announce(call, on_pending, marks)
     answers = await task.all_settled(
         *(
             task.receive(
@@ -140,7 +147,9 @@ def _new_signal(wait: str) -> str:
     return f"{wait}@{generation}" if generation else wait
 
 
-async def _announce(unannounced: PendingCall, on_pending: OnPending | None) -> str:
+async def _announce(
+    unannounced: PendingCall, on_pending: OnPending | None, marks: dict[str, bool]
+) -> str:
     """Returns the signal that was announced, now or in an earlier attempt."""
     call = dataclasses.replace(unannounced, signal=_new_signal(unannounced.signal))
 
@@ -152,7 +161,7 @@ async def _announce(unannounced: PendingCall, on_pending: OnPending | None) -> s
             result = await asyncio.wrap_future(thread)
             if inspect.isawaitable(result):
                 await result
-        return dataclasses.asdict(call)
+        return dataclasses.asdict(call) | marks
 
     announced = await run_step(f"{unannounced.signal}.ask", {}, announce)
     return str(announced["signal"])
