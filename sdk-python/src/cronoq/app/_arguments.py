@@ -50,6 +50,8 @@ from cronoq.errors import PayloadError
 from cronoq.steps._meaning import reason_of
 from cronoq.worker._handlers import bound_keywords, signature_of, type_hints
 
+from ._injection import has_field_default, is_provided
+
 # Null is how some SDKs send a task without arguments.
 _PARTS = dict[str, msgspec.Raw] | None
 _NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
@@ -142,7 +144,7 @@ class Arguments:
     def warn_if_unreadable(self, codec: Codec) -> None:
         """Names a required parameter that no payload can fill, before its tasks fail."""
         for name, parameter in self.signature.parameters.items():
-            if parameter.default is parameter.empty:
+            if parameter.default is parameter.empty and name not in self._injected:
                 try:
                     require_decodable(codec, self._types[name])
                 except TypeError as error:
@@ -155,9 +157,9 @@ class Arguments:
         for name, parameter in self.signature.parameters.items():
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 continue
-            if parameter.default is parameter.empty:
+            if parameter.default is parameter.empty and name not in self._injected:
                 required.append(name)
-            elif _is_public(parameter.default):
+            elif name not in self._injected and _is_public(parameter.default):
                 properties[name]["default"] = msgspec.to_builtins(parameter.default)
         words = re.findall(r"[^\W_]+", self._kind)
         schema = {
@@ -179,7 +181,7 @@ class Arguments:
             TypeError: The call does not fit the signature; names the argument.
         """
         try:
-            bound = self.signature.bind(*args, **kwargs)
+            bound = self._bind(args, kwargs)
         except TypeError as error:
             raise TypeError(f"task {self._kind!r}: {error}") from None
         self._check_keywords(kwargs, TypeError)
@@ -190,6 +192,15 @@ class Arguments:
             for name in withheld:
                 bound.arguments.pop(name, None)
         return dict(bound.arguments)
+
+    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        """An injected parameter may be omitted, although it has no default."""
+        if not self._injected:
+            return self.signature.bind(*args, **kwargs)
+        bound = self.signature.bind_partial(*args, **kwargs)
+        omitted = dict.fromkeys(name for name in self._injected if name not in bound.arguments)
+        self.signature.bind(*args, **kwargs, **omitted)  # Raises for any other that is missing.
+        return bound
 
     def encode(self, values: Mapping[str, Any], codec: Codec, *, check: bool) -> tuple[bytes, str]:
         """Returns the payload of a call and its content type.
@@ -290,7 +301,7 @@ class Arguments:
         return tuple(
             name
             for name, each in self.signature.parameters.items()
-            if each.default is not each.empty and not _is_zero(each.default)
+            if name in self._injected or not (each.default is each.empty or _is_zero(each.default))
         )
 
     def decode(
@@ -344,7 +355,7 @@ class Arguments:
         Raises:
             PayloadError: A required argument is missing, or one would replace the attempt.
         """
-        bound = inspect.BoundArguments(self._whole, typing.cast("Any", {}))
+        bound = inspect.BoundArguments(self._called, typing.cast("Any", {}))
         for name, parameter in self._whole.parameters.items():
             if name in self.attempt_names:
                 bound.arguments[name] = attempt
@@ -353,6 +364,8 @@ class Arguments:
                     self._check_keywords(values[name], PayloadError)
                 is_rest = parameter.kind is parameter.VAR_POSITIONAL
                 bound.arguments[name] = tuple(values[name]) if is_rest else values[name]
+            elif name in self._injected:
+                continue
             elif parameter.default is parameter.empty and (
                 parameter.kind in _NAMED or parameter.kind is parameter.POSITIONAL_ONLY
             ):
@@ -360,18 +373,28 @@ class Arguments:
         bound.apply_defaults()
         for name in self._injected:
             if name not in values:
-                del bound.arguments[name]
+                bound.arguments.pop(name, None)
         return bound
 
     @functools.cached_property
+    def _called(self) -> inspect.Signature:
+        """A provided parameter that is given by position would be passed a second time."""
+        parameters, is_by_keyword = [], False
+        for each in self._whole.parameters.values():
+            is_by_keyword |= each.name in self._injected and is_provided(self._function, each)
+            is_moved = is_by_keyword and each.kind is each.POSITIONAL_OR_KEYWORD
+            parameters.append(each.replace(kind=each.KEYWORD_ONLY) if is_moved else each)
+        return self._whole.replace(parameters=parameters)
+
+    @functools.cached_property
     def _injected(self) -> tuple[str, ...]:
-        """The parameters whose default only tells a decorator what to pass if it is omitted."""
+        """The parameters whose default or hint tells a decorator what to pass if omitted."""
         parameters = self._whole.parameters.values()
         has_rest = any(each.kind is each.VAR_POSITIONAL for each in parameters)
         return tuple(
             each.name
             for each in parameters
-            if type(each.default).__module__ in ("dependency_injector.wiring", "pydantic.fields")
+            if (is_provided(self._function, each) or has_field_default(self._function, each))
             and (each.kind is each.KEYWORD_ONLY or (each.kind in _NAMED and not has_rest))
             and each.name not in self.attempt_names
         )
