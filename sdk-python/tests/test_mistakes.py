@@ -307,6 +307,23 @@ async def test_a_server_without_search_neither_lists_nor_changes_everything(serv
     assert (request.action, request.search_action) == (0, BulkAction.CANCEL)
 
 
+@pytest.mark.parametrize("field", ["tags", "labels", "trace_context"])
+async def test_the_refusal_of_a_lazy_value_names_its_key(client, field):
+    """It is not evaluated for the message."""
+
+    class Lazy:
+        def __repr__(self):
+            raise AssertionError("evaluated")
+
+    given = {"region": "eu", "title": Lazy()}
+    with pytest.raises(InvalidFieldError, match=rf"{field}: .* 'title' has .*Lazy"):
+        await client.submit("a", **{field: given})
+    with pytest.raises(InvalidFieldError, match=rf"{field}: .* a key has .*Lazy"):
+        await client.submit("a", **{field: {Lazy(): "eu"}})
+    with pytest.raises(InvalidFieldError, match="'title'"):
+        await client.bulk(BulkAction.DELETE, TaskFilter(tags=given))
+
+
 async def test_names_of_two_letters_are_no_pairs(client):
     """A list of tags or labels is refused whatever their lengths; real pairs are taken."""
     for field in ("tags", "labels"):

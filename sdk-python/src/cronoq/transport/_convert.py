@@ -5,6 +5,7 @@ Only fields that the caller set are filled, since building protobuf dominates a 
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
 import numbers
@@ -62,13 +63,14 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 # Statuses by number; a number that a newer server invents is an error that names it.
 STATUSES = {int(status): status for status in TaskStatus}
+_TEXT_MAPS = ("tags", "labels", "trace_context")
 # For fields where protobuf's own message does not help.
 _EXPECTED = {
     **dict.fromkeys(
         ("kind", "content_type", "pool", "key", "tenant", "sequence"),
         "expected a valid Unicode string",
     ),
-    **dict.fromkeys(("tags", "labels", "trace_context"), "expected a mapping of text to text"),
+    **dict.fromkeys(_TEXT_MAPS, "expected a mapping of text to text"),
     "resources": "expected a mapping of names to positive integers",
     "priority": "expected a Priority",
     "on_miss": "expected a MissPolicy",
@@ -237,9 +239,22 @@ def _field_error(spec: TaskSpec, cause: Exception) -> InvalidFieldError:
         try:
             _fill_fields(task_pb2.TaskSpec(), TaskSpec(**{name: value}))
         except Exception as error:  # noqa: BLE001 - the caller's values may raise anything
-            problem = _EXPECTED.get(name, error)
+            problem = _problem(name, value, error)
             return InvalidFieldError(f"{prefix}{name}: {problem}", details={"field": name})
     return InvalidFieldError(f"{prefix}{cause}")
+
+
+def _problem(field: str, value: Any, error: Exception) -> str | Exception:
+    """Names a map's entry at fault, but shows no value: it may be lazy, or a secret."""
+    expected = _EXPECTED.get(field, error)
+    if field in _TEXT_MAPS:
+        with contextlib.suppress(Exception):  # It is no mapping at all.
+            for key, item in enum_values(as_dict(value)).items():
+                if not issubclass(type(key), str | bytes):
+                    return f"{expected}, but a key has the type {type(key).__name__}; use str()"
+                if not issubclass(type(item), str | bytes):
+                    return f"{expected}, but {key!r} has the type {type(item).__name__}; use str()"
+    return expected
 
 
 def _fill_often(message: task_pb2.TaskSpec, spec: TaskSpec) -> None:
@@ -373,7 +388,7 @@ def fill_filter(
             else:
                 getattr(message, name).extend(map(enum_values, one_or_many(value)))
         except (TypeError, ValueError, InvalidFieldError) as error:
-            problem = error if isinstance(error, CronoqError) else _EXPECTED.get(name, error)
+            problem = error if isinstance(error, CronoqError) else _problem(name, value, error)
             text = f"filter: {name}: {problem}"
             raise InvalidFieldError(text, details={"field": name}) from error
 
