@@ -14,7 +14,8 @@ import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import pytest
 
@@ -23,6 +24,24 @@ if TYPE_CHECKING:
 
 # To start a server on a busy machine; it takes a second at ease.
 START_TIMEOUT_S = 300.0
+_INITIAL_ENDPOINTS: WeakKeyDictionary[pytest.Session, str | None] = WeakKeyDictionary()
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Notes which server the environment names before any fixture can change that."""
+    _INITIAL_ENDPOINTS[session] = os.getenv("CRONOQ_ENDPOINT")
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Iterator[None]:
+    """Watches the fixtures of a test that uses `cronoq_server` for workers that start too early."""
+    if "cronoq_server" not in request.fixturenames:
+        yield
+        return
+    from ._early_workers import guarding
+
+    with guarding(fixturedef.argname, fixturedef.scope, _INITIAL_ENDPOINTS.get(request.session)):
+        yield
 
 
 class _Hosted:

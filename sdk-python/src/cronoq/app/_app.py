@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -27,6 +28,7 @@ from cronoq._codec.payload import Codec, JsonCodec, Transform, TransformingCodec
 from cronoq._iterators import repeatable
 from cronoq._proto import admin_pb2
 from cronoq._safe_logger import SafeLogger
+from cronoq._start_guard import check_start
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.client import Client, TaskOptions
 from cronoq.client._frozen_clock import FROZEN_CLOCKS
@@ -428,6 +430,8 @@ class App:
         Raises:
             CronoqError: The schedules cannot be saved, or no server answers.
         """
+        if not self._endpoint:
+            check_start(self.endpoint)
         self._saves_schedules = True
         if self._capacity:
             try:
@@ -501,7 +505,9 @@ class App:
     def _schedule_names(self) -> list[str]:
         return [task.schedule.name or kind for kind, task in self._tasks.items() if task.schedule]
 
-    def _note_start(self, worker: Worker) -> None:
+    def _note_start(self, worker: Worker, *, is_endpoint_given: bool) -> None:
+        if not is_endpoint_given:
+            check_start(worker.options.endpoint)
         self._unstarted_handlers.discard(worker._handlers)
         self._workers = [*(one for one in self._workers if one._is_started), worker]
         worker._handlers.schedule_declarations = self._schedule_declarations
@@ -579,7 +585,8 @@ class App:
         for kind, task in self._tasks.items():
             worker.handler(kind)(task.handler())
         worker._handlers.schedules = self._schedule_names()
-        worker._before_start = self._note_start
+        is_given = bool(options.get("endpoint", self._endpoint))
+        worker._before_start = functools.partial(self._note_start, is_endpoint_given=is_given)
         self._unstarted_handlers.add(worker._handlers)
         # Functions without a pool belong to the default one, unless this worker's is theirs too:
         # one that no function names, as with `cronoq worker --pool staging`.

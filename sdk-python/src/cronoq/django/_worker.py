@@ -30,6 +30,7 @@ from cronoq import (
 )
 from cronoq._django_child import after_setup
 from cronoq._safe_logger import SafeLogger
+from cronoq._start_guard import check_start
 from cronoq._tracebacks import error_message
 from cronoq.app._schedule_watch import ScheduleWatch
 from cronoq.app._schedules import SyncPostponedError, finish_sync, sync_schedules
@@ -159,6 +160,7 @@ class DjangoWorkers:
             CronoqError: The server refuses the worker or a schedule, or no child can start.
             ValueError: An option is out of its range.
         """
+        check_start(self._backend.endpoint)
         self._schedules = self._backend.schedules()  # Imports the project's code: not on the loop.
         return_pooled()
         load = after_setup(functools.partial(_load_workers, self._backend.alias, self._name))
