@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cronoq import App, Attempt, Permanent, StepFailedError
+from cronoq import App, Attempt, Permanent, RetryPolicy, StepFailedError
 from cronoq._proto.task_pb2 import JournalEntry
 from cronoq.steps._receipt_order import ReceiptOrder
 from cronoq.steps._replay_order import ReplayOrder
@@ -572,6 +572,7 @@ async def test_a_held_loser_gets_its_turns_back_in_its_next_step(turns, ends):
             await asyncio.Event().wait()
 
         loser = asyncio.create_task(branch())
+        await asyncio.sleep(0)
         await attempt.step("a", str)
         loser.cancel()
         await asyncio.wait([loser])
@@ -580,3 +581,88 @@ async def test_a_held_loser_gets_its_turns_back_in_its_next_step(turns, ends):
     outcome = await run_handler(handler, journal={"a": "a", "b": "b"})
     assert bool(ended) == ends
     assert outcome.value() if ends else "'new' was cancelled" in outcome.failure
+
+
+@pytest.mark.parametrize("journal", ["a", "ab", "ba", "abc", "bac"])
+async def test_a_loser_that_only_began_because_the_winner_was_held_begins_no_step(journal):
+    """An undelayed winner cancels it before its first turn, so a retry of the race succeeds."""
+    begun = []
+
+    async def work():
+        begun.append(True)
+        await asyncio.Event().wait()
+
+    async def handler(attempt: Attempt):
+        async def branch():
+            for name in "bc":
+                await attempt.step(name, work)
+            await attempt.step("new", work)
+
+        loser = asyncio.create_task(branch())
+        await attempt.step("a", str)
+        loser.cancel()
+        await asyncio.wait([loser])
+        return loser.cancelled()
+
+    assert await replayed(handler, journal) is True
+    assert not begun
+
+
+async def test_a_race_that_cuts_off_its_loser_succeeds_in_its_retry(cronoq_server):
+    """On a server and under the test driver, also through a later replay."""
+    app = App(cronoq_server.endpoint)
+
+    @app.task(retry=RetryPolicy(max_attempts=2, initial_backoff=1e-9))
+    async def race(attempt: Attempt) -> str:
+        has_begun = asyncio.Event()
+
+        async def hang():
+            has_begun.set()
+            await asyncio.Event().wait()
+
+        async def win():
+            await attempt.step("fast", has_begun.wait)
+            loser.cancel()
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(win())
+            loser = group.create_task(attempt.step("slow", hang))
+        await attempt.sleep("rest", 0)
+        return "won"
+
+    assert (await run_task(race, race.spec())).value() == "won"
+    async with app.running(worker=True):
+        handle = await race.submit()
+        await cronoq_server.advance(60)
+        assert await handle.result() == "won"
+
+
+@pytest.mark.parametrize("form", ["wait", "as_completed"])
+async def test_the_test_driver_lets_no_slow_step_overtake_a_branch_in_a_race(form, monkeypatch):
+    """Its second step would otherwise wait for a replay, and so for the slow step."""
+    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 3600)
+
+    async def handler(attempt: Attempt):
+        decided = asyncio.Event()
+
+        async def slow():
+            for _ in range(10 * TURNS_MAX):
+                if not decided.is_set():
+                    await asyncio.sleep(0)
+            return "slow"
+
+        async def quick():
+            await attempt.step("one", asyncio.sleep, 0)
+            return await attempt.step("two", asyncio.sleep, 0, "quick")
+
+        racers = [asyncio.create_task(one) for one in (quick(), attempt.step("slow", slow))]
+        if form == "wait":
+            (winner,), _ = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+            result = winner.result()
+        else:
+            result, _ = [await one for one in asyncio.as_completed(racers)]
+        decided.set()
+        await asyncio.gather(*racers)
+        return result
+
+    assert (await run_task(handler)).value() == "quick"

@@ -111,6 +111,8 @@ class StepExecution:
                 order.skip(self._name)
             elif order and (turn := order.hold(self._name)) is not None:
                 await order.await_turn(turn, self._journal.run)
+            if order and self._may_suspend() and not self.is_settled and order.take_preemption():
+                await asyncio.sleep(0)
             if self._journal.running.is_replay_due and self._may_suspend() and not self.is_settled:
                 await self._await_replay()
             if self._begin():

@@ -8,11 +8,15 @@ without a result come after all that are held.
 Nothing tells whether a step will be called: the code may have changed, or its branch may be
 awaiting something else. So the wait for it lasts only a few turns too. A task that has had a
 result and calls the next one is not held, unless it has started or woken another task.
+
+Holding a winner lets a loser begin that it would otherwise have cancelled before its first turn.
+Such a loser is preempted: it gets its recorded results, but begins no step that would be cut off.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import heapq
 import itertools
 import weakref
@@ -22,10 +26,13 @@ from cronoq._proto.task_pb2 import JournalEntry
 
 from . import _deferred_cancel
 from ._lease import LeaseState
+from ._running_steps import WatchedFuture
 from ._spacing import Spacing
 
 TURNS = 8
 """Turns of the loop for which a result waits for an earlier one that has not been called."""
+
+Task = asyncio.Task[object]
 
 
 class ReplayOrder:
@@ -51,11 +58,15 @@ class ReplayOrder:
         self._is_suspended = is_suspended
         self._is_turning = self._is_releasing_rest = False
         self._spacing: Spacing | None = None
-        self._receiver: weakref.ref[asyncio.Task[object]] | None = None  # Of the latest result.
+        self._receiver: weakref.ref[Task] | None = None  # Of the latest result.
         self._next = 0  # It can go back: a step that new code adds is recorded late.
         self._held: list[tuple[int, asyncio.Future[None]]] = []
         self._waiting = 0  # Held, or released and yet to resume.
         self._free_turns = 0
+        # Tasks in the order in which they were first held.
+        self._arrivals: weakref.WeakKeyDictionary[Task, int] = weakref.WeakKeyDictionary()
+        self._arrival_numbers = itertools.count()
+        self._preempted: weakref.WeakSet[Task] = weakref.WeakSet()
 
     @property
     def is_holding(self) -> bool:
@@ -88,7 +99,11 @@ class ReplayOrder:
             spacing.turns = 0
             spacing.lap_s()  # The time in which nothing was held is free.
             self._keep_turning()
-        turn: asyncio.Future[None] = loop.create_future()
+        task, turn = asyncio.current_task(), WatchedFuture()
+        assert task is not None
+        self._arrivals.setdefault(task, next(self._arrival_numbers))
+        # Weakly: a cycle would keep the task's exception, and so the handler's variables.
+        turn.on_cancel = functools.partial(self._note_cancel, weakref.ref(task))
         heapq.heappush(self._held, (place, turn))
         self._waiting += 1
         return turn
@@ -112,6 +127,20 @@ class ReplayOrder:
         for _ in range(2):  # The second is for new steps that follow a held result.
             if self._waiting and (turn := self.hold("")) is not None:
                 await self.await_turn(turn, run)
+
+    def take_preemption(self) -> bool:
+        """Whether the current task's deferred cancellation has to arrive before its next step."""
+        if (task := asyncio.current_task()) is None or task not in self._preempted:
+            return False
+        self._preempted.discard(task)
+        return True
+
+    def _note_cancel(self, held: weakref.ref[Task]) -> None:
+        loser, winner = held(), None if self._receiver is None else self._receiver()
+        if loser is None or winner is None or winner is not asyncio.current_task(loser.get_loop()):
+            return
+        if self._arrivals[winner] < self._arrivals[loser]:
+            self._preempted.add(loser)
 
     def _is_off(self) -> bool:
         return self._free_turns > 0 or self._is_suspended()

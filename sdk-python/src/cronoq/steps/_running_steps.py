@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import functools
+import inspect
 import math
 import sys
 import threading
@@ -22,6 +23,8 @@ PROPAGATION_TURNS = 32
 REPLAY_WAIT_S = 1.0
 # How often it checks meanwhile whether a timeout has begun.
 TIMER_CHECK_S = 0.005
+# How long it waits in a race, where these turns of the loop stand for the wait for a receipt.
+RACE_TURNS = 128
 
 Wake = Callable[[], None]
 
@@ -179,11 +182,17 @@ class RunningSteps:
     async def await_replay(self, marker: contextvars.ContextVar[Any]) -> None:
         """Holds a new step until none runs, unless that has taken too long in this attempt.
 
-        Nothing is held while a timeout runs. `marker` has one value in all of the handler's code.
+        Nothing is held while a timeout runs, and only briefly in a race, which the slowest step
+        would else win. `marker` has one value in all of the handler's code.
         """
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + REPLAY_WAIT_S
         while self._delays_replay and not _may_time_out(marker):
+            if _is_racing(marker):
+                for _ in range(RACE_TURNS):
+                    if self.by_name:
+                        await asyncio.sleep(0)
+                return
             future, wake = waker()
             self._call_when_idle(wake)
             # In an empty context, so that other steps do not take it for the handler's timer.
@@ -265,6 +274,26 @@ def _may_time_out(marker: contextvars.ContextVar[Any]) -> bool:
     )
 
 
+def _is_racing(marker: contextvars.ContextVar[Any]) -> bool:
+    """Whether the handler, outside its steps, waits for the first of several tasks."""
+    # asyncio has no public list of a task's callbacks.
+    return any(
+        context.get(marker) is marker.get() and context.get(INSIDE) is None and _ends_race(callback)
+        for task in asyncio.all_tasks()
+        for callback, context in getattr(task, "_callbacks", None) or ()
+    )
+
+
+def _ends_race(callback: Callable[..., object]) -> bool:
+    if getattr(callback, "__module__", None) != "asyncio.tasks":
+        return False
+    owner = getattr(callback, "__qualname__", "").partition(".")[0]
+    if owner == "_wait":
+        awaited = inspect.getclosurevars(callback).nonlocals.get("return_when")
+        return awaited == asyncio.FIRST_COMPLETED
+    return owner in ("as_completed", "_AsCompletedIterator")
+
+
 class CancelWatch:
     """Tells whether the cancellation of one waiting task follows from a failure.
 
@@ -288,7 +317,7 @@ class CancelWatch:
 
     def waker(self) -> tuple[asyncio.Future[None], Wake]:
         """Like the function `waker`."""
-        future = _WatchedFuture()
+        future = WatchedFuture()
         future.on_cancel = self._note_cancel
         return future, functools.partial(_resolve, future)
 
@@ -298,10 +327,13 @@ class CancelWatch:
             self._is_by_timer = self.is_by_bystander and asyncio.current_task() is None
 
 
-class _WatchedFuture(asyncio.Future[None]):
+class WatchedFuture(asyncio.Future[None]):
+    """Calls `on_cancel` within the call that cancels it, or the task that awaits it."""
+
     on_cancel: Callable[[], None]
 
     def cancel(self, msg: object = None) -> bool:
+        """See `asyncio.Future`."""
         self.on_cancel()
         return super().cancel(msg)
 
