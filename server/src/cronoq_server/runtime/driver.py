@@ -469,8 +469,10 @@ class Driver:
             # Leases do not age meanwhile: the engine takes the pause for its own.
             return
         self._engine.is_batch_full = self._is_full()
+        resumes: list[Event] = []
         if self._engine.is_batch_full:
-            events = self.inbox.drain_heartbeats()
+            resumes = self.inbox.drain_resumes()
+            events = resumes + self.inbox.drain_heartbeats()
             if not events:
                 return
         else:
@@ -493,7 +495,10 @@ class Driver:
             if (reading := self._memory.read(now.mono)) is not None:
                 events = [reading, *events]
             self._engine.report_lag = self.inbox.report_lag(now.mono)
-            self._note(self._engine.step(events, now), now)
+            step = self._engine.step(events, now)
+            self._note(step, now)
+            if resumes:
+                self.sessions.carry_over(resumes, step.effects)
             self._memory.log_shortage(now.mono, self._engine.memory_shortage)
 
     def _made(self) -> int:

@@ -2,8 +2,8 @@
 
 Rules a change must keep:
 
-1. Events enter the engine in the order in which they arrived; nothing overtakes the reports of
-   its own session.
+1. Events enter the engine in the order in which they arrived, but heartbeats and `resumes` pass
+   a backlog. Nothing overtakes the reports of its own session.
 2. The queue is bounded, separately for calls and for workers' events. A call that finds it full is
    refused; a session that reports too fast is asked to wait (`room`), whatever callers do.
 3. A refusal with `not_leader` or `stopping` means that nothing was executed. A call that entered
@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from cronoq_server.engine import WorkerJoined
 from cronoq_server.engine.effects import (
     Answer,
+    Joined,
     Page,
     PartPage,
     Result,
@@ -39,6 +40,7 @@ from cronoq_server.engine.events import (
     Completed,
     Event,
     Failed,
+    FeedsWritten,
     Forget,
     HeartbeatsRead,
     ListTasks,
@@ -54,7 +56,7 @@ from cronoq_server.engine.events import (
 )
 from cronoq_server.engine.model import Duration, Instant, Refusal, TaskRef
 from cronoq_server.engine.mutations import Mutation
-from cronoq_server.runtime import rereads
+from cronoq_server.runtime import rereads, resumes
 from cronoq_server.runtime.clock import Clock
 from cronoq_server.runtime.listings import Listing, has_both_halves, redriven_ids
 from cronoq_server.runtime.loading import Loader
@@ -377,7 +379,8 @@ class Inbox:
         self._submitted_bytes = 0
         self._asked = 0
         self._event_weight = 0
-        self._has_new_beats = False
+        self._has_new_beats = self._has_new_resumes = False
+        self._senders: dict[int, resumes.Sender] = {}  # by session, since the queue was last empty
         self._arrivals: deque[Instant] = deque()  # of the queued reports and registrations
         self._report_sizes: deque[int] = deque()  # of the queued messages of reports
         self._reported_bytes = 0
@@ -514,8 +517,8 @@ class Inbox:
         """
         if self._closed:
             return
-        is_renewal = type(event) is HeartbeatsRead and event.is_assumed
-        if is_renewal and len(self._queue) >= self._queued_max:
+        is_notice = type(event) is HeartbeatsRead and (event.is_assumed or event.is_unread)
+        if is_notice and len(self._queue) >= self._queued_max:
             return  # timers make these, so a long outage would gather them without a bound
         self._queue.append(event)
         kind = type(event)
@@ -533,9 +536,19 @@ class Inbox:
             self._small_sizes.append(size if self._is_next_small else 0)
             self._small_bytes += self._small_sizes[-1]
             self._is_next_small = False
+        elif kind is WorkerJoined and resumes.holds_leases(event):
+            self._has_new_resumes = True
         if self._is_full():
             self._room.clear()
         self.wakeup.set()
+
+    def tell_from(
+        self, sender: resumes.Sender | None, event: AttemptsReported | FeedsWritten
+    ) -> None:
+        """Like `tell`, for an event that must still count if its worker's resume passes it."""
+        if sender is not None:
+            self._senders[event.session] = sender
+        self.tell(event)
 
     async def room(self, size: Callable[[], int] | None = None) -> None:
         """Returns once the queue takes reports again; a stream reads nothing before.
@@ -589,8 +602,47 @@ class Inbox:
                     self._small_bytes -= self._small_sizes.popleft()
             room -= tasks
             taken.append(event)
+        if not queue:
+            self._senders.clear()
         self._make_room()
         return taken
+
+    def drain_resumes(self) -> list[Event]:
+        """Takes the registrations of workers that hold leases; `readdress` must follow the step."""
+        if not self._has_new_resumes:
+            return []
+        self._has_new_resumes = False
+        passes = resumes.passing(self._queue, self._senders)
+        taken: list[Event] = []
+        for _ in range(len(self._queue)):  # rotates all four queues once
+            event = self._queue.popleft()
+            is_taken = passes(event)
+            entries: list[deque[int]] = []
+            if type(event) is AttemptsReported:
+                entries = [self._arrivals, self._report_sizes, self._small_sizes]
+                if is_taken:
+                    self._reported_bytes -= self._report_sizes[0]
+                    self._small_bytes -= self._small_sizes[0]
+            elif type(event) is WorkerJoined:
+                entries = [self._arrivals]
+            for each in entries:
+                entry = each.popleft()
+                if not is_taken:
+                    each.append(entry)
+            if is_taken:
+                self._event_weight -= weight(event) or 1
+            (taken if is_taken else self._queue).append(event)
+        self._make_room()
+        return taken
+
+    def readdress(self, sender: resumes.Sender, answer: Joined) -> int:
+        """Has a worker's queued reports count for its new session; returns the last number."""
+        earlier = {key for key, one in self._senders.items() if one.identity == sender.identity}
+        self._senders[answer.session] = sender
+        if not earlier:
+            return answer.reports_seen
+        self._queue, last = resumes.readdress(self._queue, earlier, answer)
+        return last
 
     def drain_heartbeats(self) -> list[Event]:
         """Takes heartbeats only.
@@ -609,7 +661,7 @@ class Inbox:
                 kept.append(event)
                 if type(event) is AttemptsReported:
                     reporting.add(event.session)
-            elif event.is_assumed or event.session not in reporting:
+            elif event.is_assumed or event.is_unread or event.session not in reporting:
                 taken.append(event)
                 self._event_weight -= 1
             elif event.number:

@@ -41,6 +41,7 @@ from cronoq_server.engine.effects import (
 )
 from cronoq_server.engine.events import (
     AttemptsReported,
+    Event,
     FeedsWritten,
     HeartbeatsRead,
     PayloadsMissing,
@@ -55,6 +56,7 @@ from cronoq_server.engine.model import Instant, Refusal
 from cronoq_server.runtime.inbox import Inbox
 from cronoq_server.runtime.payloads import PayloadReader
 from cronoq_server.runtime.refusals import Refused
+from cronoq_server.runtime.resumes import Sender, sender_of
 from cronoq_server.safe_logger import SafeLogger
 
 log = SafeLogger(__name__)
@@ -88,6 +90,7 @@ class StreamSession:
         on_cut_off: Called when the worker is cut off, since the stream's writer may be stuck.
         sends_overdue: Whether leases are sent even after their `send_by`.
         portion_bytes: Up to how many bytes of payloads `outbound` adds leases; 0 = no limit.
+        reports_queued: Up to this number, its worker's reports came over an earlier stream.
     """
 
     __slots__ = (
@@ -105,14 +108,17 @@ class StreamSession:
         "_prefetch",
         "_queue",
         "_receipt",
+        "_registration",
         "_renewed_ms",
         "_reports_durable",
+        "_sender",
         "_sessions",
         "_slots",
         "_waiter",
         "number",
         "on_cut_off",
         "portion_bytes",
+        "reports_queued",
         "sends_overdue",
         "token",
     )
@@ -124,7 +130,9 @@ class StreamSession:
         self.token = token
         self.on_cut_off: Callable[[], object] | None = None
         self.sends_overdue = False
-        self.portion_bytes = 0
+        self.portion_bytes = self.reports_queued = 0
+        self._registration: WorkerJoined | None = worker  # until its answer, since it may be large
+        self._sender: Sender | None = None
         self._sessions = sessions
         self._inbox = inbox
         self._queue: list[Outbound] = []
@@ -205,8 +213,8 @@ class StreamSession:
 
     def reported(self, number: int, reports: list[Report]) -> None:
         """Passes on the reports of one message; `number` is 0 for version 3."""
-        if not self._over:
-            self._inbox.tell(AttemptsReported(self.number, reports, number))
+        if not (self._over or 0 < number <= self.reports_queued):
+            self._inbox.tell_from(self._sender, AttemptsReported(self.number, reports, number))
 
     def beat(self, beat: HeartbeatsRead) -> None:
         """Passes on a heartbeat."""
@@ -216,7 +224,8 @@ class StreamSession:
     def wrote(self, attempts: Iterable[tuple[int, int]], lost: Iterable[tuple[int, int]]) -> None:
         """Passes on under which task ids and attempt numbers the worker has sent feed entries."""
         if not self._over:
-            self._inbox.tell(FeedsWritten(self.number, tuple(attempts), tuple(lost)))
+            event = FeedsWritten(self.number, tuple(attempts), tuple(lost))
+            self._inbox.tell_from(self._sender, event)
 
     def set_slots(self, slots: int, outage: str = "") -> None:
         """Passes on how many slots the worker offers; see `SlotsSet`."""
@@ -309,6 +318,9 @@ class StreamSession:
             self._reports_durable = effect.reports_seen  # type: ignore[union-attr]
             self._prefetch = effect.prefetch  # type: ignore[union-attr]
             self._joined = True
+            if self._registration is not None:
+                self._sender = sender_of(self._registration, effect)  # type: ignore[arg-type]
+                self._registration = None
         if kind is Receipt:
             self._reports_durable = effect.reports  # type: ignore[union-attr]
             self._queue_receipt(effect.heartbeats, effect.renewed_ms)  # type: ignore[union-attr]
@@ -486,6 +498,16 @@ class Sessions:
         session.deliver(effect)
         if kind is Joined and self._notice is not None:
             session.deliver(self._notice)
+
+    def carry_over(self, passed: Iterable[Event], effects: Iterable[Effect]) -> None:
+        """Gives the sessions that `Inbox.drain_resumes` opened their workers' queued reports."""
+        registrations = {event.session: event for event in passed if type(event) is WorkerJoined}
+        for effect in effects:
+            if type(effect) is Joined and effect.session in registrations:
+                sender = sender_of(registrations[effect.session], effect)
+                last = self._inbox.readdress(sender, effect)
+                if last > effect.reports_seen and effect.session in self._open:
+                    self._open[effect.session].reports_queued = last
 
     def deliver_early(self, receipt: Receipt) -> None:
         """Answers a heartbeat ahead of the store: a heartbeat writes nothing."""
