@@ -76,12 +76,13 @@ async def test_large_messages_take_turns(edge: Edge, shared: Pacing, name: str) 
 async def test_announced_reports_wait_for_memory(edge: Edge, shared: Pacing) -> None:
     """WP-29; small reports pass meanwhile, and a stream that ends frees its part."""
     stalled, large, small = [await edge.worker() for _ in range(3)]
-    assert large.registered.announce_above_bytes == shared.window_bytes
+    assert large.registered.announce_above_bytes <= shared.window_bytes
     for _ in range(3):
         await edge.submit()
-    await stalled.say(next_message_bytes=1)
-    await stalled.say(next_message_bytes=2)  # replaces the first
-    await until(lambda: shared.reports.used_bytes == 2)
+    await stalled.say(next_message_bytes=shared.window_bytes + 1)
+    await stalled.say(next_message_bytes=shared.window_bytes + 2)  # replaces the first
+    await until(lambda: shared.reports.used_bytes == shared.window_bytes + 2)
+    await small.say(next_message_bytes=shared.window_bytes)  # it arrives whether read or not
     await large.say(next_message_bytes=len(LARGE))
     await large.say(heartbeats=workers_pb2.Heartbeats(number=1))
     sending = asyncio.create_task(large.complete(1, *await large.leases(1), output=LARGE))

@@ -674,3 +674,16 @@ async def test_a_half_close_without_a_drain_is_a_break(edge, keepalives, drains,
     await worker.close()
     await edge.submit()  # It is committed after the end of the session.
     assert (await edge.status(task_id) == task_pb2.TASK_STATUS_RUNNING) is is_kept
+
+
+@pytest.mark.parametrize(("drains", "is_kept"), [(False, True), (True, False)])
+async def test_an_older_typescript_worker_half_closes_only_after_a_drain(edge, drains, is_kept):
+    """Before that it is a break: such a worker cancels a young stream after a proxy's GOAWAY."""
+    worker = await edge.worker(sdk="typescript/0.5.1")
+    task_id = await edge.submit(retry={"max_attempts": 1})
+    await worker.leases(1)
+    if drains:
+        await worker.say(set_slots={"slots": 0})
+    await worker.close()
+    await edge.submit()  # It is committed after the end of the session.
+    assert await edge.status(task_id) == (RUNNING if is_kept else READY)

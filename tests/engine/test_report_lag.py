@@ -2,7 +2,7 @@
 
 import pytest
 
-from cronoq_server.engine import SECOND, HeartbeatsRead, Status
+from cronoq_server.engine import SECOND, HeartbeatsRead, Outcome, Status
 from tests.engine.harness import World, spec
 
 
@@ -44,3 +44,42 @@ def test_a_resumed_worker_has_time_to_resend_its_result():
     assert world.status(task) == Status.RUNNING
     world.advance(SECOND // 2)
     assert world.status(task) == Status.RETRYING
+
+
+def uploading(world: World, session: int, seconds: int) -> None:
+    """Lets time pass while the session's stream is busy with uploads."""
+    for _ in range(2 * seconds):
+        world.step(HeartbeatsRead(session, [], is_unread=True))
+        world.advance(SECOND // 2)
+
+
+def test_a_timeout_waits_until_an_upload_is_over():
+    """The result may be behind it."""
+    world = World()
+    task = world.add(spec(timeout=2 * SECOND))
+    uploading(world, world.join(), 5)
+    assert world.status(task) == Status.RUNNING
+    world.advance(SECOND // 2)
+    assert world.status(task) == Status.RETRYING
+
+
+def test_endless_uploads_do_not_shield_a_handler_that_hangs():
+    """A report on a lease from after the timeout shows that no punctual result is left."""
+    world = World()
+    hanging, early = world.add(spec(timeout=2 * SECOND)), world.add(spec())
+    uploading(world, session := world.join(slots=2), 3)
+    late = world.add(spec())
+    world.complete(session, world.lease_of(early).lease)
+    uploading(world, session, 2)
+    assert world.status(hanging) == Status.RUNNING
+    world.complete(session, world.lease_of(late).lease)
+    uploading(world, session, 1)
+    assert world.status(hanging) == Status.RETRYING
+
+
+def test_an_upload_that_never_ends_renews_no_lease():
+    """Its worker may be dead."""
+    world = World()
+    task = world.add(spec(timeout=2 * SECOND))
+    uploading(world, world.join(), 30)
+    assert world.detail(task).attempts[-1].outcome == Outcome.LEASE_EXPIRED

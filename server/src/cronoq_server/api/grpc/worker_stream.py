@@ -7,9 +7,9 @@ Rules a change must keep:
    `PORTION_BYTES` of payloads.
 3. What was read before the stream broke counts. Leases that were not handed to the transport go
    back at once; those that were may have arrived, whatever became of the stream.
-4. No lease is written after a half-close. That is a clean end, but with `keepalives` only after a
-   drain. Any other end of a version 4 stream is a break that the worker may resume from; version 3
-   cannot, so it always ends clean.
+4. No lease is written after a half-close. That is a clean end, but of a worker that always drains
+   first only after a drain. Any other end of a version 4 stream is a break that the worker may
+   resume from; version 3 cannot, so it always ends clean.
 5. A worker that breaks the protocol is told why, and its stream ends.
 """
 
@@ -29,6 +29,7 @@ from cronoq_server.api.engine_client import EngineClient
 from cronoq_server.api.errors import PROTOCOL_METADATA
 from cronoq_server.api.grpc.keepalive import Keepalive
 from cronoq_server.api.grpc.report_gate import Admission, ReportGate
+from cronoq_server.api.grpc.uploads import ANNOUNCE_ABOVE_BYTES, UploadWatch
 from cronoq_server.api.messages import validators, worker_frames
 from cronoq_server.api.messages.journal import JournalReader
 from cronoq_server.api.messages.kinds import DeclarationReader
@@ -236,10 +237,14 @@ class WorkerStream:
         self._refused_kinds = refused_kinds
         self._quarantine = quarantine
         self._gate = gate
+        self._announce_above_bytes = ANNOUNCE_ABOVE_BYTES
+        if gate is not None:
+            self._announce_above_bytes = min(ANNOUNCE_ABOVE_BYTES, gate.announce_above_bytes)
         self._intake = Intake(
             feeds or Feeds(), registration.pool, session.repeat_receipt, session.wrote, quarantine
         )
         self._keepalive = Keepalive(session.interrupt)
+        self._uploads = UploadWatch(self._note_uploads)
         self._admission: Admission | None = None
         self._session_ttl = 0
         self._opened_at = self._renewed_at = time.monotonic()
@@ -268,11 +273,12 @@ class WorkerStream:
             if reader.done() and not reader.cancelled() and reader.exception() is None:
                 await asyncio.sleep(BREAK_NOTICE_S)
                 # Node half-closes a stream that it cancels, and a proxy may pass that on alone.
-                clean = self._is_draining or not self._registration.keepalives
+                clean = self._is_draining or not _always_drains(self._registration)
         finally:
             session.lost(clean, self._unwritten)
             self._release_admission()
             self._keepalive.cancel()
+            self._uploads.close()
             if self._sampler is not None:
                 self._sampler.cancel()
             self._intake.close()
@@ -314,6 +320,7 @@ class WorkerStream:
                 raise validators.invalid("message", "is not a valid cronoq.v1.WorkerMessage")
             which = message.WhichOneof("message")
             if which == "reports":
+                self._uploads.arrived()
                 if self._admission is not None:
                     self._admission.arrived()
                 self._renew_behind_reports()
@@ -333,6 +340,7 @@ class WorkerStream:
                 self._is_draining = not message.set_slots.slots
                 self._intake.set_draining(self._is_draining)
             elif which == "next_message_bytes":
+                self._uploads.announced()
                 await self._await_admission(message.next_message_bytes)
             elif which == "register":
                 raise validators.invalid("register", "may come only once")
@@ -368,9 +376,12 @@ class WorkerStream:
             HeartbeatsRead(number, [], is_assumed=True, age_ms=age_ms, is_unread=is_unread)
         )
 
+    def _note_uploads(self) -> None:
+        self._session.beat(HeartbeatsRead(self._session.number, [], is_unread=True))
+
     async def _await_admission(self, size: int) -> None:
         """Waits for the memory to read the next reports; other messages may still precede them."""
-        if self._gate is not None:
+        if self._gate is not None and size > self._gate.announce_above_bytes:
             self._release_admission()
             self._begin_wait()
             self._admission = await self._gate.admit(
@@ -485,8 +496,7 @@ class WorkerStream:
                 self._quarantine.wait_for_quiet()
             message = worker_frames.registered(effect, self._registration.version, self._bytes_max)
             message.registered.feeds = batches and self._intake.enabled
-            if self._gate is not None:
-                message.registered.announce_above_bytes = self._gate.announce_above_bytes
+            message.registered.announce_above_bytes = self._announce_above_bytes
             for name, refusal in (*self._refused_kinds, *effect.refused_kinds)[:REFUSALS_MAX]:
                 message.registered.refused_declarations.add(
                     name=name, reason=refusal.reason.value, message=refusal.message
@@ -516,6 +526,11 @@ class WorkerStream:
         if self._registration.batches:
             return worker_frames.lease_batches(leases, self._session_ttl, self._bytes_max)
         return worker_frames.single_leases(leases, self._session_ttl)
+
+
+def _always_drains(registration: Registration) -> bool:
+    """The TypeScript SDK did so before it had `keepalives`, and cancelled streams at a GOAWAY."""
+    return registration.keepalives or registration.sdk.startswith("typescript/")
 
 
 def _leases_in(message: ServerMessage) -> int:

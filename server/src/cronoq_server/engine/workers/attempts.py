@@ -495,6 +495,9 @@ def heartbeats(unit: UnitOfWork, event: HeartbeatsRead) -> None:
         session.renewed_ms = event.age_ms or session.renewed_ms
         unit.receipts[session.number] = session
         return
+    if event.is_unread:  # it renews nothing, since the worker may have died in its upload
+        unit.state.workers.note_uploading(session, unit.now.mono)
+        return
     if session.unresponsive:
         session.unresponsive = False
         unit.touched[session.number] = session
@@ -578,7 +581,7 @@ def expire(unit: UnitOfWork, lag: int) -> None:
     workers, mono = state.workers, unit.now.mono
     if workers.timed:
         for at, kind, lease in workers.timeouts.due(mono - lag):
-            if (until := _report_awaited_until(unit, workers.timed[lease])) > mono - lag:
+            if (until := _report_awaited_until(unit, workers.timed[lease], lag)) > mono - lag:
                 workers.start_timeout(workers.timed[lease], until, TimerKind.LATE_TIMEOUT)
             elif kind == _TIMEOUT and mono - lag - at > STALLED_AFTER:
                 # The leader stalled past it, so a report that came in time may still be unread.
@@ -589,10 +592,14 @@ def expire(unit: UnitOfWork, lag: int) -> None:
                 _timed_out(unit, workers.timed[lease])
 
 
-def _report_awaited_until(unit: UnitOfWork, attempt: Attempt) -> int:
-    """Puts off a timeout while the server does not read its worker's reports."""
-    latest = attempt.began + (attempt.task.spec.timeout or 0) + UNREAD_GRACE_MAX
-    return min(latest, unit.state.workers.sessions[attempt.task.session].unread_until)
+def _report_awaited_until(unit: UnitOfWork, attempt: Attempt, lag: int) -> int:
+    """Puts off a timeout while its worker's reports wait for the server, or behind uploads."""
+    workers, number = unit.state.workers, attempt.task.session
+    until = workers.sessions[number].unread_until
+    if (uploads := workers.uploads.get(number)) is not None:
+        heard_until = unit.now.mono - lag
+        until = max(until, uploads.awaited_until(attempt.lease, workers.newest_lease, heard_until))
+    return min(until, attempt.began + (attempt.task.spec.timeout or 0) + UNREAD_GRACE_MAX)
 
 
 def _lease_expired(unit: UnitOfWork, attempt: Attempt) -> None:

@@ -64,6 +64,8 @@ OUTAGE_WAIT_MAX = 30 * SECOND
 WORKER_STOPPED = "worker stopped"
 """How SDKs that predate `Failed.interrupted` report an attempt that their stop cut off."""
 
+REPORT_LOST = "worker stopped before its report arrived"
+
 
 def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
     """Takes a message of reports; its receipt goes out when all of it is durable."""
@@ -78,6 +80,8 @@ def reported(unit: UnitOfWork, event: AttemptsReported) -> None:
         session.reports_seen = event.number
         unit.receipts[session.number] = session
     session.unresponsive = False
+    if (uploads := unit.state.workers.uploads.get(event.session)) is not None:
+        uploads.note_reports(event.reports)
     if session.prefetch:
         note_reports(unit, session)
     for kind, reports in groupby(event.reports, type):
@@ -231,6 +235,13 @@ def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed
         fail_retryable(
             unit, session, attempt, Outcome.FAILED, message, wait, report.place, report.failure
         )
+
+
+def report_lost(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
+    """Ends an attempt as its stopping worker would have, had a report got through in time."""
+    handler_left_running(unit, session, attempt.lease)
+    _refund(unit, attempt.task)
+    fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, REPORT_LOST, 0)
 
 
 def _refund(unit: UnitOfWork, task: Task) -> None:

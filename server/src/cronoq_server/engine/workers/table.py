@@ -22,6 +22,7 @@ from cronoq_server.engine.events import (
 )
 from cronoq_server.engine.model import Duration, Instant, Status
 from cronoq_server.engine.workers.lost import LostWorkers
+from cronoq_server.engine.workers.uploads import Uploads
 
 
 class UndecidedCall(msgspec.Struct, eq=False):
@@ -55,6 +56,7 @@ class Workers:
         timed: The attempts whose timeouts run, by lease.
         timeouts: When those are over. Entries name leases, so that stale ones keep no task alive.
         estimate_ends: A heap of (mono instant, lease, task id) for `overruns`; some are stale.
+        uploads: By number, of the sessions that have had slow uploads.
     """
 
     def __init__(self, epoch: int, lease_floor: int = 0, shard: int | None = None) -> None:
@@ -81,6 +83,8 @@ class Workers:
         self.timed: Final[Mapping[int, Attempt]] = timed
         self.timeouts: Final[TimerHeap[int]] = TimerHeap(lambda _at, _kind, lease: lease in timed)
         self.estimate_ends: Final[list[tuple[Instant, int, int]]] = []
+        self._uploads: dict[int, Uploads] = {}
+        self.uploads: Final[Mapping[int, Uploads]] = self._uploads
 
     def add(self, session: Session) -> None:
         """Adds a session."""
@@ -97,11 +101,16 @@ class Workers:
         if self._sessions.pop(session.number, None) is not None:
             self._holders.pop(session.holder, None)
             self._with_heartbeat.discard(session.number)
+            self._uploads.pop(session.number, None)
 
     @property
     def expects_idle_heartbeats(self) -> bool:
         """Whether a session owes heartbeats also without leases."""
         return bool(self._with_heartbeat)
+
+    def note_uploading(self, session: Session, mono: Instant) -> None:
+        """Notes that a session's stream is busy with uploads."""
+        self._uploads.setdefault(session.number, Uploads()).note_busy(session, mono)
 
     def set_outage(self, session: Session, outage: str) -> None:
         """Notes why a webhook's endpoint is down; empty = it is up."""
@@ -160,6 +169,11 @@ class Workers:
     def remove_undecided(self, call: UndecidedCall) -> None:
         """Forgets a call that is answered."""
         self._undecided.remove(call)
+
+    @property
+    def newest_lease(self) -> int:
+        """Every later lease has a higher id."""
+        return self._last_lease
 
     def take_leases(self, count: int) -> range:
         """The ids of the next leases."""
