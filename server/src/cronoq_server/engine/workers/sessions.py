@@ -3,7 +3,8 @@
 A worker's name identifies nothing; sessions do. A session whose stream broke has no capacity, but
 its leases stay valid for a full TTL, and a worker that comes back with the session's token keeps
 those that it names, also under a new leader (`takeover`). A session that closed gracefully, or that
-can't be resumed, fails its leases at once, except those that never reached its worker.
+can't be resumed, fails its leases at once, except those that never reached its worker. After a
+drain, that uses no attempt.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from cronoq_server.engine.workers.aborted import handler_ended, handler_left_run
 from cronoq_server.engine.workers.attempts import fail_retryable, give_back
 from cronoq_server.engine.workers.isolation import is_suspect
 from cronoq_server.engine.workers.numbering import note_unclaimed
+from cronoq_server.engine.workers.reports import report_lost
 from cronoq_server.engine.workers.unstarted import has_start_limit
 
 REPORT_GRACE = 2 * SECOND
@@ -247,13 +249,18 @@ def lost(unit: UnitOfWork, event: WorkerLost) -> None:
         if not event.clean:
             state.workers.lost.add(session, unit.now.wall)
     if event.clean or session.protocol < RESUMABLE_PROTOCOL:
+        has_drained = session.is_draining and bool(session.holder) and not session.is_webhook
         for attempt in list(session.leases.values()):
-            if _may_have_run(session, attempt):
+            if not _may_have_run(session, attempt):
+                give_back(unit, session, attempt)
+            elif has_drained:
+                report_lost(unit, session, attempt)
+            else:
                 message = "its worker's session ended"
                 fail_retryable(unit, session, attempt, Outcome.WORKER_LOST, message)
-            else:
-                give_back(unit, session, attempt)
         for lease in list(session.stuck):
+            if has_drained and lease <= session.last_lease:
+                handler_left_running(unit, session, lease)
             handler_ended(unit, session, lease)
     else:
         leases = state.capacity.pools[session.pool].leases
