@@ -10,6 +10,7 @@ import { runInNewContext } from "node:vm";
 
 import { z } from "zod";
 
+import { EntryKind, EntryState, JournalEntry } from "../src/gen/cronoq/v1/task.js";
 import {
   type Attempt,
   Cancel,
@@ -20,7 +21,8 @@ import {
   StepFailedError,
 } from "../src/index.js";
 import { type FakeAttempt, type HandlerOutcome, runHandler } from "../src/testing.js";
-import { SILENT } from "../src/testing/fake-host.js";
+import { FakeHost, leaseOf, SILENT } from "../src/testing/fake-host.js";
+import { RunningAttempt } from "../src/worker/running-attempt.js";
 import { runProgram } from "./real-server.js";
 import { soon } from "./scripted-server.js";
 
@@ -125,6 +127,44 @@ describe("a step's failure", () => {
     };
     const { steps } = await execute(handler);
     assert.equal((await execute(handler, { steps })).value(), 42);
+  });
+
+  it("counts as awaited no longer once a redrive has forgotten the step that caught it", async () => {
+    const handler = (attempt: Attempt, catches = true): Promise<unknown> => {
+      const cache = attempt.step("cache", decline);
+      return attempt.step("price", () => (catches ? cache.catch(() => 42) : 1));
+    };
+    const { price, ...steps } = (await execute(handler)).steps;
+    const changed = await execute((attempt) => handler(attempt, false), { steps, number: 2 });
+    assert.equal(changed.failure, "declined");
+    const again = await execute(handler, { steps, number: 2 });
+    assert.equal(again.value(), price);
+    assert.equal((await execute(handler, { steps: { ...steps, ...again.steps } })).value(), price);
+  });
+
+  it("counts as awaited only in the run that a step's function has awaited", async () => {
+    const handler = (_: unknown, attempt: Attempt): Promise<unknown> => {
+      const cache = attempt.step("cache", decline);
+      return attempt.step("price", () => cache.catch(() => 42));
+    };
+    const { steps } = await runHandler(handler);
+    const replay = async (generation: number, priceAttempt: number): Promise<string> => {
+      const host = new FakeHost({});
+      const run = new RunningAttempt({ ...leaseOf(1, {}, host.codec), generation }, 0, Infinity);
+      run.entries = Object.keys(steps)
+        .filter((name) => name !== "cache")
+        .map((name) => ({
+          ...JournalEntry.create(),
+          name,
+          kind: EntryKind.STEP,
+          state: EntryState.DONE,
+          attempt: name === "price" ? priceAttempt : 0,
+        }));
+      return (await host.run(handler, run)).type;
+    };
+    assert.equal(await replay(0, 0), "completed", "a retry");
+    assert.equal(await replay(1, 0), "failed", "a redrive from `cache`");
+    assert.equal(await replay(0, 2), "failed", "a later run of `price`");
   });
 
   it("ends the attempt although the handler catches it for ever", async () => {

@@ -1,9 +1,11 @@
 /** Tracks an attempt's failed steps and waits, for its report and for `Attempt.isLast`. */
 
 import type { Permanent } from "../ends.js";
-import type { LastAttempt, StepRetry } from "../gen/cronoq/v1/workers.js";
+import type { JournalEntry } from "../gen/cronoq/v1/task.js";
+import type { LastAttempt, Lease, StepRetry } from "../gen/cronoq/v1/workers.js";
 import { nextTurn } from "../util/clock.js";
 import type { FailureDetails } from "../worker/outcome.js";
+import { AwaitedSteps } from "./awaited.js";
 import type { JournalEntries } from "./entries.js";
 import { isUnhandled } from "./unhandled.js";
 
@@ -17,17 +19,10 @@ interface Failure {
   call?: { readonly isAwaited: boolean };
 }
 
-/** The entry which says that another step's function has awaited this step. */
-function markerOf(step: string): string {
-  return `awaited: ${Array.from(step).slice(-240).join("")}`;
-}
-
 /** The failures of one attempt (WP-80 to WP-84). */
 export class FailureTracker {
   readonly #lastAttempt: LastAttempt | undefined;
-  readonly #entries: JournalEntries;
-  /** The markers that this attempt has recorded. */
-  #markers: Set<string> | undefined;
+  readonly #awaited: AwaitedSteps;
   readonly #failures = new Map<unknown, Failure>();
   readonly #withheld = new Set<string>();
   /** Names that were delivered since the last call began. */
@@ -40,9 +35,9 @@ export class FailureTracker {
   hasProgressed = false;
   undecodableSignal = "";
 
-  constructor(lastAttempt: LastAttempt | undefined, entries: JournalEntries) {
-    this.#entries = entries;
-    this.#lastAttempt = lastAttempt;
+  constructor(lease: Lease, entries: JournalEntries, all: readonly JournalEntry[]) {
+    this.#awaited = new AwaitedSteps(lease, entries, all);
+    this.#lastAttempt = lease.lastAttempt;
   }
 
   /** How many failures of steps the handler has not received yet. */
@@ -103,20 +98,11 @@ export class FailureTracker {
   }
 
   /**
-   * A step's function has awaited this step, which a replay will not do. Returns the name of the
-   * marker to record, if one is missing.
+   * The function of the step `by` has awaited this step, which a replay will not do. Returns the
+   * name of the marker to record, if one is missing.
    */
-  takeMarker(step: string): string | undefined {
-    if (this.#isMarked(step)) {
-      return undefined;
-    }
-    (this.#markers ??= new Set()).add(markerOf(step));
-    return markerOf(step);
-  }
-
-  #isMarked(step: string): boolean {
-    const marker = markerOf(step);
-    return this.#markers?.has(marker) === true || this.#entries.step(marker) !== undefined;
+  takeMarker(step: string, by: string): string | undefined {
+    return this.#awaited.has(step) ? undefined : this.#awaited.add(step, by);
   }
 
   /** Returns a delivered failure that nobody has awaited. */
@@ -125,7 +111,7 @@ export class FailureTracker {
       await nextTurn(); // Node reports unhandled rejections first.
     }
     for (const [error, { call, step }] of this.#failures) {
-      const isAwaited = call?.isAwaited === true || (step !== undefined && this.#isMarked(step));
+      const isAwaited = call?.isAwaited === true || (step !== undefined && this.#awaited.has(step));
       if (call !== undefined && (!isAwaited || isUnhandled(error as Permanent))) {
         return error;
       }

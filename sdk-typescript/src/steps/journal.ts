@@ -111,7 +111,7 @@ export class Journal implements DeliveryListener {
   ) {
     this.entries = new JournalEntries(run.entries);
     this.changes = new Changes(this.entries, run.message.tried);
-    this.failures = new FailureTracker(run.message.lastAttempt, this.entries);
+    this.failures = new FailureTracker(run.message, this.entries, run.entries);
     this.#isClosed = run.isEnded;
   }
 

@@ -336,7 +336,7 @@ class StepTry {
       const name =
         hasSucceeded || isAwaitedOutsideSteps
           ? undefined
-          : this.#journal.failures.takeMarker(other);
+          : this.#journal.failures.takeMarker(other, this.#step.name);
       if (name !== undefined) {
         void Promise.allSettled([this.#journal.record({ name }, this.#receiptsBefore)]);
       }
