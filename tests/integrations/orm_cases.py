@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from typing import Any
+from unittest import mock
 
 import pytest
 import sqlalchemy
@@ -19,8 +20,9 @@ from sqlalchemy import orm
 from sqlmodel import Field, Session, SQLModel, create_engine
 
 from cronoq import App, Attempt, JsonCodec, MsgpackCodec, PayloadError
-from cronoq.pydantic_ai import CronoqDurability, transient
+from cronoq.pydantic_ai import CronoqDurability, _foreign, transient
 from cronoq.testing import run_task
+from cronoq.testing._simulated_task import SimulatedTask
 
 transient(orm.InstanceState)
 
@@ -251,6 +253,107 @@ def test_a_replay_neither_blanks_a_row_nor_writes_what_was_only_read(
     run = asyncio.run(run_task(handler))
     assert not run.message
     assert run.value() == [seen, stored, True]
+
+
+def in_savepoint(session, _row):
+    with session.begin_nested():
+        session.execute(RENAME)
+
+
+def undone(session, _row):
+    with session.begin_nested() as outer:
+        in_savepoint(session, None)
+        outer.rollback()
+
+
+def with_autocommit(session, _row):
+    session.rollback()
+    session.connection(execution_options={"isolation_level": "AUTOCOMMIT"}).execute(RENAME)
+
+
+def expression(session, row):
+    row.status = Ticket.status + "!"
+    session.flush()
+
+
+RENAME = sqlalchemy.update(Ticket).values(status="renamed")
+BULK = [{"id": 1, "status": "renamed"}]
+WRITES = {
+    "expression": expression,
+    "update": lambda session, _: session.execute(RENAME),
+    "text": lambda session, _: session.execute(sqlalchemy.text("/* all */ delete from ticket")),
+    "bulk": lambda session, _: session.bulk_update_mappings(Ticket, BULK),
+    "add": lambda session, _: session.add(Ticket(status="new")),
+    "flushed add": lambda session, _: (session.add(Ticket(status="new")), session.flush()),
+    "delete": lambda session, row: session.delete(row),
+    "other row": lambda session, _: setattr(session.get(Ticket, 2), "status", "closed"),
+    "savepoint": in_savepoint,
+}
+HARMLESS = {
+    "committed": lambda session, _: (session.execute(RENAME), session.commit()),
+    "rolled back": lambda session, _: (session.execute(RENAME), session.rollback()),
+    "undone": undone,
+    "autocommit": with_autocommit,
+    "read": lambda session, _: session.get(Ticket, 2),  # It flushes the handler's own row.
+}
+
+
+def run_writer(engine, write, *, strict=False, calls=("change",), commits="at the end"):
+    """The model fails once after the tool `change`, or the task sleeps after the run."""
+    with orm.Session(engine) as session:
+        session.add_all([Ticket(id=1, status="open"), Ticket(id=2, status="open")])
+        session.commit()
+    outages, scripted = [OSError("outage")], model_that_calls(*calls).function
+
+    def respond(messages, info):
+        if len(messages) > 2 * len(calls) and outages and commits != "before a wait":
+            raise outages.pop()
+        return scripted(messages, info)
+
+    def change(ctx: RunContext[Deps]) -> None:
+        write(ctx.deps.session, ctx.deps.row)
+
+    durability = CronoqDurability(event_stream_handler=None, strict=strict)
+    tools = [change, commit]
+    agent = Agent(FunctionModel(respond), name="a", tools=tools, capabilities=[durability])
+
+    async def handler(task: Attempt) -> None:
+        with orm.Session(engine) as session:
+            row = session.get(Ticket, 1)
+            session.add(Ticket(status="the handler's"))
+            try:
+                await agent.run("go", deps=Deps(session, row))
+            finally:
+                if commits == "always":
+                    session.commit()
+            session.commit()
+        await task.sleep("replay", 1)
+
+    _foreign.warn_once.cache_clear()
+    with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
+        return asyncio.run(run_task(handler, max_attempts=3))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("write", WRITES)
+def test_a_write_that_a_replay_has_lost_fails_the_task(write, strict, engine):
+    run = run_writer(engine, WRITES[write], strict=strict)
+    assert "uncommitted" in run.message
+    assert ("a/1/change" in run.steps) != strict
+
+
+@pytest.mark.parametrize("write", HARMLESS)
+def test_a_tool_that_leaves_no_write_is_not_doubted(write, engine):
+    assert not run_writer(engine, HARMLESS[write], strict=True).message
+
+
+@pytest.mark.parametrize("write", ["update", "add"])
+@pytest.mark.parametrize(
+    "later", [{"calls": ("change", "commit")}, {"commits": "always"}, {"commits": "before a wait"}]
+)
+def test_a_write_that_is_committed_later_only_warns(later, write, engine, caplog):
+    assert not run_writer(engine, WRITES[write], **later).message
+    assert "uncommitted" in caplog.text
 
 
 @pytest.mark.parametrize("typed", [None, False, True])

@@ -10,6 +10,7 @@ from . import _changes
 from ._changes import Change
 from ._snapshots import Snapshot
 from ._usage import Meter
+from ._writes import Watch
 
 KEY = "cronoq_deps"
 
@@ -28,6 +29,7 @@ class Call:
         interim: Likewise the paths that each such call has recorded, after `deps` as it left them.
         authors: The paths that changed while it ran, with the calls that may have changed them.
         witnesses: The calls that ran during those changes, and so get a record too.
+        writes: Follows what it does to databases.
     """
 
     name: str
@@ -41,6 +43,7 @@ class Call:
     authors: Authors = field(default_factory=list)
     witnesses: set[str] = field(default_factory=set)
     task: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
+    writes: Watch | None = None
     observing_s: float = 0
     record: dict[str, Any] | None = None
 

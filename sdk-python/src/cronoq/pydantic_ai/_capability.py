@@ -204,10 +204,12 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
                 log.begin_run(path)
                 try:
                     return await super().wrap_run(ctx, handler=handler)
-                except Exception as error:
+                except BaseException as error:
+                    log.note_interruption(path)
                     # After an error such as too many retries, a redrive asks the hooks again.
+                    is_kept = isinstance(error, Exception) and not is_permanent(error)
                     can_record = current_attempt()._journal.verdict is None
-                    if can_record and not is_permanent(error) and (turn := current_turn(ctx)):
+                    if is_kept and can_record and (turn := current_turn(ctx)):
                         await turn.record_refusals()
                     raise
                 finally:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import re
 import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from cronoq.steps._journal import Journal
 
-from . import _authors, _changes, _references, _snapshots
+from . import _authors, _changes, _references, _snapshots, _writes
 from ._calls import KEY, Call, Replayed, authors_of, touches, without_changes
 from ._changes import Change, is_declared, place_of
 from ._names import current_attempt, current_names
@@ -55,6 +56,8 @@ class DepsLog:
         self._has_skipped_tool = False
         self._runs: set[str] = set()
         self._sharing: set[str] = set()  # the runs that have overlapped with others
+        self._uncommitted: dict[str, _writes.Uncommitted] = {}  # by the calls that ran
+        self._lost_writes: set[str] = set()  # the replayed calls that have some
 
     def begin_run(self, path: str) -> None:
         """Notes the runs beside it. One that contains it waits for it."""
@@ -66,6 +69,14 @@ class DepsLog:
         """It is over, or has failed."""
         self._runs.discard(path)
         self._sharing.discard(path)
+
+    def note_interruption(self, path: str) -> None:
+        """A run ends with an error or a wait."""
+        inside = f"{path}/"
+        for name in [one for one in self._uncommitted if one.startswith(inside)]:
+            self._uncommitted.pop(name).note_interruption()
+        # If the handler goes on after the error, it may have meant to discard those writes.
+        self._lost_writes = {one for one in self._lost_writes if not one.startswith(inside)}
 
     def may_race(self, path: str, *, is_parallel: bool) -> bool:
         """Whether the hooks of a run's node may have seen other changes than a replay would."""
@@ -118,7 +129,7 @@ class DepsLog:
         )
         self._watching.append(call)
         try:
-            with meter.counting():
+            with meter.counting(), _writes.watching(call.before) as call.writes:
                 yield call
         finally:
             self._watching.remove(call)
@@ -127,6 +138,11 @@ class DepsLog:
     def running(self, name: str, meter: Meter) -> Iterator[Call]:
         """Surrounds a call that is not replayed; afterwards it has its record."""
         self.observer.end_hooks()  # A hook may make a recorded call itself.
+        if self._lost_writes:
+            raise fail_task(
+                f"step {min(self._lost_writes)!r} left a database write uncommitted, and its "
+                "attempt has rolled that back; commit in the tool, and redrive from that step"
+            )
         self._reruns.note_start(name)
         if not self.observer.running:
             self._replay.apply_pending()
@@ -138,7 +154,11 @@ class DepsLog:
             other.beside.add(name)
         self.observer.running.append(call)
         try:
-            with current_losses().checking(name, call.written), meter.counting():
+            with (
+                current_losses().checking(name, call.written),
+                meter.counting(),
+                _writes.watching(call.before) as call.writes,
+            ):
                 yield call
         finally:
             try:
@@ -147,6 +167,8 @@ class DepsLog:
                 self.observer.running.remove(call)
         self._replay.require_no_repeat(name, self._changed_by.get(name, []))
         self._reruns.note_end(call)
+        if name in self._uncommitted:
+            _doubt_uncommitted(name)
 
     def finish(self, call: Call) -> None:
         """Gives a call the record of the changes since it began."""
@@ -162,6 +184,10 @@ class DepsLog:
             "witnesses": sorted(call.witnesses),
             "usage": call.meter.dump(),
         }
+        self._uncommitted.pop(call.name, None)  # That of an earlier try.
+        if call.writes and (uncommitted := call.writes.uncommitted()):
+            self._uncommitted[call.name] = uncommitted
+            rest["uncommitted"] = uncommitted.token
         if opaque := set(_changes.opaque_clients(now)):
             rest["created"] = sorted(opaque.difference(_changes.opaque_clients(call.before)))
         if changes or any(rest.values()) or call.name in self._changed_by:
@@ -241,6 +267,10 @@ class DepsLog:
                 if "by" not in part.change:
                     self._replay.restore_part(part)
             _doubt_clients(noted.get("created", ()))
+            if "uncommitted" in noted:
+                _doubt_uncommitted(name)
+                if _writes.is_lost(noted["uncommitted"]):
+                    self._lost_writes.add(name)
             if "usage" in noted:
                 meter.replay(noted["usage"])
             self._replay.add(replayed)
@@ -277,6 +307,14 @@ class DepsLog:
         self._changed_by.clear()
         self._reruns.settle()
         self.observer.forget_ended_threads()
+
+
+def _doubt_uncommitted(step: str) -> None:
+    call = re.sub(r"#\d+$", "", step.rpartition("/")[2])  # One warning for all its steps.
+    doubt(
+        f"a call of {call!r} leaves a database write uncommitted, which a replay does not repeat; "
+        "it is lost if the attempt ends before the commit, so commit in the tool"
+    )
 
 
 def _doubt_clients(clients: Iterable[tuple[str, str]]) -> None:
