@@ -79,6 +79,46 @@ async def test_a_volume_whose_schema_is_no_text_is_dropped(volumes, tmp_path):
     assert list(await volumes.sizes()) == [7]
 
 
+@pytest.mark.parametrize(
+    ("intact", "damaged"),
+    [
+        (b"format 3\0\x10\0\x02", b"format 3\0\x10\0\x06"),
+        (b"\0\0\0\x01\0\0\0\x04", b"\0\0\0\x01\0\0\0\x05"),
+        (b"entries blob", b"entrier blob"),
+        (b"\x14\x80\0", b"\x15\x80\0"),
+        (b"\x06\x06\x1b\x09", b"\x06\x1c\x1b\x09"),
+    ],
+    ids=["write version", "schema format", "column name", "type of entries", "type of id"],
+)
+async def test_damage_that_sqlite_does_not_report_stops_no_other_volume(
+    volumes, tmp_path, intact, damaged
+):
+    """The server would fail at every read, or at a value of the wrong type."""
+    await volumes.insert(7, [NEW])
+    await volumes.insert(1, [])  # closes the other
+    file = tmp_path / "q.db-logs/7.db"
+    assert intact in file.read_bytes()
+    file.write_bytes(file.read_bytes().replace(intact, damaged, 1))
+
+    async def use():
+        await volumes.query([1, 7], "SELECT task FROM {table} ORDER BY task")
+        await volumes.query([1, 7], "SELECT entries FROM {table}")
+        await volumes.insert(7, [OLD])
+
+    with pytest.raises(Unavailable):
+        await use()
+    assert list(await volumes.sizes()) == [1]
+
+
+async def test_an_error_drops_no_intact_volume(volumes, tmp_path):
+    """Nor one that was just created, and is still empty."""
+    (tmp_path / "q.db-logs/7.db").touch()
+    with pytest.raises(Unavailable):
+        await volumes.query([1], "SELECT nothing FROM {table}")
+    assert sorted(await volumes.sizes()) == [1, 7]
+    assert await volumes.query([1], "SELECT * FROM {table}") == [OLD]
+
+
 async def test_a_scrub_that_a_reader_blocks_fails_and_can_be_repeated(
     volumes: SqliteVolumes, tmp_path: Path
 ) -> None:

@@ -13,7 +13,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any, Final, Protocol, TypeAlias
 
 from cronoq_server.config import FeedsConfig
@@ -96,7 +96,13 @@ class Volumes(Protocol):
         """Deletes all rows of these stored ids."""
 
     async def scrub(self, volume: int) -> None:
-        """Removes what `erase` may have left of rows in a volume's unused space, if it can."""
+        """Removes what `erase` may have left of rows in a volume's unused space, if it can.
+
+        Queries that only read may run meanwhile.
+        """
+
+    async def await_scrub(self) -> None:
+        """Waits for a `scrub` that goes on although it was cancelled."""
 
     async def reclaim(self, volume: int) -> bool:
         """Makes the space of deleted rows reusable; False unless they take most of a volume."""
@@ -112,7 +118,10 @@ class Volumes(Protocol):
 
 
 class Archive:
-    """Writes, trims and reads stored logs, one operation at a time. Methods raise `StoreError`."""
+    """Writes, trims and reads stored logs. Methods raise `StoreError`.
+
+    Operations run one at a time, except that reads pass a scrub, which can take minutes.
+    """
 
     def __init__(
         self, volumes: Volumes, config: FeedsConfig, now: Callable[[], float] = time.time
@@ -121,6 +130,7 @@ class Archive:
         self._volumes = volumes
         self._config = config
         self._lock = asyncio.Lock()
+        self._write_lock = asyncio.Lock()  # taken first, so that a waiting write holds up no read
         self._sizes: dict[int, int] = {}
         self._is_listed = False
         self._record_volume = 0
@@ -133,9 +143,16 @@ class Archive:
         return sum(self._sizes.values())
 
     @asynccontextmanager
-    async def _operation(self) -> AsyncIterator[None]:
+    async def _writing(self) -> AsyncIterator[None]:
+        async with self._write_lock:
+            await self._volumes.await_scrub()
+            yield
+
+    @asynccontextmanager
+    async def _operation(self, *, is_read: bool = False) -> AsyncIterator[None]:
+        turn = nullcontext() if is_read else self._writing()
         try:
-            async with asyncio.timeout(TIMEOUT_S), self._lock:
+            async with asyncio.timeout(TIMEOUT_S), turn, self._lock:
                 if not self._is_listed:
                     self._sizes = await self._volumes.sizes()
                 self._is_listed = False  # stays so if the operation fails
@@ -176,7 +193,7 @@ class Archive:
 
     async def read_record(self) -> tuple[int, bytes]:
         """The newest version of the record of `gaps`; 0 and empty if there is none."""
-        async with self._operation():
+        async with self._operation(is_read=True):
             rows = await self._query(f"SELECT last_number, entries {_OF_TASK}", _RECORD)
         return max(((version, raw) for version, raw in rows), default=(0, b""))
 
@@ -305,11 +322,18 @@ class Archive:
                 after = rows[-1][0] if rows else None
 
     async def scrub(self) -> None:
-        """Scrubs the volumes one by one, so that reads and writes can pass between."""
+        """Scrubs the volumes one by one, so that writes can pass between."""
         for volume in list(self._sizes):
-            async with self._operation():
-                if volume in self._sizes:
+            async with self._writing():
+                async with self._operation(is_read=True):
+                    if volume not in self._sizes:
+                        continue
+                try:
                     await self._volumes.scrub(volume)
+                except StoreError:
+                    async with self._lock:  # or a read would undo this
+                        self._is_listed = False
+                    raise
 
     async def tasks_after(self, task_id: int, limit: int) -> list[int]:
         """The next ids of tasks that have logs."""
@@ -336,7 +360,7 @@ class Archive:
 
     async def read(self, key: Key, position: Position, max_bytes: int) -> Block | None:
         """The next consecutive entries after a position, if there are any."""
-        async with self._operation():
+        async with self._operation(is_read=True):
             extents = await self._extents(_NEXT, key, *position, ROWS_PER_READ)
             if not extents:
                 return None
@@ -355,7 +379,7 @@ class Archive:
 
     async def newest(self, key: Key, attempt: int, count: int) -> list[Extent]:
         """Extents that cover the last `count` entries of an attempt, or with 0 of the task."""
-        async with self._operation():
+        async with self._operation(is_read=True):
             return await self._extents(_NEWEST, key, attempt, attempt or 1 << 32, count)
 
     async def _extents(self, sql: str, key: Key, *arguments: int) -> list[Extent]:

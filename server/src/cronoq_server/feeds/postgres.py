@@ -111,6 +111,9 @@ class PostgresVolumes:
     async def scrub(self, volume: int) -> None:
         """Leaves dead tuples to autovacuum."""
 
+    async def await_scrub(self) -> None:
+        """Has nothing to wait for."""
+
     async def reclaim(self, volume: int) -> bool:
         """See `Volumes.reclaim`; autovacuum comes too late.
 

@@ -4,7 +4,7 @@ Rules a change must keep:
 
 1. Live output stays in memory. A log line is in memory until it is in the archive.
 2. A read looks into memory right after the archive answered, without yielding in between. The
-   archive does one thing at a time, so no line can slip through between the two.
+   archive never writes during a read, so no line can slip through between the two.
 3. A failing archive pauses the storing, and nothing else.
 4. Lines are stored only for tasks that exist: a worker may resend those of a deleted one.
 """
