@@ -51,6 +51,10 @@ def defer(cancellation: asyncio.CancelledError) -> None:
 
 
 def note_begun(step: RunningStep) -> None:
-    """The current task is about to call this step's function."""
-    if (deferred := _DEFERRED.get()) is not None and deferred.task is step.task:
+    """The current task is about to call this step's function; a cancellation may be under way."""
+    task = step.task
+    assert task is not None
+    if (deferred := _DEFERRED.get()) is not None and deferred.task is task:
         deferred.step = step
+    elif not getattr(task, "_must_cancel", False):  # As after a task has cancelled itself.
+        step.past_cancels = task.cancelling()

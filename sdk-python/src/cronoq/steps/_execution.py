@@ -41,6 +41,7 @@ from ._anyio_threads import warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._backoffs import replaces_backoff
 from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
+from ._leaked_cancels import without_leaks
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._result_warnings import has_typed_dict, warn_of_lost_class, warn_of_lost_keys, warn_of_sets
@@ -370,10 +371,9 @@ class StepExecution:
         A cancellation counts if nobody cancelled the step, as when a library cancels a future.
         Any other `BaseException` is control flow, which the handler may be waiting to catch.
         """
-        task = self._running.task
         if self._policy is None or self._journal.run.stop is not None:
             return False
-        if task is not None and task.cancelling():
+        if self._running.is_task_cancelled:
             return False
         if type(error).__module__ == "pyo3_runtime":  # Each extension has its own class.
             self._error = error
@@ -395,10 +395,16 @@ class StepExecution:
             # A thread learns of the timeout from `is_cancelled`, and its late value counts.
             return await asyncio.wrap_future(start_in_thread(run, call))
         if running.timeout_s is None:
-            return await awaitable
+            return await (awaitable if self._policy is None else without_leaks(awaitable))
         try:
-            async with asyncio.timeout(running.timeout_s) as limit:
-                return await awaitable
+            try:
+                async with asyncio.timeout(running.timeout_s) as limit:
+                    return await without_leaks(awaitable)
+            except asyncio.CancelledError as error:
+                # Before Python 3.11.3, a timeout takes past cancellations for new ones.
+                if limit.expired() and running.past_cancels and not running.is_task_cancelled:
+                    raise TimeoutError from error
+                raise
         except Exception as error:
             if limit.expired():
                 if isinstance(error.__context__, asyncio.CancelledError):

@@ -137,9 +137,10 @@ class ReplayOrder:
 
     def _note_cancel(self, held: weakref.ref[Task]) -> None:
         loser, winner = held(), None if self._receiver is None else self._receiver()
-        if loser is None or winner is None or winner is not asyncio.current_task(loser.get_loop()):
+        if loser is None or winner is None:
             return
-        if self._arrivals[winner] < self._arrivals[loser]:
+        is_earlier = self._arrivals[winner] < self._arrivals[loser]
+        if is_earlier and asyncio.current_task(loser.get_loop()) is winner:
             self._preempted.add(loser)
 
     def _is_off(self) -> bool:

@@ -41,6 +41,7 @@ class RunningStep:
         self.is_last_try = False
         self.confirmed_before = 0
         self.task: asyncio.Task[object] | None = None
+        self.past_cancels = 0  # Those that its task had caught before, and still counts.
         self.receipt: asyncio.Future[None] | threading.Event | None = None
         # What its caller awaits after an excused cancellation, which no task group sends twice.
         self.excused_wait: asyncio.Future[None] | None = None
@@ -54,6 +55,11 @@ class RunningStep:
         if self.timeout_s is not None and not self.has_expired:
             self.has_expired = time.monotonic() - self.began_at >= self.timeout_s
         return self.has_expired
+
+    @property
+    def is_task_cancelled(self) -> bool:
+        """Whether a cancellation of its asyncio task was meant for this step."""
+        return self.task is not None and self.task.cancelling() > self.past_cancels
 
     def wake(self) -> None:
         """Ends the wait for the receipt, if there is one; callable from any thread."""
