@@ -507,3 +507,59 @@ async def test_a_step_that_fails_after_its_timeout_keeps_its_delay_and_code():
     outcome = await run_handler(handler)
     assert "exceeded its timeout" in outcome.failure
     assert (outcome.retry_after_s, outcome.failure_info.code) == (4, "busy")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="a task does not show its context")
+@pytest.mark.parametrize("slow", ["branch", "around the group"])
+async def test_a_failure_that_cleanup_holds_up_in_a_nested_group_cuts_off_no_step(slow):
+    """The step begins long after the failed branch has ended."""
+
+    async def handler(task: Attempt):
+        is_cleaning, has_begun = asyncio.Event(), asyncio.Event()
+
+        async def clean_up_after(work):
+            try:
+                await work
+            finally:
+                is_cleaning.set()
+                await has_begun.wait()
+
+        async def nested():
+            async with asyncio.TaskGroup() as inner:
+                if slow == "branch":
+                    inner.create_task(clean_up_after(asyncio.Event().wait()))
+                inner.create_task(task.step("bad", decline))
+
+        async def sibling():
+            await is_cleaning.wait()
+            await turns(100)
+            await task.step("slow", lambda: has_begun.set() or turns(200))
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(sibling())
+                group.create_task(nested() if slow == "branch" else clean_up_after(nested()))
+        except* StepFailedError:
+            await task.step("fallback", int)
+
+    outcome = await run_handler(handler)
+    assert (outcome.failure, list(outcome.journal)) == (None, ["bad", "slow", "fallback"])
+
+
+async def test_steps_run_in_their_callers_tasks_again_after_a_groups_failure():
+    """Also if only tasks that the handler starts afterwards call them."""
+
+    async def handler(task: Attempt):
+        async def branch(name):
+            caller = asyncio.current_task()
+            return await task.step(name, lambda: asyncio.current_task() is caller)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for name in "ab":
+                    group.create_task(task.step(name, decline))
+        except* StepFailedError:
+            await turns(100)
+        return await asyncio.gather(branch("c"), branch("d"))
+
+    assert (await run_handler(handler)).value() == [True, True]

@@ -226,7 +226,8 @@ class RunningSteps:
     # A task group cancels its tasks some time after one of them was given a failure, and a sibling
     # may have begun a step by then. asyncio does not say who cancels. So a failure counts as the
     # cause until its receiver makes another journal call, or shortly after the receiver has ended.
-    # The exception is a cancellation that comes from a timer; see `CancelWatch`.
+    # The exception is a cancellation that comes from a timer; see `CancelWatch`. If the receiver
+    # fails in a task group, the group's own task is the next, however long the cleanup takes.
 
     @property
     def is_failure_propagating(self) -> bool:
@@ -245,10 +246,16 @@ class RunningSteps:
     def note_failure_raised(self) -> None:
         """The current asyncio task is about to get a failure."""
         if (task := asyncio.current_task()) is not None:
-            token = object()
-            self._propagating[token] = weakref.ref(task)
-            _RECEIVED.set(token)
-            task.add_done_callback(functools.partial(self._receiver_ended, token))
+            self._note_receiver(task)
+
+    def _note_receiver(self, task: asyncio.Task[object]) -> None:
+        """To be called in the task's context."""
+        if (known := self._propagating.get(_RECEIVED.get())) is not None and known() is task:
+            return
+        token = object()
+        self._propagating[token] = weakref.ref(task)
+        _RECEIVED.set(token)
+        task.add_done_callback(functools.partial(self._receiver_ended, token, _group_task(task)))
 
     def note_call(self) -> None:
         """A journal call began; if its caller had got a failure, it has handled that."""
@@ -257,7 +264,9 @@ class RunningSteps:
         if self._propagating:
             self._propagating.pop(_RECEIVED.get(), None)
 
-    def _receiver_ended(self, token: object, task: asyncio.Task[object]) -> None:
+    def _receiver_ended(
+        self, token: object, parent: asyncio.Task[object] | None, task: asyncio.Task[object]
+    ) -> None:
         def count_down(turns: int) -> None:
             if turns and token in self._propagating:
                 loop.call_soon(count_down, turns - 1)
@@ -266,6 +275,18 @@ class RunningSteps:
 
         loop = task.get_loop()
         count_down(PROPAGATION_TURNS)
+        if parent is None or token not in self._propagating or task.cancelled():
+            return
+        if sys.version_info >= (3, 12) and task.exception() is not None:
+            parent.get_context().run(self._note_receiver, parent)
+
+
+def _group_task(task: asyncio.Task[object]) -> asyncio.Task[object] | None:
+    """The task that has entered this one's `asyncio.TaskGroup`, if it is in one."""
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        if isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):
+            return getattr(group, "_parent_task", None)
+    return None
 
 
 def _may_time_out(marker: contextvars.ContextVar[Any]) -> bool:
