@@ -10,6 +10,7 @@ import sys
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from scripted_server import make_lease
@@ -27,6 +28,8 @@ from cronoq import (
     blocking,
 )
 from cronoq._proto import task_pb2, workers_pb2
+from cronoq.steps._journal import REFUSALS_MAX
+from cronoq.steps._lease import Stop
 from cronoq.testing import OpenWait, run_handler, run_handler_blocking
 from cronoq.worker import _journal_fetcher
 
@@ -348,3 +351,40 @@ async def test_a_loop_that_catches_a_steps_error_for_ever_is_unwound():
     outcome = await run_handler(handler)
     assert outcome.failure.startswith("ValueError")
     assert not ends
+
+
+@pytest.mark.parametrize("call", ["step", "sleep", "restart"])
+@pytest.mark.parametrize("after", ["error", "stop"])
+async def test_a_loop_that_catches_even_the_unwinding_lets_other_tasks_run(call, after):
+    """Nothing can end it, but it must not block the worker's event loop."""
+    has_yielded = asyncio.Event()
+
+    async def handler(task: Attempt):
+        if after == "stop":
+            task._run.interrupt(Stop.STOPPED)
+        with contextlib.suppress(BaseException):
+            await task.step("bad", int, "x")
+        asyncio.get_running_loop().call_soon(has_yielded.set)
+        arguments = {"step": ("again", int), "sleep": ("again", 1), "restart": ()}[call]
+        for _ in range(2 * REFUSALS_MAX):
+            with contextlib.suppress(BaseException):
+                await getattr(task, call)(*arguments)
+            if has_yielded.is_set():
+                return
+        pytest.fail("it never yielded")
+
+    await run_handler(handler)
+
+
+def test_such_a_loop_in_a_thread_pauses_too(monkeypatch):
+    """It would take a core, and the interpreter lock from other handlers."""
+    pauses = []
+    monkeypatch.setattr("cronoq.steps._journal.time", Mock(sleep=pauses.append))
+
+    def handler(task: Attempt):
+        for index in range(2 * REFUSALS_MAX):
+            with contextlib.suppress(BaseException):
+                task.step_blocking(f"try-{index}", int, "x")
+
+    assert run_handler_blocking(handler).failure.startswith("ValueError")
+    assert pauses

@@ -6,6 +6,7 @@ knows by name returns its recorded result.
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import functools
 import math
@@ -25,7 +26,7 @@ from cronoq.transport._convert import fill_spec, given_payload, make_spec, unix_
 from cronoq.transport._reported import Restarted
 
 from ._execution import CALL_ERRORS, ChangedExecution, CompensationExecution, StepExecution
-from ._journal import NAME_RULE, WORKFLOWS_SINCE, Journal, JournalHost, is_name
+from ._journal import NAME_RULE, REFUSAL_PAUSE_S, WORKFLOWS_SINCE, Journal, JournalHost, is_name
 from ._lease import FIRST_USE
 from ._options import INFER, Inferred, Step
 from ._outages import outage_in
@@ -299,6 +300,8 @@ class JournalCalls:
         Args:
             payload: Value for the handler; for a task function, `function.spec(...)`.
         """
+        if self._journal.take_pause():
+            await asyncio.sleep(REFUSAL_PAUSE_S)
         await self._journal.order.catch_up(self._journal.run)
         try:
             raise self._restarting(payload)
@@ -308,6 +311,7 @@ class JournalCalls:
 
     def restart_blocking(self, payload: Any = NO_PAYLOAD) -> NoReturn:
         """`restart` for handlers that run in threads."""
+        self._journal.pause_blocking()
         try:
             raise self._restarting(payload)
         except CALL_ERRORS as error:

@@ -40,7 +40,16 @@ from . import _deferred_cancel
 from ._anyio_threads import warn_if_abandoned
 from ._attempt_threads import start_in_thread, thread_call_of, threads_ended
 from ._backoffs import replaces_backoff
-from ._journal import JOURNALS_SINCE, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
+from ._journal import (
+    JOURNALS_SINCE,
+    NAME_RULE,
+    REFUSAL_PAUSE_S,
+    WORKFLOWS_SINCE,
+    Entry,
+    Journal,
+    Key,
+    is_name,
+)
 from ._leaked_cancels import without_leaks
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
@@ -105,6 +114,8 @@ class StepExecution:
     async def run(self) -> Any:
         """Returns the step's result."""
         try:
+            if self._journal.take_pause():
+                await asyncio.sleep(REFUSAL_PAUSE_S)
             if _HAS_OUTLASTED.get():
                 await self._take_cancellation()
             order = self._journal.order.replay
@@ -147,6 +158,7 @@ class StepExecution:
                 "(under a manual clock, sync handlers also run in the event loop)"
             )
             raise self._journal.fail(f"step {self._name!r}: {text}")
+        self._journal.pause_blocking()
         if order := self._journal.order.replay:
             order.release()  # A thread cannot wait for its turn, and would overtake.
         try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 import weakref
 from collections.abc import Callable, Iterable
 from types import TracebackType
@@ -64,6 +65,9 @@ UNHANDLED_MAX = 1000
 BEGINNING_TURNS = 4
 # As many calls as a journal has rows by default.
 REFUSALS_MAX = 10_000
+# Beyond those, a handler pauses after so many calls. A finite loop still ends soon.
+REFUSALS_PER_PAUSE = 100
+REFUSAL_PAUSE_S = 0.01
 
 Entry = task_pb2.JournalEntry
 Key = tuple[Literal["step", "wait"], str]
@@ -157,7 +161,7 @@ class Journal:
         self._sent = self._sent_bytes = 0
         self._has_new_outcome = self._is_closed = False
         self._cleanups: tuple[Callable[[], object], ...] | None = ()
-        self._step_errors = self._refusals = 0
+        self._step_errors = self._refusals = self._futile_calls = 0
         self._first_refusal: tuple[BaseException, TracebackType | None] | None = None
         self._delay_s = 0.0
         self._wants_backoff = self._is_given_back = False
@@ -261,6 +265,27 @@ class Journal:
                 self.run.task_id,
             )
         return Suspended()  # It passes `except Exception`; the verdict still ends the attempt.
+
+    def take_pause(self) -> bool:
+        """Counts a call, and returns whether it has to wait for `REFUSAL_PAUSE_S` first.
+
+        No exception ends a loop that catches `BaseException`, but others can run beside it.
+        """
+        if self.verdict is None and self.run.stop is None and not self._is_closed:
+            return False
+        self._futile_calls += 1
+        if self._futile_calls == 2 * REFUSALS_MAX:
+            logger.error(
+                "task %d: its handler cannot be unwound, and keeps its slot until it returns; "
+                "catch Exception instead of BaseException around steps and waits",
+                self.run.task_id,
+            )
+        return self._futile_calls > REFUSALS_MAX and self._futile_calls % REFUSALS_PER_PAUSE == 0
+
+    def pause_blocking(self) -> None:
+        """Makes the pause of `take_pause` in a thread."""
+        if self.take_pause() and asyncio._get_running_loop() is None:
+            time.sleep(REFUSAL_PAUSE_S)
 
     def claim(self, key: Key, version: int = JOURNALS_SINCE) -> None:
         """Begins a step or wait."""

@@ -14,7 +14,16 @@ from cronoq.transport._convert import read_failure, read_status
 from cronoq.transport._reported import Suspension
 
 from ._execution import CALL_ERRORS
-from ._journal import CONCURRENCY_HINT, NAME_RULE, WORKFLOWS_SINCE, Entry, Journal, Key, is_name
+from ._journal import (
+    CONCURRENCY_HINT,
+    NAME_RULE,
+    REFUSAL_PAUSE_S,
+    WORKFLOWS_SINCE,
+    Entry,
+    Journal,
+    Key,
+    is_name,
+)
 
 logger = SafeLogger("cronoq.worker")
 
@@ -120,6 +129,8 @@ class _WaitCall:
 
     async def run(self) -> Any:
         """Returns the call's result, or unwinds the handler."""
+        if self._journal.take_pause():
+            await asyncio.sleep(REFUSAL_PAUSE_S)
         await self._journal.order.catch_up(self._journal.run)
         await self._journal.order.await_late_receipts(self._journal.run)
         try:
@@ -138,6 +149,7 @@ class _WaitCall:
 
     def run_blocking(self) -> Any:
         """See `run`."""
+        self._journal.pause_blocking()
         try:
             result = self._resolve()
         except CALL_ERRORS as error:
