@@ -207,3 +207,99 @@ def test_a_key_that_fills_two_fields_is_reported(codec_class, caplog):
     for _ in range(2):
         assert lax.decode(*sent, both).rows[1].b == 1
     assert caplog.text.count("fills both a and b") == 1
+
+
+def _unchanged(value):
+    return value
+
+
+class Checked(Options):
+    """Its validator might read other keys."""
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def check(cls, given):
+        """It does not."""
+        return given
+
+
+class RenamedChecked(Checked, alias_generator=str.upper):
+    """Like `Renamed`."""
+
+
+class Larger(Options):
+    """Has a field of its own."""
+
+    note: str = ""
+
+
+VALIDATED = Annotated[Options, pydantic.AfterValidator(_unchanged)]
+
+
+@pytest.mark.parametrize("codec_class", [JsonCodec, MsgpackCodec])
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (VALIDATED, Renamed(CENTS=5)),
+        (dict[str, VALIDATED], {"a": Options(cents=5), "b": Renamed(CENTS=5)}),
+        (pydantic.SerializeAsAny[Options] | None, Renamed(CENTS=5)),
+        (pydantic.RootModel[list[VALIDATED]], [Renamed(CENTS=5)]),
+        (Checked, RenamedChecked(CENTS=5)),
+    ],
+)
+def test_keys_that_no_validator_reads_are_reported(codec_class, hint, value, caplog, request):
+    """They are still sent, since the reader may be of another type or language."""
+    parcel = pydantic.create_model(request.node.name, options=(hint, ...))(options=value)
+    with pytest.raises(PayloadError, match=r"Renamed\w* .* does not read cents"):
+        codec_class(strict=True).encode(parcel)
+    assert b"CENTS" in codec_class().encode(parcel)[0]
+    assert caplog.text.count("does not read cents") == 1
+
+
+def test_other_aliases_that_lose_nothing_are_not_reported():
+    """A validator reads them, or the value is the default. Another field may still change."""
+
+    class Parcel(pydantic.BaseModel):
+        chosen: Annotated[Options, pydantic.BeforeValidator(Renamed.model_validate)]
+        default: VALIDATED
+        hops: Annotated[int, pydantic.AfterValidator(lambda hops: hops + 1)]
+
+    JsonCodec(strict=True).encode(Parcel(chosen={"CENTS": 5}, default=Renamed(), hops=0))
+
+
+def test_exchanged_aliases_are_reported():
+    """Both fields are read, but from each other's key."""
+
+    class Route(pydantic.BaseModel):
+        start: str
+        end: str
+
+    class Reversed(Route):
+        start: str = pydantic.Field(alias="end")
+        end: str = pydantic.Field(alias="start")
+
+    class Trip(pydantic.BaseModel):
+        route: Annotated[Route, pydantic.AfterValidator(_unchanged)]
+
+    with pytest.raises(PayloadError, match="does not read start, end"):
+        JsonCodec(strict=True).encode(Trip(route=Reversed(start="a", end="b")))
+
+
+def test_the_fields_of_a_subclass_are_missed_beside_a_validator_too():
+    """Pydantic writes only those of the hint."""
+    parcel = pydantic.create_model("Parcel", options=(VALIDATED, ...))
+    with pytest.raises(PayloadError, match="loses note"):
+        JsonCodec(strict=True).encode(parcel(options=Larger(note="fragile")))
+
+
+@pytest.mark.parametrize("cents", [0, 5])
+async def test_a_step_refuses_keys_that_no_validator_reads(cents):
+    """Unless the default is the same."""
+
+    def choose() -> Checked:
+        return RenamedChecked(CENTS=cents)
+
+    async def handler(attempt: Attempt):
+        await attempt.step("choose", choose)
+
+    assert ("without cents" in ((await run_handler(handler)).failure or "")) == bool(cents)

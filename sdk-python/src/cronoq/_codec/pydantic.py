@@ -19,7 +19,7 @@ import re
 import sys
 import typing
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, time
 from typing import Any
 
@@ -79,10 +79,77 @@ def dump_model(model: Any) -> Any:
     ):
         WRITTEN.marks.add(PARSED_MARK)
     known = len(WRITTEN.losses)
-    restored = _restore(model, dumped, _Field(type(model).__name__, ANY_FIELD))
+    outer, WRITTEN.subclasses = WRITTEN.subclasses, []
+    try:
+        restored = _restore(model, dumped, _Field(type(model).__name__, ANY_FIELD))
+    finally:
+        subclasses, WRITTEN.subclasses = WRITTEN.subclasses, outer
+    if subclasses:
+        WRITTEN.losses.extend(_unread(subclasses, model, model.__class__, restored))
     if len(WRITTEN.losses) > known and _reads_back(model, restored):
         del WRITTEN.losses[known:]
     return restored
+
+
+def unread_keys(model: Any, models: frozenset[type]) -> str:
+    """Says what the base of a model among `models` would not read of it; empty if nothing."""
+    if (base := renamed_base(model.__class__, models)) is None:
+        return ""
+    if not _sees_raw_input(base):
+        return f"{type(model).__name__} has aliases that {base.__name__} does not read; convert it"
+    if any(isinstance(part, Iterator) for part in _parts_in(model)):
+        return ""  # The trial would use it up.
+    keys = {key: field.key for key, field in _layout(model.__class__).items() if field}
+    dumped = model.__pydantic_serializer__.to_python(model, mode="json", warnings=False)
+    if isinstance(dumped, dict):
+        dumped = {keys.get(key, key): part for key, part in dumped.items()}
+    return next(iter(_unread([(model, base)], model, base, dumped)), "")
+
+
+def _unread(subclasses: list[tuple[Any, type]], sent: Any, reader: type, written: Any) -> list[str]:
+    """A validator may read the other keys of subclasses, which only a trial shows."""
+    try:
+        again = _own_reader(reader)(msgspec.json.encode(written).decode())
+    except Exception:  # noqa: BLE001 - validators may raise anything; its reader reports it
+        return []
+    losses = []
+    for own, base in dict.fromkeys((model.__class__, base) for model, base in subclasses):
+        taken = {field.key for field in _layout(base).values() if field}
+        lost = [
+            name
+            for name, key in _renamed_fields(own, base).items()
+            if key in taken or _has_become_default(sent, again, base, name)
+        ]
+        if lost:
+            losses.append(
+                f"{own.__name__} has other aliases, so {base.__name__} does not read "
+                f"{', '.join(lost)}; convert it, or name that class in the hint"
+            )
+    return losses
+
+
+def _has_become_default(sent: Any, read: Any, base: Any, name: str) -> bool:
+    """Values are counted, not compared by position, since validators may reorder or change them."""
+    before, after = ([x for x in _parts_in(whole) if isinstance(x, base)] for whole in (sent, read))
+    default = base.__pydantic_fields__[name].default
+    for model in after:  # A dataclass does not know which fields were set.
+        if name not in getattr(model, "model_fields_set", (name,)):
+            default = _field_value(model, name)  # It may come from a factory.
+            break
+    after = [model for model in after if name in getattr(model, "model_fields_set", (name,))]
+    sent_count, read_count = (
+        sum(differs(_field_value(model, name), default) for model in models)
+        for models in (before, after)
+    )
+    return read_count < sent_count
+
+
+def differs(value: Any, other: Any) -> bool:
+    """Compares models by their fields."""
+    try:
+        return bool(_fields(value) != _fields(other))
+    except (TypeError, ValueError):  # An array compares its items.
+        return True
 
 
 def _reads_back(model: Any, restored: Any) -> bool:
@@ -120,7 +187,7 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
         return float(value) if dumped is None and not math.isfinite(value) else dumped
     if getattr(value, "__pydantic_root_model__", False):
         if root := _layout(value.__class__).get("root"):
-            field = dataclasses.replace(field, models=root.models)
+            field = dataclasses.replace(field, models=root.models, bases=root.bases)
         return _restore(value.root, dumped, field)
     if isinstance(dumped, list):
         if not dumped and is_user_list(value.__class__):
@@ -129,9 +196,12 @@ def _restore(value: Any, dumped: Any, field: _Field) -> Any:
             return [_restore(item, part, field) for item, part in zip(value, dumped, strict=True)]
     elif isinstance(dumped, dict):
         if hasattr(value, "__pydantic_fields__") or dataclasses.is_dataclass(value):
-            if field.models and value.__class__ not in field.models:
+            declared = declared_class(own := value.__class__, field.models)
+            if field.bases and own not in field.bases:
                 _note_subclass_fields(value, dumped, field)
-            return _restore_fields(value, dumped, declared_class(value.__class__, field.models))
+                if declared is own and (base := renamed_base(own, field.bases)):
+                    WRITTEN.subclasses.append((value, base))
+            return _restore_fields(value, dumped, declared)
         if isinstance(value, Mapping) and len(value) == len(dumped):
             if "None" in dumped and any(key is None for key in value):
                 WRITTEN.losses.append(f"{field.name} has the key None, which arrives as text")
@@ -321,37 +391,60 @@ def _is_masked(value: Any, dumped: Any) -> bool:
     """Whether a serializer has passed a secret on to pydantic unrevealed."""
     if _MASK.encode() not in msgspec.json.encode(dumped):
         return False
+    return any(hasattr(part, "get_secret_value") for part in _parts_in(value))
+
+
+def _parts_in(value: Any) -> Iterator[Any]:
+    """A value and all inside it."""
     pending, seen = [value], set[int]()
     for part in pending:
         if id(part) in seen:
             continue
         seen.add(id(part))
-        if hasattr(part, "get_secret_value"):
-            return True
+        yield part
         if hasattr(part, "__pydantic_fields__") or dataclasses.is_dataclass(part):
             fields = filter(None, _layout(part.__class__).values())
             pending += (_field_value(part, field.name) for field in fields)
         elif isinstance(part, (Mapping, *_COLLECTIONS)):
             pending += part.values() if isinstance(part, Mapping) else part
-    return False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Field:
+    """`models` read what it holds; see `models_in`. `bases` may do so, behind a validator."""
+
     name: str
     key: str
     has_serializer: bool = False
     models: frozenset[type] = frozenset()
     is_unreadable: bool = False
+    bases: frozenset[type] = frozenset()
 
 
 def models_in(hint: Any) -> frozenset[type]:
     """The models that a hint names itself; none if it may read their subclasses as such."""
+    return _named_models(hint, _is_constraint)
+
+
+def bases_in(hint: Any) -> frozenset[type]:
+    """Also those behind a validator; none if a serializer writes them."""
+    return _named_models(hint, lambda item: not _is_serializer(item))
+
+
+def _is_serializer(item: Any) -> bool:
+    if model_base() is None:
+        return False
+    import pydantic
+
+    return isinstance(item, pydantic.PlainSerializer | pydantic.WrapSerializer)
+
+
+def _named_models(hint: Any, is_allowed: Callable[[Any], bool]) -> frozenset[type]:
     parts = [hint]
     for part in parts:
         inner = typing.get_args(part)
         is_annotated = typing.get_origin(part) is typing.Annotated
-        if part is Any or (is_annotated and not all(map(_is_constraint, inner[1:]))):
+        if part is Any or (is_annotated and not all(map(is_allowed, inner[1:]))):
             return frozenset()
         parts += inner[:1] if is_annotated else inner
     classes = (part for part in parts if isinstance(part, type))
@@ -383,28 +476,37 @@ def _sees_raw_input(model: Any) -> bool:
 @functools.lru_cache(maxsize=1024)
 def declared_class(own: type, models: frozenset[type]) -> type:
     """The base among `models` whose keys a subclass has changed; otherwise the class itself."""
-    base: Any = next((each for each in own.__mro__ if each in models), own)
-    if base is own or _sees_raw_input(base):
-        return own
+    base = renamed_base(own, models)
+    return own if base is None or _sees_raw_input(base) else base
+
+
+@functools.lru_cache(maxsize=1024)
+def renamed_base(own: type, models: frozenset[type]) -> type | None:
+    """Like `declared_class`, but also one with validators that may read those keys."""
+    base = next((each for each in own.__mro__ if each in models), own)
+    return base if base is not own and _renamed_fields(own, base) else None
+
+
+@functools.lru_cache(maxsize=1024)
+def _renamed_fields(own: type, base: Any) -> dict[str, str | None]:
+    """The keys of a subclass that its base does not have, by the names of their fields."""
     keys = {field.name: field.key for field in _layout(own).values() if field}
+    renamed = {}
     for name, info in base.__pydantic_fields__.items():
         choices = getattr(info.validation_alias, "choices", [info.validation_alias])
         if keys.get(name) not in (name, info.serialization_alias, *choices):
-            return typing.cast("type", base)
-    return own
+            renamed[name] = keys.get(name)
+    return renamed
 
 
 @functools.lru_cache(maxsize=1024)
 def _layout(model: Any) -> dict[str, _Field | None]:
     """The fields of a model or dataclass by their key in its dump; None for keys to leave out."""
-    import pydantic
-
     if not hasattr(model, "__pydantic_fields__"):
         return {field.name: _Field(field.name, field.name) for field in dataclasses.fields(model)}
     config = getattr(model, "model_config", None) or getattr(model, "__pydantic_config__", {})
     decorators = model.__pydantic_decorators__
     custom = {name for each in decorators.field_serializers.values() for name in each.info.fields}
-    serializers = (pydantic.PlainSerializer, pydantic.WrapSerializer)
     layout: dict[str, _Field | None] = {}
     if config.get("extra") in ("forbid", "allow"):
         for name, computed in decorators.computed_fields.items():
@@ -416,14 +518,14 @@ def _layout(model: Any) -> dict[str, _Field | None]:
         elif config.get("validate_by_alias", True):
             choices = getattr(info.validation_alias, "choices", [info.validation_alias])
             key = next((choice for choice in choices if isinstance(choice, str)), name)
-        is_annotated = any(isinstance(item, serializers) for item in info.metadata)
-        has_serializer = is_annotated or name in custom or "*" in custom
+        has_serializer = any(map(_is_serializer, info.metadata)) or name in custom or "*" in custom
         is_plain = all(map(_is_constraint, info.metadata)) and not _sees_raw_input(model)
         hint = info.annotation if is_plain else Any
         aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
         has_only_paths = all(getattr(alias, "path", [key]) != [key] for alias in aliases)
         is_unreadable = has_only_paths and ignores_names(model)
-        layout[dumped_key] = _Field(name, key, has_serializer, models_in(hint), is_unreadable)
+        models, bases = models_in(hint), bases_in(info.annotation)
+        layout[dumped_key] = _Field(name, key, has_serializer, models, is_unreadable, bases)
     return layout
 
 

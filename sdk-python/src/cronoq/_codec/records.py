@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from .pydantic import declared_class
+from .pydantic import differs, renamed_base
 from .table_models import is_table
 from .type_parts import is_model, is_record, is_union, mentions_model, parts_of, unwrap
 
@@ -92,8 +92,9 @@ def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -
         names = field_names(now)
         if was is not now:
             lost = [name for name in field_names(was) if name not in names]
-            if is_model(now) and declared_class(was, frozenset([now])) is now:
-                lost += original.model_fields_set.intersection(names) - decoded.model_fields_set
+            if is_model(now) and renamed_base(was, frozenset([now])):
+                unread = original.model_fields_set.intersection(names) - decoded.model_fields_set
+                lost += (n for n in unread if differs(getattr(original, n), getattr(decoded, n)))
             if issubclass(was, now) and lost:
                 raise TypeError(
                     f"{was.__name__} would be read as {now.__name__}, without {', '.join(lost)}"

@@ -65,6 +65,7 @@ class _Written(threading.local):
         self.texts: list[str] = []
         self.data: list[bytes] = []
         self.losses: list[str] = []
+        self.subclasses: list[tuple[Any, type]] = []  # models with other keys than that base
         self.avoids_text = False
 
 
