@@ -303,3 +303,14 @@ async def test_a_step_refuses_keys_that_no_validator_reads(cents):
         await attempt.step("choose", choose)
 
     assert ("without cents" in ((await run_handler(handler)).failure or "")) == bool(cents)
+
+
+def test_an_argument_whose_keys_no_validator_reads_is_refused():
+    """Unless the default is the same."""
+
+    @App(strict_payloads=True).task
+    def ship(options: list[Checked]) -> None: ...
+
+    ship.spec([RenamedChecked(CENTS=0)])
+    with pytest.raises(PayloadError, match="does not read cents"):
+        ship.spec([RenamedChecked(CENTS=5)])

@@ -37,7 +37,7 @@ from cronoq._codec.payload import (
     plain_type,
     require_decodable,
 )
-from cronoq._codec.pydantic import declared_class, models_in
+from cronoq._codec.pydantic import models_in, unread_keys
 from cronoq._codec.readers import DECODE_ERRORS, read
 from cronoq._codec.records import has_iterator, mistaken_record, rival_records
 from cronoq._codec.schemas import Schema, schemas_of, with_definitions
@@ -262,9 +262,8 @@ class Arguments:
         """Reports an argument, or the result as `return`, whose keys its hint would not read."""
         if not (models := self._models.get(name)):
             return
-        for own in _item_types(value):
-            if (base := declared_class(own, models)) is not own:
-                text = f"{own.__name__} has aliases that {base.__name__} does not read; convert it"
+        for item in _items(value):
+            if type(item) not in models and (text := unread_keys(item, models)):
                 self._report(name, text, codec)
 
     def _check_bound(self, name: str, value: Any, codec: Codec) -> None:
@@ -431,17 +430,17 @@ def _is_public(default: Any) -> bool:
     )
 
 
-def _item_types(value: Any) -> set[type]:
-    """The type of a value, or those of the items in its nested containers."""
-    types: set[type] = set()
+def _items(value: Any) -> list[Any]:
+    """A value, or the items in its nested containers."""
+    items = []
     pending, seen = [value], set()
     for each in pending:
         if not isinstance(each, dict | list | tuple | set | frozenset):
-            types.add(type(each))
+            items.append(each)
         elif id(each) not in seen:
             seen.add(id(each))
             pending += each.values() if isinstance(each, dict) else each
-    return types
+    return items
 
 
 def _is_zero(default: Any) -> bool:
