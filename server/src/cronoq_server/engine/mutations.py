@@ -81,7 +81,8 @@ class JournalEntry(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_
         error_type: Name of the type of the error that failed a step.
         limit_in: The relative limit of a wait in a `first`, which a redrive starts anew.
         opened_in: The attempt that first opened a wait that a redrive reopened, or that registered
-            a compensation that was submitted since (only in folded entries); else 0.
+            a compensation that was submitted since (only in folded entries); of a restart,
+            `Journal.began_in`; else 0.
         spec: The subtask that a compensation registers.
         forgets: The rows whose entries a redrive forgets.
         superseded_by: The task that superseded the subtask.
