@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import itertools
 import random
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -633,7 +634,8 @@ async def test_a_race_that_cuts_off_its_loser_succeeds_in_its_retry(cronoq_serve
     assert (await run_task(race, race.spec())).value() == "won"
     async with app.running(worker=True):
         handle = await race.submit()
-        await cronoq_server.advance(60)
+        await cronoq_server.settle(handlers=True)
+        await cronoq_server.advance(1)
         assert await handle.result() == "won"
 
 
@@ -666,3 +668,46 @@ async def test_the_test_driver_lets_no_slow_step_overtake_a_branch_in_a_race(for
         return result
 
     assert (await run_task(handler)).value() == "quick"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="a task does not show its context")
+def test_under_uvloop_a_woken_task_runs_between_the_results_of_one_branch():
+    """That loop does not show what is ready to run."""
+    pytest.importorskip("uvloop").run(test_a_woken_task_runs_between_the_results_of_one_branch())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="a task does not show its context")
+def test_under_uvloop_a_deeply_nested_winner_stays_alone():
+    """It takes more turns to arrive than a fixed pause has."""
+
+    async def handler(attempt: Attempt):
+        async def nested(depth):
+            if not depth:
+                return await attempt.step("a", str)
+            async with asyncio.TaskGroup() as group:
+                inner = group.create_task(nested(depth - 1))
+            return inner.result()
+
+        async def late():
+            await take_turns(20)
+            return await attempt.step("b", str)
+
+        return await winners(nested(20), late())
+
+    assert pytest.importorskip("uvloop").run(replayed(handler, "ab")) == ["a"]
+
+
+@pytest.mark.parametrize("is_race", [False, True])
+async def test_a_race_whose_results_can_no_longer_be_separated_is_logged(
+    is_race, monkeypatch, caplog
+):
+    """Results that are taken by position do not depend on it."""
+    monkeypatch.setattr("cronoq.steps._spacing.BUDGET_S", 0)
+
+    async def handler(attempt: Attempt):
+        steps = [asyncio.create_task(attempt.step(name, str)) for name in "abc"]
+        await asyncio.wait(steps, return_when="FIRST_COMPLETED" if is_race else "ALL_COMPLETED")
+        return await asyncio.gather(*steps)
+
+    assert await replayed(handler, "abc") == list("abc")
+    assert caplog.text.count("another winner") == is_race

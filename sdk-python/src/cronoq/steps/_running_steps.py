@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import contextvars
 import functools
-import inspect
 import math
 import sys
 import threading
@@ -16,6 +15,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from cronoq.transport._connection import post
+
+from ._races import is_racing
 
 # Turns of the loop in which the failure of an asyncio task passes through nested task groups.
 PROPAGATION_TURNS = 32
@@ -194,7 +195,7 @@ class RunningSteps:
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + REPLAY_WAIT_S
         while self._delays_replay and not _may_time_out(marker):
-            if _is_racing(marker):
+            if is_racing(functools.partial(_is_handlers, marker)):
                 for _ in range(RACE_TURNS):
                     if self.by_name:
                         await asyncio.sleep(0)
@@ -301,24 +302,8 @@ def _may_time_out(marker: contextvars.ContextVar[Any]) -> bool:
     )
 
 
-def _is_racing(marker: contextvars.ContextVar[Any]) -> bool:
-    """Whether the handler, outside its steps, waits for the first of several tasks."""
-    # asyncio has no public list of a task's callbacks.
-    return any(
-        context.get(marker) is marker.get() and context.get(INSIDE) is None and _ends_race(callback)
-        for task in asyncio.all_tasks()
-        for callback, context in getattr(task, "_callbacks", None) or ()
-    )
-
-
-def _ends_race(callback: Callable[..., object]) -> bool:
-    if getattr(callback, "__module__", None) != "asyncio.tasks":
-        return False
-    owner = getattr(callback, "__qualname__", "").partition(".")[0]
-    if owner == "_wait":
-        awaited = inspect.getclosurevars(callback).nonlocals.get("return_when")
-        return awaited == asyncio.FIRST_COMPLETED
-    return owner in ("as_completed", "_AsCompletedIterator")
+def _is_handlers(marker: contextvars.ContextVar[Any], context: contextvars.Context) -> bool:
+    return context.get(marker) is marker.get() and context.get(INSIDE) is None
 
 
 class CancelWatch:
