@@ -162,6 +162,16 @@ def test_erasure_reaches_the_levels_of_a_missing_bucket() -> None:
     assert run(world, "user:ann", 4) == 3
 
 
+def test_a_named_level_of_a_missing_bucket_is_erased() -> None:
+    """Unless a live task needs it."""
+    world = World(resources=(PER_USER,))
+    run(world, "user:ann", 1)
+    run(world, "user:bob", 4)
+    world.crash(resources=())
+    world.ask(ForgetBuckets(world.call(), ("user:ann", "user:bob")))
+    assert list(world.ledger.buckets) == ["user:bob"]
+
+
 def test_store_without_the_capability_gets_no_levels() -> None:
     """A custom store does not know the mutation."""
     world = World(resources=(QUOTA,), store_buckets=False)

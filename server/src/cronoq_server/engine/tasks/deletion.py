@@ -35,6 +35,7 @@ def forget_buckets(unit: UnitOfWork, event: ForgetBuckets) -> None:
         if account is not None and account.is_bucket and account.is_private and not account.refs:
             capacity.resources.set_level(name, account.capacity, 0)
             capacity.bucket_levels.forget(name)
+    capacity.bucket_levels.forget_dormant(event.names)
     unit.reply(event.call, Done(True))
 
 
