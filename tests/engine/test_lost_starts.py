@@ -81,3 +81,26 @@ def test_an_attempt_whose_end_may_be_lost_keeps_its_number_to_itself(lost_commit
     world.add(spec(expires_in=expiry))
     fail_over(world, SECOND, lost_commits=lost_commits)
     assert world.lease(world.resume(session)).attempt == number
+
+
+@pytest.mark.parametrize(("lost_commits", "number"), [(0, 1), (1, 2)])
+def test_that_number_is_skipped_after_another_leader_change_too(lost_commits, number):
+    """The worker had no free slot, so the task was stored as given back."""
+    world = World()
+    session = world.join()
+    world.add(spec())
+    fail_over(world, SECOND, lost_commits=lost_commits)
+    world.resume(session, slots=0)
+    world.crash()
+    assert world.lease(world.join()).attempt == number
+
+
+def test_an_attempt_that_was_given_back_after_the_loss_keeps_its_number():
+    """No commit of it was lost."""
+    world = World()
+    fail_over(world, SECOND, lost_commits=1)
+    session = world.join()
+    world.add(spec())
+    world.resume(session, slots=0)
+    world.crash()
+    assert world.lease(world.join()).attempt == 1

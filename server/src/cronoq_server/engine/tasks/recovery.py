@@ -43,6 +43,7 @@ from cronoq_server.engine.tasks.overrides import apply_overrides
 from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
 from cronoq_server.engine.tasks.selection import restore_fences
 from cronoq_server.engine.trees.recovery import restore_trees
+from cronoq_server.engine.workers.numbering import note_unclaimed
 from cronoq_server.engine.workers.prefetch import restore_lines, stored_slots
 from cronoq_server.engine.workers.takeover import take_over
 
@@ -321,6 +322,7 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
     retry_at = change.retry_at
     if retry_at is None:
         task.own_offers().same_attempt = True
+        note_unclaimed(unit.state, task)  # a former leader's note is not stored
         task.since = now.mono - max(0, now.wall - change.at)
         unit.transition(task, Cause.GIVEN_BACK)
         unit.newly_ready.append(task)
