@@ -9,7 +9,7 @@ from cronoq import App
 from cronoq_server._proto import admin_pb2, workers_pb2
 from cronoq_server.api.access.auth import Principal, Role
 from cronoq_server.api.messages.read import SpecReader
-from cronoq_server.api.services.schedule_declarers import read_versions
+from cronoq_server.api.services.schedule_declarers import CONTESTED, read_versions
 from cronoq_server.config import LimitsConfig
 from tests.api.conftest import serving
 from tests.outbox.rig import eventually
@@ -73,6 +73,17 @@ async def test_a_starting_worker_gets_its_intervals_anchor_back(edge):
     await next_after_start(7)
     await eventually(lambda: int(time.time()) > second)  # Anchors are whole seconds.
     assert await next_after_start(5) == first
+
+
+async def test_a_put_that_takes_a_schedule_from_another_pool_warns():
+    """Nobody may look at the schedule before its occurrences are missed."""
+    async with serving(BRIEF) as edge, release(edge, NEW) as app:
+        await app.prepare_workers()
+        async with app.worker() as worker:
+            await eventually(lambda: worker.is_ready)
+            for pool, warnings in ("default", []), ("other", [CONTESTED]):
+                put = admin_pb2.RecurringRequest(name="report", cron=NEW, template={"pool": pool})
+                assert (await edge.admin.SaveRecurring(put)).warnings == warnings
 
 
 async def test_an_edit_of_what_was_read_is_a_clients(edge):

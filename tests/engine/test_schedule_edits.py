@@ -467,11 +467,55 @@ def test_the_next_occurrence_follows_new_zone_data(shift: int) -> None:
 
 @pytest.mark.parametrize("restart_after", [HOUR // 2, 5 * HOUR])
 def test_new_zone_data_repeats_no_occurrence(restart_after: int) -> None:
-    """Today's midnight has become an hour later."""
+    """Today's midnight has become an hour later, and an older server has stored no offset."""
     world = Schedules()
     world.put(daily(zone="Etc/GMT"))
     world.run_until(MIDNIGHT + restart_after)
-    world.ledger.schedules["s"] = replace(world.stored(), spec=daily(zone="Etc/GMT+1"))
-    world.crash()
+    world.ledger.schedules["s"] = replace(world.stored(), latest_offset_s=None)
+    with_other_zone_data(world, "Etc/GMT+1")
     world.run_until(MIDNIGHT + DAY + 2 * HOUR)
     assert world.created() == [MIDNIGHT, MIDNIGHT + DAY + HOUR]
+
+
+def with_other_zone_data(world: Schedules, zone: str) -> None:
+    """A leader takes over whose data gives the schedule's zone the rules of this one."""
+    stored = world.stored()
+    world.ledger.schedules["s"] = replace(stored, spec=replace(stored.spec, zone=zone))
+    world.crash()
+
+
+@pytest.mark.parametrize("jitter", [0, HOUR // 10])
+@pytest.mark.parametrize("hours", [1, 2])
+@pytest.mark.parametrize("cron", ["0 0 * * *", "0,30 0 * * *", "0 0,1,3 * * *"])
+@pytest.mark.parametrize("restart_after", [HOUR // 4, 3 * HOUR // 4, 7 * HOUR // 2])
+def test_new_zone_data_repeats_no_local_time(
+    cron: str, hours: int, jitter: int, restart_after: int
+) -> None:
+    """SC-18: nor does it lose one, also over a worker's put and a second failover."""
+    runs = []
+    for zone in ("Etc/GMT", f"Etc/GMT+{hours}"):
+        world = Schedules()
+        world.put(replace(daily(zone="Etc/GMT"), cron=cron, jitter=jitter))
+        world.run_until(MIDNIGHT + restart_after)
+        with_other_zone_data(world, zone)
+        world.put(world.stored().spec)
+        world.crash()
+        world.run_until(MIDNIGHT + DAY + 12 * HOUR)
+        runs.append([at for at in world.created() if at >= MIDNIGHT])
+    unchanged, moved = runs
+    done = [at for at in unchanged if at < MIDNIGHT + restart_after]
+    assert moved == done + [at + hours * HOUR for at in unchanged[len(done) :]]
+
+
+def test_new_zone_data_holds_up_neither_real_time_nor_an_edit() -> None:
+    """SC-18, SC-21, SC-70."""
+    world = Schedules()
+    world.put(replace(daily(zone="Etc/GMT"), cron="*/30 * * * *"))
+    world.run_until(MIDNIGHT + 1)
+    with_other_zone_data(world, "Etc/GMT+2")
+    world.run_until(MIDNIGHT + HOUR + 1)
+    assert world.created()[-3:] == [MIDNIGHT, MIDNIGHT + HOUR // 2, MIDNIGHT + HOUR]
+    with_other_zone_data(world, "Etc/GMT+4")
+    world.put(replace(daily(zone="Etc/GMT+4"), cron="0 22 * * *"))
+    world.run_until(MIDNIGHT + 3 * HOUR)
+    assert world.created()[-1] == MIDNIGHT + 2 * HOUR

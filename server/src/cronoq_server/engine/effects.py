@@ -53,6 +53,8 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     """Of the release of a sequence: the task whose hold has ended."""
     shares_keys: bool = False
     """Of the put of a schedule: whether another one gives its occurrences the same keys."""
+    is_contested: bool = False
+    """Of the put of a schedule: whether a connected worker declares its name for another pool."""
 
 
 class IdleNames(msgspec.Struct, frozen=True, gc=False):

@@ -467,6 +467,8 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
         broken_at: Wall instant at which its chain broke; 0 = it is intact, or that is unknown.
         past_anchors: Those of the intervals that it had before, latest first.
         past_tenants: The tenants that it had before, each with its `last_task` then, latest first.
+        latest_offset_s: Its zone's offset at `latest_at`, by the zone data that created that
+            occurrence. None if unknown, or if the schedule follows real time.
     """
 
     spec: ScheduleSpec
@@ -492,6 +494,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, gc=False):
     broken_at: Instant = 0
     past_anchors: tuple[Anchor, ...] = ()
     past_tenants: tuple[tuple[str, int], ...] = ()
+    latest_offset_s: int | None = None
 
 
 class ScheduleSaved(msgspec.Struct, frozen=True, gc=False):

@@ -17,7 +17,7 @@ from cronoq_server.api.engine_client import EngineClient, Scope
 from cronoq_server.api.messages import admin, validators
 from cronoq_server.api.messages.listings import SCHEDULES, WORKERS, Listing, cap_values
 from cronoq_server.api.messages.read import SpecReader
-from cronoq_server.api.services.schedule_declarers import ScheduleDeclarers
+from cronoq_server.api.services.schedule_declarers import CONTESTED, ScheduleDeclarers
 from cronoq_server.engine import (
     Backfilled,
     BackfillSchedule,
@@ -224,6 +224,8 @@ class OperatorCalls:
                 f"another schedule also makes its keys from {spec.template.key or spec.name!r}, so "
                 "only one runs when both are due at the same instant; give each task its own key"
             )
+        if done.is_contested:
+            warnings.append(CONTESTED)
         if was_stopped and keeps:
             warnings.append(
                 "it stays stopped by `queue_on_success` after an unsuccessful occurrence; to "

@@ -23,6 +23,11 @@ from cronoq_server.runtime.refusals import Refused
 
 NAMES_SINCE: Final = 8
 
+CONTESTED: Final = (
+    "a worker declares this name for another pool, where it does not run; pools share "
+    "the names of schedules, so unless it is being moved, give each its own name"
+)
+
 
 def read_versions(
     register: workers_pb2.Register, pool: str, who: Principal, reader: SpecReader
@@ -72,10 +77,7 @@ class ScheduleDeclarers:
         """Marks a schedule that runs otherwise than declared, or although nobody declares it."""
         stored = view.stored
         if view.is_contested:
-            info.warnings.append(
-                "a worker declares this name for another pool, where it does not run; pools share "
-                "the names of schedules, so unless it is being moved, give each its own name"
-            )
+            info.warnings.append(CONTESTED)
         elif view.has_drifted:
             info.warnings.append(
                 "it differs from what the connected workers declare; the next one to start puts "

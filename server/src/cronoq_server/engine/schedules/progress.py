@@ -106,14 +106,37 @@ def restored(stored: StoredSchedule, times: Timetable | None, wall: Instant) -> 
 
 
 def _with_current_zone_data(stored: StoredSchedule, times: Timetable) -> StoredSchedule:
-    """Moves the next occurrence. The latest one may have moved too, and must not be repeated."""
-    coming, latest_at = times.next_after(stored.processed_at), stored.latest_at
-    if coming is not None and coming < (stored.next_at or 0) and stored.spec.zone != "UTC":
+    """Moves the next occurrence. The latest one may have moved too, and must not be repeated.
+
+    That is guessed here unless the stored offset shows it; see `is_local_repeat`.
+    """
+    coming = times.next_after(stored.processed_at)
+    must_guess = stored.spec.zone != "UTC" and not _shift_s(stored, times)
+    if must_guess and coming is not None and coming < (stored.next_at or 0):
         nominal = times.nominal_of(coming)
-        shift, gap = nominal - latest_at, (stored.next_at or 0) - coming
+        shift, gap = nominal - stored.latest_at, (stored.next_at or 0) - coming
         if shift in _OFFSET_CHANGES and shift < gap:
-            latest_at = nominal
-    return replace(stored, next_at=coming, latest_at=latest_at)
+            stored = replace(stored, latest_at=nominal, latest_offset_s=None)
+    return replace(stored, next_at=coming)
+
+
+def _shift_s(stored: StoredSchedule, times: Timetable) -> int:
+    """By how much the current zone data delays the local time of the latest occurrence."""
+    if stored.latest_offset_s is None or (offset_s := times.offset_s(stored.latest_at)) is None:
+        return 0
+    return stored.latest_offset_s - offset_s
+
+
+def is_local_repeat(stored: StoredSchedule, times: Timetable, nominal: Instant) -> bool:
+    """Whether an occurrence's local time has passed already, under earlier zone data.
+
+    If "0,30 9 * * *" has run twice and new data sets the clocks back by an hour, 09:00 and 09:30
+    come again, at other instants and so with other keys.
+    """
+    if nominal <= stored.latest_at or _shift_s(stored, times) <= 0:
+        return False
+    local = nominal + (times.offset_s(nominal) or 0) * SECOND
+    return local <= stored.latest_at + (stored.latest_offset_s or 0) * SECOND
 
 
 def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
@@ -127,12 +150,14 @@ def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
     before, wall, times = old.stored, new.stored.put_at, new.timetable
     # An occurrence that is live now must still break an intact chain if it fails.
     keeps_chain = before.spec.overlap == Overlap.QUEUE_ON_SUCCESS and not before.chain_broken
+    keeps_local_times = _local_times(before.spec) == _local_times(new.stored.spec)
     stored = replace(
         new.stored,
         first_task=before.first_task if keeps_chain else 0,
         first_put_at=before.first_put_at or before.put_at,
         last_task=before.last_task,
         latest_at=before.latest_at,
+        latest_offset_s=before.latest_offset_s if keeps_local_times else None,
         skipped=before.skipped,
         skipped_at=before.skipped_at,
         skip_reason=before.skip_reason,
@@ -260,6 +285,10 @@ def _before(owed: _Owed, instant: Instant) -> Instant:
 def _is_within_bounds(times: Timetable, nominal: Instant) -> bool:
     is_early = times.spec.start_at is not None and nominal < times.spec.start_at
     return not is_early and (times.end_at is None or nominal <= times.end_at)
+
+
+def _local_times(spec: ScheduleSpec) -> tuple[object, ...]:
+    return spec.cron, spec.zone, spec.every, spec.start_at
 
 
 def _timing(stored: StoredSchedule) -> tuple[object, ...]:

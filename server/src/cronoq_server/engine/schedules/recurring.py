@@ -168,7 +168,11 @@ def apply_put(unit: UnitOfWork, event: PutSchedule) -> Done | Refusal:
         release_all(unit, spec.name)
     state.schedules.versions.set_outdated(spec.name, None)
     review(unit, spec.name)
-    return Done(True, shares_keys=state.schedules.is_shared(_key_base(schedule)))
+    return Done(
+        True,
+        shares_keys=state.schedules.is_shared(_key_base(schedule)),
+        is_contested=state.schedules.versions.is_contested(spec),
+    )
 
 
 def review(unit: UnitOfWork, name: str) -> None:
@@ -493,7 +497,8 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
     checks.discard(spec.name)
     for instant, nominal, key in zip(instants, nominals, keys, strict=True):
         is_latest = latest_at in (nominal, instant)  # older servers stored the due instant
-        if is_latest or not unit.state.ids.left():
+        is_repeat = is_latest or progress.is_local_repeat(stored, times, nominal)
+        if is_repeat or not unit.state.ids.left():
             continue
         known = _key_owner(unit.state, key) or owners.get(key)
         if known and known.task_id not in tasks.deleted:
@@ -526,6 +531,8 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         ends = [times.nominal_of(at) for at in (*passed[:1], *passed[-1:])]
         skip = Skip(min(ends, default=0), max(ends, default=as_of), as_of, reason)
         stored = with_skip(stored, skipped, skip)
+    if latest_at != stored.latest_at:
+        stored = replace(stored, latest_at=latest_at, latest_offset_s=times.offset_s(latest_at))
     schedule.timetable = remaining = times.advanced(due.processed)
     schedule.stored = replace(
         stored,
@@ -533,7 +540,6 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
         nominal_at=remaining.after,
         owed=remaining.owed,
         next_at=due.next_at,
-        latest_at=latest_at,
     )
     _save(unit, schedule)
     return len(instants)

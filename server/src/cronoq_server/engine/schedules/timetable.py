@@ -120,6 +120,13 @@ class Timetable:
         jitter = self.spec.jitter
         return self.nominal.latest(due - jitter, due, 1)[0] if jitter else due
 
+    def offset_s(self, nominal: Instant) -> int | None:
+        """Its zone's offset at an instant; None if local times do not name its occurrences."""
+        calendar = self.nominal
+        if isinstance(calendar, Interval) or calendar.pattern.follows_real_time:
+            return None
+        return None if self.spec.zone == "UTC" else calendar.zone.offset_at(nominal // SECOND)
+
     def advanced(self, processed: Instant) -> Timetable:
         """The timetable that remains once everything due by this instant is dealt with."""
         after = self._first_nominal_from(processed + 1) - 1 if self.spec.jitter else processed
