@@ -16,6 +16,7 @@ from cronoq import (
     StepFailedError,
 )
 from cronoq._codec.payload import JsonCodec
+from cronoq.steps._calls import _warn_of_shared_key
 from cronoq.testing import HandlerOutcome, LocalHost, _prepare, run_handler, run_task
 
 
@@ -281,3 +282,33 @@ async def test_work_that_outlives_its_step_gets_no_key_for_the_next():
         await task.step("second", second)
 
     assert "take the key in the step" in (await run_handler(handler)).failure
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_a_queue_that_hands_one_key_to_concurrent_steps_is_logged(is_shared, caplog):
+    """Its consumer has the context of the step that started it."""
+    _warn_of_shared_key.cache_clear()
+
+    async def handler(task: Attempt):
+        jobs, consumers = asyncio.Queue(), []
+
+        async def consume():
+            while True:
+                (await jobs.get()).set_result(task.idempotency_key())
+
+        async def child():
+            return task.idempotency_key()
+
+        async def charge():
+            if not is_shared:
+                return [await asyncio.create_task(child()), task.idempotency_key()]
+            consumers.append(consumers[0] if consumers else asyncio.create_task(consume()))
+            jobs.put_nowait(key := asyncio.Future())
+            return await key
+
+        await asyncio.gather(task.step("a", charge), task.step("b", charge))
+        for consumer in consumers:
+            consumer.cancel()
+
+    (await run_handler(handler)).value()
+    assert ("idempotency_key" in caplog.text) == is_shared

@@ -230,6 +230,11 @@ class JournalCalls:
                     f"idempotency_key: this code was started by step {step.name!r}, which has "
                     "ended, and may now work for another; take the key in the step, and pass it on"
                 )
+            if asyncio._get_running_loop() is not None and asyncio.current_task() is not step.task:
+                # Not an error: a step's own child tasks look the same as a shared queue's.
+                step.keys_taken_elsewhere += step.task is not None
+                if step.keys_taken_elsewhere > 1 and len(running) > 1:
+                    _warn_of_shared_key(self._run.kind)
             name = step.name
         entry = self._journal.steps.get(name)
         generation = self._run.message.generation if entry is None else entry.generation
@@ -652,6 +657,16 @@ def _warn_of_spec_as_payload(kind: str) -> None:
     SafeLogger("cronoq.worker").warning(
         "the task of kind %r gets a TaskSpec as its payload; to run that spec, "
         "pass it instead of the kind, as in subtask(spec, name=...)",
+        kind,
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_shared_key(kind: str) -> None:
+    SafeLogger("cronoq.worker").warning(
+        "%r repeatedly calls idempotency_key() in asyncio tasks that one of its concurrent steps "
+        "has started; work from a shared queue gets that step's key for every step, so take the "
+        "key in the step's function, and pass it on",
         kind,
     )
 

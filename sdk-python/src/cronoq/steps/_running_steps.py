@@ -43,6 +43,7 @@ class RunningStep:
         self.confirmed_before = 0
         self.task: asyncio.Task[object] | None = None
         self.past_cancels = 0  # Those that its task had caught before, and still counts.
+        self.keys_taken_elsewhere = 0  # Calls of `idempotency_key()` in other asyncio tasks.
         self.receipt: asyncio.Future[None] | threading.Event | None = None
         # What its caller awaits after an excused cancellation, which no task group sends twice.
         self.excused_wait: asyncio.Future[None] | None = None
