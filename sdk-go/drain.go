@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// How a worker stops: rules WP-40 to WP-44 of the worker protocol.
+// How a worker stops: rules WP-40 to WP-46 of the worker protocol.
 
 // DrainReport lists, by task id, what became of the attempts that a worker held while it stopped.
 type DrainReport struct {
@@ -98,6 +98,7 @@ func (w *workerRun) runStop() {
 	w.setDrainEnd(func(instant) instant { return monotonic() + feedReceiptTimeout })
 	w.untilDrained(w.session.feeds.isSettled)
 	w.closeConnection()
+	w.connection.sayGoodbye()
 	w.summarize()
 	w.ends.close()
 	w.finishHooks()

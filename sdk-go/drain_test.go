@@ -200,3 +200,33 @@ func TestRun_DoesNotReturnTheErrorOfAnotherWorker(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+// TestStart_LeavesASlotToAHandlerThatOutlastedTheStop is WP-11.
+func TestStart_LeavesASlotToAHandlerThatOutlastedTheStop(t *testing.T) {
+	server, gate := newScriptedServer(t), newGate()
+	worker := must(NewWorker(WorkerOptions{Endpoint: server.endpoint, Slots: 2, Logger: quiet}))
+	Handle(worker, "gate", func(ctx context.Context, _ struct{}) (string, error) {
+		return gate.handle(context.WithoutCancel(ctx), struct{}{})
+	})
+	now, cancel := context.WithCancel(within(t))
+	cancel()
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	first, _ := server.register(t, &pb.Registered{Slots: 2})
+	first.lease(lease(1, "gate", ""))
+	gate.wait(t)
+	worker.Stop(now)
+	if err := worker.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer worker.Stop(now)
+	second, asked := server.register(t, &pb.Registered{Slots: 1})
+	gate.let <- "done"
+	if asked.GetSlots() != 1 || asked.GetMaxSlots() != 2 {
+		t.Fatalf("got %v", asked)
+	}
+	if got := second.next(); got.GetSetSlots().GetSlots() != 2 {
+		t.Errorf("got %v", got)
+	}
+}

@@ -23,6 +23,7 @@ import (
 const (
 	protocolVersion    = 8
 	receiptsSince      = 4 // Older servers know no batches, receipts or resume.
+	lostReportsSince   = 8 // Older servers charge the attempts that a closed session leaves unreported.
 	leaseTTLDefault    = 30 * time.Second
 	proposedTokenBytes = 16
 	beatsPerTTL        = 3
@@ -109,6 +110,8 @@ type session struct {
 	hasNamed        bool
 	confirmedAt     instant
 	openedAt        instant
+	slots           uint32 // What it offers now.
+	openingSlots    uint32 // What its last Register offered.
 	isDraining      bool
 	drained         DrainReport
 	isRegistering   bool // Register is on its way and has no answer yet.
@@ -131,6 +134,7 @@ func newSession(register *pb.Register, maxMessageBytes int) *session {
 		register: register, maxMessageBytes: maxMessageBytes, version: protocolVersion,
 		ttl: leaseTTLDefault, runs: map[uint64]*runningAttempt{}, recentSet: map[uint64]struct{}{},
 		feeds: feedWriter{feeds: map[feedKey]*feedBuffer{}}, proposedToken: proposedToken,
+		slots: register.GetSlots(),
 	}
 }
 
@@ -139,9 +143,10 @@ func (s *session) opening(now instant) *pb.WorkerMessage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	register := proto.CloneOf(s.register)
-	if s.isDraining { // The server would fill the slots before a SetSlots could correct them.
-		register.Slots, register.MaxSlots = 0, register.Slots
+	if s.slots < register.Slots { // The server would fill the slots before a SetSlots could correct them.
+		register.Slots, register.MaxSlots = s.slots, register.Slots
 	}
+	s.openingSlots = s.slots
 	s.openings++
 	if s.proposedToken != nil {
 		register.Proposal = &pb.Resume{SessionToken: s.proposedToken, Number: s.openings}
@@ -201,8 +206,8 @@ func (s *session) accepted(
 	s.feeds.connected(write, answer.GetFeeds())
 	s.resendProgress(answer.GetAdopted(), now)
 	s.sendAgain(answer.GetReportsSeen())
-	if s.isDraining {
-		s.putNoSlots()
+	if s.isDraining || s.slots != s.openingSlots {
+		s.putSlots()
 	}
 	return append(lost, stopped...), undelivered
 }
@@ -524,15 +529,41 @@ func (s *session) drain() {
 	if !s.isDraining {
 		s.flush()
 		s.isDraining, s.isServing = true, false
-		s.putNoSlots()
+		s.slots = 0
+		s.putSlots()
 	}
 }
 
-func (s *session) putNoSlots() {
-	if s.write != nil {
-		none := &pb.WorkerMessage_SetSlots{SetSlots: &pb.SetSlots{Slots: 0}}
-		s.write(&pb.WorkerMessage{Message: none})
+// setSlots changes how many attempts the server may send at once.
+func (s *session) setSlots(slots uint32) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if slots != s.slots && !s.isDraining {
+		s.slots = slots
+		s.putSlots()
 	}
+}
+
+func (s *session) putSlots() {
+	if s.write != nil {
+		slots := &pb.WorkerMessage_SetSlots{SetSlots: &pb.SetSlots{Slots: s.slots}}
+		s.write(&pb.WorkerMessage{Message: slots})
+	}
+}
+
+// wantsGoodbye is WP-46: whether closing the session is better than letting its leases expire.
+func (s *session) wantsGoodbye() bool {
+	isSettled := s.isSettled()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.version >= lostReportsSince || (isSettled && s.version >= receiptsSince)
+}
+
+// sawShutdown reports whether the server announced the end of the last registered stream.
+func (s *session) sawShutdown() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.stalls.sawShutdown
 }
 
 // stopAttempts cancels the attempts that are not cancelled yet, and returns them.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -21,6 +22,7 @@ type Worker struct {
 
 	mu         sync.Mutex
 	present    *workerRun
+	earlier    []*workerRun // Stopped, but with handlers that have not returned.
 	stopHealth func()
 	// hasEarlyStop is whether Stop was called before the first start.
 	hasEarlyStop bool
@@ -80,6 +82,8 @@ func (w *Worker) Start() error {
 	w.handlers.isFixed, w.stopHealth = true, stopHealth
 	w.present = newWorkerRun(w.options, w.connection, w.handlers)
 	w.present.lacksSchedules.Store(len(w.schedules) > 0)
+	w.earlier = slices.DeleteFunc(w.earlier, func(run *workerRun) bool { return run.handlersRunning() == 0 })
+	w.present.yieldSlotsTo(slices.Clone(w.earlier))
 	w.present.start()
 	if len(w.schedules) > 0 {
 		go w.declareSchedules(w.present)
@@ -139,6 +143,9 @@ func (w *Worker) drain(ctx context.Context, present *workerRun) DrainReport {
 	defer w.mu.Unlock()
 	if w.present == present {
 		w.present = nil
+		if present.handlersRunning() > 0 {
+			w.earlier = append(w.earlier, present)
+		}
 		w.stopHealth()
 	}
 	return present.report

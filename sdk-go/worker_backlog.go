@@ -28,7 +28,7 @@ func (w *workerRun) enqueue(runs []*runningAttempt) {
 
 // startWaiting starts leases in order while slots are free (WP-11, WP-101).
 func (w *workerRun) startWaiting() {
-	for len(w.backlog) > 0 && w.busy < w.options.Slots && !w.isStopping {
+	for len(w.backlog) > 0 && w.busy+w.leftovers < w.options.Slots && !w.isStopping {
 		next := w.backlog[0]
 		if isOverdue(next) { // The timer is late, as after a pause of the process.
 			w.giveBackPrefetched()

@@ -70,6 +70,7 @@ type workerConnection struct {
 	isClosing    bool
 	isOver       bool
 	isEnded      bool
+	unclosed     *connect // Where a session may be open; see sayGoodbye.
 	sendQueue    *queue[*pb.WorkerMessage]
 	cancel       context.CancelFunc
 	conn         *grpc.ClientConn
@@ -111,10 +112,11 @@ func (c *workerConnection) run() {
 			c.mu.Lock()
 			c.isDelayStale = false
 			c.mu.Unlock()
-			what = c.attempt(next.endpoint, next.maySendToken)
+			what = c.attempt(next)
 		case wait:
 			what = c.await(next.until)
 		case giveUp:
+			c.takeUnclosed()
 			c.listener.gaveUp(next.code, next.message)
 			return
 		case stay:
@@ -178,7 +180,8 @@ func (c *workerConnection) await(until instant) event {
 }
 
 // attempt opens one stream on a connection of its own and follows it to its end (RR-08).
-func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
+func (c *workerConnection) attempt(target connect) event {
+	to := target.endpoint
 	c.slow = time.AfterFunc(slowConnect, func() { c.outage.failed(to.String(), noAnswerYet) })
 	defer c.slow.Stop()
 	conn, err := dial(c.options, to)
@@ -188,10 +191,7 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 	defer conn.Close()
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	token := ""
-	if maySendToken {
-		token = c.options.token
-	}
+	token := c.tokenFor(target)
 	sendQueue := newQueue[*pb.WorkerMessage]()
 	defer sendQueue.close()
 	c.mu.Lock()
@@ -232,7 +232,8 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 	c.expiry = time.AfterFunc(timeout, cancel)
 	defer c.expiry.Stop()
 	watched := watchSilence(stream, ctx.Done(), cancel)
-	what := c.follow(watched, sendQueue, to.String())
+	what, wasRegistered := c.follow(watched, sendQueue, to.String())
+	c.noteUnclosed(target, what, wasRegistered)
 	if ctx.Err() != nil && !watched.hasExpired {
 		c.longerTimeout = min(2*timeout, registerTimeoutMax)
 	}
@@ -240,6 +241,58 @@ func (c *workerConnection) attempt(to endpoint, maySendToken bool) event {
 	sendQueue.close()
 	<-writing
 	return what
+}
+
+func (c *workerConnection) tokenFor(target connect) string {
+	if target.maySendToken {
+		return c.options.token
+	}
+	return ""
+}
+
+// noteUnclosed is WP-46: leases may have been lost with a stream, unless the server itself ended it.
+func (c *workerConnection) noteUnclosed(target connect, what event, wasRegistered bool) {
+	end, isEnd := what.(ended)
+	isBreak := isEnd && end.code != codes.OK && !end.notLeader
+	if wasRegistered {
+		c.takeUnclosed()
+		isBreak = isBreak && !c.session.sawShutdown()
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if isBreak && c.unclosed == nil {
+		c.unclosed = &target
+	}
+}
+
+func (c *workerConnection) takeUnclosed() *connect {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	target := c.unclosed
+	c.unclosed = nil
+	return target
+}
+
+// sayGoodbye is WP-46: it closes a session whose stream broke, if there is one.
+func (c *workerConnection) sayGoodbye() {
+	target := c.takeUnclosed()
+	if target == nil || !c.session.wantsGoodbye() {
+		return
+	}
+	conn, err := dial(c.options, target.endpoint)
+	if err != nil {
+		return
+	}
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), streamEndTime)
+	defer cancel()
+	stream, err := pb.NewWorkersClient(conn).Work(withToken(ctx, c.tokenFor(*target)))
+	if err != nil || stream.Send(c.session.opening(c.clock())) != nil {
+		return
+	}
+	for err = stream.CloseSend(); err == nil; {
+		_, err = stream.Recv()
+	}
 }
 
 // notConnected logs an attempt that ended before registration, and returns its event.
@@ -270,8 +323,9 @@ func writeAll(stream workStream, sendQueue *queue[*pb.WorkerMessage]) {
 	}
 }
 
-func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.WorkerMessage], at string) event {
-	isRegistered := false
+func (c *workerConnection) follow(
+	stream workStream, sendQueue *queue[*pb.WorkerMessage], at string,
+) (end event, isRegistered bool) {
 	for {
 		message, err := stream.Recv()
 		if err != nil {
@@ -281,14 +335,14 @@ func (c *workerConnection) follow(stream workStream, sendQueue *queue[*pb.Worker
 					what = ended{code: codes.Unavailable, message: noAnswerYet}
 				}
 				c.declarations.notRegistered(err)
-				return c.notConnected(at, what)
+				return c.notConnected(at, what), false
 			}
 			c.session.broken()
 			if c.session.wasCut() && c.cuts.add(c.clock()) {
 				c.logger.Warn(cutsWarning(at, reason))
 			}
 			c.listener.disconnected(at, reason)
-			return what
+			return what, true
 		}
 		if isRegistered {
 			c.take(message)

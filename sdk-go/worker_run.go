@@ -50,6 +50,7 @@ type workerRun struct {
 	backlog       []*runningAttempt
 	giveBackTimer *time.Timer
 	busy          int                          // Handlers that have not returned.
+	leftovers     int                          // Those of earlier starts; see worker_leftovers.go.
 	active        map[*runningAttempt]struct{} // Running, or ended without a report yet.
 	unknown       []uint64
 	changes       chan struct{} // Closed and made anew with every change.

@@ -373,7 +373,7 @@
     - await: stop
 
 - name: owes-nothing
-  title: A stopping worker that owes nothing does not connect again
+  title: A stopping worker that owes nothing does not connect again after a Shutdown
   levels: [resume]
   rules: [RR-23]
   steps:
@@ -381,12 +381,80 @@
     - stream: a
       accept: {}
     - fact: connected
+    - write: s
+      message: {shutdown: {reason: restart}}
     - end: s
-      code: UNAVAILABLE
     - fact: disconnected
     - ask: stop_worker
     - streams: a
       total: 1
+
+- name: goodbye-after-a-break
+  title: A worker that stops while its stream is broken closes its session on a new one
+  levels: [resume]
+  rules: [WP-46]
+  languages: [python, go, typescript, rust]
+  because: The rule only recommends this.
+  steps:
+    - worker: {backoff_initial: 86400, backoff_max: 86400, drain_timeout: 15}
+    - stream: a
+      accept: {}
+    - fact: connected
+    - end: s
+      code: UNAVAILABLE
+    - fact: disconnected
+    - send: stop_worker
+      as: stop
+    - stream: a
+      register: {slots: 0, resume: {number: 2}}
+    - half_closed: s
+    - end: s
+    - await: stop
+    - streams: a
+      total: 2
+
+- name: goodbye-without-an-answer
+  title: So does a worker whose registration was never answered, since leases may have followed it
+  levels: [resume]
+  rules: [WP-46]
+  languages: [python, go, typescript, rust]
+  because: The rule only recommends this.
+  steps:
+    - worker: {backoff_initial: 86400, backoff_max: 86400, drain_timeout: 15}
+    - stream: a
+    - end: s
+      code: UNAVAILABLE
+    - pause: 0.3
+    - send: stop_worker
+      as: stop
+    - stream: a
+      register: {slots: 0, proposal: {number: 2}}
+    - half_closed: s
+    - end: s
+    - await: stop
+
+- name: goodbye-names-the-unconfirmed
+  title: If the server does not end the stream, the goodbye names the leases without a receipt
+  levels: [resume]
+  rules: [WP-44, WP-46]
+  languages: [python, go, typescript, rust]
+  because: The rule only recommends this.
+  steps:
+    - worker: {drain_timeout: 0.1}
+    - stream: a
+      accept: {protocol_version: 8, sequences: true}
+    - lease: s
+      leases: [{lease: 1}]
+    - reports: s
+      expect: [{complete: {lease: 1}}]
+      confirm: false
+    - send: stop_worker
+      as: stop
+    - stream: a
+      register: {slots: 0, resume: {leases: [1]}}
+    - half_closed: s
+    - end: s
+    - await: stop
 
 - name: unconfirmed-are-logged
   title: What has no receipt by the end of the drain is logged by task id

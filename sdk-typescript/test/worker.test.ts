@@ -1072,6 +1072,23 @@ describe("stopping", () => {
     await soon(stopping);
   });
 
+  it("leaves a slot to a handler that outlasted the last stop (WP-11)", async () => {
+    const [started, release] = [new Deferred(), new Deferred()];
+    const worker = workerOf({ drainTimeoutMs: 0 }).handler("echo", async () => {
+      started.resolve(undefined);
+      await release.wait();
+    });
+    await running(worker, async (stream) => {
+      stream.lease(makeLease(1));
+      await started.wait();
+    });
+    await running(worker, async (stream) => {
+      release.resolve(undefined);
+      assert.equal(stream.register.slots, 3);
+      assert.equal((await stream.expect("setSlots")).slots, 4);
+    });
+  });
+
   // Covers R9.
   it("names tasks without a receipt in the log (WP-44)", async () => {
     const worker = workerOf({ drainTimeoutMs: 10 }).handler("echo", (value) => value);

@@ -4,6 +4,7 @@
 //! connection of its own (RR-08, RR-09).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, pending};
@@ -90,6 +91,7 @@ pub(crate) struct WorkerConnection {
     /// server that still reads it would fail the running attempts.
     silent_queue: Option<SendQueue>,
     fetcher: Arc<Fetcher>,
+    has_dialed: Arc<AtomicBool>,
     was_too_large: bool,
     register_timeout: Duration,
     /// Set while a stream awaits `Registered`.
@@ -108,6 +110,7 @@ impl WorkerConnection {
             send_queue: None,
             silent_queue: None,
             fetcher,
+            has_dialed: Arc::default(),
             was_too_large: false,
             register_timeout: REGISTER_TIMEOUT,
             register_by: None,
@@ -131,6 +134,11 @@ impl WorkerConnection {
     /// True when no stream will come unless one is opened.
     pub(crate) fn is_over(&self) -> bool {
         matches!(self.state, State::Over)
+    }
+
+    /// Whether the present or last stream got a connection, so that its Register may have arrived.
+    pub(crate) fn has_dialed(&self) -> bool {
+        self.has_dialed.load(Ordering::Relaxed)
     }
 
     /// Whether the last stream ended as one does after a message beyond the server's limit.
@@ -173,8 +181,11 @@ impl WorkerConnection {
         let options = self.options.clone();
         let timeout = options.connect_timeout.saturating_add(self.register_timeout);
         self.register_by = Some(end_of(timeout));
+        self.has_dialed = Arc::default();
+        let has_dialed = Arc::clone(&self.has_dialed);
         self.state = State::Opening(Box::pin(async move {
             let channel = dial(&options, &endpoint).await.map_err(Failed::Unreachable)?;
+            has_dialed.store(true, Ordering::Relaxed);
             let request = request_of(UnboundedReceiverStream::new(messages), credential.as_ref());
             let answer = clients::workers(channel.clone()).work(request).await;
             Ok((channel, answer.map_err(Failed::Refused)?))

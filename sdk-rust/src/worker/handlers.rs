@@ -84,6 +84,7 @@ where
             let (runtime, span) = (Handle::current(), tracing::Span::current());
             #[cfg(feature = "otel")]
             let context = opentelemetry::Context::current();
+            let in_slot = super::leftovers::IN_SLOT.try_with(Arc::clone);
             let running = BLOCKING_POOL.as_ref()?.spawn_blocking(move || {
                 let _entered = runtime.enter();
                 let _default = span.with_subscriber(|(_, it)| tracing::dispatcher::set_default(it));
@@ -95,7 +96,9 @@ where
                     crate::feeds::log_layer::CURRENT
                         .sync_scope(attempt.clone(), || function(attempt, input))
                 };
-                function(attempt, input)
+                let ended = function(attempt, input);
+                drop(in_slot);
+                ended
             });
             match running.await {
                 Ok(ended) => ended.map_err(Into::into),

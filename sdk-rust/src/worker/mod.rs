@@ -6,6 +6,7 @@ mod fetch;
 pub(crate) mod handlers;
 mod health;
 mod host;
+mod leftovers;
 pub(crate) mod options;
 pub(crate) mod reconnect;
 mod run;
@@ -35,6 +36,7 @@ use crate::schedule::NewSchedule;
 use crate::transport::convert::write_schedule;
 use crate::transport::options::ConnectOptions;
 use crate::worker::handlers::{Handlers, typed, typed_blocking};
+use crate::worker::leftovers::Leftovers;
 use crate::worker::options::{PREFETCH_DEFAULT, WorkerOptions};
 use crate::worker::run::{Command, State, WorkerRun};
 use crate::worker::shutdown::StopSignals;
@@ -53,6 +55,7 @@ pub struct Worker {
     schedules: Vec<NewSchedule>,
     health: Option<std::net::TcpListener>,
     running: Mutex<Option<Running>>,
+    leftovers: Leftovers,
     /// Whether it was stopped before the first start.
     has_early_stop: AtomicBool,
 }
@@ -108,6 +111,7 @@ impl Worker {
             schedules: Vec::new(),
             health: None,
             running: Mutex::default(),
+            leftovers: Leftovers::default(),
             has_early_stop: AtomicBool::new(false),
         })
     }
@@ -331,6 +335,7 @@ impl Worker {
         }
         let (mut handlers, end, prefetch) = (self.handlers.clone(), state.clone(), self.prefetch);
         handlers.definitions.retain(|_| self.declares_kinds);
+        let leftovers = self.leftovers.clone();
         runtime.spawn(guard.keep_until_over(end));
         std::thread::Builder::new()
             .name("cronoq-worker".to_owned())
@@ -345,7 +350,7 @@ impl Worker {
                         orders,
                         state_sender,
                     )
-                    .run()
+                    .run(leftovers)
                     .await;
                 });
             })

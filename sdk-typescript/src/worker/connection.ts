@@ -19,13 +19,12 @@ import {
 } from "../gen/cronoq/v1/workers.js";
 import type { Logger } from "../logger.js";
 import type { Channel, Dialer } from "../transport/channel.js";
-import type { Endpoint } from "../transport/endpoint.js";
 import { NO_ANSWER_MS, OutageLog } from "../transport/outage.js";
 import { SilenceWatchdog } from "../transport/silence.js";
 import { callError, codeOf, isConnectFailure, SHARD_ENDPOINT_KEY } from "../transport/status.js";
 import { clamped, monotonicMs, sleep } from "../util/clock.js";
 import { Turns } from "../util/turns.js";
-import type { Decision, ReconnectEvent, ReconnectPolicy } from "./reconnect.js";
+import type { Connect, Decision, ReconnectEvent, ReconnectPolicy } from "./reconnect.js";
 import type { Declarations } from "./declarations.js";
 import type { RunningAttempt } from "./running-attempt.js";
 import type { Session } from "./session.js";
@@ -109,6 +108,8 @@ export class WorkerConnection {
   #isDelayStale = false;
   #stream: WorkStream | undefined;
   #channel: Channel | undefined;
+  /** Where a session may be open; see `sayGoodbye`. */
+  #unclosed: Connect | undefined;
   #heartbeatTimer: NodeJS.Timeout | undefined;
   #registerTimeoutMs = REGISTER_TIMEOUT_MS;
   #journalTimeoutMs = JOURNAL_TIMEOUT_MS;
@@ -162,12 +163,13 @@ export class WorkerConnection {
       let event: ReconnectEvent;
       switch (decision.type) {
         case "connect":
-          event = await this.#attempt(decision.endpoint, decision.maySendToken);
+          event = await this.#attempt(decision);
           break;
         case "wait":
           event = await this.#await(decision.until);
           break;
         case "give_up":
+          this.#unclosed = undefined;
           this.#listener.gaveUp(decision.code, decision.message);
           this.#end();
           return;
@@ -217,15 +219,16 @@ export class WorkerConnection {
     return { type: "elapsed" };
   }
 
+  #dial({ endpoint, maySendToken }: Connect): Channel {
+    return this.#dialer.dial(endpoint, maySendToken ? this.#token : undefined, REDIAL_AFTER_MS);
+  }
+
   /** Opens one stream and follows it to its end. */
-  async #attempt(endpoint: Endpoint, maySendToken: boolean): Promise<ReconnectEvent> {
+  async #attempt(target: Connect): Promise<ReconnectEvent> {
+    const { endpoint } = target;
     let channel: Channel;
     try {
-      channel = this.#dialer.dial(
-        endpoint,
-        maySendToken ? this.#token : undefined,
-        REDIAL_AFTER_MS,
-      );
+      channel = this.#dial(target);
     } catch (error) {
       const message = `cannot connect to ${endpoint.toString()}: ${(error as Error).message}`;
       this.#outage.unreachable(endpoint.toString(), (error as Error).message);
@@ -235,7 +238,7 @@ export class WorkerConnection {
     this.#channel = channel;
     this.#stream = stream;
     try {
-      return await this.#follow(stream, channel, endpoint.toString());
+      return await this.#follow(stream, channel, target);
     } finally {
       this.#session.broken();
       this.#writes.end();
@@ -244,14 +247,17 @@ export class WorkerConnection {
     }
   }
 
-  #follow(stream: WorkStream, channel: Channel, endpoint: string): Promise<ReconnectEvent> {
+  #follow(stream: WorkStream, channel: Channel, target: Connect): Promise<ReconnectEvent> {
+    const endpoint = target.endpoint.toString();
     return new Promise((resolve) => {
       let initial: Metadata | undefined;
       let isRegistered = false;
       let cancelReason: string | undefined;
+      let wasConnected = false;
       // WP-37: after a half-close, the server could fail the running attempts.
       const cut = (reason: string): void => {
         cancelReason = reason;
+        wasConnected = channel.isConnected;
         channel.cut();
         stream.cancel();
       };
@@ -293,6 +299,7 @@ export class WorkerConnection {
           this.#take(message);
         } else if (message.message?.$case === "registered") {
           isRegistered = true;
+          this.#unclosed = target;
           this.#accepted(stream, message.message.value, endpoint);
         } else if (message.message?.$case === "shutdown") {
           this.#session.receive(message, monotonicMs());
@@ -319,6 +326,17 @@ export class WorkerConnection {
         }
         if (!isRegistered && mayBeTooLarge(status)) {
           this.#declarations.exhausted();
+        }
+        // WP-46: leases may have been lost with a stream, unless the server itself ended it.
+        const isBreak = event.type === "ended" && event.code !== "OK" && !event.notLeader;
+        const mayHaveArrived =
+          codeOf(status) === "CANCELLED"
+            ? wasConnected || channel.isConnected
+            : !isConnectFailure(status);
+        if (isBreak && !isRegistered && (initial !== undefined || mayHaveArrived)) {
+          this.#unclosed ??= target;
+        } else if (!isBreak && isRegistered) {
+          this.#unclosed = undefined;
         }
         this.#closed(event, isRegistered, endpoint);
         resolve(event);
@@ -379,6 +397,7 @@ export class WorkerConnection {
       this.#listener.stopAttempts(received.stopped);
     }
     if (received.shutdown !== undefined) {
+      this.#unclosed = undefined;
       this.#logger.info(`server is shutting down: ${received.shutdown.reason}`);
     }
     if (this.#isClosing) {
@@ -490,6 +509,29 @@ export class WorkerConnection {
     this.isOver = true;
     this.#wake();
     this.#stream?.cancel();
+  }
+
+  /** WP-46: closes a session whose stream broke, if there is one. */
+  async sayGoodbye(timeoutMs: number): Promise<void> {
+    if (this.#unclosed === undefined || !this.#session.wantsGoodbye) {
+      return;
+    }
+    let channel: Channel;
+    try {
+      channel = this.#dial(this.#unclosed);
+    } catch {
+      return; // Its leases expire.
+    }
+    const stream: WorkStream = channel.exchange(WorkersService.work);
+    const timer = setTimeout(() => {
+      stream.cancel();
+    }, timeoutMs);
+    await new Promise((resolve) => {
+      stream.on("error", () => undefined).on("status", resolve);
+      stream.resume().end(this.#session.opening(monotonicMs()));
+    });
+    clearTimeout(timer);
+    channel.close();
   }
 
   // --- journals and parents' outputs ------------------------------------------------------------

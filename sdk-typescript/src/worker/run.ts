@@ -54,6 +54,12 @@ const TURN_MS = 5;
 // refills the backlog only for reports, and should do so before it is empty.
 const REPORT_DELAY_MAX_MS = 1;
 
+/** Handlers that have outlasted a worker's stop keep their slots in its next start (WP-11). */
+export interface Leftovers {
+  readonly runs: Set<RunningAttempt>;
+  onEnd?: (() => void) | undefined;
+}
+
 /** One start of a worker, up to its stop. */
 export class WorkerRun implements Listener, Host {
   readonly #settings: WorkerSettings;
@@ -67,6 +73,7 @@ export class WorkerRun implements Listener, Host {
     this.#end(run, run.unstarted(reason));
   });
   readonly #running = new Set<RunningAttempt>();
+  readonly #leftovers: Leftovers;
   #ended: Ended[] = [];
   readonly #steps: Stepped[] = [];
   readonly #stoppingCell = new Int32Array(new SharedArrayBuffer(4));
@@ -90,8 +97,9 @@ export class WorkerRun implements Listener, Host {
   failure: CronoqError | undefined;
   isStopped = false;
 
-  constructor(settings: WorkerSettings, handlers: Handlers) {
+  constructor(settings: WorkerSettings, handlers: Handlers, leftovers: Leftovers) {
     this.#settings = settings;
+    this.#leftovers = leftovers;
     this.#handlers = handlers;
     this.codec = settings.codec;
     this.logger = settings.logger;
@@ -146,7 +154,21 @@ export class WorkerRun implements Listener, Host {
 
   /** Starts connecting; returns at once. */
   start(): void {
+    const { runs } = this.#leftovers;
+    if (runs.size > 0) {
+      this.logger.warn(`${runs.size} handlers from before the last stop still take slots`);
+      this.session.setSlots(this.#slots);
+      this.#leftovers.onEnd = () => {
+        this.session.setSlots(this.#slots);
+        this.#startWaiting();
+      };
+    }
     void this.#connection.run();
+  }
+
+  /** Without those that leftover handlers take. */
+  get #slots(): number {
+    return Math.max(0, this.#settings.slots - this.#leftovers.runs.size);
   }
 
   // --- connection events ------------------------------------------------------------------------
@@ -276,7 +298,7 @@ export class WorkerRun implements Listener, Host {
     }
     let now = monotonicMs();
     while (now < this.#turnEndsAt && !this.#mustWriteFirst()) {
-      const run = this.#running.size < this.#settings.slots ? this.#backlog.next(now) : undefined;
+      const run = this.#running.size < this.#slots ? this.#backlog.next(now) : undefined;
       if (run === undefined) {
         return;
       }
@@ -292,7 +314,7 @@ export class WorkerRun implements Listener, Host {
    */
   #mustWriteFirst(): boolean {
     const run = this.#backlog.first;
-    const free = this.#settings.slots - this.#running.size;
+    const free = this.#slots - this.#running.size;
     const isTimed = run?.isPrefetched === true && run.message.timeoutS !== undefined;
     return isTimed && free > 0 && free <= this.#unwritten;
   }
@@ -334,6 +356,9 @@ export class WorkerRun implements Listener, Host {
         : handler.run(new Attempt(run, this), run);
     void running.then((outcome) => {
       this.#running.delete(run);
+      if (this.#leftovers.runs.delete(run)) {
+        this.#leftovers.onEnd?.();
+      }
       this.#end(run, outcome);
       // WP-101. Handlers that never wait would not let the event loop turn.
       this.#turnEndsAt = Math.min(this.#turnEndsAt, this.#flushDueAt);
@@ -469,7 +494,10 @@ export class WorkerRun implements Listener, Host {
     await this.#untilDrained(() => this.session.isSettled || this.#connection.isOver); // WP-43
     await this.#briefly(() => this.session.feeds.isSettled);
     await this.#closeConnection();
+    await this.#connection.sayGoodbye(END_MS);
     await this.#briefly(() => this.#hooksRunning === 0, HOOKS_GRACE_MS); // The program may end now.
+    this.#leftovers.onEnd = undefined;
+    this.#running.forEach((run) => this.#leftovers.runs.add(run));
     this.isStopped = true;
     for (const callback of this.onStopped) {
       callback();

@@ -42,6 +42,8 @@ import {
 
 export const PROTOCOL_VERSION = 8;
 export const RECEIPTS_SINCE = 4; // Older servers have no batches, receipts or resume.
+// Older servers charge the attempts that a closed session leaves unreported.
+const LOST_REPORTS_SINCE = 8;
 export const LEASE_TTL_MS = 30_000; // What a server that names none means.
 const PROPOSED_TOKEN_BYTES = 16;
 export const BEATS_PER_TTL = 3;
@@ -114,6 +116,8 @@ export class Session {
   #namedLast = false;
   #confirmedAt = 0;
   #openedAt = 0;
+  #slots: number;
+  #openingSlots = 0;
   #isDraining = false;
   #hasProgress = false;
   #hasColumns = false;
@@ -134,6 +138,7 @@ export class Session {
 
   constructor(register: Register, maxMessageBytes: number) {
     this.#register = register;
+    this.#slots = register.slots;
     this.#maxMessageBytes = maxMessageBytes;
   }
 
@@ -164,7 +169,7 @@ export class Session {
       this.#token.length > 0 ? { sessionToken: this.#token, leases, number } : undefined;
     const proposal = this.#proposedToken && { sessionToken: this.#proposedToken, leases, number };
     // The server would fill the slots before a SetSlots could correct them.
-    const slots = this.#isDraining ? 0 : this.#register.slots;
+    const slots = (this.#openingSlots = this.#slots);
     const value = { ...this.#register, ...declared, slots, resume, proposal };
     return { message: { $case: "register", value } };
   }
@@ -218,8 +223,8 @@ export class Session {
     this.feeds.connected(write, answer.feeds, resendsFeeds); // WP-63: ahead of the reports.
     this.#resendProgress(answer.adopted, now);
     this.#sendAgain(answer.reportsSeen);
-    if (this.#isDraining) {
-      this.#putSlots(0); // WP-40
+    if (this.#isDraining || this.#slots !== this.#openingSlots) {
+      this.#putSlots(); // WP-40
     }
     return lost;
   }
@@ -716,12 +721,26 @@ export class Session {
       this.#flush();
       this.#isDraining = true;
       this.isServing = false;
-      this.#putSlots(0);
+      this.#slots = 0;
+      this.#putSlots();
     }
   }
 
-  #putSlots(slots: number): void {
-    this.#write?.({ message: { $case: "setSlots", value: { slots } } });
+  /** Changes how many attempts the server may send at once. */
+  setSlots(slots: number): void {
+    if (slots !== this.#slots && !this.#isDraining) {
+      this.#slots = slots;
+      this.#putSlots();
+    }
+  }
+
+  #putSlots(): void {
+    this.#write?.({ message: { $case: "setSlots", value: { slots: this.#slots } } });
+  }
+
+  /** WP-46: whether closing the session is better than letting its leases expire. */
+  get wantsGoodbye(): boolean {
+    return this.#version >= (this.isSettled ? RECEIPTS_SINCE : LOST_REPORTS_SINCE);
   }
 
   /** Marks every attempt that was not asked to stop yet, and returns them. */

@@ -10,7 +10,7 @@ import { checkFields, copyFields } from "../util/fields.js";
 import { textOf } from "../util/thrown.js";
 import { Handler, type HandlerFunction, Handlers, type TaskHandler } from "./handlers.js";
 import { type HealthAddress, parseHealthAddr, serveHealth } from "./health.js";
-import { WorkerRun } from "./run.js";
+import { type Leftovers, WorkerRun } from "./run.js";
 import { declarationsOf, type HandlerOptions, putSchedules, scheduleOf } from "./schedules.js";
 
 /** Options of `Worker.stop`. */
@@ -36,6 +36,7 @@ export class Worker implements AsyncDisposable {
   readonly #options: WorkerOptions;
   readonly #healthAddress: HealthAddress | undefined;
   readonly #schedules: ScheduleSpec[] = [];
+  readonly #leftovers: Leftovers = { runs: new Set() };
   #workerRun: WorkerRun | undefined;
   /** Ends the probes and the putting of schedules. */
   #stopped = new AbortController();
@@ -171,7 +172,7 @@ export class Worker implements AsyncDisposable {
     if (this.#workerRun !== undefined) {
       throw new ClosedError("the worker was started already");
     }
-    this.#workerRun = new WorkerRun(this.#settings, this.#handlers);
+    this.#workerRun = new WorkerRun(this.#settings, this.#handlers, this.#leftovers);
     this.#workerRun.start();
     this.#stopped = new AbortController();
     this.#isPrepared = false;

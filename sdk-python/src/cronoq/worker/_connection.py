@@ -27,7 +27,6 @@ from cronoq.steps._running import RunningAttempt
 from cronoq.transport import _grpc
 from cronoq.transport._calls import GET_OUTPUT
 from cronoq.transport._connection import SHARD_ENDPOINT_KEY, Channel, Dialer, Method
-from cronoq.transport._endpoint import Endpoint
 from cronoq.transport._reachability import NO_ANSWER, NO_ANSWER_S, Reachability
 from cronoq.transport._reported import StepRecord
 from cronoq.transport._status import call_error, is_unrouted
@@ -176,6 +175,7 @@ class WorkerConnection:
         self._watchdog: SilenceWatchdog | None = None
         self._output_turns = WeakValueDictionary[object, asyncio.Semaphore]()
         self._channel: Channel | None = None
+        self._unclosed: Connect | None = None  # Where a session may be open; see `say_goodbye`.
 
     def start(self) -> None:
         """Starts both threads. They end by themselves and hold up no exit of the program."""
@@ -213,13 +213,14 @@ class WorkerConnection:
         decision: Decision = self._policy.decide(Started(), self._clock())
         while not self._may_end():
             match decision:
-                case Connect(endpoint, may_send_token):
+                case Connect():
                     self.is_registering, self._is_delay_stale = True, False
-                    event = self._attempt(endpoint, may_send_token)
+                    event = self._attempt(decision)
                     self.is_registering = False
                 case Delay(until):
                     event = self._await(until)
                 case GiveUp(code, message):
+                    self._unclosed = None
                     self._listener.gave_up(code, message)
                     return
                 case Stay():
@@ -249,20 +250,23 @@ class WorkerConnection:
                     break
         return Elapsed()
 
-    def _attempt(self, endpoint: Endpoint, may_send_token: bool) -> Event:
+    def _dial(self, target: Connect) -> Channel:
+        return self._dialer.dial(target.endpoint, self._token if target.may_send_token else None)
+
+    def _attempt(self, target: Connect) -> Event:
         """Connects, and follows a stream to its end."""
         try:
-            channel = self._dialer.dial(endpoint, self._token if may_send_token else None)
+            channel = self._dial(target)
         except OSError as error:
-            self._reachability.failed(str(endpoint), str(error))
+            self._reachability.failed(str(target.endpoint), str(error))
             return Ended("UNAVAILABLE", message=str(error))
         with closing(channel):
             began = time.monotonic()
-            event, was_sent = self._exchange(channel, endpoint)
+            event, was_sent = self._exchange(channel, target)
             elapsed = time.monotonic() - began
             is_slow = elapsed >= SLOW_FAILURE_S and self._dialer.may_have_redialed(elapsed)
             if not was_sent and is_slow and self._await_redial(channel):
-                event, _ = self._exchange(channel, endpoint)
+                event, _ = self._exchange(channel, target)
             return event
 
     def _await_redial(self, channel: Channel) -> bool:
@@ -280,8 +284,9 @@ class WorkerConnection:
                 time.sleep(REDIAL_POLL_S)
         return False
 
-    def _exchange(self, channel: Channel, endpoint: Endpoint) -> tuple[Event, bool]:
+    def _exchange(self, channel: Channel, target: Connect) -> tuple[Event, bool]:
         """Runs one stream; returns its end, and whether it had a connection."""
+        endpoint = target.endpoint
         send_queue: queue.SimpleQueue[workers_pb2.WorkerMessage | None] = queue.SimpleQueue()
         opening = self._session.opening(self._clock())
         self._declarations.fill(opening.register)
@@ -300,7 +305,12 @@ class WorkerConnection:
             for timer in timers:
                 timer.daemon = True
                 timer.start()
-            return self._follow(str(endpoint), timers), _was_sent(call)
+            event, was_registered = self._follow(str(endpoint), timers)
+            was_sent = _was_sent(call)
+            may_have_arrived = channel.is_connected() if call.cancelled() else was_sent
+            if was_registered or may_have_arrived:
+                self._note_unclosed(target, event, was_registered=was_registered)
+            return event, was_sent
         finally:
             for timer in timers:
                 timer.cancel()
@@ -308,8 +318,16 @@ class WorkerConnection:
             send_queue.put(None)  # Ends the thread that writes.
             self._call = self._watchdog = self._channel = self._send_queue = None
 
-    def _follow(self, endpoint: str, timers: list[threading.Timer]) -> Event:
-        """Reads the stream to its end; Registered cancels the timers."""
+    def _note_unclosed(self, target: Connect, end: Event, *, was_registered: bool) -> None:
+        """WP-46: leases may have been lost with a stream, unless the server itself ended it."""
+        is_break = isinstance(end, Ended) and end.code != "OK" and not end.not_leader
+        if was_registered:
+            self._unclosed = target if is_break and not self._session.saw_shutdown else None
+        elif is_break and self._unclosed is None:
+            self._unclosed = target
+
+    def _follow(self, endpoint: str, timers: list[threading.Timer]) -> tuple[Event, bool]:
+        """Reads the stream; returns its end, and whether Registered came and cancelled `timers`."""
         call = self._call
         watchdog = self._watchdog = SilenceWatchdog(call)
         is_registered = False
@@ -349,7 +367,7 @@ class WorkerConnection:
                 self._declarations.exhausted()
             if isinstance(event, Ended) and event.code not in FATAL_CODES and not self._is_over:
                 self._reachability.failed(endpoint, reason, may_be_brief=event.not_leader)
-        return event
+        return event, is_registered
 
     def _accepted(self, answer: workers_pb2.Registered, endpoint: str) -> None:
         self._policy.decide(Registered(), self._clock())
@@ -465,6 +483,37 @@ class WorkerConnection:
         call = self._call
         if call is not None:
             call.cancel()
+
+    def say_goodbye(self) -> threading.Event | None:
+        """WP-46: closes a session whose stream broke, if there is one; the event marks the end."""
+        target, self._unclosed = self._unclosed, None
+        if target is None or (register := self._session.goodbye(self._clock())) is None:
+            return None
+        ended = threading.Event()
+
+        def exchange() -> None:
+            try:
+                with closing(self._dial(target)) as channel:
+                    call = channel.exchange(WORK, iter([register]))
+                    timer = threading.Timer(END_S, call.cancel)
+                    timer.daemon = True
+                    timer.start()
+                    try:
+                        for _ in call:
+                            pass
+                    finally:
+                        timer.cancel()
+            except (OSError, grpc.RpcError) as error:
+                logger.debug("no goodbye to %s: %s", target.endpoint, error)
+            finally:
+                ended.set()
+                self._listener.changed()
+
+        try:
+            threading.Thread(target=exchange, name="cronoq-goodbye", daemon=True).start()
+        except RuntimeError:  # No more threads, as while the interpreter exits.
+            return None
+        return ended
 
     # --- parents' outputs -----------------------------------------------------------------------
 

@@ -43,6 +43,7 @@ from ._declarations import Declarations
 from ._exits import HANDLER_ABANDONED
 from ._handlers import Handler, Handlers
 from ._journal_fetcher import Fetched, JournalFetcher
+from ._leftovers import CHECK_EVERY_S, Leftovers
 from ._reconnect import ReconnectPolicy, ReconnectSettings
 from ._session import (
     PROTOCOL_VERSION,
@@ -86,6 +87,10 @@ def _task_starter(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task
     return loop.create_task
 
 
+def _can_go_on(task: asyncio.Task[None]) -> bool:
+    return not task.done() and not task.get_loop().is_closed()
+
+
 class WorkerRun:
     """One start of a worker, up to its stop: everything that belongs to one event loop."""
 
@@ -95,9 +100,13 @@ class WorkerRun:
         handlers: Handlers,
         hooks: Hooks,
         processes: PoolSettings | None,
+        leftovers: Leftovers,
         budget: AttemptBudget | None = None,
     ) -> None:
         self._options = options
+        self._leftovers = leftovers
+        self._slots = options.slots  # Without those that leftover handlers take.
+        self._in_threads: set[RunningAttempt] = set()
         self._budget = budget
         if budget is not None:
             budget.on_last_start.append(lambda: self.session.drain())
@@ -194,16 +203,29 @@ class WorkerRun:
             min(seconds(options.connect_timeout), FOREVER_S),
         )
         if self._children is None:
+            if count := self._leftovers.count():
+                logger.warning("%d handlers from before the last stop still take slots", count)
+                self._check_leftovers()
             self._connect()
         else:
             self._children.fill()
+
+    def _check_leftovers(self) -> None:
+        """WP-11: offers only the slots that no handler of an earlier start takes."""
+        if self._stopping is None:
+            count = self._leftovers.count()
+            self._slots = max(0, self._options.slots - count)
+            self._offer_slots()
+            self._start_waiting()
+            if count:
+                self._loop.call_later(CHECK_EVERY_S, self._check_leftovers)
 
     def _connect(self) -> None:
         self._is_connecting = True
         self.connection.start()
 
     def _offer_slots(self) -> None:
-        slots = self._options.slots if self._children is None else self._children.usable
+        slots = self._slots if self._children is None else self._children.usable
         if self._budget is not None:
             # A lease that comes back unused has still taken its tokens.
             slots = min(slots, len(self._tasks) + self._budget.left)
@@ -325,7 +347,7 @@ class WorkerRun:
         self._start_waiting()
 
     def _start_waiting(self) -> None:
-        backlog, tasks, slots = self._backlog, self._tasks, self._options.slots
+        backlog, tasks, slots = self._backlog, self._tasks, self._slots
         if self.session.is_prefetching and self._stopping is None:
             # A lease that waits for a child to start stays in the session, which gives it back.
             usable = slots if self._children is None else self._children.usable
@@ -437,11 +459,14 @@ class WorkerRun:
     ) -> Outcome:
         if run.stop is not None:  # It may have waited for a thread.
             return run.stop.failure
+        self._in_threads.add(run)
         try:
             return handler.run_blocking(attempt, run)
         except BaseException:
             self.report(run, _INTERRUPTED)  # or heartbeats would keep its lease for ever
             raise
+        finally:
+            self._in_threads.discard(run)
 
     def _take_for_thread(self) -> RunningAttempt | None:
         """Takes the next waiting lease, unless only the event loop can start it."""
@@ -572,11 +597,19 @@ class WorkerRun:
             children.kill_all()
             await self._until(lambda: children.is_empty, self._loop.time() + KILL_S)
             children.close()
+        self._note_leftovers()
         self._threads.close()
         self._fetcher.close()
         await self._hook_tasks.wait()
         self.is_stopped = True
         self._change_event.set()
+
+    def _note_leftovers(self) -> None:
+        for run in self._in_threads.copy():
+            self._leftovers.add(functools.partial(self._in_threads.__contains__, run))
+        for task in self._tasks.copy().values():
+            if task is not None:
+                self._leftovers.add(functools.partial(_can_go_on, task))
 
     async def _drain(self) -> None:
         self.session.drain()
@@ -649,3 +682,5 @@ class WorkerRun:
         if not connection.is_ended:
             connection.abandon()
             await self._until(lambda: connection.is_ended, self._loop.time() + END_S)
+        if (goodbye := connection.say_goodbye()) is not None:
+            await self._until(goodbye.is_set, self._loop.time() + 2 * END_S)

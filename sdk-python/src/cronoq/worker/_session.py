@@ -62,6 +62,7 @@ logger = SafeLogger("cronoq.worker")
 PROTOCOL_VERSION = 8
 RECEIPTS_SINCE = 4  # Older servers know no batches, receipts or resume.
 IDLE_BEATS_SINCE = 8
+LOST_REPORTS_SINCE = 8  # Older servers charge the attempts that a closed session leaves unreported.
 PROPOSED_TOKEN_BYTES = 16
 LEASE_TTL_S = 30.0  # What a server that names none means.
 BEATS_PER_TTL = 3
@@ -718,6 +719,11 @@ class WorkerSession:
             message = workers_pb2.WorkerMessage()
             message.set_slots.slots = slots
             self._write(message)
+
+    def goodbye(self, now: float) -> workers_pb2.WorkerMessage | None:
+        """WP-46: the only message of a stream that closes the session; None if that is no use."""
+        since = RECEIPTS_SINCE if self.is_settled else LOST_REPORTS_SINCE
+        return self.opening(now) if self._version >= since else None
 
     def stop_runs(self, reason: Stop) -> list[RunningAttempt]:
         """Marks every run that was not asked to stop yet, and returns them."""

@@ -32,6 +32,7 @@ from ._budget import AttemptBudget
 from ._declarations import Definition, warn_of_unstoppable
 from ._group import WorkerGroup
 from ._handlers import AnyHandler, Handler, Handlers
+from ._leftovers import Leftovers
 from ._options import RunArguments, RunOptions
 from ._run import Hooks, WorkerRun
 from .processes._loading import loader_of, stop_if_importing
@@ -150,6 +151,7 @@ class Worker:
         self._before_start: Callable[[Worker], None] | None = None
         self._processes: PoolSettings | None = None
         self._worker_run: WorkerRun | None = None
+        self._leftovers = Leftovers()
 
     def __repr__(self) -> str:
         options = self.options
@@ -243,7 +245,7 @@ class Worker:
     def _with_options(self, **options: Any) -> Worker:
         """Returns a worker that has the same handlers and hooks, and is not started."""
         other = copy.copy(self)
-        other._worker_run = None
+        other._worker_run, other._leftovers = None, Leftovers()
         other._set_options(**options)
         return other
 
@@ -286,7 +288,12 @@ class Worker:
             warn_of_unstoppable(self._handlers.definitions, self.options.pool)
             self._warn_of_skipped_hooks()
         self._worker_run = WorkerRun(
-            self.options, self._handlers, self._hooks, self._processes, self._budget
+            self.options,
+            self._handlers,
+            self._hooks,
+            self._processes,
+            self._leftovers,
+            self._budget,
         )
         self._worker_run.start(self._endpoint)
 

@@ -1,6 +1,6 @@
 //! Graceful shutdown of a worker: drain, cancel what is left, and report.
 //!
-//! Rules WP-40 … WP-44 of docs/internals/worker-protocol.md. A stop goes through its phases in
+//! Rules WP-40 … WP-46 of docs/internals/worker-protocol.md. A stop goes through its phases in
 //! order; a second one can only shorten the current phase.
 
 use std::time::Duration;
@@ -10,6 +10,7 @@ use crate::attempt::outcome::Outcome;
 use crate::attempt::running::Stop;
 use crate::clock::Moment;
 use crate::outage::{Severity, announce};
+use crate::worker::connection::ConnectionEvent;
 
 /// What a handler that was told to stop gets before its attempt is reported anyway.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -37,6 +38,7 @@ impl WorkerRun {
             Command::Abandon => {
                 self.session.stop_attempts(Stop::Stopped);
                 self.connection.abandon();
+                self.unclosed = None;
                 self.phase = Phase::Over;
             }
         }
@@ -107,6 +109,7 @@ impl WorkerRun {
                         was_registered,
                         "the worker was stopped",
                     );
+                    self.note_break();
                     self.connection.abandon();
                     Phase::Over
                 }
@@ -125,7 +128,7 @@ impl WorkerRun {
             let ended = rest.into_iter().map(|run| (run, Outcome::LeftRunning));
             self.session.report(ended.collect(), self.now());
         }
-        self.slots.abort();
+        self.leftovers.add(self.slots.abort());
     }
 
     /// WP-43, WP-44
@@ -136,11 +139,35 @@ impl WorkerRun {
             announce(Severity::Warning, format_args!("{text} tasks {tasks:?}"));
         }
         if !self.connection.is_open() {
+            if self.connection.is_active() {
+                self.note_break();
+            }
             self.connection.abandon();
             return Phase::Over; // RR-23
         }
         self.session.half_closed();
         self.connection.half_close();
         Phase::Closing(self.now() + STREAM_END)
+    }
+
+    /// WP-46: leases may follow a Register whose answer is lost.
+    pub(super) fn note_break(&mut self) {
+        if !self.session.is_registered && self.connection.has_dialed() && self.unclosed.is_none() {
+            self.unclosed.clone_from(&self.target);
+        }
+    }
+
+    /// WP-46: closes a session whose stream broke, if there is one.
+    pub(super) async fn say_goodbye(&mut self) {
+        let Some((endpoint, may_send_token)) = self.unclosed.take() else { return };
+        if self.session.wants_goodbye() {
+            self.connection.open(endpoint, may_send_token, self.session.opening(self.now()));
+            self.connection.half_close();
+            let end = async {
+                while matches!(self.connection.next().await, ConnectionEvent::Message(_)) {}
+            };
+            let _ = tokio::time::timeout(STREAM_END, end).await; // Otherwise its leases expire.
+            self.connection.abandon();
+        }
     }
 }

@@ -19,16 +19,18 @@ use crate::attempt::running::{RunningAttempt, Stop};
 use crate::clock::Moment;
 use crate::errors::{Error, ErrorKind, code_name};
 use crate::handler_error::text_of;
-use crate::outage::{CutLog, NO_ANSWER_YET, OutageLog, SLOW_CONNECT, Severity, Tracked};
+use crate::outage::{CutLog, NO_ANSWER_YET, OutageLog, SLOW_CONNECT, Severity, Tracked, announce};
 use crate::proto;
 use crate::proto::server_message::Message as FromServer;
 use crate::random::fraction;
+use crate::transport::endpoint::Endpoint;
 use crate::transport::options::ConnectOptions;
 use crate::worker::connection::{ConnectionEvent, WorkerConnection};
 use crate::worker::declarations::Declarations;
 use crate::worker::fetch::{Fetcher, batch_journals};
 use crate::worker::handlers::Handlers;
 use crate::worker::host::WorkerHost;
+use crate::worker::leftovers::Leftovers;
 use crate::worker::options::WorkerOptions;
 use crate::worker::reconnect::{Decision, Event, FATAL_CODES, ReconnectPolicy, ReconnectSettings};
 use crate::worker::run::slots::{Ended, Slots};
@@ -43,6 +45,7 @@ mod tests;
 const ENDS_MAX: usize = 1024;
 /// How long a stop waits for the hooks that are still to be called.
 const HOOKS_GRACE: Duration = Duration::from_secs(5);
+const LEFTOVERS_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// A command to a running worker.
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +103,13 @@ pub(crate) struct WorkerRun {
     declarations: Declarations,
     policy: ReconnectPolicy,
     connection: WorkerConnection,
+    /// The endpoint of the present or last stream, and whether it may get the token.
+    target: Option<(Endpoint, bool)>,
+    /// The same for a session that may be open; see `say_goodbye`.
+    unclosed: Option<(Endpoint, bool)>,
+    leftovers: Leftovers,
+    /// When they are counted again.
+    leftovers_at: Moment,
     outage: OutageLog,
     cuts: CutLog,
     /// When a connection attempt that is still unanswered is logged.
@@ -148,6 +158,10 @@ impl WorkerRun {
         Self {
             policy: ReconnectPolicy::new(settings, Box::new(fraction)),
             connection: WorkerConnection::new(connect, epoch, fetcher),
+            target: None,
+            unclosed: None,
+            leftovers: Leftovers::default(),
+            leftovers_at: Moment::MAX,
             session,
             declarations: Declarations::new(
                 &handlers.definitions,
@@ -183,7 +197,13 @@ impl WorkerRun {
     }
 
     /// Runs until the worker is stopped; returns when all is over.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(mut self, leftovers: Leftovers) {
+        self.leftovers = leftovers;
+        let count = self.count_leftovers();
+        if count > 0 {
+            let text = "handlers from before the last stop still take slots";
+            announce(Severity::Warning, format_args!("{count} {text}"));
+        }
         self.apply_policy(Event::Started);
         let mut ended = Vec::new();
         while self.phase != Phase::Over {
@@ -206,12 +226,23 @@ impl WorkerRun {
             self.advance_stop();
             self.publish();
         }
-        self.slots.abort();
+        self.leftovers.add(self.slots.abort());
+        self.say_goodbye().await;
         // The program may end once the worker has stopped, so the last hooks are waited for.
         let (last, called) = oneshot::channel::<()>();
         let _ = self.hooks.send(Box::new(move || drop(last)));
         let _ = tokio::time::timeout(HOOKS_GRACE, called).await;
         self.state.send_modify(|state| state.is_over = true);
+    }
+
+    /// WP-11: offers only the slots that no handler of an earlier start takes.
+    fn count_leftovers(&mut self) -> u32 {
+        let count = self.leftovers.count();
+        self.session.set_slots(self.options.slots.saturating_sub(count));
+        self.slots.set_leftovers(count as usize);
+        self.leftovers_at =
+            if count > 0 { self.now() + LEFTOVERS_CHECK_EVERY } else { Moment::MAX };
+        count
     }
 
     fn take_more_ends(&mut self, ended: &mut Vec<Ended>) {
@@ -233,7 +264,7 @@ impl WorkerRun {
 
     fn wake_at(&self) -> Moment {
         let tick = self.session.next_tick().min(self.slow_at.unwrap_or(Moment::MAX));
-        let tick = tick.min(self.slots.give_back_at());
+        let tick = tick.min(self.slots.give_back_at()).min(self.leftovers_at);
         match self.phase {
             Phase::Running | Phase::Over => tick,
             Phase::Draining(until)
@@ -276,6 +307,7 @@ impl WorkerRun {
             self.told_to_stop(received.stopped);
         }
         if let Some(shutdown) = received.shutdown {
+            self.unclosed = None;
             tracing::info!(reason = shutdown.reason, "server is shutting down");
         }
     }
@@ -285,6 +317,7 @@ impl WorkerRun {
         let Some(send_queue) = self.connection.send_queue() else { return };
         self.policy.decide(Event::Registered, now);
         self.declarations.registered(answer);
+        self.unclosed.clone_from(&self.target);
         let lost = self.session.registered(answer, send_queue, now);
         // The worker is ready before the hook is called.
         self.publish();
@@ -304,6 +337,13 @@ impl WorkerRun {
         let was_registered = self.session.is_registered;
         if self.connection.take_too_large() && !was_registered {
             self.declarations.exhausted();
+        }
+        // WP-46: leases may have been lost with a stream, unless the server itself ended it.
+        if matches!(event, Event::Ended { code, not_leader: false, .. } if code != tonic::Code::Ok)
+        {
+            self.note_break();
+        } else if was_registered {
+            self.unclosed = None;
         }
         // A Shutdown or a stop ends the serving before the stream.
         let was_cut = self.session.is_serving;
@@ -362,6 +402,7 @@ impl WorkerRun {
             Decision::Connect { endpoint, may_send_token, .. } => {
                 let first = self.declarations.added_to(self.session.opening(now));
                 self.slow_at = Some(now + SLOW_CONNECT);
+                self.target = Some((endpoint.clone(), may_send_token));
                 self.connection.open(endpoint, may_send_token, first);
             }
             Decision::Wait { until, .. } => self.connection.wait(until),
@@ -386,6 +427,7 @@ impl WorkerRun {
     }
 
     fn give_up(&mut self, code: tonic::Code, message: &str) {
+        self.unclosed = None;
         let code = code_name(code);
         let why = Tracked::new(message);
         tracing::error!(code, %why, "giving up");
@@ -424,6 +466,9 @@ impl WorkerRun {
         let now = self.now();
         if self.slow_at.take_if(|due| *due <= now).is_some() {
             self.outage.failed(&self.connection.endpoint(), NO_ANSWER_YET);
+        }
+        if self.leftovers_at <= now {
+            self.count_leftovers();
         }
         let expired = self.session.tick(now);
         self.told_to_stop(expired);

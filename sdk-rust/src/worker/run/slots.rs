@@ -9,7 +9,7 @@
 //! in the order that the server infers starts from.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -22,6 +22,7 @@ use crate::attempt::running::RunningAttempt;
 use crate::attempt::{Attempt, Host};
 use crate::clock::Moment;
 use crate::worker::handlers::{Handlers, Interceptor, execute};
+use crate::worker::leftovers::IN_SLOT;
 
 /// How long a prefetched lease may wait for a slot.
 const PREFETCH_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -49,7 +50,9 @@ pub(super) struct Slots {
 pub(super) struct Occupancy {
     backlog: VecDeque<Arc<RunningAttempt>>,
     /// Tasks of the handlers that run, by the serial number of their run.
-    active: HashMap<u64, AbortHandle>,
+    active: HashMap<u64, (AbortHandle, Weak<()>)>,
+    /// Slots that handlers of earlier starts take.
+    leftovers: usize,
     unknown: VecDeque<u64>,
 }
 
@@ -81,7 +84,7 @@ impl Slots {
 
     /// Starts leases in order while slots are free (WP-11, WP-101).
     fn start_waiting(self: &Arc<Self>, occupancy: &mut Occupancy) {
-        while occupancy.active.len() < self.count
+        while occupancy.active.len() + occupancy.leftovers < self.count
             && let Some(next) = occupancy.backlog.front()
         {
             if self.is_overdue(next) {
@@ -102,8 +105,11 @@ impl Slots {
             let attempt = Attempt { run: Arc::clone(&run), host: Arc::clone(&self.host) };
             let work = execute(Arc::clone(handler), attempt, Arc::clone(&self.interceptors));
             let slot = SlotGuard { slots: Arc::clone(self), run: Some(run) };
+            let in_slot = Arc::new(());
+            let handler = Arc::downgrade(&in_slot);
+            let work = IN_SLOT.scope(in_slot, work);
             let task = self.runtime.spawn(async move { slot.end(work.await) });
-            occupancy.active.insert(serial, task.abort_handle());
+            occupancy.active.insert(serial, (task.abort_handle(), handler));
         } else {
             let outcome = occupancy.unknown_kind(&run);
             self.report(run, outcome);
@@ -176,11 +182,19 @@ impl Slots {
         });
     }
 
-    /// Drops the handlers where they wait, and starts no others.
-    pub(super) fn abort(&self) {
+    /// Drops the handlers where they wait, and starts no others. Returns them, for `Leftovers`.
+    pub(super) fn abort(&self) -> Vec<Weak<()>> {
         let mut occupancy = self.lock();
         occupancy.backlog.clear();
-        occupancy.active.values().for_each(AbortHandle::abort);
+        occupancy.active.values().for_each(|(task, _)| task.abort());
+        occupancy.active.values().map(|(_, handler)| Weak::clone(handler)).collect()
+    }
+
+    /// Leaves so many slots to handlers of earlier starts, and fills the others.
+    pub(super) fn set_leftovers(self: &Arc<Self>, count: usize) {
+        let mut occupancy = self.lock();
+        occupancy.leftovers = count;
+        self.start_waiting(&mut occupancy);
     }
 }
 

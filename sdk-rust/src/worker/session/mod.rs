@@ -41,6 +41,8 @@ pub(crate) const PROTOCOL_VERSION: u32 = 8;
 pub(crate) const IDLE_BEAT_MS: u32 = 20_000;
 /// Older servers have no batches, receipts or resume.
 pub(crate) const RECEIPTS_SINCE: u32 = 4;
+/// Older servers charge the attempts that a closed session leaves unreported.
+const LOST_REPORTS_SINCE: u32 = 8;
 /// What a server that names none means.
 pub(crate) const LEASE_TTL_DEFAULT: Duration = Duration::from_secs(30);
 pub(crate) const REPORTS_PER_MESSAGE_MAX: usize = 500;
@@ -134,6 +136,9 @@ pub(crate) struct Session {
     has_named: bool,
     confirmed_at: Moment,
     opened_at: Moment,
+    slots: u32,
+    /// What its last Register offered.
+    opening_slots: u32,
     is_draining: bool,
     has_progress: bool,
     has_columns: bool,
@@ -147,6 +152,8 @@ impl Session {
     pub(crate) fn new(register: proto::Register, max_message_bytes: usize) -> Self {
         Self {
             shared: Arc::default(),
+            slots: register.slots,
+            opening_slots: register.slots,
             register,
             send_queue: None,
             token: Bytes::new(),
@@ -193,10 +200,11 @@ impl Session {
     /// The first message of a new stream (WP-01, WP-30).
     pub(crate) fn opening(&mut self, now: Moment) -> proto::WorkerMessage {
         let mut register = self.register.clone();
-        if self.is_draining {
+        if self.slots < register.slots {
             // The server would fill the slots before a SetSlots could correct them.
-            register.max_slots = std::mem::take(&mut register.slots);
+            register.max_slots = std::mem::replace(&mut register.slots, self.slots);
         }
+        self.opening_slots = self.slots;
         self.openings += 1;
         if let Some(session_token) = self.proposed_token.clone() {
             register.proposal =
@@ -264,8 +272,8 @@ impl Session {
         self.write_feeds(self.shared.feeds().connected(answer.feeds));
         self.resend_progress(&answer.adopted, now);
         self.send_again(answer.reports_seen);
-        if self.is_draining {
-            self.put_no_slots(); // WP-40
+        if self.is_draining || self.slots != self.opening_slots {
+            self.put_slots(); // WP-40
         }
         lost
     }
@@ -653,12 +661,26 @@ impl Session {
             self.is_draining = true;
             self.shared.limits().is_stopping = true;
             self.is_serving = false;
-            self.put_no_slots();
+            self.slots = 0;
+            self.put_slots();
         }
     }
 
-    fn put_no_slots(&self) {
-        self.write(worker_message(FromWorker::SetSlots(proto::SetSlots { slots: 0 })));
+    /// Changes how many attempts the server may send at once.
+    pub(crate) fn set_slots(&mut self, slots: u32) {
+        if slots != self.slots && !self.is_draining {
+            self.slots = slots;
+            self.put_slots();
+        }
+    }
+
+    fn put_slots(&self) {
+        self.write(worker_message(FromWorker::SetSlots(proto::SetSlots { slots: self.slots })));
+    }
+
+    /// WP-46: whether closing the session is better than letting its leases expire.
+    pub(crate) fn wants_goodbye(&self) -> bool {
+        self.version >= if self.is_settled() { RECEIPTS_SINCE } else { LOST_REPORTS_SINCE }
     }
 
     /// Marks every run that was not told to stop yet, and returns them.

@@ -880,3 +880,32 @@ async fn a_current_server_gets_the_marks_of_a_declared_schedule() {
         );
     }
 }
+
+/// A blocking handler outlives its task, and keeps its slot in the next start (WP-11).
+#[tokio::test]
+async fn a_leftover_handler_keeps_its_slot() {
+    let mut server = ScriptedServer::start().await;
+    let options = WorkerOptions { drain_timeout: Duration::ZERO, ..options(&server) };
+    let mut worker = Worker::new(options).unwrap();
+    let (began, mut starts) = mpsc::unbounded_channel();
+    let handler = move |_: Attempt, (): ()| {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        began.send(release).unwrap();
+        Ok::<_, HandlerError>(released.recv().is_ok())
+    };
+    worker.handler_blocking("echo", handler).unwrap();
+    worker.start().unwrap();
+    let first = server.stream().await;
+    first.accept();
+    first.lease([lease_of(1)]);
+    let release = soon(starts.recv()).await;
+    stopped(&worker, first).await;
+    worker.start().unwrap();
+    let mut second = server.stream().await;
+    assert_eq!((second.register.slots, second.register.max_slots), (3, 4));
+    second.accept();
+    drop(release);
+    let offer = second.next_but_beats().await;
+    assert!(matches!(offer, Some(FromWorker::SetSlots(it)) if it.slots == 4), "{offer:?}");
+    stopped(&worker, second).await;
+}
