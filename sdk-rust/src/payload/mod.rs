@@ -18,6 +18,7 @@ mod losses;
 mod lossless;
 mod marks;
 mod msgpack;
+mod named_bytes;
 mod node_buffers;
 mod number_keys;
 mod offsets;
@@ -32,6 +33,7 @@ mod trials;
 mod watched;
 
 use std::any::{Any, TypeId, type_name};
+use std::cell::Cell;
 use std::fmt;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -43,6 +45,7 @@ use crate::enums::TaskStatus;
 use crate::errors::{Error, ErrorKind, Result};
 use crate::payload::lossless::{Format, Lossless, Writing};
 use crate::payload::marks::Marks;
+use crate::payload::named_bytes::NotingBytes;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::PAYLOAD_NAME;
 use crate::payload::reading::{Reading, Syntax};
@@ -457,19 +460,59 @@ pub(crate) fn media_of(content_type: &str) -> String {
 
 /// Encodes a value; a `Vec<u8>` stays bytes.
 pub(crate) fn encode<T: Serialize + 'static>(codec: &dyn Codec, value: &T) -> Result<Encoded> {
+    encode_any(codec, value, |typed| typed.encode_whole(codec))
+}
+
+/// [`encode`] for a value that only Rust reads back, as the same type.
+pub(crate) fn encode_step_result<T: Serialize + 'static>(
+    codec: &dyn Codec,
+    value: &T,
+) -> Result<Encoded> {
+    encode_any(codec, value, |typed| codec.encode(Value::Typed(typed)))
+}
+
+fn encode_any<T: Serialize + 'static>(
+    codec: &dyn Codec,
+    value: &T,
+    encode_typed: impl Fn(&dyn Whole) -> Result<Encoded>,
+) -> Result<Encoded> {
     let any: &dyn Any = value;
     let encoded = if let Some(bytes) = any.downcast_ref::<Vec<u8>>() {
         codec.encode(Value::Bytes(bytes))?
     } else if let Some(payload) = any.downcast_ref::<Payload>() {
-        payload.encode(codec)?.map_or_else(|| codec.encode(Value::Typed(&())), Ok)?
+        match &payload.0 {
+            Content::Nothing | Content::Absent(..) => encode_typed(&())?,
+            Content::Bytes(bytes) => codec.encode(Value::Bytes(bytes))?,
+            Content::Value(value) => encode_typed(value.as_ref())?,
+        }
     } else {
-        codec.encode(Value::Typed(value))?
+        encode_typed(value)?
     };
     if encoded.content_type.is_ascii() {
         Ok(encoded)
     } else {
         // One bad report would take the whole message with it.
         Err(payload_error("the codec's content type is not ASCII"))
+    }
+}
+
+/// A value that is a whole payload, output or chunk.
+pub(crate) trait Whole: erased_serde::Serialize {
+    fn encode_whole(&self, codec: &dyn Codec) -> Result<Encoded>;
+}
+
+impl<T: Serialize + 'static> Whole for T {
+    fn encode_whole(&self, codec: &dyn Codec) -> Result<Encoded> {
+        let is_bytes = Cell::new(false);
+        let encoded = codec.encode(Value::Typed(&NotingBytes(self, &is_bytes)))?;
+        // A `Payload` that was read passes its value on, and another codec may send bytes as such.
+        if is_bytes.get()
+            && TypeId::of::<T>() != TypeId::of::<rmpv::Value>()
+            && [JSON_TYPE, MSGPACK_TYPE].contains(&media_of(&encoded.content_type).as_str())
+        {
+            named_bytes::warn(type_name::<T>());
+        }
+        Ok(encoded)
     }
 }
 
@@ -536,7 +579,7 @@ pub(crate) enum Content {
     #[cfg_attr(not(feature = "testing"), allow(dead_code))]
     Absent(TaskStatus, Option<Box<crate::proto::FailureInfo>>),
     Bytes(Vec<u8>),
-    Value(Arc<dyn erased_serde::Serialize + Send + Sync>),
+    Value(Arc<dyn Whole + Send + Sync>),
 }
 
 impl Payload {
@@ -579,7 +622,7 @@ impl Payload {
         match &self.0 {
             Content::Nothing | Content::Absent(..) => Ok(None),
             Content::Bytes(bytes) => codec.encode(Value::Bytes(bytes)).map(Some),
-            Content::Value(value) => codec.encode(Value::Typed(value.as_ref())).map(Some),
+            Content::Value(value) => value.as_ref().encode_whole(codec).map(Some),
         }
     }
 }
@@ -642,6 +685,8 @@ impl fmt::Debug for Payload {
 mod hidden_bytes_tests;
 #[cfg(test)]
 mod losses_tests;
+#[cfg(test)]
+mod named_bytes_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl StepScripts {
 
     pub(super) fn next(&self, name: &str, codec: &dyn Codec) -> Option<Returned> {
         let result = self.scripts().next(name)?;
-        Some(result.map(|value| payload::encode(codec, &value)).map_err(HandlerError))
+        Some(result.map(|value| payload::encode_step_result(codec, &value)).map_err(HandlerError))
     }
 }
 
