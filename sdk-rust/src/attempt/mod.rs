@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::attempt::running::RunningAttempt;
 use crate::enums::{Numbered, Priority, TaskStatus};
@@ -49,6 +49,10 @@ pub(crate) trait Host: Send + Sync {
     fn live_room<'a>(&'a self, run: &'a RunningAttempt) -> BoxFuture<'a, ()>;
     /// For tests: the handler has called this step, which may never begin.
     fn note_step_called(&self, _name: &str) {}
+    /// For tests: a blocking step with this timeout begins, and lasts until the result is dropped.
+    fn pace_clock(&self, _timeout: Duration) -> Option<DropGuard> {
+        None
+    }
     /// For tests: what a step returns instead of calling its function.
     fn replace_step(&self, _name: &str) -> Option<Returned> {
         None

@@ -10,6 +10,7 @@ pub(crate) mod error;
 mod key;
 mod ledger;
 mod running_steps;
+mod waves;
 
 use std::collections::HashSet;
 use std::future::poll_fn;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 use prost::Message as _;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::handler_error::{Ending, HandlerError};
@@ -30,6 +32,7 @@ use crate::journal::error::JournalError;
 use crate::journal::key::{Key, Namespace};
 use crate::journal::ledger::Ledger;
 use crate::journal::running_steps::{Probe, RunningSteps};
+use crate::journal::waves::Waves;
 use crate::payload::Encoded;
 use crate::proto::Need;
 use crate::proto::journal_wait::What;
@@ -100,6 +103,8 @@ pub(crate) struct Journal {
     closed: CancellationToken,
     /// Notified when the last running step ends.
     pub(crate) became_idle: Notify,
+    /// Notified when a stopping worker lets a held step run.
+    pub(crate) wave_began: Notify,
 }
 
 #[derive(Default)]
@@ -108,6 +113,7 @@ struct State {
     entries: Entries,
     used: HashSet<Key>,
     running: RunningSteps,
+    waves: Waves,
     verdict: Option<Ending>,
     /// A step was dropped unfinished. This becomes the verdict unless the handler fails by itself.
     dropped: Option<Ending>,
@@ -123,6 +129,8 @@ struct State {
     deliveries: u64,
     /// Those of them that end the attempt.
     refusals: u64,
+    /// When the last recorded failure was let through to its caller.
+    failed_at: Option<Instant>,
     /// They outnumber the rows that a journal may have, so the handler may never return.
     is_looping: bool,
     /// The verdict refuses a wait beside a step, and the handler has not received it yet.
@@ -249,6 +257,8 @@ pub(crate) struct NewStep {
     /// Receipts that the attempt had when the step began.
     pub(crate) receipts: u32,
     pub(crate) failed_tries: u32,
+    /// The time of the last failure, if the step is in a task that the handler may abort for it.
+    pub(crate) follows_failure_at: Option<Instant>,
 }
 
 impl Journal {
@@ -336,7 +346,7 @@ impl Journal {
             "step {name:?} was dropped before it ended, as by select! or a timeout around it; to \
              limit its time, use the step timeout (Step::timeout). try_join_all and buffered can \
              also drop steps, after another branch has failed; use join_all or collect, and check \
-             the results afterwards"
+             the results afterwards. Likewise, drain a JoinSet before you drop it"
         );
         let (mut state, ending) = (self.state(), HandlerError::retryable(message).0);
         // Tokio drops an aborted task later, so the handler may have ended the step before its wait.
@@ -382,6 +392,16 @@ impl Journal {
 
     pub(crate) fn deliveries(&self) -> u64 {
         self.state().deliveries
+    }
+
+    /// Whether an error may reach its caller. Under one lock, so that each step either holds a
+    /// recorded failure back or knows that it follows one.
+    pub(crate) fn lets_through(&self, error: &JournalError) -> bool {
+        let mut state = self.state();
+        if state.running.is_empty() && error.is_recorded() {
+            state.failed_at = Some(Instant::now());
+        }
+        state.running.is_empty()
     }
 
     pub(crate) fn note_delivery(&self) {
@@ -430,7 +450,9 @@ impl Journal {
         }
         state.entries.changes.note_begun(call.name);
         let receipts = self.ledger().begin_step(call.name);
-        Ok(Begun::New(NewStep { durable: state.running.begin(call.name), receipts, failed_tries }))
+        let follows_failure_at = state.failed_at.filter(|_| state.running.is_other_than_handler());
+        let durable = state.running.begin(call.name);
+        Ok(Begun::New(NewStep { durable, receipts, failed_tries, follows_failure_at }))
     }
 
     /// Whether a test driver holds this step, to replay the handler once the others have ended.
@@ -449,6 +471,17 @@ impl Journal {
             && state.verdict.is_none()
             && attempt.limits().is_stopping
             && attempt.enclosing_step().is_none()
+    }
+
+    /// See [`Waves::open`].
+    pub(crate) fn open_wave(&self, waker: &Waker) {
+        self.state().waves.open(waker);
+        self.wave_began.notify_waiters();
+    }
+
+    /// See [`Waves::admit`].
+    pub(crate) fn joins_wave(&self, waker: &Waker) -> bool {
+        self.state().waves.admit(waker)
     }
 
     /// Returns when the running steps have ended, or have taken too long.
@@ -474,7 +507,17 @@ impl Journal {
         self.state().running.confirm(&record.name);
     }
 
+    /// Takes back a step whose function was not called, unless a wait was refused because of it.
+    pub(crate) fn withdraw_step(&self, name: &str) -> bool {
+        let mut state = self.state();
+        if !state.is_refusing_wait {
+            state.running.end(name);
+        }
+        !state.is_refusing_wait
+    }
+
     pub(crate) fn end_step(&self, name: &str) {
+        self.state().waves.close();
         self.state().running.end(name);
         if self.is_idle() {
             self.became_idle.notify_waiters();

@@ -3,10 +3,13 @@
 //! `try_join!` and `?` drop the other branches at the first error. So an error waits until no step
 //! is running, and no step is dropped between its effect and its record.
 
+use std::future::poll_fn;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::Instant;
 
 use crate::attempt::Attempt;
 use crate::attempt::running::RunningAttempt;
@@ -20,6 +23,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const STOP_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Lets tasks on other threads begin their steps, which the handler would abort at the error.
 const SIBLING_GRACE: Duration = Duration::from_millis(2);
+/// Lets a failure get from its task to a handler on another thread, and that abort the other tasks.
+const ABORT_GRACE: Duration = Duration::from_millis(5);
 /// A sibling could loop until it learns of the error.
 const GRACE_ROUNDS_MAX: u32 = 16;
 /// Ten minutes. Only time tells a slow reader of a stream of steps from one that has stopped.
@@ -73,21 +78,21 @@ impl<'a> Held<'a> {
     /// On another thread, a sibling may be between two steps, or not have begun its first.
     async fn await_siblings(&mut self) {
         let run = &self.attempt.run;
-        let has_parallel_siblings = self.step.is_some()
-            && run.journal().is_called_from_spawned_task()
-            && Handle::current().runtime_flavor() != RuntimeFlavor::CurrentThread;
-        for _ in 0..GRACE_ROUNDS_MAX {
-            if has_parallel_siblings {
+        let has_parallel_siblings =
+            self.step.is_some() && run.journal().is_called_from_spawned_task() && has_threads();
+        let mut graces = if has_parallel_siblings { GRACE_ROUNDS_MAX } else { 0 };
+        loop {
+            if graces > 0 {
+                graces -= 1;
                 tokio::time::sleep(SIBLING_GRACE).await;
             }
-            if run.journal().is_idle() {
+            if run.journal().lets_through(&self.error) {
                 return;
             }
             if let Some((_, is_delayed)) = &mut self.step {
                 *is_delayed = true;
             }
-            until_idle(run, 1).await;
-            if !(has_parallel_siblings && run.journal().is_idle()) {
+            if !until_idle(run, 1).await {
                 return;
             }
         }
@@ -144,14 +149,31 @@ impl Drop for Held<'_> {
     }
 }
 
-/// Waits until no step is running, or until nothing has polled them for so many probes. Steps that
-/// another task holds always get [`PATIENT_PROBES`], since the caller need not be what keeps it busy.
-async fn until_idle(run: &RunningAttempt, probes: u32) {
+/// Delays the function of a spawned task's step after a failure. A handler that drops its `JoinSet`
+/// at that failure then aborts the task before the step has had an effect.
+pub(crate) async fn give_way(failed_at: Instant) {
+    if has_threads() && failed_at.elapsed() < ABORT_GRACE {
+        tokio::time::sleep_until(failed_at + ABORT_GRACE).await;
+    }
+    // Also long afterwards: a task that was aborted in the middle of a poll ends only at an await.
+    // Twice, since on one thread the failed task may need a turn before the handler's.
+    tokio::task::yield_now().await;
+    tokio::task::yield_now().await;
+}
+
+fn has_threads() -> bool {
+    Handle::try_current().is_ok_and(|it| it.runtime_flavor() != RuntimeFlavor::CurrentThread)
+}
+
+/// Waits until no step is running, or returns false once nothing has polled them for so many probes.
+/// Steps that another task holds always get [`PATIENT_PROBES`], since the caller need not be what
+/// keeps it busy.
+async fn until_idle(run: &RunningAttempt, probes: u32) -> bool {
     let (journal, mut earlier, mut unanswered) = (run.journal(), None, 0);
     loop {
         let idle = journal.became_idle.notified();
         if journal.is_idle() {
-            return;
+            return true;
         }
         if tokio::time::timeout(PROBE_INTERVAL, idle).await.is_err() {
             let probe = journal.probe_steps();
@@ -160,7 +182,7 @@ async fn until_idle(run: &RunningAttempt, probes: u32) {
                 Some((now, then)) if now.has_same_polls(then) => {
                     unanswered += u32::from(now.has_had_turn_since(then));
                     if unanswered >= if now.is_of_own_task() { probes } else { PATIENT_PROBES } {
-                        return;
+                        return false;
                     }
                     if unanswered == WARNING_PROBES {
                         tracing::warn!(
@@ -179,7 +201,8 @@ async fn until_idle(run: &RunningAttempt, probes: u32) {
 /// cannot end before it does.
 ///
 /// Example: a loop saves each page of a `buffered` stream of fetch steps. Nothing polls the stream
-/// during the loop's body, so the `save` steps run, while the stream's next fetch is held.
+/// during the loop's body, so the `save` steps run, while the stream's next fetch is held. The bodies
+/// of several such loops run together, in waves.
 pub(crate) async fn hold_for_stop(run: &RunningAttempt) {
     let held = HeldStep(run.journal());
     run.cancelled.run_until_cancelled(until_idle_or_unpolled(run)).await;
@@ -189,17 +212,27 @@ pub(crate) async fn hold_for_stop(run: &RunningAttempt) {
 /// Unlike [`until_idle`], it does not ask who holds the steps, since a mistake drops none.
 async fn until_idle_or_unpolled(run: &RunningAttempt) {
     let (journal, mut earlier) = (run.journal(), None);
+    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
     loop {
-        let idle = journal.became_idle.notified();
+        let (idle, wave) = (journal.became_idle.notified(), journal.wave_began.notified());
         if journal.is_idle() {
             return;
         }
-        if tokio::time::timeout(STOP_PROBE_INTERVAL, idle).await.is_err() {
-            let polls = journal.wake_steps();
-            if polls.is_some() && polls == earlier {
-                return;
+        tokio::select! {
+            biased;
+            () = idle => {}
+            () = wave => {
+                if journal.joins_wave(&waker) {
+                    return;
+                }
             }
-            earlier = polls;
+            () = tokio::time::sleep(STOP_PROBE_INTERVAL) => {
+                let polls = journal.wake_steps();
+                if polls.is_some() && polls == earlier {
+                    return journal.open_wave(&waker);
+                }
+                earlier = polls;
+            }
         }
     }
 }

@@ -8,3 +8,6 @@ pub(crate) mod run;
 pub(crate) mod spans;
 mod step;
 pub(crate) mod waits;
+
+#[cfg(test)]
+mod stop_tests;

@@ -20,6 +20,7 @@ use crate::journal::error::JournalError;
 use crate::journal::{NewStep, WORKFLOWS_SINCE};
 use crate::payload::{self, Encoded};
 use crate::proto;
+use crate::steps::delivery::give_way;
 use crate::steps::options::Step;
 use crate::transport::convert::write_retry;
 
@@ -30,22 +31,28 @@ pub(crate) struct StepRun<'a> {
     began_at: Instant,
     /// The token that the step's timeout cancels, and the task that does so.
     timer: Option<(CancellationToken, AbortHandle)>,
+    /// It waits for the handler's answer to a failure, and its function has not been called.
+    is_giving_way: bool,
     has_ended: bool,
 }
 
 impl<'a> StepRun<'a> {
     pub(crate) fn new(attempt: &'a Attempt, step: &'a Step, begun: NewStep) -> Self {
+        let began_at = Instant::now();
+        Self { attempt, step, begun, began_at, timer: None, is_giving_way: false, has_ended: false }
+    }
+
+    fn start_timer(&mut self) {
         // A task of its own, since the function may block its thread.
-        let timer = step.timeout.map(|limit| {
-            let token = attempt.run.cancelled.child_token();
+        self.timer = self.step.timeout.map(|limit| {
+            let token = self.attempt.run.cancelled.child_token();
             let timed_out = token.clone();
-            let task = attempt.host.runtime().spawn(async move {
+            let task = self.attempt.host.runtime().spawn(async move {
                 tokio::time::sleep(limit).await;
                 timed_out.cancel();
             });
             (token, task.abort_handle())
         });
-        Self { attempt, step, begun, began_at: Instant::now(), timer, has_ended: false }
     }
 
     pub(crate) async fn call<T, Fut>(
@@ -56,6 +63,12 @@ impl<'a> StepRun<'a> {
         T: Serialize + DeserializeOwned + 'static,
         Fut: Future<Output = Result<T, HandlerError>>,
     {
+        if let Some(failed_at) = self.begun.follows_failure_at {
+            self.is_giving_way = true;
+            self.tracked(give_way(failed_at)).await;
+            (self.is_giving_way, self.began_at) = (false, Instant::now());
+        }
+        self.start_timer();
         let result = self
             .tracked(async {
                 if let Some(returned) = self.attempt.host.replace_step(&self.step.name) {
@@ -80,6 +93,8 @@ impl<'a> StepRun<'a> {
         mut self,
         function: impl FnOnce() -> Result<T, HandlerError>,
     ) -> Result<T, JournalError> {
+        let _pace = self.step.timeout.and_then(|limit| self.attempt.host.pace_clock(limit));
+        self.start_timer();
         let work = || unpanicked(catch_unwind(AssertUnwindSafe(function)));
         #[cfg(feature = "otel")]
         let work = || crate::steps::spans::step_blocking(self.attempt, &self.step.name, work);
@@ -139,7 +154,7 @@ impl<'a> StepRun<'a> {
     }
 
     fn encode<T: Serialize + 'static>(&self, result: Result<T, HandlerError>) -> Returned {
-        result.map(|value| payload::encode(self.attempt.host.codec(), &value))
+        result.map(|value| payload::encode_step_result(self.attempt.host.codec(), &value))
     }
 
     async fn finish<T: DeserializeOwned + 'static>(
@@ -261,7 +276,9 @@ impl Drop for StepRun<'_> {
         if let Some((_, task)) = &self.timer {
             task.abort();
         }
-        if !self.has_ended {
+        // A step that gave way has had no effect, so the handler may go on without it.
+        let is_withdrawn = self.is_giving_way && run.journal().withdraw_step(&self.step.name);
+        if !(self.has_ended || is_withdrawn) {
             run.journal().note_dropped(&self.step.name);
         }
         run.journal().end_step(&self.step.name);

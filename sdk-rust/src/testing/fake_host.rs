@@ -8,6 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio_util::sync::DropGuard;
 
 use crate::attempt::outcome::Outcome;
 use crate::attempt::running::{RunningAttempt, Stop};
@@ -19,6 +20,7 @@ use crate::options::MESSAGE_ROOM;
 use crate::payload::{Codec, Content, Payload};
 use crate::proto;
 use crate::testing::fake_attempt::FakeAttempt;
+use crate::testing::paused_clock::pace;
 use crate::testing::task_script::StepScripts;
 use crate::transport::convert::{missing, read_progress};
 use crate::worker::handlers::{Handler, execute};
@@ -165,6 +167,10 @@ impl Host for FakeHost {
         if let Some(driven) = &self.driven {
             driven.steps.note_called(name);
         }
+    }
+
+    fn pace_clock(&self, timeout: Duration) -> Option<DropGuard> {
+        Some(pace(&self.runtime(), timeout))
     }
 
     fn replace_step(&self, name: &str) -> Option<Returned> {

@@ -31,6 +31,7 @@ mod fake_attempt;
 mod fake_host;
 mod fake_journal;
 mod handler_outcome;
+mod paused_clock;
 mod server;
 mod subtask_options;
 mod task_driver;

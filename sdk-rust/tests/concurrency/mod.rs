@@ -8,7 +8,7 @@ use anyhow::Context;
 use cronoq::testing::{
     FakeAttempt, FakeJournal, HandlerOutcome, run_handler, run_handler_blocking,
 };
-use cronoq::{Attempt, HandlerError, JournalError};
+use cronoq::{Attempt, HandlerError, JournalError, Step};
 use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesOrdered, StreamExt};
@@ -440,6 +440,113 @@ async fn a_join_set_may_stop_at_the_first_of_two_failures() {
         .await;
         assert_eq!(outcome.failure, None);
     }
+}
+
+/// The sibling learns of the failure before the handler does, so it calls its step just before the abort.
+async fn drop_a_join_set_at_a_failure(
+    attempt: Attempt,
+    drains: bool,
+) -> Result<bool, HandlerError> {
+    let (mut set, has_run) = (JoinSet::new(), std::sync::Arc::new(std::sync::OnceLock::new()));
+    let (failed, has_failed) = tokio::sync::oneshot::channel();
+    let (called, was_called) = tokio::sync::oneshot::channel();
+    let (first, second, ran) = (attempt.clone(), attempt.clone(), has_run.clone());
+    set.spawn(async move {
+        let result = declined(&first).await;
+        failed.send(()).unwrap();
+        was_called.await.unwrap();
+        result
+    });
+    set.spawn(async move {
+        has_failed.await.unwrap();
+        let work = async move || {
+            ran.set(()).unwrap();
+            sleep(SECOND).await;
+            Ok(())
+        };
+        tokio::join!(second.step("next", work), async { called.send(()).unwrap() }).0
+    });
+    assert!(set.join_next().await.unwrap()?.is_err());
+    if drains {
+        set.join_next().await.unwrap()??;
+    }
+    drop(set);
+    attempt.step("fallback", async || Ok(())).await?;
+    Ok(has_run.get().is_some())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_join_set_that_is_dropped_at_a_failure_cuts_off_no_function() {
+    for (drains, steps) in [(false, &["bad", "fallback"][..]), (true, &["bad", "next", "fallback"])]
+    {
+        let fake = FakeAttempt::with_payload(drains);
+        let outcome = run_handler(drop_a_join_set_at_a_failure, fake).await.unwrap();
+        assert_eq!(outcome.failure, None);
+        assert_eq!(outcome.steps, steps);
+        assert_eq!(outcome.value::<bool>().unwrap(), drains);
+    }
+}
+
+/// Tokio drops the aborted task only after the wait was refused for its step.
+#[tokio::test(start_paused = true)]
+async fn a_wait_after_a_step_that_gave_way_fails_only_the_attempt() {
+    let outcome = run(|attempt| async move {
+        declined(&attempt).await.unwrap_err();
+        let (mut set, other) = (JoinSet::new(), attempt.clone());
+        let (called, was_called) = tokio::sync::oneshot::channel();
+        set.spawn(async move { tokio::join!(slow(&other, "slow"), async { called.send(()) }) });
+        was_called.await?;
+        drop(set);
+        Ok(attempt.sleep("nap", SECOND).await?)
+    })
+    .await;
+    assert!(!outcome.is_permanent && outcome.failure.unwrap().contains("drain a JoinSet"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_that_a_join_set_aborts_fails_the_attempt_and_names_the_remedy() {
+    let outcome = run(|attempt| async move {
+        let (mut set, other) = (JoinSet::new(), attempt.clone());
+        declined(&attempt).await.unwrap_err();
+        set.spawn(async move { slow(&other, "slow").await });
+        sleep(SECOND).await;
+        Ok(())
+    })
+    .await;
+    assert!(!outcome.is_permanent && outcome.failure.unwrap().contains("drain a JoinSet"));
+}
+
+/// Returns whether the step's timeout passed before this much real time.
+fn times_out(attempt: &Attempt, patience: Duration) -> Result<bool, JournalError> {
+    let (step, began) = (Step::new("work").timeout(3600 * SECOND), std::time::Instant::now());
+    attempt.step_with_blocking(step, || {
+        let token = attempt.cancellation_token();
+        while !token.is_cancelled() && began.elapsed() < patience {
+            std::thread::yield_now();
+        }
+        Ok(token.is_cancelled())
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_clock_times_out_only_a_blocking_step_that_does_not_end() {
+    for (patience, expected) in [(SECOND / 50, false), (60 * SECOND, true)] {
+        let handler = |attempt: Attempt, patience| times_out(&attempt, patience);
+        let outcome = run_handler_blocking(handler, FakeAttempt::with_payload(patience)).await;
+        assert_eq!(outcome.unwrap().value::<bool>().unwrap(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_step_may_wait_for_a_paused_clock() {
+    let handler = |attempt: Attempt, (): ()| {
+        let step = Step::new("work").timeout(3600 * SECOND);
+        attempt.step_with_blocking(step, || {
+            Ok([attempt.wait_cancelled(60 * SECOND), attempt.wait_cancelled(7200 * SECOND)])
+        })
+    };
+    let outcome = run_handler_blocking(handler, FakeAttempt::default()).await;
+    assert_eq!(outcome.unwrap().value::<[bool; 2]>().unwrap(), [false, true]);
 }
 
 /// A step in the middle of a poll makes no further polls, but is not stalled.
