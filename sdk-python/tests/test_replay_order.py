@@ -584,7 +584,7 @@ async def test_a_held_loser_gets_its_turns_back_in_its_next_step(turns, ends):
     assert outcome.value() if ends else "'new' was cancelled" in outcome.failure
 
 
-@pytest.mark.parametrize("journal", ["a", "ab", "ba", "abc", "bac"])
+@pytest.mark.parametrize("journal", ["a", "ab", ["b", "a"], "abc", "bac"])
 async def test_a_loser_that_only_began_because_the_winner_was_held_begins_no_step(journal):
     """An undelayed winner cancels it before its first turn, so a retry of the race succeeds."""
     begun = []

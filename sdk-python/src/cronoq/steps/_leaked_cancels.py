@@ -17,7 +17,7 @@ from typing import Any
 # Neither version gets further changes, so the private attribute below is stable.
 _GROUPS_LEAK = sys.version_info < (3, 13)
 _GROUP_EXIT = asyncio.TaskGroup.__aexit__.__code__
-_OPAQUE_AWAITABLES = ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper")
+_OPAQUE_AWAITABLES = ("async_generator_", "coroutine_wrapper")  # How their types' names begin.
 
 
 def without_leaks(awaitable: Awaitable[Any]) -> Awaitable[Any]:
@@ -60,7 +60,7 @@ def _waiting_group(link: Any) -> Any:
             link = link.cr_await
         elif isinstance(link, types.AsyncGeneratorType):
             link = link.ag_await
-        elif type(link).__name__ in _OPAQUE_AWAITABLES:
+        elif type(link).__name__.startswith(_OPAQUE_AWAITABLES):
             link = gc.get_referents(link)[0]  # It has no attribute for what it runs.
         else:
             link = getattr(link, "gi_yieldfrom", None)
