@@ -164,6 +164,7 @@ async def test_session(tmp_path):
         complete = {"complete": {"lease": number}}
         receipt = await exchange({"reports": {"number": 1, "reports": [complete]}})
         assert all([registered.pop("worker_id"), registered.pop("session_token")])
+        registered.pop("announce_above_bytes", None)  # only scenarios that test WP-29 set it
         assert lease.pop("task_id")
         return registered, lease, beat, receipt
 
