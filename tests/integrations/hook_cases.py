@@ -13,8 +13,9 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks
 from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.toolsets import FunctionToolset, WrapperToolset
 
-from cronoq import Attempt, TaskStatus
+from cronoq import Attempt, Permanent, TaskStatus
 from cronoq.pydantic_ai import CronoqDurability, _foreign
 from cronoq.testing import run_task
 from cronoq.testing._simulated_task import SimulatedTask
@@ -145,6 +146,21 @@ def test_a_refusal_outlasts_an_unfinished_turn(needs_approval):
     assert (shop.paid, run.value()) == (0, ["over budget", "shipped"])
 
 
+def test_no_entry_follows_a_permanent_failure_beside_a_refusal():
+    """A redrive would keep that failure, as one that the handler has acted on."""
+    shop = Shop("pay", "ship")
+
+    async def ship() -> str:
+        await asyncio.sleep(0.01)
+        raise Permanent("no carrier")
+
+    refusing = guard(shop, "before_tool_execute", ToolFailed("over budget"))
+    agent = shop.agent(refusing, tools=[shop.pay, ship])
+    run = shop.run(lambda: agent.run("go"))
+    assert "no carrier" in run.message
+    assert not [name for name in run.steps if "calls.outcomes" in name]
+
+
 def test_a_hidden_tool_stays_refused():
     shop = Shop("pay", outages=1)
 
@@ -164,6 +180,21 @@ def test_a_call_keeps_waiting_for_the_approval_that_a_hook_asked_for(point, dura
     agent = shop.agent(guard(shop, point, ApprovalRequired()), tools=tools)
     run = shop.run(lambda: agent.run("go"), signals={"a/1/pay/approval": False})
     assert (shop.paid, run.value()) == (0, ["The tool call was denied."])
+
+
+@pytest.mark.parametrize("refusal", [ToolFailed, ModelRetry])
+def test_the_refusal_of_a_wrapping_toolset_is_repeated(refusal):
+    shop = Shop("pay")
+
+    class Guard(WrapperToolset):
+        async def call_tool(self, *args, **options):
+            if shop.is_first:
+                raise refusal("over budget")
+            return await super().call_tool(*args, **options)
+
+    agent = shop.agent(tools=[], toolsets=[Guard(FunctionToolset([shop.pay], id="shop"))])
+    assert shop.run(lambda: agent.run("go")).value() == ["over budget"]
+    assert shop.paid == 0
 
 
 def test_a_denial_by_a_capability_is_repeated():

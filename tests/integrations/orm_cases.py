@@ -278,10 +278,23 @@ def expression(session, row):
 
 RENAME = sqlalchemy.update(Ticket).values(status="renamed")
 BULK = [{"id": 1, "status": "renamed"}]
+
+
+def with_temporary_table(session, _):
+    """Uses a table of its own for a calculation."""
+    for statement in (
+        "create temp table Scratch (id int)",
+        'insert into "scratch"(id) select id from ticket',
+        "drop table scratch",
+    ):
+        session.execute(sqlalchemy.text(statement))
+
+
 WRITES = {
     "expression": expression,
     "update": lambda session, _: session.execute(RENAME),
     "text": lambda session, _: session.execute(sqlalchemy.text("/* all */ delete from ticket")),
+    "returning": lambda session, _: session.execute(RENAME.returning(Ticket.id)).all(),
     "bulk": lambda session, _: session.bulk_update_mappings(Ticket, BULK),
     "add": lambda session, _: session.add(Ticket(status="new")),
     "flushed add": lambda session, _: (session.add(Ticket(status="new")), session.flush()),
@@ -293,6 +306,8 @@ HARMLESS = {
     "committed": lambda session, _: (session.execute(RENAME), session.commit()),
     "rolled back": lambda session, _: (session.execute(RENAME), session.rollback()),
     "undone": undone,
+    "temporary table": with_temporary_table,
+    "no row": lambda session, _: session.execute(RENAME.where(Ticket.id == 99)),
     "autocommit": with_autocommit,
     "read": lambda session, _: session.get(Ticket, 2),  # It flushes the handler's own row.
 }

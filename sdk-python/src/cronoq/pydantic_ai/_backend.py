@@ -16,7 +16,7 @@ from ._authors import in_turns
 from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import FAILURES, Failure, raise_recorded
-from ._late_calls import check_step
+from ._late_calls import check_step, with_refusals
 from ._names import current_attempt, current_names, reserving
 from ._request_timeout import RequestTimeout
 from ._runs import current_runs
@@ -98,7 +98,7 @@ class _BoundStep:
                     outcome, dumped, codec.load, call, typed=self.backend.typed_results
                 )
             elif isinstance(kind, durable.ModelRequestId):
-                dumped = current_runs().with_owner(ctx, reserving(dumped))
+                dumped = current_runs().with_owner(ctx, reserving(with_refusals(ctx, dumped)))
             return call.with_changes(dumped)
 
         def changes() -> Any:

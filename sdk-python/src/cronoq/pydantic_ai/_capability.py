@@ -207,7 +207,9 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
                 except BaseException as error:
                     log.note_interruption(path)
                     # After an error such as too many retries, a redrive asks the hooks again.
-                    is_kept = isinstance(error, Exception) and not is_permanent(error)
+                    # An entry after a recorded failure would also make it keep that failure.
+                    is_final = is_permanent(error) or isinstance(meaning_of(error), Permanent)
+                    is_kept = isinstance(error, Exception) and not is_final
                     can_record = current_attempt()._journal.verdict is None
                     if is_kept and can_record and (turn := current_turn(ctx)):
                         await turn.record_refusals()

@@ -33,6 +33,7 @@ from ._strict import doubt
 UNREACHED_KEY = "cronoq_unreached"
 """Marks the announcement of an approval that was asked for before the tool began."""
 
+_REFUSED_KEY = "cronoq_refused"
 _CONTENT_MAX = 1000  # It must not make the record too large.
 _TOOL_HOOKS = ("before_tool_execute", "after_tool_execute", "wrap_tool_execute")
 _BY_JOURNAL: weakref.WeakKeyDictionary[Journal, dict[str | None, Turn]]
@@ -56,7 +57,7 @@ class Turn:
         self._agent = agent
         names = current_names()
         self._prefix = names.unique(f"{names.turn(agent, ctx)}/calls.outcomes")
-        self._has_gone_on = _has_gone_on(agent, ctx)
+        self._has_gone_on = bool(_next_requests(agent, ctx))
         self._reached: set[str] = set()
         self._answered: set[str] = set()  # by entries of their own, as for an approval
         self._unrecorded: dict[str, Any] = {}
@@ -117,8 +118,7 @@ class Turn:
             return
         told: dict[str, Any] = {"outcome": outcome}
         if outcome != "success":
-            text = content if isinstance(content, str) else "The call was refused."
-            told["content"] = text[:_CONTENT_MAX].encode(errors="replace").decode()
+            told["content"] = _reason(content)
         elif _is_small_json(content):
             told["content"] = content
         self._unrecorded[call_id] = told | ({"has_asked": True} if call_id in self._reached else {})
@@ -167,17 +167,42 @@ class Turn:
             await record(self._name(self._count), new)
 
 
+def with_refusals(ctx: RunContext[Any], response: dict[str, Any]) -> dict[str, Any]:
+    """What to record for a model's response: also the calls that its request reports as failed.
+
+    A toolset that wraps another refuses a call after the hooks, so a `Turn` takes it for reached.
+    """
+    requests = itertools.takewhile(lambda one: one.kind == "request", reversed(ctx.messages))
+    refused = {
+        part.tool_call_id: [part.outcome, _reason(part.content)]
+        for request in requests
+        for part in request.parts
+        if isinstance(part, ToolReturnPart) and part.outcome != "success"
+    }
+    return response | {_REFUSED_KEY: refused} if refused else response
+
+
+def _reason(content: object) -> str:
+    text = content if isinstance(content, str) else "The call was refused."
+    return text[:_CONTENT_MAX].encode(errors="replace").decode()
+
+
 def check_step(agent: str, ctx: RunContext[Any], step: str) -> None:
-    """Precedes a tool's step. Doubts a late one of which no refusal is known."""
-    if not (is_recorded(step) or has_failed(step)) and _has_gone_on(agent, ctx):
-        _doubt_late(agent, ctx)
+    """Precedes a tool's step. Doubts a late one, and raises its refusal if a response has that."""
+    if is_recorded(step) or has_failed(step) or not (requests := _next_requests(agent, ctx)):
+        return
+    _doubt_late(agent, ctx)
+    for name in filter(is_recorded, requests):
+        if refusal := _read(name).get(_REFUSED_KEY, {}).get(ctx.tool_call_id):
+            outcome, reason = refusal
+            raise ModelRetry(reason) if outcome == "retried" else ToolFailed(reason)
 
 
-def _has_gone_on(agent: str, ctx: RunContext[Any]) -> bool:
-    """Whether an earlier attempt has made the request after this turn."""
+def _next_requests(agent: str, ctx: RunContext[Any]) -> list[str]:
+    """Those that earlier attempts have made after this turn; a fallback makes several."""
     names = current_names()
     following = names.upcoming(f"{names.run(agent, ctx)}/{ctx.run_step + 1}/model.request")
-    return next(following) in current_attempt()._journal.steps
+    return list(itertools.takewhile(current_attempt()._journal.steps.__contains__, following))
 
 
 def _doubt_late(agent: str, ctx: RunContext[Any]) -> None:

@@ -29,6 +29,16 @@ _WRITE = re.compile(
     r"\s*(with\b.*[()]\s*)?(insert|update|delete|merge|replace|truncate)\s+[^\s(]",
     re.IGNORECASE | re.DOTALL,
 )
+_TARGET = re.compile(
+    r"\s*(?:insert|update|delete|merge|replace|truncate)\s+"
+    r"(?:(?:or\s+\w+|ignore|into|from|table|only)\s+)*([^\s(;]+)",
+    re.IGNORECASE,
+)
+_TEMPORARY = re.compile(
+    r"\s*create\s+(?:(?:global|local)\s+)?temp(?:orary)?\s+table\s+"
+    r"(?:if\s+not\s+exists\s+)?([^\s(;]+)",
+    re.IGNORECASE,
+)
 _WATCHES = ContextVar["tuple[Watch, ...]"]("cronoq.pydantic_ai.watches", default=())
 _COMMITS: weakref.WeakKeyDictionary[Any, _Transaction] = weakref.WeakKeyDictionary()
 _REMEMBERED: dict[str, Uncommitted] = {}
@@ -78,6 +88,7 @@ class Watch:
         self._rows: set[Any] = set()  # the states of those in `deps`
         self._earlier: dict[Any, set[Any]] = {}  # what each session had pending before the call
         self._repeated_flushes: list[Any] = []
+        self.temporary_tables: set[str] = set()  # those that the call has created for itself
         self._written: dict[Any, list[Any]] = {}  # by connection: transactions; None at a savepoint
         if (orm := sys.modules.get("sqlalchemy.orm")) is None:
             return
@@ -190,11 +201,29 @@ def _listen() -> None:
                     sys.modules["sqlalchemy.event"].listen(kind, name, listener)
 
 
-def _executed(connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-    watches = _WATCHES.get()
-    if watches and _WRITE.match(_COMMENTS.sub(" ", statement)) and not _autocommits(connection):
+def _executed(connection: Any, cursor: Any, statement: str, *_: Any) -> None:
+    if not (watches := _WATCHES.get()):
+        return
+    text = _COMMENTS.sub(" ", statement)
+    if created := _TEMPORARY.match(text):
         for watch in watches:
-            watch.note_statement(connection)
+            watch.temporary_tables.add(_table_of(created))
+    write = _WRITE.match(text)
+    if write and not _has_changed_nothing(write, cursor) and not _autocommits(connection):
+        target = _TARGET.match(text, write.start(2))
+        for watch in watches:
+            if target is None or _table_of(target) not in watch.temporary_tables:
+                watch.note_statement(connection)
+
+
+def _table_of(found: re.Match[str]) -> str:
+    return found[1].rpartition(".")[2].strip('"`').lower()
+
+
+def _has_changed_nothing(write: re.Match[str], cursor: Any) -> bool:
+    """The count of rows misses those of a `WITH` or `TRUNCATE`, and may await `RETURNING`."""
+    is_counted = not write[1] and write[2].lower() != "truncate" and cursor.description is None
+    return is_counted and cursor.rowcount == 0
 
 
 def _autocommits(connection: Any) -> bool:
