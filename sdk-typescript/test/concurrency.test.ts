@@ -142,6 +142,19 @@ describe("a step's failure", () => {
     assert.equal((await execute(handler, { steps: { ...steps, ...again.steps } })).value(), price);
   });
 
+  it("counts as awaited while one of the steps that caught it is kept", async () => {
+    const handler = (attempt: Attempt, catches = true): Promise<unknown> => {
+      const cache = attempt.step("cache", decline);
+      return Promise.all([
+        attempt.step("price", () => (catches ? cache.catch(() => 1) : 1)),
+        attempt.step("tax", () => cache.catch(() => slowly(2))),
+      ]);
+    };
+    const { price, ...steps } = (await execute(handler)).steps;
+    const changed = await execute((attempt) => handler(attempt, false), { steps, number: 2 });
+    assert.deepEqual(changed.value(), [price, 2]);
+  });
+
   it("counts as awaited only in the run that a step's function has awaited", async () => {
     const handler = (_: unknown, attempt: Attempt): Promise<unknown> => {
       const cache = attempt.step("cache", decline);

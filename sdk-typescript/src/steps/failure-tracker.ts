@@ -99,10 +99,10 @@ export class FailureTracker {
 
   /**
    * The function of the step `by` has awaited this step, which a replay will not do. Returns the
-   * name of the marker to record, if one is missing.
+   * name of the marker to record. Each such step gets its own, since a redrive may forget the others.
    */
-  takeMarker(step: string, by: string): string | undefined {
-    return this.#awaited.has(step) ? undefined : this.#awaited.add(step, by);
+  takeMarker(step: string, by: string): string {
+    return this.#awaited.add(step, by);
   }
 
   /** Returns a delivered failure that nobody has awaited. */
