@@ -696,7 +696,7 @@ class WorkerLost(msgspec.Struct, frozen=True, gc=False):
     """A session's stream has ended.
 
     `clean` is true when the worker closed it gracefully, or when it can't be resumed: its leases
-    fail at once. Otherwise they stay valid for a full TTL.
+    fail at once, after a drain as interrupted. Otherwise they stay valid for a full TTL.
     """
 
     session: int
@@ -883,7 +883,8 @@ class HeartbeatsRead(msgspec.Struct, frozen=True, gc=False):
         is_assumed: Heartbeats may wait behind reports, so the server renews all the session's
             leases in their stead. Only `number` and `age_ms` count, for the receipt.
         age_ms: The stream's age; 0 = unknown.
-        is_unread: The server has no room for the stream's next reports.
+        is_unread: The server has no room for the stream's next reports. Without `is_assumed`,
+            this is no heartbeat: it only says that reports may wait behind uploads.
     """
 
     session: int
