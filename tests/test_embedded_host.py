@@ -82,7 +82,7 @@ def _exit_without_arguments(number, frame):
     ],
 )
 def test_a_signal_handlers_exit_ends_the_program(caplog, number, on_signal, in_step):
-    """Also if it interrupts a handler. `asyncio.run` then cancels the scheduler, which says so."""
+    """Also if it interrupts a handler. The scheduler still shuts down in order."""
 
     async def interrupted(_: None, attempt: Attempt) -> None:
         if in_step:
@@ -102,7 +102,7 @@ def test_a_signal_handlers_exit_ends_the_program(caplog, number, on_signal, in_s
             asyncio.run(main())
     finally:
         signal.signal(number, before)
-    assert "scheduler was cancelled" in caplog.text
+    assert "scheduler was cancelled" not in caplog.text
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGVTALRM])

@@ -24,6 +24,7 @@ from cronoq_server.api.messages.journal import JournalReader, journal_messages
 from cronoq_server.api.messages.read import RESERVED_BYTES
 from cronoq_server.embedded.errors import SchedulerError, refusals
 from cronoq_server.embedded.handlers import EmbeddedAttempt, Handlers
+from cronoq_server.embedded.loop_end import LoopEnd
 from cronoq_server.engine import (
     SECOND,
     CancelAttempt,
@@ -83,6 +84,7 @@ class Executor:
         prefetch: int,
         clock: Clock,
         use_threads: bool,
+        loop_end: LoopEnd,
     ) -> None:
         """Prepares; without `use_threads`, sync handlers run in the event loop."""
         self.codec = handlers.codec
@@ -97,6 +99,7 @@ class Executor:
         self._prefetch = prefetch
         self._is_wait_timed = self._is_filling = False
         self._clock = clock
+        self._loop_end = loop_end
         self._threads = sdk.HandlerThreads(slots) if use_threads else None
         self._loop: asyncio.AbstractEventLoop
         self._context: contextvars.Context
@@ -222,11 +225,15 @@ class Executor:
         if self._prefetch:
             self._give_back("the scheduler is stopping")
 
-    async def close(self) -> None:
+    def interrupt(self) -> None:
         """Interrupts the handlers that still run; this uses none of their tasks' attempts."""
         self.is_stopped = True
         for job in self._leases.values():
             _stop(job, sdk.Stop.STOPPED)
+
+    async def close(self) -> None:
+        """Interrupts the handlers, and reports those that do not end in time."""
+        self.interrupt()
         if tasks := [job.task for job in self._running if job.task is not None]:
             await asyncio.wait(tasks, timeout=STOP_GRACE_S)
         for job in list(self._leases.values()):
@@ -297,7 +304,7 @@ class Executor:
                 job = self._backlog.popleft()
                 self._running.add(job)
                 # The current context may be that of the handler that freed the slot.
-                job.task = self._context.run(asyncio.create_task, self._execute(job))
+                job.task = self._context.run(self._loop_end.start_alone, self._execute(job))
         finally:
             self._is_filling = False
 

@@ -49,6 +49,7 @@ from cronoq_server.embedded.errors import (
 from cronoq_server.embedded.executor import STOP_GRACE_S, Executor
 from cronoq_server.embedded.forwarding import Forwarder, needing, socket_path
 from cronoq_server.embedded.handlers import Handlers
+from cronoq_server.embedded.loop_end import LoopEnd
 from cronoq_server.embedded.loops import on_own_loop, stream_on_own_loop
 from cronoq_server.embedded.settings import (
     MemoryStore,
@@ -105,6 +106,9 @@ SLICE_S: Final = 60.0
 
 READY_POLL_S: Final = 0.05
 """How often `leading_again` checks a leader whose store is slow to answer."""
+
+LOOP_END_S = 10.0
+"""How long the shutdown may hold up an `asyncio.run` that ends around the scheduler."""
 
 STALLED_CLOCK_S = 5.0
 """Real seconds that a wait for a retry tolerates a manual clock that nobody advances."""
@@ -171,6 +175,7 @@ class Scheduler:
             Forwarder(socket_path(forward, config), local, self._replica) if forward else None
         )
         self._calls = cast(Calls, self._forwarder or local)
+        self._loop_end = LoopEnd()
         self._executors = [
             Executor(
                 pool.name,
@@ -184,6 +189,7 @@ class Scheduler:
                 prefetch=int(pool.prefetch),
                 clock=self._clock,
                 use_threads=clock is None,
+                loop_end=self._loop_end,
             )
             for pool in pools
             if pool.handler is not None
@@ -211,7 +217,8 @@ class Scheduler:
             raise RuntimeError("a Scheduler can be entered only once; create a new one")
         self._pid, self._thread = os.getpid(), threading.current_thread()
         self._register_file()
-        self._running = running = asyncio.create_task(self._replica.run(), name="scheduler")
+        self._loop_end.watch(self._interrupt, self._start_release, LOOP_END_S)
+        self._running = running = self._loop_end.start(self._replica.run(), "scheduler")
         running.add_done_callback(self._log_abrupt_end)
         started = asyncio.create_task(self._started.wait())
         try:
@@ -256,7 +263,7 @@ class Scheduler:
         if self._running is not None and not needs_threads:
             with contextlib.suppress(RuntimeError):  # no loop is running
                 if self._running.get_loop() is asyncio.get_running_loop():
-                    self._pid = os.getpid()
+                    self._pid = self._loop_end.pid = os.getpid()
         return self._pid == os.getpid()
 
     def _register_file(self) -> None:
@@ -298,34 +305,50 @@ class Scheduler:
     @on_own_loop
     async def _close(self) -> None:
         assert self._running is not None
-        self._replica.stop()
-        for executor in self._executors:
-            executor.drain()
+        self._stop()
         # Bounded in real time too: nobody advances a manual clock while the context is left.
         draining = asyncio.wait({self._running}, timeout=self._grace / SECOND)
         try:
             await within(self._clock, after(self._clock.now(), self._grace), draining)
-            self._closing = asyncio.create_task(self._release())
-            await asyncio.shield(self._closing)
+            await asyncio.shield(self._start_release())
         except asyncio.CancelledError:
             # This ends only the grace period. A slow store is released in the background.
-            self._closing = self._closing or asyncio.create_task(self._release())
-            waiting = asyncio.create_task(asyncio.wait({self._closing}, timeout=2 * STOP_GRACE_S))
+            closing = self._start_release()
+            waiting = asyncio.create_task(asyncio.wait({closing}, timeout=2 * STOP_GRACE_S))
             while not waiting.done():
                 with contextlib.suppress(asyncio.CancelledError):  # AnyIO cancels every await
                     await asyncio.wait({waiting})
             raise
 
+    def _interrupt(self) -> None:
+        """Leaves no grace period: the loop's end cancels whatever the handlers depend on."""
+        for executor in self._executors:
+            executor.interrupt()
+
+    def _start_release(self) -> asyncio.Task[None]:
+        if self._closing is None:
+            self._stop()
+            self._closing = self._loop_end.start(self._release())
+        return self._closing
+
+    def _stop(self) -> None:
+        self._replica.stop()
+        for executor in self._executors:
+            executor.drain()
+
     async def _release(self) -> None:
         """Interrupts what still runs, and closes the socket and the store."""
         assert self._running is not None
-        self._webhooks.interrupt()
-        await asyncio.gather(*(executor.close() for executor in self._executors))
-        await asyncio.wait({self._running})
-        if self._forwarder is not None:
-            await self._forwarder.close()
-        await self._store.close()
-        _open_files.pop(self, None)
+        try:
+            self._webhooks.interrupt()
+            await asyncio.gather(*(executor.close() for executor in self._executors))
+            await asyncio.wait({self._running})
+            if self._forwarder is not None:
+                await self._forwarder.close()
+            await self._store.close()
+            _open_files.pop(self, None)
+        finally:
+            await self._loop_end.unwatch()
 
     def _raise_failure(self, outcome: Outcome) -> None:
         if self._failure is not None:
