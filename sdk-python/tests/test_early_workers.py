@@ -9,7 +9,7 @@ from pathlib import Path
 TESTS = """
 import asyncio, os, socket
 import pytest
-from cronoq import App
+from cronoq import App, Worker
 
 def start(endpoint=None, *, prepares=False):
     app = App(endpoint)
@@ -52,6 +52,18 @@ def unserved(monkeypatch):
 def shared():
     start()
 
+@pytest.fixture
+def plain():
+    worker = Worker()
+    worker.default_handler(lambda _: None)
+
+    async def play():
+        worker.start()
+        await worker.stop(drain_timeout=0)
+
+    asyncio.run(play())
+
+def test_early_plain_worker(plain, cronoq_server): ...
 def test_early(web, cronoq_server): ...
 def test_early_preparation(preparing, cronoq_server): ...
 def test_in_order(cronoq_server, web): ...
@@ -62,8 +74,8 @@ def test_wider_scope(shared, cronoq_server): ...
 """
 
 
-def test_a_worker_is_refused_if_it_would_serve_another_server(tmp_path: Path) -> None:
-    """A fixture of a wider scope may be meant for other tests, and gets a warning."""
+def test_a_worker_is_reported_if_it_would_serve_another_server(tmp_path: Path) -> None:
+    """Only a warning, since that server may be meant."""
     (tmp_path / "test_it.py").write_text(TESTS, encoding="utf-8")
     command = [sys.executable, "-m", "pytest", "-p", "pytest_cronoq", "-p", "no:asyncio", "-q"]
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -72,7 +84,6 @@ def test_a_worker_is_refused_if_it_would_serve_another_server(tmp_path: Path) ->
         run = subprocess.run(
             command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True
         )
-    assert "5 passed, 1 warning, 2 errors" in run.stdout, run.stdout
-    for fixture in ("RuntimeError: the fixture 'web'", "RuntimeError: the fixture 'preparing'"):
-        assert f"{fixture} starts a worker before `cronoq_server`" in run.stdout
-    assert "UserWarning: the fixture 'shared'" in run.stdout
+    assert "8 passed, 4 warnings" in run.stdout, run.stdout
+    for fixture in ("plain", "web", "preparing", "shared"):
+        assert f"the fixture {fixture!r} starts a worker before `cronoq_server`" in run.stdout

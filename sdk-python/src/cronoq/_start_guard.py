@@ -1,4 +1,4 @@
-"""Lets the pytest plugin stop a worker that starts before the test's server."""
+"""Lets the pytest plugin warn of a worker that starts before the test's server."""
 
 from __future__ import annotations
 

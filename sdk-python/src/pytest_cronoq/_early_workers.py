@@ -1,6 +1,7 @@
-"""Catches a fixture that starts a worker on another server before `cronoq_server` is set up.
+"""Warns of a fixture that starts a worker on another server before `cronoq_server` is set up.
 
 The order of fixtures is left alone, since an earlier one may prepare the server's environment.
+Nor is the start refused: the worker may be meant for that server.
 """
 
 from __future__ import annotations
@@ -29,10 +30,8 @@ def guarding(fixture: str, scope: str, initial_endpoint: str | None) -> Iterator
 
 
 def _check(fixture: str, scope: str, initial_endpoint: str | None, endpoint: str) -> None:
-    is_chosen = os.getenv("CRONOQ_ENDPOINT") not in (
-        None,
-        initial_endpoint,
-    )  # as by `cronoq_server`
+    # As by `cronoq_server`.
+    is_chosen = os.getenv("CRONOQ_ENDPOINT") not in (None, initial_endpoint)
     if is_chosen or not _is_listening(endpoint):
         return
     problem = (
@@ -40,10 +39,9 @@ def _check(fixture: str, scope: str, initial_endpoint: str | None, endpoint: str
         f"the tasks of the server at {endpoint}"
     )
     otherwise = "if that server is meant, give the worker or its App that endpoint"
-    if scope == "function":
-        raise RuntimeError(f"{problem}: let the fixture request `cronoq_server`; {otherwise}")
-    # It may be there for the tests that do not use `cronoq_server`.
-    remedy = "give the fixture the scope 'function' and let it request `cronoq_server`"
+    remedy = "let the fixture request `cronoq_server`"
+    if scope != "function":
+        remedy += ", with the scope 'function'"
     warnings.warn(f"{problem}: {remedy}; {otherwise}", stacklevel=1)
 
 

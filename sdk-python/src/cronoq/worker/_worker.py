@@ -14,6 +14,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 from cronoq._codec.payload import Codec
 from cronoq._safe_logger import SafeLogger
+from cronoq._start_guard import check_start
 from cronoq.attempt import Attempt, Interceptor
 from cronoq.errors import ClosedError
 from cronoq.options import (
@@ -116,6 +117,7 @@ class Worker:
             EndpointError: The endpoint is malformed.
             ValueError: An option is out of its range.
         """
+        self._is_endpoint_given = endpoint is not None
         endpoint, token = or_environment(endpoint, token)
         defaults = WorkerOptions()
         self.options = WorkerOptions(
@@ -282,6 +284,8 @@ class Worker:
             raise ValueError("the worker has no handler")
         if self._is_started:
             raise ClosedError("the worker was started already")
+        if not self._is_endpoint_given:
+            check_start(self.options.endpoint)
         if self._before_start is not None:
             self._before_start(self)
         if self._processes is None:
