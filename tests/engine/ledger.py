@@ -180,7 +180,10 @@ class Ledger:
             assert change.status in WRITTEN, "derived statuses are never written"
         if before is not None:
             may_be_undone = before.status == Status.RUNNING and not change.history
-            assert change.attempt >= before.attempt - may_be_undone, "attempt numbers rise"
+            # Only a first start has its limit in `retry_at`, and that may have skipped numbers.
+            undone = 0 if before.retry_at is not None else before.attempt - 1
+            is_undone = may_be_undone and change.attempt == undone
+            assert change.attempt >= before.attempt or is_undone, "attempt numbers rise"
         assert change.attempt <= change.attempts_max, "a budget is kept"
         assert len(self.journals.get(task_id, ())) == (change.journal.rows if change.journal else 0)
         self.changes[task_id] = change

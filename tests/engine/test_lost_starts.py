@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cronoq_server.api.outbox.admission import _backdated
-from cronoq_server.engine.model import SECOND, FailureInfo, MissPolicy, Status
+from cronoq_server.engine.events import Resume
+from cronoq_server.engine.model import SECOND, FailureInfo, MissPolicy, RetryPolicy, Status
 from cronoq_server.stores.forks import Fork, Lineage
 from tests.engine.harness import World, spec
 from tests.engine.test_schedules import MINUTE, put, stored
@@ -72,10 +73,11 @@ def test_a_task_that_cannot_have_run_is_plainly_missed():
 
 
 @pytest.mark.parametrize(
-    ("lost_commits", "expiry", "number"), [(0, None, 1), (1, None, 2), (1, MINUTE, 1)]
+    ("lost_commits", "expiry", "number"),
+    [(0, None, 1), (0, MINUTE, 1), (1, None, 2), (1, MINUTE, 2)],
 )
 def test_an_attempt_whose_end_may_be_lost_keeps_its_number_to_itself(lost_commits, expiry, number):
-    """Its log lines may be stored, and would mix with the next run's. An expiry matters more."""
+    """Its log lines may be stored, and would mix with the next run's."""
     world = World()
     session = world.join()
     world.add(spec(expires_in=expiry))
@@ -83,24 +85,92 @@ def test_an_attempt_whose_end_may_be_lost_keeps_its_number_to_itself(lost_commit
     assert world.lease(world.resume(session)).attempt == number
 
 
+@pytest.mark.parametrize(("expiry", "prefetch"), [(None, 0), (MINUTE, 0), (None, 1)])
 @pytest.mark.parametrize(("lost_commits", "number"), [(0, 1), (1, 2)])
-def test_that_number_is_skipped_after_another_leader_change_too(lost_commits, number):
+def test_that_number_is_skipped_after_another_leader_change_too(
+    lost_commits, number, expiry, prefetch
+):
     """The worker had no free slot, so the task was stored as given back."""
     world = World()
     session = world.join()
-    world.add(spec())
+    world.add(spec(expires_in=expiry))
     fail_over(world, SECOND, lost_commits=lost_commits)
-    world.resume(session, slots=0)
+    resume = Resume(b"token-%d" % session, ())
+    world.step(replace(world.registration(0, protocol=8, resume=resume), prefetch=prefetch))
     world.crash()
     assert world.lease(world.join()).attempt == number
 
 
-def test_an_attempt_that_was_given_back_after_the_loss_keeps_its_number():
+@pytest.mark.parametrize("expiry", [None, MINUTE])
+def test_an_attempt_that_was_given_back_after_the_loss_keeps_its_number(expiry):
     """No commit of it was lost."""
     world = World()
     fail_over(world, SECOND, lost_commits=1)
     session = world.join()
-    world.add(spec())
+    world.add(spec(expires_in=expiry))
     world.resume(session, slots=0)
     world.crash()
     assert world.lease(world.join()).attempt == 1
+
+
+LIMITS = [
+    {"expires_in": 10 * SECOND},
+    {"start_in": 0, "tolerance": 10 * SECOND, "on_miss": MissPolicy.SKIP},
+]
+
+
+def leased_again(limit):
+    """A world, a task whose first end may be lost, the first session and the next lease."""
+    world = World()
+    session = world.join()
+    task = world.add(spec(retry=RetryPolicy(max_attempts=1), **limit))
+    fail_over(world, SECOND, lost_commits=1)
+    lease = world.lease(world.resume(session))
+    assert lease.attempt == 2
+    return world, task, session, lease
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("crashes", [0, 1, 2])
+def test_a_start_limit_outlasts_a_skipped_number(limit, crashes):
+    """Neither lease may have reached the worker, so the task must not start late."""
+    world, task, session, lease = leased_again(limit)
+    assert lease.send_by == world.view(task).created_at + 10 * SECOND
+    for _ in range(crashes):
+        world.crash()
+    world.jump_wall(MINUTE)
+    world.resume(session)
+    assert end_of(world, task) == (Status.MISSED, DOUBT)
+    assert world.view(task).attempt == 0
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("crashes", [0, 1])
+def test_a_skipped_number_leaves_the_budget_as_it_is(limit, crashes):
+    """Also if the next lease comes back unused. That was after the loss, so its number stays."""
+    world, task, session, _ = leased_again(limit)
+    for _ in range(crashes):
+        world.crash()
+    assert world.lease(world.resume(session)).attempt == world.view(task).attempts_max == 2
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_a_second_lost_end_skips_a_second_number(limit):
+    """The limit still holds for the third lease."""
+    world, task, session, _ = leased_again(limit)
+    fail_over(world, SECOND, lost_commits=1)
+    assert world.lease(world.resume(session)).attempt == world.view(task).attempts_max == 3
+    world.jump_wall(MINUTE)
+    world.resume(session)
+    assert end_of(world, task) == (Status.MISSED, DOUBT)
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_a_rejection_after_a_skipped_number_lifts_the_limit(limit):
+    """A handler was called in time, as in any first attempt."""
+    world, task, session, lease = leased_again(limit)
+    world.nack(world.resume(session, lease.lease), lease.lease)
+    other = world.join()
+    world.crash()
+    world.jump_wall(MINUTE)
+    assert world.lease(world.resume(other)).task_id == task

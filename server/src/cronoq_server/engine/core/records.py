@@ -57,6 +57,7 @@ class Offers(msgspec.Struct, gc=False, eq=False):
         refusals: Sessions excluded after a nack, most recent last, each with the monotonic instant
             at which the exclusion ends.
         last_lost: The highest number under which a worker wrote in commits that the store has lost.
+        first_number: The number of its first attempt, if it has a start limit and skipped some.
         counted_until: Monotonic instant up to which a lease that came back accounts for its time.
     """
 
@@ -66,6 +67,7 @@ class Offers(msgspec.Struct, gc=False, eq=False):
     nacks: int = 0
     refusals: tuple[tuple[int, Instant], ...] = ()
     last_lost: int = 0
+    first_number: int = 1
     counted_until: Instant | None = None
 
 

@@ -367,7 +367,9 @@ class UnitOfWork:
             children: tuple[int, ...] = ()
             if status == _RUNNING:
                 holder = sessions[task.session].stored_holder(task.lease)
-                if task.attempt == 1 and (task.offers is None or not task.offers.is_repeat):
+                offers = task.offers
+                first = 1 if offers is None else offers.first_number
+                if task.attempt == first and (offers is None or not offers.is_repeat):
                     retry_at = task.miss_at or task.expires_at
             elif due and task.id in due:
                 status, retry_at = Status.RETRYING, wall  # READY would be read as a redrive

@@ -43,7 +43,7 @@ from cronoq_server.engine.tasks.overrides import apply_overrides
 from cronoq_server.engine.tasks.readiness import all_became_ready, became_ready, settle
 from cronoq_server.engine.tasks.selection import restore_fences
 from cronoq_server.engine.trees.recovery import restore_trees
-from cronoq_server.engine.workers.numbering import note_unclaimed
+from cronoq_server.engine.workers.numbering import note_unclaimed, note_undone
 from cronoq_server.engine.workers.prefetch import restore_lines, stored_slots
 from cronoq_server.engine.workers.takeover import take_over
 
@@ -87,8 +87,10 @@ class Restoration:
                 self._tied.append(task)
             if stored.change is not None and not _is_undone(stored.change):
                 _apply(state, task, stored.change)
-            elif not spec.starter:
+            elif stored.change is None and not spec.starter:
                 continue
+            if stored.change is not None and _may_be_undone(task, stored.change):
+                note_undone(state, task)
             if spec.starter:
                 self._subtasks.append(task)
             if stored.change is not None and not _is_as_submitted(stored.change):
@@ -207,6 +209,12 @@ def _is_undone(change: StatusChanged) -> bool:
     return change.journal is None and _is_as_submitted(change)
 
 
+def _may_be_undone(task: Task, change: StatusChanged) -> bool:
+    """With a journal it can't be told. A start limit makes it likely enough to skip a number."""
+    has_limit = task.expires_at is not None or task.miss_at is not None
+    return _is_undone(change) or (has_limit and _is_as_submitted(change))
+
+
 def _ended_at(stored: StoredTask) -> tuple[int, int]:
     assert stored.change is not None
     return stored.change.at, stored.task_id
@@ -301,6 +309,9 @@ def _go_on(unit: UnitOfWork, task: Task, change: StatusChanged) -> None:
         earliest = task.history[-1].ended_at if task.history else task.created_at
         ready_at = _ready_at(unit, task, earliest, unit.state.graph.parents.get(task.id, ()))
         task.since = now.mono - max(0, now.wall - min(ready_at, leased_at))
+    if is_running and change.retry_at is not None and task.attempt > 1:
+        offers = task.own_offers()  # only a first lease is stored with its limit
+        offers.first_number, offers.last_lost = task.attempt, task.attempt - 1
     if is_running and change.retry_at is None and task.attempt == 1 and task.expires_at is not None:
         task.own_offers().is_repeat = True  # a handler may have run, and rejected it
     if not is_running or task.miss_at is None or task.miss_at != change.retry_at:

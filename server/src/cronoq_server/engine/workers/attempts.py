@@ -152,6 +152,8 @@ def _start(unit: UnitOfWork, started: list[tuple[Task, int]], *, is_ahead: bool 
                 )
         if task.offers is not None:
             skip_past(task, task.offers.last_lost)
+            if send_by is not None:
+                task.offers.first_number = task.attempt
         attempt = Attempt(lease=lease, task=task, began=mono)
         session = sessions[number]
         session.leases[lease] = attempt

@@ -7,7 +7,7 @@ Feeds are told apart by task and attempt, and a number can come again in two way
   go on writing, and its worker could get the task again. So a number is skipped once a worker has
   shown entries with it.
 
-A skipped number costs no attempt of the budget.
+A skipped number costs no attempt of the budget, and lifts no start limit (`Offers.first_number`).
 """
 
 from __future__ import annotations
@@ -46,6 +46,13 @@ def note_unclaimed(state: State, task: Task) -> None:
     if lost_until is not None and (task.started_at or 0) <= lost_until:
         offers = task.own_offers()
         offers.last_lost = max(offers.last_lost, task.attempt)
+
+
+def note_undone(state: State, task: Task) -> None:
+    """A first start that a former leader has undone may have been such a lease."""
+    lost_until = state.settings.lost_until
+    if lost_until is not None and max(task.created_at, task.due_at or 0) <= lost_until:
+        task.own_offers().last_lost = 1
 
 
 def skip_past(task: Task, number: int) -> None:

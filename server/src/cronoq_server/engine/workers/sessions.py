@@ -35,7 +35,6 @@ from cronoq_server.engine.workers.attempts import fail_retryable, give_back
 from cronoq_server.engine.workers.isolation import is_suspect
 from cronoq_server.engine.workers.numbering import note_unclaimed
 from cronoq_server.engine.workers.reports import report_lost
-from cronoq_server.engine.workers.unstarted import has_start_limit
 
 REPORT_GRACE = 2 * SECOND
 """Time to deliver a result for an attempt whose timeout passed while no leader could take it."""
@@ -172,8 +171,7 @@ def _resume(unit: UnitOfWork, session: Session, event: WorkerJoined) -> tuple[in
     for lease in list(old.leases):
         attempt = old.leases[lease]
         if lease not in named:
-            # A start limit holds only for an attempt with the number 1.
-            if old.is_recovered and not has_start_limit(attempt.task):
+            if old.is_recovered:
                 note_unclaimed(state, attempt.task)
             give_back(unit, old, attempt)
             if lease not in old.leases:

@@ -9,6 +9,7 @@ No handler has seen it, and the next lease has it again; lease ids only rise.
 | the task | leased | given back | is then stored as |
 | --- | --- | --- | --- |
 | has never run | attempt 1 | attempt 0 | `READY`, which recovery takes for no change |
+| has a start limit and skipped a number | attempt 2 | attempt 0 | the same |
 | resumes after attempt 2 | attempt 3 | attempt 2 | `READY` with its journal, as after its wait |
 | was rejected in attempt 1 | attempt 1 | attempt 1 | an open attempt, as after the rejection |
 
@@ -34,7 +35,11 @@ SEND_GRACE = SECOND
 
 def has_start_limit(task: Task) -> bool:
     """Whether a leased task would have ended, had it got no lease in time."""
-    return task.attempt == 1 and (task.expires_at is not None or _ends_on_miss(task))
+    return _is_first(task) and (task.expires_at is not None or _ends_on_miss(task))
+
+
+def _is_first(task: Task) -> bool:
+    return task.attempt == (1 if task.offers is None else task.offers.first_number)
 
 
 def is_undo_wanted(task: Task, session: Session) -> bool:
@@ -70,9 +75,12 @@ def undo_start(unit: UnitOfWork, task: Task, session: Session) -> bool:
     if has_fixed_start(task.spec) and not needs_undo(task, session):
         return False
     # A new leader knows repeats only of tasks with a limit, but these cases show an earlier run.
-    has_run = task.attempt > 1 if journal is None else journal.progressed
+    has_run = not _is_first(task) if journal is None else journal.progressed
     if has_run:
         return False
+    if offers is not None and _is_first(task):  # its next start skips those numbers again
+        task.attempts_max -= offers.first_number - 1
+        task.attempt = offers.first_number = 1
     task.attempt -= 1
     if not task.attempt:
         if task.miss_at is not None:  # it is counted again when it starts or misses
