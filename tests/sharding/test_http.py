@@ -167,6 +167,17 @@ async def test_every_read_names_a_missing_shard(cluster):
             assert (await watch.next()).reported == {"unavailable_shards": ["web"]}
 
 
+async def test_a_schedule_of_a_named_pool_needs_no_other_shard(cluster):
+    """Not for its kind's priority either, even if nobody has declared that kind."""
+    async with web(cluster, "cpu") as client:
+        await client.put("/v1/schedules/s", json={"cron": "0 3 * * *", "template": {}})
+        await cluster.stop("web")
+        await cluster.agree("web")
+        shown = await client.get("/v1/schedules/s?pool=default")
+        assert shown.json()["template"]["inherited_priority"] == "normal"
+        assert "cronoq-unavailable-shards" not in shown.headers
+
+
 async def test_another_shards_refusals_have_the_names_of_the_json(cluster):
     """With the index in the whole batch, not in that shard's part."""
     bad = {"pool": "llm", "deps": [{"key": ""}]}

@@ -260,13 +260,13 @@ DECLARE_KINDS = Call[kinds_pb2.DeclareKindsRequest, kinds_pb2.DeclareKindsRespon
 LIST_KINDS = Call[kinds_pb2.ListKindsRequest, kinds_pb2.ListKindsResponse](
     "ListKinds", Operation.READ_KINDS, lambda b: b.kinds.list_kinds, routing.paged(KINDS)
 )
-_GET_KIND_OF_POOL = Call[kinds_pb2.KindRef, kinds_pb2.KindInfo](
+GET_KIND_OF_POOL = Call[kinds_pb2.KindRef, kinds_pb2.KindInfo](
     "GetKind", Operation.READ_KINDS, lambda b: b.kinds.get, routing.by_pool_or_default
 )
 GET_KIND = Call[kinds_pb2.KindRef, kinds_pb2.KindInfo](
     "GetKind",
     Operation.READ_KINDS,
-    lambda b: partial(get_with_other_pools, b[_GET_KIND_OF_POOL], b[LIST_KINDS]),
+    lambda b: partial(get_with_other_pools, b[GET_KIND_OF_POOL], b[LIST_KINDS]),
     routing.local,
 )
 PAUSE_KIND = Call[kinds_pb2.PauseKindRequest, task_pb2.Empty](
@@ -376,5 +376,7 @@ SETTLE = Rpc("Settle", Operation.MOVE_CLOCK)
 SETTLE_ATTEMPTS = Rpc("SettleAttempts", Operation.MOVE_CLOCK)
 
 BY_NAME = {
-    one.name: one for name, one in globals().items() if isinstance(one, Rpc) and name[0] != "_"
+    one.name: one
+    for name, one in globals().items()
+    if isinstance(one, Rpc) and name[0] != "_" and one is not GET_KIND_OF_POOL
 }

@@ -100,9 +100,8 @@ async def _list_schedules(call: HttpCall) -> Response:
 async def _get_schedule(call: HttpCall) -> Response:
     request = admin_pb2.GetRecurringRequest(**_schedule(call))
     detail = await call.backend[calls.GET_RECURRING](request)
-    missing = list(missing_shards())  # before another call adds to them
     shown = serialize.schedule_detail(detail, await _inherited_priority(call, detail.spec))
-    shown.unavailable_shards = missing
+    shown.unavailable_shards = missing_shards()
     return answers.json(shown)
 
 
@@ -113,7 +112,7 @@ async def _inherited_priority(call: HttpCall, schedule: admin_pb2.RecurringReque
         return 0
     reference = kinds_pb2.KindRef(pool=template.pool, name=template.kind)
     try:
-        kind = await call.backend[calls.GET_KIND](reference)
+        kind = await call.backend[calls.GET_KIND_OF_POOL](reference)
     except Refused as refused:
         if refused.refusal.reason is not ErrorReason.POOL_UNKNOWN:  # a schedule outlives its pool
             raise
