@@ -110,9 +110,7 @@ func (j *journal) raise(ctx context.Context, err error) error {
 			runtime.Goexit()
 		}
 	}
-	if j.noteRefusal(err) {
-		j.exitEndlessLoop()
-	}
+	j.noteRefusal(err)
 	return err
 }
 
@@ -141,49 +139,28 @@ func (j *journal) cancelIfUnwindingStalls() {
 	if j.unwinding == nil {
 		j.unwinding = time.AfterFunc(stallAfter, func() {
 			if j.attempt.run.ctx.Err() == nil {
-				j.attempt.host.logger().Warn("cronoq: a handler has not returned at the end of its attempt, so its "+
-					"context ends; a goroutine must pass ErrSuspended on to the handler", "task", j.attempt.TaskID())
+				j.attempt.host.logger().Warn("cronoq: a suspended handler has not returned, so its context ends; "+
+					"a goroutine must pass ErrSuspended on to the handler", "task", j.attempt.TaskID())
 			}
 			j.attempt.run.cancel(ErrSuspended)
 		})
 	}
 }
 
-// noteRefusal reports whether more calls were refused than a journal may have rows, and then warns.
-func (j *journal) noteRefusal(err error) bool {
+// noteRefusal warns once more calls were refused than a journal may have rows.
+//
+// It ends no goroutine, not even the handler's: the loop may be finite, and the code after it may have to
+// unlock a mutex, or wait for the senders on a channel that a deferred call closes.
+func (j *journal) noteRefusal(err error) {
 	count := j.refusals.Add(1)
 	if count <= defaultJournalRows || count <= uint64(j.attempt.host.journalLimits().rows) {
-		return false
+		return
 	}
 	j.loopWarning.Do(func() {
 		j.attempt.host.logger().Warn("cronoq: a handler keeps calling steps or waits after the error that ends "+
 			"its attempt, so none can succeed; return that error, and retry a step with StepOptions.Retry",
 			"task", j.attempt.TaskID(), "error", cleanMessage(fmt.Sprint(err)))
 	})
-	return true
-}
-
-// exitEndlessLoop ends the handler's goroutine if it has gone on with too many refused calls for
-// stallAfter. A stopping worker may end it at any step, so it has deferred its cleanup.
-//
-// Other goroutines go on: their loop may be finite, and the code after it may have to unlock a mutex, or
-// send a result to the handler.
-func (j *journal) exitEndlessLoop() {
-	switch {
-	case !isHandlerGoroutine():
-	case j.loop.since.IsZero():
-		j.loop.since = time.Now()
-	case time.Since(j.loop.since) >= stallAfter && !isInOnce("Once"):
-		j.loop.wasExited = true
-		j.cancelIfUnwindingStalls()
-		runtime.Goexit()
-	}
-}
-
-// refusedLoop belongs to the handler's goroutine.
-type refusedLoop struct {
-	since     time.Time // Of its first call beyond the limit.
-	wasExited bool
 }
 
 func isHandlerGoroutine() bool { return isCalledFrom(execute) }

@@ -60,7 +60,6 @@ type journal struct {
 	changes      changes
 	refusals     atomic.Uint64 // Calls that have returned the error that ends the attempt.
 	loopWarning  sync.Once
-	loop         refusedLoop
 	stallWarning sync.Once
 
 	mu        sync.Mutex
@@ -274,7 +273,7 @@ func (j *journal) close(how outcome) outcome {
 	_, isStepCancelled := j.verdict.(*stepCancelledError)
 	switch {
 	case j.verdict == nil:
-	case isStepCancelled && !isCompleted && !j.loop.wasExited: // The handler's own error says why.
+	case isStepCancelled && !isCompleted: // The handler's own error says why it cancelled the step.
 	case errors.Is(j.verdict, ErrSuspended):
 		return j.suspension
 	case j.yieldsTo(how):
