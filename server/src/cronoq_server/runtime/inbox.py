@@ -635,13 +635,18 @@ class Inbox:
         self._make_room()
         return taken
 
-    def readdress(self, sender: resumes.Sender, answer: Joined) -> int:
-        """Has a worker's queued reports count for its new session; returns the last number."""
-        earlier = {key for key, one in self._senders.items() if one.identity == sender.identity}
-        self._senders[answer.session] = sender
-        if not earlier:
-            return answer.reports_seen
-        self._queue, last = resumes.readdress(self._queue, earlier, answer)
+    def readdress(self, opened: list[tuple[resumes.Sender, Joined]]) -> dict[int, int]:
+        """Has workers' queued reports count for their new sessions; returns each last number."""
+        newest = {sender.identity: answer.session for sender, answer in opened}
+        successors = {
+            session: newest[sender.identity]
+            for session, sender in self._senders.items()
+            if sender.identity in newest
+        }
+        self._senders.update((answer.session, sender) for sender, answer in opened)
+        last = {answer.session: answer.reports_seen for _, answer in opened}
+        if successors:
+            self._queue = resumes.readdress(self._queue, successors, last)
         return last
 
     def drain_heartbeats(self) -> list[Event]:

@@ -63,21 +63,23 @@ def passing(queue: Iterable[Event], senders: Mapping[int, Sender]) -> Callable[[
     return passes
 
 
-def readdress(queue: deque[Event], earlier: set[int], answer: Joined) -> tuple[deque[Event], int]:
-    """Moves the reports of earlier sessions to the new one; also returns the last one's number.
+def readdress(
+    queue: deque[Event], successors: Mapping[int, int], last: dict[int, int]
+) -> deque[Event]:
+    """Moves the reports of earlier sessions to their successors, in one pass for all workers.
 
-    A gap ends that, since the engine would take the missing reports for duplicates.
+    `last` has the number of each successor's last report, and is advanced. A gap ends the move,
+    since the engine would take the missing reports for duplicates.
     """
-    last = answer.reports_seen
     changed: deque[Event] = deque()
     for event in queue:
         if (
             type(event) is AttemptsReported
-            and event.session in earlier
-            and (event.number == last + 1 or not last)
+            and (session := successors.get(event.session)) is not None
+            and last[session] in (0, event.number - 1)
         ):
-            last = event.number
-            changed.append(replace(event, session=answer.session))
+            last[session] = event.number
+            changed.append(replace(event, session=session))
         else:
             changed.append(event)
-    return changed, last
+    return changed

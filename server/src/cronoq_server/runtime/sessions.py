@@ -502,12 +502,15 @@ class Sessions:
     def carry_over(self, passed: Iterable[Event], effects: Iterable[Effect]) -> None:
         """Gives the sessions that `Inbox.drain_resumes` opened their workers' queued reports."""
         registrations = {event.session: event for event in passed if type(event) is WorkerJoined}
-        for effect in effects:
-            if type(effect) is Joined and effect.session in registrations:
-                sender = sender_of(registrations[effect.session], effect)
-                last = self._inbox.readdress(sender, effect)
-                if last > effect.reports_seen and effect.session in self._open:
-                    self._open[effect.session].reports_queued = last
+        opened = [
+            (sender_of(registrations[effect.session], effect), effect)
+            for effect in effects
+            if type(effect) is Joined and effect.session in registrations
+        ]
+        last = self._inbox.readdress(opened)
+        for _, answer in opened:
+            if last[answer.session] > answer.reports_seen and answer.session in self._open:
+                self._open[answer.session].reports_queued = last[answer.session]
 
     def deliver_early(self, receipt: Receipt) -> None:
         """Answers a heartbeat ahead of the store: a heartbeat writes nothing."""
