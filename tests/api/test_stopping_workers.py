@@ -75,9 +75,40 @@ async def test_a_drain_that_ends_during_an_upload_uses_no_attempt(edge):
             relay.requests.pause()
             relay.requests = Link()
             json = {"content_type": "application/json"}
-            ids = [await edge.submit(payload=one, **json, **ONCE) for one in (b"true", b"false")]
+            ids = [
+                await edge.submit(payload=one, kind="work", **json) for one in (b"true", b"false")
+            ]
             await started.wait()
     assert [await settled_status(edge, one) for one in ids] == [task_pb2.TASK_STATUS_READY] * 2
+
+
+async def test_a_handler_that_never_returns_leaves_the_next_start_a_slot(edge, monkeypatch):
+    """WP-11: a program may start its worker again to get past such a handler."""
+    monkeypatch.setattr(_run, "HANDLER_ABANDONED", threading.Event())
+    worker = Worker(endpoint=str(edge.server.address), slots=1, drain_timeout=0)
+    started, release, has_run = threading.Event(), threading.Event(), asyncio.Event()
+
+    @worker.handler
+    def hangs() -> None:
+        started.set()
+        release.wait()
+
+    @worker.handler
+    async def work() -> None:
+        has_run.set()
+
+    try:
+        async with worker:
+            await edge.submit(kind="hangs", sequence="holds back its retry")
+            await asyncio.to_thread(started.wait)
+        async with worker:
+            await worker.wait_ready()
+            (listed,) = (await edge.admin.ListWorkers(task_pb2.Empty())).workers
+            assert listed.slots == 1
+            await edge.submit(kind="work")
+            await has_run.wait()
+    finally:
+        release.set()
 
 
 @pytest.mark.parametrize("is_async", [False, True])

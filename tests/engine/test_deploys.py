@@ -156,7 +156,7 @@ def test_aborted_handler_keeps_its_permit_until_it_ends(cause, end):
 
 
 def test_lease_on_its_way_to_a_stopping_worker_is_not_used():
-    """EN-61: one that a heartbeat named has run, and gets the next number."""
+    """EN-61: one that a heartbeat named has run, and counts."""
     world = World()
     session = world.join(slots=2)
     ran = world.add(spec(retry=ONCE))
@@ -164,8 +164,9 @@ def test_lease_on_its_way_to_a_stopping_worker_is_not_used():
     task = world.add(spec(retry=ONCE))
     world.step(SlotsSet(session, 0))
     world.lose(session, clean=True)
-    again = world.out[world.join(slots=2)].values()
-    assert {lease.task_id: lease.attempt for lease in again} == {task: 1, ran: 2}
+    again = world.lease(world.join(slots=2))
+    assert (again.task_id, again.attempt) == (task, 1)
+    assert world.status(ran) == Status.DEAD_LETTERED
 
 
 def test_nacks_of_stopping_workers_are_not_counted():

@@ -861,6 +861,20 @@ def test_a_second_rewind_keeps_a_step_that_follows_the_same_steps_again():
     assert warning.endswith("after an earlier redrive: a, book")
 
 
+def test_a_redrive_warns_of_an_attempt_that_a_drain_left_unreported():
+    """EN-169: the report that names its steps never arrived."""
+    world = start()
+    world.record("card", failure="declined")
+    world.beat(world.worker, *world.out[world.worker])
+    world.step(events.SlotsSet(world.worker, 0))
+    world.checks = False  # a new leader would find the retry due already
+    world.lose(world.worker, clean=True)
+    world.advance(120 * SECOND)
+    world.worker = world.join(protocol=6)
+    world.give_up(["card"], ["card"])
+    assert ["fallback" in warning for warning in world.redrive().warnings] == [True]
+
+
 @pytest.mark.parametrize("is_lost_earlier", [False, True])
 @pytest.mark.parametrize("is_wait", [False, True])
 def test_a_redrive_warns_of_a_lost_attempt_that_may_have_begun_a_fallback(is_wait, is_lost_earlier):

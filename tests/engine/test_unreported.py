@@ -7,6 +7,7 @@ from cronoq_server.engine.events import SlotsSet
 from tests.engine.harness import World, spec
 
 ONCE = RetryPolicy(1, SECOND, 1.0, SECOND, jitter=False)
+TWICE = RetryPolicy(2, SECOND, 1.0, SECOND, jitter=False)
 
 
 def say_goodbye(world: World, session: int, *named: int) -> None:
@@ -18,24 +19,37 @@ def say_goodbye(world: World, session: int, *named: int) -> None:
 def test_a_report_that_never_got_through_uses_no_attempt():
     """It was behind uploads when the drain ended."""
     world = World()
+    task = world.add(spec(retry=TWICE))
+    for number in (1, 2, 3):
+        session = world.join()
+        world.advance(1)
+        lease = world.lease(session)
+        assert lease.attempt == number
+        say_goodbye(world, session, lease.lease)
+    assert [past.outcome for past in world.detail(task).attempts] == [Outcome.WORKER_LOST] * 3
+
+
+def test_a_task_with_one_attempt_does_not_run_again():
+    """Its handler may have finished."""
+    world = World()
     task = world.add(spec(retry=ONCE))
     lease = world.lease(session := world.join())
     say_goodbye(world, session, lease.lease)
-    assert [past.outcome for past in world.detail(task).attempts] == [Outcome.INTERRUPTED]
-    other = world.join()
-    world.advance(1)
-    assert world.lease(other).attempt == 2
+    assert world.status(task) == Status.DEAD_LETTERED
 
 
 def test_a_half_close_during_a_drain_uses_no_attempt():
     """Node sends one when it cancels a stream, while its handlers go on."""
     world = World()
-    task = world.add(spec(retry=ONCE))
-    lease = world.lease(session := world.join())
-    world.beat(session, lease.lease)
-    world.step(SlotsSet(session, 0))
-    world.lose(session, clean=True)
-    assert [past.outcome for past in world.detail(task).attempts] == [Outcome.INTERRUPTED]
+    world.add(spec(retry=TWICE))
+    for number in (1, 2, 3):
+        session = world.join()
+        world.advance(1)
+        lease = world.lease(session)
+        assert lease.attempt == number
+        world.beat(session, lease.lease)
+        world.step(SlotsSet(session, 0))
+        world.lose(session, clean=True)
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])

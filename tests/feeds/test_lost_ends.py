@@ -80,6 +80,19 @@ async def test_lost_output_that_no_replay_repeats_is_reported(tmp_path, sent, ch
         assert end.incomplete_attempts == incomplete
 
 
+async def test_a_log_is_marked_if_a_drain_left_its_attempt_unreported(edge):
+    """Its last lines were behind the same uploads as its report."""
+    task, lost = await running(edge)
+    lease = lost.held.lease
+    await lost.worker.say(heartbeats={"number": 1, "leases": [lease], "last_lease": lease})
+    await lost.worker.say(set_slots={"slots": 0})
+    await lost.worker.close()
+    writer = Writer(await edge.worker())
+    await writer.lease()
+    await writer.complete()
+    assert (await read(edge, task, LOG)).incomplete_attempts == [1]
+
+
 async def test_a_lost_workers_log_is_marked_when_the_reader_passes_it(edge, web):
     """Attempts that were reported are complete, and the retry replaces the live output."""
     task, lost = await running(edge)

@@ -36,6 +36,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import ScheduleSaved, StatusChanged, TaskInserted
 from cronoq_server.engine.schedules.cron import CatchUp
+from cronoq_server.engine.workers.reports import REPORT_LOST
 from cronoq_server.stores.base import Batch
 from tests.sim.attempts import check_histories
 from tests.sim.deploys import Deploys
@@ -197,7 +198,11 @@ class Transitions:
         if before is not None and before.status == Status.RUNNING:
             allowed += any(
                 p.number == had
-                and (p.outcome in (Outcome.INTERRUPTED, Outcome.SNOOZED) or p.message == OUTAGE)
+                and (
+                    p.outcome in (Outcome.INTERRUPTED, Outcome.SNOOZED)
+                    or p.message == OUTAGE
+                    or (p.message == REPORT_LOST and budget > 1)
+                )
                 for p in change.history
             )
             # A leader that took the attempt over skips its number at a nack, at no cost (EN-50).

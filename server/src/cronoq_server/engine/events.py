@@ -696,7 +696,7 @@ class WorkerLost(msgspec.Struct, frozen=True, gc=False):
     """A session's stream has ended.
 
     `clean` is true when the worker closed it gracefully, or when it can't be resumed: its leases
-    fail at once, after a drain as interrupted. Otherwise they stay valid for a full TTL.
+    fail at once, after a drain without using an attempt. Otherwise they stay valid for a full TTL.
     """
 
     session: int

@@ -238,10 +238,16 @@ def _failed(unit: UnitOfWork, session: Session, attempt: Attempt, report: Failed
 
 
 def report_lost(unit: UnitOfWork, session: Session, attempt: Attempt) -> None:
-    """Ends an attempt as its stopping worker would have, had a report got through in time."""
+    """Ends an attempt whose report did not get through before its worker stopped.
+
+    It is not `INTERRUPTED`: redrives and feeds take that as proof that a report has arrived.
+    """
+    task = attempt.task
     handler_left_running(unit, session, attempt.lease)
-    _refund(unit, attempt.task)
-    fail_retryable(unit, session, attempt, Outcome.INTERRUPTED, REPORT_LOST, 0)
+    policy = effective_retry(task.spec.retry, unit.state.capacity.pools[task.spec.pool].retry)
+    if policy.max_attempts > 1:  # otherwise it must not be repeated, and may have finished
+        _refund(unit, task)
+    fail_retryable(unit, session, attempt, Outcome.WORKER_LOST, REPORT_LOST, 0)
 
 
 def _refund(unit: UnitOfWork, task: Task) -> None:

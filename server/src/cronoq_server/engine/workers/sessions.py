@@ -4,7 +4,7 @@ A worker's name identifies nothing; sessions do. A session whose stream broke ha
 its leases stay valid for a full TTL, and a worker that comes back with the session's token keeps
 those that it names, also under a new leader (`takeover`). A session that closed gracefully, or that
 can't be resumed, fails its leases at once, except those that never reached its worker. After a
-drain, that uses no attempt.
+drain, that uses no attempt, unless the task has only one.
 """
 
 from __future__ import annotations
