@@ -37,10 +37,11 @@ func (w *workerRun) countLeftovers(earlier []*workerRun) int {
 	for _, run := range earlier {
 		count += run.handlersRunning()
 	}
-	w.session.setSlots(uint32(max(0, w.options.Slots-count)))
+	taken := min(count, w.options.Slots-1) // They may never return.
+	w.session.setSlots(uint32(w.options.Slots - taken))
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.leftovers = count
+	w.leftovers = taken
 	w.startWaiting()
 	return count
 }

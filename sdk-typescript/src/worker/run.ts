@@ -166,9 +166,9 @@ export class WorkerRun implements Listener, Host {
     void this.#connection.run();
   }
 
-  /** Without those that leftover handlers take. */
+  /** Without those that leftover handlers take. They may never return, so one always stays. */
   get #slots(): number {
-    return Math.max(0, this.#settings.slots - this.#leftovers.runs.size);
+    return Math.max(1, this.#settings.slots - this.#leftovers.runs.size);
   }
 
   // --- connection events ------------------------------------------------------------------------

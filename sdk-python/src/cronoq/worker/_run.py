@@ -214,7 +214,7 @@ class WorkerRun:
         """WP-11: offers only the slots that no handler of an earlier start takes."""
         if self._stopping is None:
             count = self._leftovers.count()
-            self._slots = max(0, self._options.slots - count)
+            self._slots = max(1, self._options.slots - count)  # They may never return.
             self._offer_slots()
             self._start_waiting()
             if count:

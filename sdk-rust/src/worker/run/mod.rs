@@ -238,8 +238,9 @@ impl WorkerRun {
     /// WP-11: offers only the slots that no handler of an earlier start takes.
     fn count_leftovers(&mut self) -> u32 {
         let count = self.leftovers.count();
-        self.session.set_slots(self.options.slots.saturating_sub(count));
-        self.slots.set_leftovers(count as usize);
+        let taken = count.min(self.options.slots.saturating_sub(1)); // They may never return.
+        self.session.set_slots(self.options.slots - taken);
+        self.slots.set_leftovers(taken as usize);
         self.leftovers_at =
             if count > 0 { self.now() + LEFTOVERS_CHECK_EVERY } else { Moment::MAX };
         count
