@@ -3453,6 +3453,7 @@ type RedriveRequest struct {
 	// Also forget the journal entry of this name, and all that began after the handler received it.
 	// Excludes from_start. Empty: forget only failures that the handler has not acted on.
 	// `step:NAME` or `wait:NAME` selects one of two entries that share a name.
+	// `with-gone:NAME` also confirms that forgotten subtasks which no longer exist start again.
 	FromEntry string `protobuf:"bytes,2,opt,name=from_entry,json=fromEntry,proto3" json:"from_entry,omitempty"`
 	// Whether to forget every entry since the last restart.
 	FromStart bool `protobuf:"varint,3,opt,name=from_start,json=fromStart,proto3" json:"from_start,omitempty"`

@@ -3883,6 +3883,7 @@ pub struct RedriveRequest {
     /// Also forget the journal entry of this name, and all that began after the handler received it.
     /// Excludes from_start. Empty: forget only failures that the handler has not acted on.
     /// `step:NAME` or `wait:NAME` selects one of two entries that share a name.
+    /// `with-gone:NAME` also confirms that forgotten subtasks which no longer exist start again.
     #[prost(string, tag="2")]
     pub from_entry: ::prost::alloc::string::String,
     /// Whether to forget every entry since the last restart.

@@ -1966,6 +1966,7 @@ class RedriveRequest(_message.Message):
     """Also forget the journal entry of this name, and all that began after the handler received it.
     Excludes from_start. Empty: forget only failures that the handler has not acted on.
     `step:NAME` or `wait:NAME` selects one of two entries that share a name.
+    `with-gone:NAME` also confirms that forgotten subtasks which no longer exist start again.
     """
     from_start: _builtins.bool
     """Whether to forget every entry since the last restart."""

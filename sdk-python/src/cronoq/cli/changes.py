@@ -190,7 +190,8 @@ def redrive(
             "--from",
             metavar="NAME",
             help="Forget this step or wait, and all after it. "
-            "If both share the name, `step:NAME` or `wait:NAME` selects one.",
+            "If both share the name, `step:NAME` or `wait:NAME` selects one. "
+            "`with-gone:NAME` also starts subtasks again that no longer exist.",
         ),
     ] = None,
     from_start: Annotated[
