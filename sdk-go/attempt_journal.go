@@ -52,29 +52,66 @@ func (a *Attempt) IsLast(ctx context.Context) bool {
 // isLastAt is WP-83.
 func (a *Attempt) isLastAt(insideStep string) bool {
 	last, j := a.run.message.GetLastAttempt(), a.run.journal.Load()
-	if j == nil || !last.GetRenewable() {
+	if j == nil || last == nil {
 		return last != nil
 	}
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return !j.records.hasOutcome || j.place(insideStep) == last.GetPlace()
+	if _, isTry := j.verdict.(*failedTryError); isTry && insideStep == "" {
+		return false // The failure will count against the step alone.
+	}
+	return !last.GetRenewable() || !j.records.hasOutcome || j.place(insideStep) == last.GetPlace()
 }
 
 // JournalFill is how full the task's journal is, from 0 to 1, by rows or by bytes. A full journal fails
 // the task, so an endless one calls [Restart] before that. It is 0 while [Attempt.IsReplaying], since a
-// restart there would drop the outcomes that are yet to be replayed. Only a fill of 0.98 or more shows
-// before the handler's first step or wait.
+// restart there would drop the outcomes that are yet to be replayed. Before the handler's first step or
+// wait, it shows once another attempt like the largest so far would take it to 0.98.
 func (a *Attempt) JournalFill() float64 {
 	limits, j := a.host.journalLimits(), a.journal()
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	rows := float64(a.run.message.GetJournal()+j.records.sent) / float64(or(limits.rows, defaultJournalRows))
-	size := float64(a.run.message.GetJournalBytes()+j.records.bytes) / float64(or(limits.totalBytes, defaultJournalBytes))
-	fill := min(max(rows, size), 1)
-	if a.IsReplaying() && (j.calls > 0 || fill < nearlyFull) {
+	lease := a.run.message
+	fill := min(limits.share(journalUse{lease.GetJournal() + j.records.sent, lease.GetJournalBytes() + j.records.bytes}), 1)
+	if a.IsReplaying() && (j.calls > 0 || fill+j.largestGrowth(limits) < nearlyFull) {
 		return 0
 	}
 	return fill
+}
+
+// journalUse is what counts against a journal's limits.
+type journalUse struct {
+	rows  uint32
+	bytes uint64
+}
+
+// share is the used fraction of the nearer limit.
+func (l journalLimits) share(use journalUse) float64 {
+	return max(float64(use.rows)/float64(or(l.rows, defaultJournalRows)),
+		float64(use.bytes)/float64(or(l.totalBytes, defaultJournalBytes)))
+}
+
+// largestGrowth is the largest share of the limits that the entries of one attempt take.
+func (j *journal) largestGrowth(limits journalLimits) (growth float64) {
+	byAttempt := map[uint32]journalUse{}
+	for _, entry := range j.loaded {
+		use := byAttempt[entry.GetAttempt()]
+		switch EntryKind(entry.GetKind()) {
+		case EntryStep, EntryCompensation:
+			use.rows++
+		case EntrySleep, EntryReceive, EntrySubtask:
+			use.rows += 2 // Its opening and its end.
+		default:
+			continue
+		}
+		if hasTakenSignal(entry) {
+			use.rows++
+		}
+		use.bytes += uint64(len(entry.GetContent()) + len(entry.GetMessage()))
+		byAttempt[entry.GetAttempt()] = use
+		growth = max(growth, limits.share(use))
+	}
+	return growth
 }
 
 // IsReplaying is true while the handler repeats code that an earlier attempt has passed. The attempt's

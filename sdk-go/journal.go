@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -53,8 +54,9 @@ type journal struct {
 
 	// Read-only once the handler runs. A First has its winner's entry under its own name.
 	entries map[entryKey]*pb.JournalEntry
-	newest  *pb.JournalEntry // Replay ends with it.
-	input   *pb.JournalEntry // The last restart, if there was one.
+	loaded  []*pb.JournalEntry // Oldest first.
+	newest  *pb.JournalEntry   // Replay ends with it.
+	input   *pb.JournalEntry   // The last restart, if there was one.
 
 	isReplaying  atomic.Bool
 	changes      changes
@@ -80,7 +82,8 @@ type journal struct {
 	delay             time.Duration   // The longest that one of them asked for.
 	backoffs          []*pb.StepRetry // Of the failed tries that asked for no delay.
 	wantsBackoff      bool            // Any step has failed without asking for a delay.
-	failedStep        string          // The first step that failed the attempt.
+	failedStep        string          // The first step whose failure counts against the task.
+	failedTry         string          // The first step whose failure counts against its own tries.
 	undecodableSignal string
 	siblings          siblings
 }
@@ -94,7 +97,7 @@ type recordCounts struct {
 
 func newJournal(attempt *Attempt, entries []*pb.JournalEntry) *journal {
 	j := &journal{
-		attempt: attempt, entries: make(map[entryKey]*pb.JournalEntry, len(entries)),
+		attempt: attempt, loaded: entries, entries: make(map[entryKey]*pb.JournalEntry, len(entries)),
 		used: map[entryKey]bool{}, running: map[string]bool{}, unawaited: map[*pb.JournalWait]bool{},
 		suspension: suspended{},
 	}
@@ -241,7 +244,7 @@ func (j *journal) failUnawaited(kinds ...EntryKind) error {
 // place says where the handler is, so that the server can tell progress from a repeated failure
 // (WP-82); the lock is held.
 func (j *journal) place(insideStep string) string {
-	if step := or(j.failedStep, insideStep); step != "" {
+	if step := cmp.Or(j.failedStep, insideStep, j.failedTry); step != "" {
 		return "step:" + step
 	}
 	if j.calls == 0 {
@@ -267,6 +270,7 @@ func (j *journal) close(how outcome) outcome {
 	if idle != nil {
 		<-idle
 	}
+	j.warnOfSkippedSignals()
 	limits := j.attempt.host.journalLimits()
 	j.mu.Lock()
 	defer j.mu.Unlock()

@@ -165,8 +165,12 @@ func (s *openStep) fail(err error) error {
 	if retry := keptBackoff(err); retry != nil {
 		s.backoffs = append(s.backoffs, retry)
 	}
-	if severity(err) > snoozeSeverity {
-		s.failedStep = or(s.failedStep, s.name)
+	if level := severity(err); level > snoozeSeverity {
+		if level == trySeverity {
+			s.failedTry = or(s.failedTry, s.name)
+		} else {
+			s.failedStep = or(s.failedStep, s.name)
+		}
 		s.wantsBackoff = s.wantsBackoff || !replacesBackoff(err)
 	}
 	isLonger := IsSnooze(err) && IsSnooze(s.verdict) && severity(err) == severity(s.verdict) &&

@@ -59,7 +59,7 @@ func (d *driver) record(record *pb.StepRecord) bool {
 		Name: record.Name, Kind: pb.EntryKind_ENTRY_KIND_STEP, State: pb.EntryState_ENTRY_STATE_DONE,
 		Content: record.Output, ContentType: record.ContentType, Message: record.GetFailure(),
 		ErrorType: record.ErrorType, Tries: record.Tries, Generation: uint32(len(d.Restarts)),
-		Before: record.Before, Failure: record.FailureInfo,
+		Before: record.Before, Failure: record.FailureInfo, Attempt: d.attempt,
 	}
 	switch spec := record.Compensation; {
 	case spec != nil:

@@ -65,6 +65,7 @@ func (d *driver) wait(ctx context.Context, suspend *pb.Suspend) error {
 		if err != nil {
 			return fmt.Errorf("cronoqtest: wait %q: %w", each.Name, err)
 		}
+		entry.Attempt = d.attempt - 1 // That which has just ended.
 		entry.First, d.Elapsed = suspend.First, max(d.Elapsed, each.endsAt)
 		d.journal.entries = append(d.journal.entries, entry)
 		if !d.grow(0, len(entry.Content)+len(entry.Message)) {

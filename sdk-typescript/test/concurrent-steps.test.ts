@@ -196,3 +196,38 @@ describe("a replay", () => {
     assert.deepEqual([run.status, [...caught]], ["succeeded", ["StepFailedError: early"]]);
   });
 });
+
+describe("a step beside one with its own retries", () => {
+  for (const failures of [1, 5]) {
+    it(`keeps to the task's attempts if that fails ${failures} times`, async () => {
+      const lasts: boolean[] = [];
+      await runTask(
+        (_, attempt) => {
+          const own = (): unknown => lasts.length < failures && Promise.reject(new Error("down"));
+          const plain = async (): Promise<void> => {
+            await nextTurn();
+            lasts.push(attempt.isLast);
+            throw new Error("down");
+          };
+          return Promise.all([attempt.step("own", own, { retries: 5 }), attempt.step("x", plain)]);
+        },
+        undefined,
+        { maxAttempts: 2 },
+      );
+      assert.deepEqual(lasts, [false, true]);
+    });
+  }
+
+  it("does not take that one's failed try for the task's last", async () => {
+    let isLast: boolean | undefined;
+    await runHandler(
+      async (_, attempt) => {
+        const down = (): Promise<void> => Promise.reject(new Error("down"));
+        await attempt.step("own", down, { retries: 1 }).catch(() => (isLast = attempt.isLast));
+      },
+      undefined,
+      { isLast: true },
+    );
+    assert.equal(isLast, false);
+  });
+});

@@ -29,8 +29,10 @@ pub(crate) struct Ledger {
     unhandled_steps: Vec<String>,
     unhandled_waits: Vec<String>,
     undecodable_signal: String,
-    /// The first step that failed the attempt.
+    /// The first step whose failure counts against the task.
     failed_step: Option<String>,
+    /// The first step whose failure counts against its own tries.
+    failed_try: Option<String>,
     /// Set while every failure of the attempt was a try of a step with its own policy.
     pub(crate) step_retry: Option<proto::StepRetry>,
     error_types: HashMap<String, String>,
@@ -142,16 +144,17 @@ impl Ledger {
 
     /// A step has failed the attempt; `retry` is set if that counts against the step only.
     pub(crate) fn note_failed_step(&mut self, step: &str, retry: Option<proto::StepRetry>) {
-        if self.failed_step.is_none() {
-            (self.failed_step, self.step_retry) = (Some(step.to_owned()), retry);
-        } else if retry.is_none() {
+        if retry.is_none() {
+            self.failed_step.get_or_insert_with(|| step.to_owned());
             self.step_retry = None;
+        } else if self.failed_step.is_none() && self.failed_try.is_none() {
+            (self.failed_try, self.step_retry) = (Some(step.to_owned()), retry);
         }
     }
 
     /// Where the attempt would fail now, inside this step or none (WP-82).
     fn place(&self, inside: Option<&str>) -> String {
-        match self.failed_step.as_deref().or(inside) {
+        match self.failed_step.as_deref().or(inside).or(self.failed_try.as_deref()) {
             Some(step) => format!("step:{step}"),
             None if self.calls > 0 => format!("call:{}", self.calls),
             None => String::new(),

@@ -48,6 +48,7 @@ pub(crate) const NAME_RULE: &str = "a name has 1 to 256 characters and no contro
 const REPLAY_WAIT: Duration = Duration::from_secs(1);
 /// Refused calls that a handler may ignore, even if the server allows a journal fewer rows.
 const REFUSALS_MIN: u32 = 10_000;
+const SKIPPED_NAMES_MAX: usize = 3;
 const BRANCH_ADVICE: &str = "to wait in concurrent branches, use a subtask for each branch";
 
 pub(crate) fn is_name(name: &str) -> bool {
@@ -67,6 +68,16 @@ pub(crate) struct Limits {
     pub(crate) max_bytes: usize,
     pub(crate) journal_rows: u32,
     pub(crate) journal_bytes: u64,
+}
+
+impl Limits {
+    /// The used fraction of the nearer limit of a journal; 0 if the server states none.
+    #[expect(clippy::cast_precision_loss, reason = "a fraction need not be exact")]
+    pub(crate) fn share(self, rows: u64, bytes: u64) -> f64 {
+        let share =
+            |used: u64, limit: u64| if limit == 0 { 0.0 } else { used as f64 / limit as f64 };
+        share(rows, self.journal_rows.into()).max(share(bytes, self.journal_bytes))
+    }
 }
 
 /// What a journal needs of the attempt that it belongs to.
@@ -141,6 +152,7 @@ struct State {
     has_parked_calls: bool,
     /// A test driver waits no more for running steps.
     is_replay_overdue: bool,
+    has_checked_signals: bool,
 }
 
 impl State {
@@ -616,6 +628,36 @@ impl Journal {
         match state.admit(attempt, call) {
             Ok(()) => state.decide(Ending::Restarted(payload)),
             Err(error) => error,
+        }
+    }
+
+    /// Warns once if a restart or a wait passes by signals that the task has taken. It is no error,
+    /// since a deploy may remove a receive on purpose.
+    pub(crate) fn warn_of_skipped_signals(&self, task: u64) {
+        let mut state = self.state();
+        let (problem, names) = match &state.verdict {
+            _ if state.has_checked_signals => return,
+            Some(Ending::Restarted(_)) => (
+                "a restart drops signals that were taken by receives which the replay has not reached",
+                state.entries.unreplayed_receives(&state.used),
+            ),
+            Some(Ending::Suspended(open)) => (
+                "a new wait will not get the signals of its name that were taken by receives which \
+                 the handler has not called",
+                state.entries.replaced_receives(&state.used, open),
+            ),
+            _ => return,
+        };
+        state.has_checked_signals = true;
+        drop(state); // A subscriber may ask whether the attempt is replaying.
+        if !names.is_empty() {
+            tracing::warn!(
+                task,
+                count = names.len(),
+                waits = ?&names[..names.len().min(SKIPPED_NAMES_MAX)],
+                "{problem}; if the handler's code has changed, keep the old code for tasks under way \
+                 with changed()"
+            );
         }
     }
 

@@ -10,4 +10,7 @@ mod step;
 pub(crate) mod waits;
 
 #[cfg(test)]
+#[cfg(feature = "testing")]
+mod replay_tests;
+#[cfg(test)]
 mod stop_tests;

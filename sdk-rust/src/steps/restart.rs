@@ -38,20 +38,23 @@ impl Attempt {
     /// How full the journal is, from 0 to 1, by rows or by bytes; 0 on servers before 0.4.
     ///
     /// It is 0 during a replay, since a restart there would drop the outcomes that are yet to be
-    /// replayed; only a fill of 0.98 or more shows before the first step or wait. Any other decision
-    /// that depends on it belongs in a step.
+    /// replayed. Before the first step or wait, it shows once another attempt like the largest so
+    /// far would take it to 0.98. Any other decision that depends on it belongs in a step.
     #[must_use]
-    #[expect(clippy::cast_precision_loss, reason = "a fraction need not be exact")]
     pub fn journal_fill(&self) -> f64 {
         let is_replaying = self.run.is_replaying();
-        let (limits, lease) = (self.host.limits(), &self.run.message);
-        let share =
-            |used: u64, limit: u64| if limit == 0 { 0.0 } else { used as f64 / limit as f64 };
-        let ledger = self.run.journal().ledger();
-        let rows =
-            share(u64::from(lease.journal) + u64::from(ledger.records), limits.journal_rows.into());
-        let fill = rows.max(share(lease.journal_bytes + ledger.record_bytes, limits.journal_bytes));
-        if is_replaying && (ledger.calls > 0 || fill < NEARLY_FULL) { 0.0 } else { fill.min(1.0) }
+        let (limits, lease, journal) = (self.host.limits(), &self.run.message, self.run.journal());
+        let (fill, calls) = {
+            let ledger = journal.ledger();
+            let rows = u64::from(lease.journal) + u64::from(ledger.records);
+            (limits.share(rows, lease.journal_bytes + ledger.record_bytes), ledger.calls)
+        };
+        let growth = || journal.with_entries(|entries| entries.largest_growth(limits));
+        if is_replaying && (calls > 0 || fill + growth() < NEARLY_FULL) {
+            0.0
+        } else {
+            fill.min(1.0)
+        }
     }
 
     fn encode_restart(&self, value: impl Serialize + 'static) -> crate::errors::Result<Encoded> {
@@ -66,7 +69,11 @@ impl Attempt {
     fn begin_restart(&self, payload: crate::errors::Result<Encoded>) -> JournalError {
         let (journal, limit) = (self.run.journal(), self.host.limits().max_bytes);
         let problem = match payload {
-            Ok(encoded) if encoded.payload.len() <= limit => return journal.restart(self, encoded),
+            Ok(encoded) if encoded.payload.len() <= limit => {
+                let error = journal.restart(self, encoded);
+                journal.warn_of_skipped_signals(self.run.message.task_id);
+                return error;
+            }
             Ok(encoded) => format!("too large ({} > {limit})", encoded.payload.len()),
             Err(error) => return journal.fail_encoding("restart: payload not encodable", &error),
         };

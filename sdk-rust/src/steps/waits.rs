@@ -274,9 +274,10 @@ impl<T: 'static> Wait<T> {
             return Err(journal.fail(problem));
         }
         let entries = match &self.first {
-            Some(name) => journal.begin_first(&self.attempt, name, self.parts)?,
-            None => journal.begin_waits(&self.attempt, self.parts)?,
-        };
+            Some(name) => journal.begin_first(&self.attempt, name, self.parts),
+            None => journal.begin_waits(&self.attempt, self.parts),
+        }
+        .inspect_err(|_| journal.warn_of_skipped_signals(self.attempt.run.message.task_id))?;
         (self.read)(&self.attempt, &entries)
     }
 

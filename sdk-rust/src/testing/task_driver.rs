@@ -450,7 +450,8 @@ impl Driver {
         } else if !record.will_retry {
             self.outcome.steps.push(record.name.clone());
         }
-        self.journal.add(1, JournalEntry { generation: self.generation(), ..entry_of(record) })
+        let (attempt, generation) = (self.script.attempt.number, self.generation());
+        self.journal.add(1, JournalEntry { attempt, generation, ..entry_of(record) })
     }
 
     fn suspend(&mut self, mut open: proto::Suspend) -> Result<Option<End>> {
@@ -461,6 +462,7 @@ impl Driver {
         Ok(self.script.end_waits(&open)?.into_iter().find_map(|entry| {
             // A signal has a row of its own.
             let is_signal = entry.kind() == EntryKind::Receive && entry.state() == EntryState::Done;
+            let entry = JournalEntry { attempt: self.script.attempt.number, ..entry };
             self.journal.add(is_signal.into(), entry).err()
         }))
     }

@@ -153,7 +153,10 @@ export class JournalCalls {
     return running?.isLastTry ?? failures.isLast(running?.name);
   }
 
-  /** How full the task's journal is, 0 to 1; 0 in a replay. Call `restart` before it is full. */
+  /**
+   * How full the task's journal is, 0 to 1. Call `restart` before it is full. It is 0 in a replay,
+   * except before the first call if another attempt might fill the journal.
+   */
   get journalFill(): number {
     return this.#journal.fill;
   }

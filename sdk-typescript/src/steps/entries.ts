@@ -21,6 +21,11 @@ function namespaceOf({ kind }: JournalEntry): Namespace | undefined {
   return waits.includes(kind) ? "wait" : undefined;
 }
 
+/** Returns the label of the call that made an entry. */
+export function labelOfEntry(entry: JournalEntry): string {
+  return labelOf(namespaceOf(entry) ?? "", entry.first || entry.name);
+}
+
 /** Whether a call returns at once because of this entry. */
 export function isReplayable(entry: JournalEntry): boolean {
   const hasOutcome = entry.state !== EntryState.OPEN && entry.state !== EntryState.LOST;
@@ -42,9 +47,8 @@ export class JournalEntries {
         this.#steps.set(entry.name, entry);
       }
       if (isReplayable(entry)) {
-        const label = labelOf(namespaceOf(entry) ?? "", entry.first || entry.name);
         const found = { value: entry, position: this.count++ };
-        this.#replayable.set(label, found);
+        this.#replayable.set(labelOfEntry(entry), found);
         if (entry.before !== "") {
           this.#changes.set(entry.before, found);
         }

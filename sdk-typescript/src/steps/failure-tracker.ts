@@ -76,8 +76,11 @@ export class FailureTracker {
 
   /** A step threw an error that ends the attempt; `retry` is set if its own policy retries it. */
   stepThrew(name: string, retry?: StepRetry): void {
-    this.#stepRetry = this.#failedStep === undefined ? retry : retry && this.#stepRetry;
-    this.#failedStep ??= name;
+    // WP-82: the task's attempts are spent on the first step without its own policy.
+    if (this.#failedStep === undefined || (retry === undefined && this.#stepRetry !== undefined)) {
+      this.#failedStep = name;
+      this.#stepRetry = retry;
+    }
   }
 
   /** Returns the position of an error's entry, if it has one. */
@@ -122,14 +125,15 @@ export class FailureTracker {
   /** Whether a retryable failure would end the task, if it came from this step or from no step. */
   isLast(step?: string): boolean {
     const last = this.#lastAttempt;
-    if (last === undefined) {
+    if (last === undefined || (step === undefined && this.#stepRetry !== undefined)) {
       return false;
     }
     return !(last.renewable && this.hasProgressed && this.#place(step) !== last.place);
   }
 
   #place(step?: string): string {
-    const name = this.#failedStep ?? step;
+    const name =
+      this.#stepRetry === undefined ? (this.#failedStep ?? step) : (step ?? this.#failedStep);
     if (name !== undefined) {
       return `step:${name}`;
     }
@@ -139,8 +143,7 @@ export class FailureTracker {
   /** Returns what the report of a failure says about the journal. */
   details(isPermanent: boolean): FailureDetails {
     if (!isPermanent) {
-      const stepRetry = this.#stepRetry;
-      return { place: this.#place(), stepRetry, isLast: stepRetry === undefined && this.isLast() };
+      return { place: this.#place(), stepRetry: this.#stepRetry, isLast: this.isLast() };
     }
     let room = NAME_BYTES_MAX;
     const fits = (name: string): boolean => (room -= Buffer.byteLength(name) + 4) >= 0;

@@ -41,6 +41,7 @@ import { Delivery, type DeliveryListener, type Positioned, type RunningStep } fr
 import { JournalEntries, labelOf, type Namespace } from "./entries.js";
 import { FailureTracker } from "./failure-tracker.js";
 import { isUnhandled } from "./unhandled.js";
+import { describeSignals, droppedByRestart, growthOf, missedByWaits } from "./unreplayed.js";
 
 /** Validates a started task and gives it its defaults; a promise if its schema is asynchronous. */
 export type Validate = () => Promise<void> | undefined;
@@ -148,9 +149,14 @@ export class Journal implements DeliveryListener {
   get fill(): number {
     const { journal, journalBytes } = this.run.message;
     const { maxJournalBytes, maxJournalRows } = this.host.limits;
-    const bytes = Number(journalBytes) + this.#recordedBytes;
-    const fill = Math.max((journal + this.#records) / maxJournalRows, bytes / maxJournalBytes);
-    if (this.run.isReplaying && (this.#used.size > 0 || fill < NEARLY_FULL)) {
+    const rows = (journal + this.#records) / maxJournalRows;
+    const bytes = (Number(journalBytes) + this.#recordedBytes) / maxJournalBytes;
+    const fill = Math.max(rows, bytes);
+    const { entries, isReplaying } = this.run;
+    if (
+      isReplaying &&
+      (this.#used.size > 0 || fill + growthOf(entries, rows, bytes) < NEARLY_FULL)
+    ) {
       return 0; // A restart here would drop the outcomes that are yet to be replayed.
     }
     return Math.min(1, fill);
@@ -296,8 +302,30 @@ export class Journal implements DeliveryListener {
 
   /** Unwinds the handler for a suspension or a restart, unless there is a verdict already. */
   unwind(outcome: Suspension | Restarted): never {
-    this.#verdict ??= { thrown: new Suspended(), outcome };
+    if (this.#verdict === undefined) {
+      this.#verdict = { thrown: new Suspended(), outcome };
+      this.#warnOfUnreplayedSignals(outcome);
+    }
     throw this.#verdict.thrown;
+  }
+
+  /** No error, since a deploy may have removed these receives. */
+  #warnOfUnreplayedSignals(outcome: Suspension | Restarted): void {
+    const { entries, taskId } = this.run;
+    const isRestart = outcome.type === "restarted";
+    const receives = isRestart
+      ? droppedByRestart(entries, this.#used)
+      : missedByWaits(entries, this.#used, outcome.waits);
+    if (receives.length > 0) {
+      const signals = describeSignals(receives);
+      this.host.logger.warn(
+        isRestart
+          ? `task ${taskId}: its restart drops ${signals} that the replay has not reached; ` +
+              "restart only after the recorded receives, and guard a lower count with changed()"
+          : `task ${taskId}: its new wait misses ${signals} taken by receives that this code has not called; ` +
+              "if one was renamed, or moved into or out of a first, keep its old form with changed()",
+      );
+    }
   }
 
   /** A verdict too: a handler that catches it must not succeed with steps left out. */
