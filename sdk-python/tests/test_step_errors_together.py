@@ -312,3 +312,53 @@ async def test_a_queue_that_hands_one_key_to_concurrent_steps_is_logged(is_share
 
     (await run_handler(handler)).value()
     assert ("idempotency_key" in caplog.text) == is_shared
+
+
+async def test_a_step_gets_no_further_try_from_a_sibling_with_its_own_retries():
+    """WP-82: the sibling fails first and then succeeds, which does not move the failure's place."""
+    lasts = []
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        has_begun, has_ended = asyncio.Event(), asyncio.Event()
+
+        async def own() -> None:
+            await has_begun.wait()
+            has_ended.set()
+            if len(lasts) == 0:
+                raise OSError
+
+        async def plain() -> None:
+            has_begun.set()
+            if len(lasts) < 2:
+                await has_ended.wait()
+            lasts.append(attempt.is_last)
+            raise OSError
+
+        await asyncio.gather(attempt.step(Step("own", retries=5), own), attempt.step("x", plain))
+
+    await run_task(handler, max_attempts=2)
+    assert lasts == [False, True]
+
+
+async def test_a_step_knows_its_last_try_after_a_sibling_with_its_own_retries_has_failed():
+    """WP-83: its failure counts against the task, although the sibling's does not."""
+    lasts = []
+
+    async def handler(_: None, attempt: Attempt) -> None:
+        has_begun, has_failed = asyncio.Event(), asyncio.Event()
+
+        async def own() -> None:
+            await has_begun.wait()
+            has_failed.set()
+            raise OSError
+
+        async def plain() -> None:
+            has_begun.set()
+            await has_failed.wait()
+            lasts.append(attempt.is_last)
+            raise OSError
+
+        await asyncio.gather(attempt.step(Step("own", retries=5), own), attempt.step("x", plain))
+
+    await run_task(handler, max_attempts=2)
+    assert lasts == [False, True]

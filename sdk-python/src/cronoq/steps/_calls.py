@@ -342,6 +342,7 @@ class JournalCalls:
                 content, media = journal.encode("restart: payload", spec.payload, given)
             if given and media:
                 given = type_to_send(spec.payload, given, media)
+            journal.warn_of_dropped_signals()
             journal.ending = Restarted(content, given or media)
             return journal.decide(Suspended())
 

@@ -215,8 +215,7 @@ class StepExecution:
                 running.tries = 1 if entry is None else entry.tries + 1
                 running.is_last_try = running.tries >= policy.max_attempts
             self._running = journal.running.by_name[self._name] = running
-            journal.changes.note_begun(self._name)
-            journal.siblings.note_begun(self._name)
+            journal.note_begun(self._name)
             if journal.run.stop is not None:
                 running.cancel()
             return True
@@ -249,7 +248,7 @@ class StepExecution:
 
     def _replay(self, entry: Entry) -> None:
         if entry.state == task_pb2.ENTRY_STATE_FAILED:
-            self._journal.withhold([self._key])
+            self._journal.note_replayed_failure(self._name)
             raise StepFailedError(
                 entry.message, entry.name, entry.error_type, failure=read_failure(entry)
             )

@@ -36,6 +36,7 @@ from cronoq.transport._reported import (
 
 from ._backoffs import KEEPS_BACKOFF_SINCE, longest_backoff_s, replaces_backoff
 from ._changes import Changes
+from ._cut_off import CutOffSteps
 from ._lease import LeaseState, Stop
 from ._meaning import (
     contains,
@@ -49,6 +50,7 @@ from ._outages import outage_in
 from ._result_order import ResultOrder
 from ._running_steps import CancelWatch, RunningSteps
 from ._siblings import Siblings
+from ._unreplayed import STEP_KINDS, describe_signals, dropped_by_restart, growth_of, missed_by_wait
 
 logger = SafeLogger("cronoq.worker")
 
@@ -72,7 +74,6 @@ REFUSAL_PAUSE_S = 0.01
 Entry = task_pb2.JournalEntry
 Key = tuple[Literal["step", "wait"], str]
 
-_STEP_KINDS = (task_pb2.ENTRY_KIND_STEP, task_pb2.ENTRY_KIND_COMPENSATION)
 _WAIT_KINDS = (task_pb2.ENTRY_KIND_SLEEP, task_pb2.ENTRY_KIND_RECEIVE, task_pb2.ENTRY_KIND_SUBTASK)
 _NO_OUTCOME = (task_pb2.ENTRY_STATE_OPEN, task_pb2.ENTRY_STATE_LOST)
 _ENDED = LeaseState(workers_pb2.Lease(), 0.0, 0.0, stop=Stop.LOST)
@@ -168,7 +169,9 @@ class Journal:
         self._backoffs: tuple[workers_pb2.StepRetry, ...] = ()
         self._failed_step = self._undecodable_signal = self._unknown_change = ""
         self._step_retry: workers_pb2.StepRetry | None = None
-        for entry in entries:
+        self._cut_off: CutOffSteps | None = None
+        self._entries = list(entries)
+        for entry in self._entries:
             self._load(entry)
         self._held_failures = 0
         self._fresh_failures = 0
@@ -180,7 +183,7 @@ class Journal:
 
     def _load(self, entry: Entry) -> None:
         kind, name = entry.kind, entry.name
-        if kind in _STEP_KINDS:
+        if kind in STEP_KINDS:
             self.steps[name] = entry
             self.changes.load(("step", name), entry.before)
             if kind != task_pb2.ENTRY_KIND_STEP or entry.state != task_pb2.ENTRY_STATE_OPEN:
@@ -219,6 +222,44 @@ class Journal:
         """A call was answered by its entry."""
         if key == self._newest:
             self._newest = None
+        if self._cut_off is not None:
+            self._cut_off.note_replayed(is_wait=key[0] == "wait")
+
+    def note_replayed_failure(self, step: str) -> None:
+        """A step's entry is a failure, which the handler is about to learn."""
+        self.withhold([("step", step)])
+        self._cut_off = self._cut_off or CutOffSteps(self.run.task_id)
+
+    def note_begun(self, step: str) -> None:
+        """A step's function is about to run."""
+        self.changes.note_begun(step)
+        self.siblings.note_begun(step)
+        if self._cut_off is None or self.changes.has_reached(step):
+            return
+        if self._withheld or self.running.is_failure_propagating:
+            self._cut_off.note_begun(step)
+
+    def warn_of_dropped_signals(self) -> None:
+        """The handler restarts. No error, since a deploy may have removed these receives."""
+        if dropped := dropped_by_restart(self._entries, self.called):
+            logger.warning(
+                "task %d: its restart drops %s that the replay has not reached; restart only "
+                "after the recorded receives, and guard a lower count with changed()",
+                self.run.task_id,
+                describe_signals(dropped),
+            )
+
+    def warn_of_missed_signals(self, waits: Iterable[workers_pb2.JournalWait]) -> None:
+        """The handler suspends; see `warn_of_dropped_signals`."""
+        signals = {wait.signal for wait in waits if wait.signal}
+        if signals and (missed := missed_by_wait(self._entries, self.called, signals)):
+            logger.warning(
+                "task %d: its new wait misses %s taken by receives that this code has not called; "
+                "if one was renamed, or moved into or out of a first, keep its old form with "
+                "changed()",
+                self.run.task_id,
+                describe_signals(missed),
+            )
 
     def end_replay(self) -> None:
         """A call has no entry."""
@@ -439,8 +480,9 @@ class Journal:
                     self._backoffs += (retry,)
             if not self._failed_step:
                 self._failed_step, self._step_retry = step, retry
-            elif retry is None:
-                self._step_retry = None
+            elif retry is None and self._step_retry is not None:
+                # WP-82: the task's attempts are spent on this step.
+                self._failed_step, self._step_retry = step, None
             # Nothing that uses no attempt may hide this failure, or the step would get a free try.
             is_free = _means(self.verdict, Snooze, Reject)
             is_final = _ends_task(error) and not _ends_task(self.verdict)
@@ -561,7 +603,9 @@ class Journal:
 
     def _failure_place(self, step: str = "") -> str:
         """Where a failure now would be: at a step, or after so many calls (WP-82)."""
-        if step := self._failed_step or step:
+        if not step or self._step_retry is None:
+            step = self._failed_step or step
+        if step:
             return f"step:{step}"
         return f"call:{len(self.called)}" if self.called else ""
 
@@ -570,7 +614,7 @@ class Journal:
         step = self.running.current
         if step is not None and step.tries:
             return step.is_last_try
-        if self._step_retry is not None or not message.HasField("last_attempt"):
+        if (step is None and self._step_retry is not None) or not message.HasField("last_attempt"):
             return False
         has_moved = self._failure_place(step.name if step else "") != message.last_attempt.place
         return not (message.last_attempt.renewable and self._has_new_outcome and has_moved)
@@ -579,8 +623,11 @@ class Journal:
         """The used fraction of the nearer limit (WP-87)."""
         limits = self.host.journal_limits
         rows = (message.journal + self._sent) / limits.rows
-        fill = min(1.0, max(rows, (message.journal_bytes + self._sent_bytes) / limits.size))
-        if self.is_replaying and (self.calls or fill < _NEARLY_FULL):
+        size = (message.journal_bytes + self._sent_bytes) / limits.size
+        fill = min(1.0, max(rows, size))
+        if self.is_replaying and (
+            self.calls or fill + growth_of(self._entries, rows, size) < _NEARLY_FULL
+        ):
             return 0.0  # A restart here would drop the outcomes that are yet to be replayed.
         return fill
 
@@ -652,7 +699,7 @@ class Journal:
         for error in (*self._raised, self.verdict):
             if error is not None:
                 drop_tracebacks(error)
-        for held in (self._raised, self.steps, self.waits, self.winners):
+        for held in (self._raised, self._entries, self.steps, self.waits, self.winners):
             held.clear()
         self.ending, self._escaped, self._first_refusal = Suspension(()), (), None
         if not self.running.by_name:

@@ -257,7 +257,7 @@ class RunningSteps:
         token = object()
         self._propagating[token] = weakref.ref(task)
         _RECEIVED.set(token)
-        task.add_done_callback(functools.partial(self._receiver_ended, token, _group_task(task)))
+        task.add_done_callback(functools.partial(self._receiver_ended, token, group_task(task)))
 
     def note_call(self) -> None:
         """A journal call began; if its caller had got a failure, it has handled that."""
@@ -283,11 +283,16 @@ class RunningSteps:
             parent.get_context().run(self._note_receiver, parent)
 
 
-def _group_task(task: asyncio.Task[object]) -> asyncio.Task[object] | None:
+def group_task(task: asyncio.Task[object]) -> asyncio.Task[object] | None:
     """The task that has entered this one's `asyncio.TaskGroup`, if it is in one."""
+    return getattr(group_of(task), "_parent_task", None)
+
+
+def group_of(task: asyncio.Task[object]) -> asyncio.TaskGroup | None:
+    """The group that has created a task."""
     for callback, _ in getattr(task, "_callbacks", None) or ():
         if isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):
-            return getattr(group, "_parent_task", None)
+            return group
     return None
 
 

@@ -179,6 +179,7 @@ class _WaitCall:
                 f"wait {name!r} began while step {step!r} is running; {CONCURRENCY_HINT}"
             )
         journal.require_size("waits", workers_pb2.Suspend(waits=suspension.waits).ByteSize())
+        journal.warn_of_missed_signals(suspension.waits)
         journal.ending = suspension
 
     def _another_kind(self, name: str) -> BaseException:
