@@ -22,6 +22,7 @@ from cronoq.celery._ends import record_end
 from cronoq.celery._messages import warn_once
 from cronoq.celery._notes import read_note, write_note
 from cronoq.celery._outages import on_behalf_of
+from cronoq.celery._outcomes import outcomes_of
 from cronoq.celery._runner import Runner
 from cronoq.errors import PermissionDeniedError, QueueFullError, UnavailableError
 from cronoq.steps._lease import Stop
@@ -201,11 +202,13 @@ def test_a_token_that_cannot_use_the_journal_stops_no_callback(monkeypatch, capl
     def deny(*_):
         raise PermissionDeniedError("not for this token")
 
+    lock_in_apply_async(canvas, "another")
     attempt = canvas.attempt(canvas.parent, 2)
     monkeypatch.setattr(Client, "detail", deny)
     monkeypatch.setattr(Client, "signal", deny)
     assert Runner(canvas.app, "celery@test").run(attempt) == {"state": "SUCCESS"}
     assert (len(canvas.tasks()), "not for this token" in caplog.text) == (3, True)
+    assert "refused tasks" not in caplog.text
 
 
 @pytest.mark.parametrize(("cause", "calls"), [("time_limit", 1), ("crash", 0)])
@@ -440,7 +443,11 @@ def lock_in_apply_async(canvas, library):
         if args[0] in locks:
             return canvas.app.AsyncResult(locks[args[0]])
         locks[args[0]] = task_id = task_id or uuid.uuid4().hex
-        return publish(args, kwargs, task_id=task_id, **options)
+        try:
+            return publish(args, kwargs, task_id=task_id, **options)
+        except Exception:
+            del locks[args[0]]
+            raise
 
     cls.apply_async = apply_async
     if library == "celery-singleton":
@@ -506,6 +513,146 @@ def test_only_a_published_task_keeps_its_lock_after_a_refusal(
     monkeypatch.setattr(Client, "submit", lambda *a: (refuse if canvas.tasks()[1:] else submit)(*a))
     canvas.run(canvas.parent, 2 if is_resent else 1)
     assert list(locks) == ["a"]
+
+
+def run_with_room(canvas, number, room):
+    """Runs the parent while the server takes only so many more tasks."""
+    submit, limit = Client.submit, len(canvas.tasks()) + room
+    with canvas.patch.context() as patch:
+        patch.setattr(
+            Client, "submit", lambda *a: (submit if len(canvas.tasks()) < limit else refuse)(*a)
+        )
+        canvas.run(canvas.parent, number)
+
+
+def followers(canvas):
+    return sorted(name for name in canvas.run_the_rest()[0] if name != "parent")
+
+
+@pytest.mark.parametrize(
+    ("shape", "options"), [("link", {}), ("link", {"backend": None}), ("replace", {})]
+)
+@pytest.mark.parametrize("rooms", [[0], [1], [0, 0, 1]], ids=str)
+def test_a_redrive_publishes_what_a_lock_of_ones_own_skips(monkeypatch, shape, options, rooms):
+    """`apply_async` never sees the refusal, so it keeps its lock."""
+    canvas = Canvas(monkeypatch, shape, **options)
+    lock_in_apply_async(canvas, "another")
+    for number, room in enumerate([*rooms, 9, 9], 1):
+        run_with_room(canvas, number, room)
+    assert followers(canvas) == [*SHAPES[shape]]
+
+
+@pytest.mark.parametrize("is_locked", [True, False])
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_a_redrive_continues_a_refused_chain_once(monkeypatch, is_locked, serializer):
+    canvas = Canvas(monkeypatch, "chain in chord")
+    canvas.app.tasks[canvas.kind].serializer = serializer
+    canvas.app.conf.accept_content = ["json", "pickle"]
+    locks = lock_in_apply_async(canvas, "another")
+    run_with_room(canvas, 1, 0)
+    assert list(locks) == ["a"]
+    if not is_locked:
+        locks.clear()
+    canvas.run(canvas.parent, 2)
+    assert len(canvas.tasks()) == 2
+
+
+def test_a_lock_of_ones_own_loses_nothing_that_is_refused_after_a_cut_off(monkeypatch):
+    canvas = Canvas(monkeypatch, "link")
+    lock_in_apply_async(canvas, "another")
+    canvas.run_until_first_publish()
+    run_with_room(canvas, 2, 0)
+    canvas.run(canvas.parent, 3)
+    assert followers(canvas) == ["a", "b"]
+
+
+@pytest.mark.parametrize("released", ["a", "b", "ab"])
+def test_a_refused_task_that_the_repeat_publishes_is_not_added(monkeypatch, released):
+    """With all released, it is an `apply_async` that takes no lock."""
+    canvas = Canvas(monkeypatch, "link")
+    locks = lock_in_apply_async(canvas, "another")
+    run_with_room(canvas, 1, 0)
+    for name in released:
+        del locks[name]
+    canvas.run(canvas.parent, 2)
+    assert followers(canvas) == ["a", "b"]
+
+
+def test_a_refused_task_is_not_added_to_one_that_may_be_its_repeat(monkeypatch, caplog):
+    canvas = Canvas(monkeypatch, "link")
+    lock_in_apply_async(canvas, "another")
+    run_with_room(canvas, 1, 0)
+    cls = type(canvas.app.tasks[canvas.kind])
+    lock = cls.apply_async
+    cls.apply_async = lambda task, args, *a, **k: lock(task, [args[0].replace("a", "A")], *a, **k)
+    canvas.run(canvas.parent, 2)
+    assert (followers(canvas), "may have skipped" in caplog.text) == (["A"], True)
+
+
+def test_a_refused_task_is_not_added_after_a_failed_repeat_has_published_it(monkeypatch):
+    canvas = Canvas(monkeypatch, "link")
+    locks = lock_in_apply_async(canvas, "another")
+    run_with_room(canvas, 1, 0)
+    locks.clear()
+    run_with_room(canvas, 2, 1)
+    canvas.run(canvas.parent, 3)
+    assert followers(canvas) == ["a", "b"]
+
+
+def test_a_refused_chord_ends_though_only_some_members_are_skipped(monkeypatch):
+    """The repeat gives the chord another group id."""
+    canvas = Canvas(monkeypatch, "replace")
+    locks = lock_in_apply_async(canvas, "another")
+    run_with_room(canvas, 1, 0)
+    del locks["b"]
+    canvas.run(canvas.parent, 2)
+    assert followers(canvas) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("is_skipped", [True, False])
+def test_a_refused_replacement_is_dropped_for_another(monkeypatch, is_skipped):
+    canvas = Canvas(monkeypatch, "replace")
+    lock_in_apply_async(canvas, "another")
+    run_with_room(canvas, 1, 0)
+
+    @canvas.app.task(name=uuid.uuid4().hex, shared=False)
+    def other():
+        pass
+
+    if is_skipped:
+        other.apply_async = lambda *_, **__: None
+    canvas.meanwhile = lambda: canvas.app.tasks[canvas.kind].replace(other.si().set(countdown=3600))
+    canvas.run(canvas.parent, 2)
+    assert (followers(canvas), kept_refusal(canvas)) == ([], "")
+
+
+def kept_refusal(canvas):
+    request = SimpleNamespace(app=canvas.app, task=canvas.app.tasks[canvas.kind])
+    return outcomes_of(request, canvas.parent).refusal()
+
+
+@pytest.mark.parametrize("has_lock", [True, False])
+def test_refused_arguments_are_kept_only_for_a_lock_and_until_they_are_sent(monkeypatch, has_lock):
+    canvas = Canvas(monkeypatch, "link")
+    if has_lock:
+        lock_in_apply_async(canvas, "another")
+    run_with_room(canvas, 1, 0)
+    assert bool(kept_refusal(canvas)) == has_lock
+    canvas.run(canvas.parent, 2)
+    assert (followers(canvas), kept_refusal(canvas)) == (["a", "b"], "")
+
+
+def test_an_interrupted_look_for_refused_tasks_leaves_no_lock(monkeypatch):
+    canvas = Canvas(monkeypatch, "link")
+    locks = lock_in_apply_async(canvas, "celery-once")
+    canvas.app.tasks["errback"].apply_async = lambda *_, **__: None
+
+    def interrupt(_):
+        raise Interrupted("the lease has expired")
+
+    monkeypatch.setattr("cronoq.celery._outcomes._InBackend.refusal", interrupt)
+    canvas.run(canvas.parent, 2)
+    assert (followers(canvas), locks) == ([], {})
 
 
 @pytest.mark.parametrize("cut", ["before the claim", "in the claim", "after a failed claim"])

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from celery import Task
+
 from cronoq._safe_logger import SafeLogger
 
 from ._messages import Publish, read_message
@@ -23,6 +25,16 @@ def release_locks(app: Any, messages: Iterable[Publish]) -> None:
             _release(app, message)
         except Exception as error:  # noqa: BLE001 - each lock backend has its own errors
             logger.warning("cannot release the lock of a %s: %r", message.kind, error)
+
+
+def may_keep_lock(app: Any, kind: str) -> bool:
+    """Whether a task has an `apply_async` of its own, whose locks `release_locks` cannot know."""
+    task = app.tasks.get(kind)
+    if task is None or any(hasattr(type(task), f"{x}_backend") for x in ("singleton", "once")):
+        return False
+    # A decorator may also have replaced Celery's own method.
+    method = getattr(task.apply_async, "__func__", None)
+    return method is not Task.apply_async or hasattr(method, "__wrapped__")
 
 
 def _release(app: Any, message: Publish) -> None:

@@ -34,6 +34,7 @@ from ._notes import forget_note, write_note
 from ._outages import OUTAGES
 from ._outcomes import Outcome, Outcomes, outcomes_of
 from ._publishing import operational_errors, receipts, submit
+from ._refusals import forget_refused, keep_refused, may_keep_locks, with_skipped
 
 logger = SafeLogger("cronoq.celery")
 
@@ -67,8 +68,14 @@ def _send(broker: Broker, message: Publish) -> None:
         submit(broker.client, message)
 
 
-def _send_held(app: Any, messages: list[Publish], *, is_stored: bool = False) -> None:
-    """Releases the locks of those that nobody will send."""
+def _send_held(
+    app: Any,
+    messages: list[Publish],
+    *,
+    is_stored: bool = False,
+    on_refusal: Callable[[int], None] | None = None,
+) -> None:
+    """Releases the locks of those that nobody will send. `on_refusal` gets the number sent."""
     for index, message in enumerate(messages):
         try:
             _send(broker_of(app), message)
@@ -76,6 +83,8 @@ def _send_held(app: Any, messages: list[Publish], *, is_stored: bool = False) ->
             is_outage = isinstance(error.__cause__, OUTAGES)
             if not is_stored or (isinstance(error, OperationalError) and not is_outage):
                 release_locks(app, messages[index:])
+            if on_refusal and isinstance(error, OperationalError):
+                on_refusal(index)
             raise
 
 
@@ -187,11 +196,28 @@ class Outbox:
         elif not has_returned:  # The function stores a result itself.
             return
         messages, self._callbacks = self._callbacks, None
+        messages = self.with_skipped(messages)
         if messages:
             self.send(states.SUCCESS, messages, result)
             self._has_sent_callbacks = True
         elif self._attempt.number > 1:
             logger.warning(_NOT_PUBLISHED, self._request.id)
+
+    def with_skipped(self, messages: list[Publish], replacement: Any = None) -> list[Publish]:
+        """Adds those of an earlier attempt that were refused, and that this one has skipped."""
+        if self._attempt.number == 1:
+            return messages
+        outcomes = outcomes_of(self._request, self._attempt)
+        try:
+            return with_skipped(self._request, outcomes, messages, replacement)
+        except BaseException:
+            release_locks(self._request.app, messages)
+            raise
+
+    def supersede_refused(self, messages: list[Publish]) -> None:
+        """Keeps a later attempt from adding an earlier one's messages to these unstored ones."""
+        if self._attempt.number > 1 and may_keep_locks(self._request, (m.kind for m in messages)):
+            forget_refused(self._request, outcomes_of(self._request, self._attempt))
 
     def send(self, state: str, messages: list[Publish], result: Any = None) -> None:
         """Raises `AttemptClosed` instead if the attempt has ended without this outcome."""
@@ -203,11 +229,15 @@ class Outbox:
                 release_locks(self._request.app, messages)
         if not is_claimed:
             raise AttemptClosed
+        outcomes = outcomes_of(self._request, self._attempt)
+        keep = functools.partial(keep_refused, self._request, outcomes, state, messages)
         try:
-            _send_held(self._request.app, messages, is_stored=self._is_stored)
+            _send_held(self._request.app, messages, is_stored=self._is_stored, on_refusal=keep)
         except OperationalError:
             self.finish(has_failed=True)
             raise
+        if self._attempt.number > 1:
+            forget_refused(self._request, outcomes)
 
     def claim(self, state: str, messages: list[Publish], result: Any) -> bool:
         """Stores the outcome; returns False if that has come too late."""
@@ -226,6 +256,7 @@ class Outbox:
     def finish(self, *, has_failed: bool) -> None:
         """Follows the tracer, unless that was interrupted."""
         if self._callbacks:  # A later one has raised, and the errbacks were held back too.
+            self.supersede_refused(self._callbacks)
             try:
                 _send_held(self._request.app, self._callbacks)
             except OperationalError as error:
@@ -308,14 +339,17 @@ def _replace(task: Any, *arguments: Any, **options: Any) -> Any:
         with _holding(task.app, messages):
             value = replace()
     except exceptions.Ignore:
-        outbox.send(states.IGNORED, messages)
+        replacement = arguments[0] if arguments else options.get("sig", ())
+        outbox.send(states.IGNORED, outbox.with_skipped(messages, replacement))
         raise
     except Exception:  # A custom `on_replace` may end in any way.
+        outbox.supersede_refused(messages)
         _send_held(task.app, messages)
         raise
     except BaseException:
         release_locks(task.app, messages)
         raise
+    outbox.supersede_refused(messages)
     _send_held(task.app, messages)
     return value
 

@@ -33,6 +33,7 @@ from ._publishing import NONCE_TAG, receipts
 
 _CLAIMED, _CLOSED = "celery.claimed", "celery.closed"
 _COMPLETED, _WITHDRAWN = "celery.completed", "celery.withdrawn"
+_REFUSED = "celery.refused"
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -101,6 +102,12 @@ class _InBackend:
 
     def has_sent_callbacks(self) -> bool:
         return bool(read_note(self._backend, f"{self._name}-sent"))
+
+    def note_refusal(self, text: str) -> None:
+        write_note(self._backend, f"{self._name}-refused", text)
+
+    def refusal(self) -> str:
+        return str(read_note(self._backend, f"{self._name}-refused") or "")
 
     def _fence(self) -> list[int]:
         return [int(each) for each in read_note(self._backend, self._name) or (0, 0)]
@@ -173,6 +180,17 @@ class _InJournal:
 
     def has_sent_callbacks(self) -> bool:
         return False
+
+    def note_refusal(self, text: str) -> None:
+        self._add(_REFUSED, 0, text.encode())
+
+    def refusal(self) -> str:
+        try:
+            entries = self._detail().entries
+        except (PermissionDeniedError, TaskUnknownError, UnsupportedError):
+            return ""  # A note is refused too, and warns.
+        notes = [each.content for each in entries if each.name == f"{_REFUSED}:0"]
+        return (notes[-1] or b"").decode() if notes else ""
 
     def _require_access(self) -> None:
         """Raises `PermissionDeniedError` if the task may be hidden from the token."""

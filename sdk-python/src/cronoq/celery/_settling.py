@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 from celery import exceptions, states
@@ -23,6 +25,7 @@ from ._outages import OUTAGES, while_leased
 from ._outbox import body_note_id, receipt_note_id, stores_result
 from ._outcomes import Outcome, Outcomes, outcomes_of
 from ._publishing import first_key, has_arrived, resending, submit
+from ._refusals import forget_refused, keep_refused
 from ._repeats import has_successor
 
 logger = SafeLogger("cronoq.celery")
@@ -66,8 +69,9 @@ def settle(
             outcomes.withdraw(outcome)
             return None
         return _fail_lost(request, outcomes, outcome)
+    keep = functools.partial(keep_refused, request, outcomes, outcome.state, outcome.publishes)
     try:
-        _submit_missing(request.app, outcome.publishes)
+        _submit_missing(request.app, outcome.publishes, on_refusal=keep)
     except OUTAGES:
         raise
     except CronoqError as error:  # It would have failed the attempt too.
@@ -76,6 +80,7 @@ def settle(
         if raises_refusal:
             raise OperationalError(f"cronoq: {error}") from error
         return None
+    forget_refused(request, outcomes)
     if outcome.state == states.SUCCESS:
         count_members_once(backend := request.task.backend)
         with resending(since):
@@ -85,7 +90,9 @@ def settle(
     return outcome
 
 
-def _submit_missing(app: Any, messages: list[Publish]) -> None:
+def _submit_missing(
+    app: Any, messages: list[Publish], on_refusal: Callable[[int], None] | None = None
+) -> None:
     """Submits those that the server lacks. After a refusal, nobody sends the rest."""
     client = broker_of(app).client
     for index, message in enumerate(messages):
@@ -96,6 +103,8 @@ def _submit_missing(app: Any, messages: list[Publish]) -> None:
             raise
         except CronoqError:
             release_locks(app, messages[index:])
+            if on_refusal:
+                on_refusal(index)
             raise
 
 
