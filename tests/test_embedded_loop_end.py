@@ -83,6 +83,26 @@ def test_an_error_that_its_owner_expects_is_not_reported(tmp_path, caplog):
     assert [record for record in caplog.records if record.name == "asyncio"] == []
 
 
+def test_a_standby_does_not_wait_for_a_silent_store(monkeypatch):
+    """It has nothing to record."""
+    asked = asyncio.Event()
+
+    class Silent(MemoryStore):
+        async def acquire_leadership(self, *_):
+            asked.set()
+            await asyncio.Event().wait()
+
+    async def main():
+        queue = Scheduler(pools=[Pool("default", print)], store=Silent(MemoryDisk()))
+        entering = asyncio.create_task(queue.__aenter__())
+        await asked.wait()
+        return entering
+
+    monkeypatch.setattr(scheduler_module, "LOOP_END_S", None)
+    monkeypatch.setattr(scheduler_module, "STOP_GRACE_S", 0)
+    assert asyncio.run(main()).cancelled()
+
+
 def test_a_store_that_hangs_does_not_keep_the_program_alive(monkeypatch, caplog):
     """The scheduler's tasks are cancelled after all."""
 
@@ -93,6 +113,23 @@ def test_a_store_that_hangs_does_not_keep_the_program_alive(monkeypatch, caplog)
     monkeypatch.setattr(scheduler_module, "LOOP_END_S", 0)
     run_until_started(Hanging(MemoryDisk()), "coroutine", "never left")
     assert "scheduler was cancelled" in caplog.text
+
+
+def test_a_loop_that_ends_during_the_entry_does_not_wait_for_the_store():
+    """As when the main coroutine fails right after it has created the background task."""
+
+    class Silent(MemoryStore):
+        async def acquire_leadership(self, *_):
+            await asyncio.Event().wait()
+
+    async def hold():
+        async with Scheduler(pools=[Pool("default", print)], store=Silent(MemoryDisk())):
+            pytest.fail("it cannot lead")
+
+    async def main():
+        return asyncio.create_task(hold())
+
+    assert asyncio.run(main()).cancelled()
 
 
 def test_another_cancellation_between_runs_of_the_loop_is_only_put_off():
@@ -111,6 +148,22 @@ def test_another_cancellation_between_runs_of_the_loop_is_only_put_off():
     assert (task.cancelled(), end.has_come) == (True, False)
 
 
+def test_tasks_that_are_cancelled_one_by_one_get_no_shutdown():
+    """It would wait until its limit for those that are gone."""
+    end = LoopEnd()
+
+    async def start():
+        end.watch(pytest.fail, pytest.fail, 0)
+        return end.start(asyncio.Event().wait())
+
+    with asyncio.Runner() as runner:
+        first = runner.run(start())
+        for task in (first, *asyncio.all_tasks(runner.get_loop()) - {first}):
+            task.cancel()
+            runner.run(asyncio.wait({task}))
+    assert not end.has_come
+
+
 def test_a_handlers_tasks_are_the_applications():
     """The scheduler's task factory does not reach them."""
 
@@ -123,3 +176,25 @@ def test_a_handlers_tasks_are_the_applications():
         return name, asyncio.all_tasks() - {asyncio.current_task()}
 
     assert asyncio.run(main()) == ("None", set())
+
+
+def test_a_task_factory_may_delegate_with_yield_from():
+    """That needs an iterable, as a coroutine's `__await__` returns."""
+
+    class Traced:
+        def __init__(self, work):
+            self._work = work
+
+        def __await__(self):
+            return (yield from self._work.__await__())
+
+    async def traced(work):
+        return await Traced(work)
+
+    async def main():
+        asyncio.get_running_loop().set_task_factory(
+            lambda loop, work, **options: asyncio.Task(traced(work), loop=loop, **options)
+        )
+        return await LoopEnd().start(asyncio.sleep(0, "done"))
+
+    assert asyncio.run(main()) == "done"

@@ -48,7 +48,7 @@ class LoopEnd:
             close: Starts the shutdown.
             limit_s: How long that may take; then the deferred cancellations are made.
         """
-        self.pid, self._is_deferring = os.getpid(), True
+        self.pid = os.getpid()
         self._watcher = watcher = asyncio.create_task(self._close_at_end(close, limit_s))
 
         def cancel(msg: Any = None) -> bool:
@@ -88,6 +88,8 @@ class LoopEnd:
             loop.set_task_factory(factory)
 
     async def _close_at_end(self, close: Callable[[], asyncio.Task[None]], limit_s: float) -> None:
+        # Not earlier: cancelled before its first step, this would never enforce the limit.
+        self._is_deferring = True
         try:
             await asyncio.get_running_loop().create_future()
         except asyncio.CancelledError:
@@ -122,8 +124,13 @@ class LoopEnd:
         return True
 
     def _cancel_unless_ending(self) -> None:
-        """A manual clock's alarms, for example, may also ring while the loop is stopped."""
+        """A manual clock's alarms, for example, may also ring while the loop is stopped.
+
+        So may a program cancel its tasks one by one. A shutdown would then wait for tasks that are
+        gone, so the protection ends.
+        """
         while self._deferred and not self.has_come:
+            self._is_deferring = False
             self._deferred.pop().cancel()
 
 
@@ -191,6 +198,8 @@ class _Adopting(Coroutine[Any, Any, T]):
 
     def __await__(self) -> Generator[Any, Any, T]:
         return self
+
+    __iter__ = __await__  # for a wrapper's `yield from work.__await__()`
 
     def __getattr__(self, name: str) -> Any:
         """Debuggers and a task's `repr` read the coroutine's name and frame."""

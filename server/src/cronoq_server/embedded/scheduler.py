@@ -324,6 +324,9 @@ class Scheduler:
         """Leaves no grace period: the loop's end cancels whatever the handlers depend on."""
         for executor in self._executors:
             executor.interrupt()
+        if self._running is not None and not self._leads.is_set():
+            # It has nothing to record, so a store that does not answer is not waited for.
+            self._running.get_loop().call_later(STOP_GRACE_S, self._running.cancel)
 
     def _start_release(self) -> asyncio.Task[None]:
         if self._closing is None:
