@@ -538,6 +538,18 @@ async def test_the_test_driver_keeps_each_line_of_each_branch_once():
     assert (await run_task(handler)).log == ["a", "b", "c"]
 
 
+async def test_the_test_driver_keeps_a_winner_that_takes_no_turn():
+    """Such as a scripted step, beside one that ends a turn later."""
+    seen = []
+
+    async def handler(attempt: Attempt):
+        steps = attempt.step("a", asyncio.sleep, 0, "a"), attempt.step("b", str, "b")
+        seen.append(await winners(*steps))
+
+    (await run_task(handler)).value()
+    assert seen == [["b"], ["b"]]
+
+
 async def test_the_test_driver_keeps_the_winner_of_steps_that_await():
     """The loser ends only after the race is decided."""
 
@@ -640,9 +652,8 @@ async def test_a_race_that_cuts_off_its_loser_succeeds_in_its_retry(cronoq_serve
 
 
 @pytest.mark.parametrize("form", ["wait", "as_completed"])
-async def test_the_test_driver_lets_no_slow_step_overtake_a_branch_in_a_race(form, monkeypatch):
+async def test_the_test_driver_lets_no_slow_step_overtake_a_branch_in_a_race(form):
     """Its second step would otherwise wait for a replay, and so for the slow step."""
-    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 3600)
 
     async def handler(attempt: Attempt):
         decided = asyncio.Event()

@@ -438,9 +438,8 @@ async def test_a_priority_that_a_server_refuses_is_logged(priority, is_refused, 
     assert ("priority" in caplog.text) == is_refused
 
 
-async def test_a_running_step_may_wait_for_a_later_step_of_another_branch(monkeypatch):
+async def test_a_running_step_may_wait_for_a_later_step_of_another_branch():
     """A replay in between would leave it waiting forever."""
-    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 0)
 
     async def handler(task: Attempt) -> int:
         gate = asyncio.Event()
@@ -480,6 +479,30 @@ async def test_a_branch_is_replayed_between_its_steps_while_another_runs():
     assert (await run_task(handler)).value() is False
 
 
+@pytest.mark.parametrize("direction", [1, -1])
+async def test_a_slow_step_does_not_overtake_a_branch_of_quick_steps(direction):
+    """As on a server, whichever branch begins first."""
+
+    async def handler(task: Attempt) -> list[str]:
+        ended = []
+
+        async def take_turns(count: int) -> None:
+            for _ in range(count):
+                await asyncio.sleep(0)
+
+        async def branch(name: str, *lengths: int) -> None:
+            for index, turns in enumerate(lengths):
+                await task.step(f"{name} {index}", take_turns, turns)
+            ended.append(name)
+
+        await asyncio.gather(*[branch("quick", 1, 0, 1), branch("slow", 1000)][::direction])
+        return ended
+
+    run = await run_task(handler)
+    assert run.value() == ["quick", "slow"]
+    assert run.steps == ["quick 0", "quick 1", "quick 2", "slow 0"]
+
+
 async def test_a_scripted_step_that_a_siblings_failure_cuts_off_counts_as_used():
     """A scripted error comes at once, before the other branch has begun."""
 
@@ -509,9 +532,8 @@ async def test_a_timeout_around_a_step_that_is_held_for_a_replay_does_not_fail_t
 
 
 @pytest.mark.parametrize("around", ["step", "handler", "sibling"])
-async def test_no_step_is_held_for_a_replay_while_a_timeout_runs(around, monkeypatch):
-    """The delay would use up the timeout, and cut off the sibling or leave it waiting."""
-    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 3600)
+async def test_a_step_that_is_held_for_a_replay_uses_up_no_timeout(around):
+    """A long delay would cut off the sibling or leave it waiting."""
     limits, calls = {around: 5}, []
 
     async def handler(task: Attempt) -> None:
@@ -538,9 +560,8 @@ async def test_no_step_is_held_for_a_replay_while_a_timeout_runs(around, monkeyp
 
 
 @pytest.mark.parametrize("begins_late", [False, True])
-async def test_a_held_step_does_not_use_up_a_wait_in_its_sibling(begins_late, monkeypatch):
+async def test_a_held_step_does_not_use_up_a_wait_in_its_sibling(begins_late):
     """That wait uses no `asyncio.timeout`, like `wait_for` in Python 3.11."""
-    monkeypatch.setattr("cronoq.steps._running_steps.REPLAY_WAIT_S", 3600)
 
     async def handler(task: Attempt) -> None:
         held, gate = asyncio.Event(), asyncio.Future()

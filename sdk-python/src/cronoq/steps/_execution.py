@@ -183,9 +183,9 @@ class StepExecution:
 
     async def _await_replay(self) -> None:
         try:
-            await self._journal.running.await_replay(REPLACE_CALL)
+            await self._journal.running.await_replay()
         except asyncio.CancelledError:
-            # A timeout may have begun during the driver's delay, so this outcome must not count.
+            # A timeout may have expired during the driver's delay, so this outcome must not count.
             self._journal.decide(Suspended())
             raise
 
@@ -260,7 +260,7 @@ class StepExecution:
         running = self._running
         running.task = asyncio.current_task()
         _deferred_cancel.note_begun(running)
-        if (begun := running.steps.begun_this_turn) is not None:
+        if (begun := running.steps.begun_this_turn) is not None and self._journal.order.is_alone:
             begun.add(self._name)
             asyncio.get_running_loop().call_soon(begun.discard, self._name)
         try:
@@ -283,7 +283,7 @@ class StepExecution:
                 INSIDE.reset(token)
             receipt = running.receipt = asyncio.get_running_loop().create_future()
             if self._record() and not self.is_settled:
-                # Only a test driver confirms at once; its step may take no turn at all.
+                # Only a test driver confirms at once; a lone step may take no turn at all.
                 yields = not receipt.done() or (begun is not None and self._name not in begun)
                 try:
                     await receipt

@@ -23,6 +23,7 @@ class ReceiptOrder:
 
     Attributes:
         has_held: Whether it has delayed a branch, which may now lose a race that was a tie.
+        is_pausing: Whether a result is on its way through the handler.
     """
 
     def __init__(self, is_suspended: Callable[[], bool], timeout_s: float = 0.0) -> None:
@@ -30,7 +31,7 @@ class ReceiptOrder:
         self._is_suspended = is_suspended
         self._spacing = Spacing(timeout_s)
         self._held: deque[asyncio.Future[None]] = deque()
-        self._is_pausing = self.has_held = False
+        self.is_pausing = self.has_held = False
 
     @property
     def is_holding(self) -> bool:
@@ -41,8 +42,8 @@ class ReceiptOrder:
         """A result is on its way through the handler."""
         if self._spacing.loop is asyncio.get_running_loop():
             self._spacing.turns = 0
-            if not self._is_pausing:
-                self._is_pausing = True
+            if not self.is_pausing:
+                self.is_pausing = True
                 self._spacing.next_turn(self._turn)
 
     def hold(self, *, has_siblings: bool) -> asyncio.Future[None] | None:
@@ -50,7 +51,7 @@ class ReceiptOrder:
         spacing = self._spacing
         if spacing.loop is not asyncio.get_running_loop() or self._is_suspended():
             return None
-        if not self._is_pausing:
+        if not self.is_pausing:
             if has_siblings:
                 self.pause()
             return None
@@ -78,6 +79,6 @@ class ReceiptOrder:
             if not (turn := held.popleft()).done():
                 turn.set_result(None)
                 spacing.turns = 0
-        self._is_pausing = bool(held) or not spacing.is_over
-        if self._is_pausing:
+        self.is_pausing = bool(held) or not spacing.is_over
+        if self.is_pausing:
             spacing.next_turn(self._turn)

@@ -40,6 +40,12 @@ class ResultOrder:
         """Whether a result waits for its turn."""
         return any(order.is_holding for order in (self.replay, self.receipts) if order)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether only one step runs, and no other result is on its way to the handler."""
+        is_pausing = self.receipts is not None and self.receipts.is_pausing
+        return len(self._running.by_name) == 1 and not self.is_holding and not is_pausing
+
     def note_replayed(self) -> None:
         """The current asyncio task gets a recorded result."""
         self._replayed_to = id(asyncio.current_task())

@@ -12,20 +12,15 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
 
 from cronoq.transport._connection import post
-
-from ._races import is_racing
 
 # Turns of the loop in which the failure of an asyncio task passes through nested task groups.
 PROPAGATION_TURNS = 32
 # How long a test driver waits for running steps, which may themselves wait for a later one.
 REPLAY_WAIT_S = 1.0
-# How often it checks meanwhile whether a timeout has begun.
-TIMER_CHECK_S = 0.005
-# How long it waits in a race, where these turns of the loop stand for the wait for a receipt.
-RACE_TURNS = 128
+# The same on an event loop, in turns. They stand for the wait for a receipt.
+REPLAY_WAIT_TURNS = 128
 
 Wake = Callable[[], None]
 
@@ -187,29 +182,16 @@ class RunningSteps:
             self._call_when_idle(event.set)
             event.wait()
 
-    async def await_replay(self, marker: contextvars.ContextVar[Any]) -> None:
+    async def await_replay(self) -> None:
         """Holds a new step until none runs, unless that has taken too long in this attempt.
 
-        Nothing is held while a timeout runs, and only briefly in a race, which the slowest step
-        would else win. `marker` has one value in all of the handler's code.
+        A longer wait would let a slow step overtake this branch, and use up the handler's timeouts.
         """
-        loop = asyncio.get_running_loop()
-        ends_at = loop.time() + REPLAY_WAIT_S
-        while self._delays_replay and not _may_time_out(marker):
-            if is_racing(functools.partial(_is_handlers, marker)):
-                for _ in range(RACE_TURNS):
-                    if self.by_name:
-                        await asyncio.sleep(0)
-                return
-            future, wake = waker()
-            self._call_when_idle(wake)
-            # In an empty context, so that other steps do not take it for the handler's timer.
-            timer = loop.call_later(TIMER_CHECK_S, wake, context=contextvars.Context())
-            try:
-                await future
-            finally:
-                timer.cancel()
-            self._is_replay_overdue |= bool(self.by_name) and loop.time() >= ends_at
+        turns = 0
+        while self._delays_replay:
+            await asyncio.sleep(0)
+            turns += 1
+            self._is_replay_overdue |= bool(self.by_name) and turns >= REPLAY_WAIT_TURNS
 
     def await_replay_blocking(self) -> None:
         """See `await_replay`."""
@@ -294,22 +276,6 @@ def group_of(task: asyncio.Task[object]) -> asyncio.TaskGroup | None:
         if isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):
             return group
     return None
-
-
-def _may_time_out(marker: contextvars.ContextVar[Any]) -> bool:
-    """Whether the handler has any timer outside its steps, or any but a sleep inside one."""
-    # asyncio has no public list of timers, and other loops have none at all.
-    timers = getattr(asyncio.get_running_loop(), "_scheduled", None)
-    ends_sleep = getattr(asyncio.futures, "_set_result_unless_cancelled", None)
-    return timers is None or any(
-        timer._context.get(INSIDE) is None or timer._callback is not ends_sleep
-        for timer in timers
-        if not timer.cancelled() and timer._context.get(marker) is marker.get()
-    )
-
-
-def _is_handlers(marker: contextvars.ContextVar[Any], context: contextvars.Context) -> bool:
-    return context.get(marker) is marker.get() and context.get(INSIDE) is None
 
 
 class CancelWatch:
