@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import itertools
 import random
+import socket
 import sys
 from unittest.mock import Mock
 
@@ -234,6 +235,30 @@ async def test_the_test_driver_separates_results_in_a_first_run_too():
 
     (await run_task(handler)).value()
     assert seen[:2] == [["a"], ["a"]]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="its event loop has no readers")
+async def test_new_results_arrive_one_by_one_beside_a_readable_socket():
+    """The loop queues the same callback for it in every turn, behind those of the handler."""
+    seen = []
+
+    async def handler(attempt: Attempt):
+        async def racer(name):
+            await attempt.step(name, take_turns, 20)
+            return name
+
+        race = winners(*map(racer, "ab"))
+        seen.append((await asyncio.gather(attempt.step("early", take_turns, 5), race))[1])
+
+    loop, (reader, writer) = asyncio.get_running_loop(), socket.socketpair()
+    with reader, writer:
+        writer.send(b"never read")
+        loop.add_reader(reader, int)
+        try:
+            (await run_task(handler)).value()
+        finally:
+            loop.remove_reader(reader)
+    assert seen == [["a"], ["a"]]
 
 
 async def test_a_woken_task_runs_between_the_results_of_one_branch():

@@ -65,7 +65,7 @@ class Spacing:
         self._busy_turn = 0
         self._was_spent = False
         self._own_context = contextvars.Context()
-        self._searched_to: weakref.ref[asyncio.Handle] | None = None
+        self._searched: tuple[weakref.ref[asyncio.Handle], ...] = ()  # The first and the last.
         share_s = timeout_s * TIMEOUT_SHARE or float("inf")
         self._budget_s = self._budget_max_s = min(BUDGET_S, share_s)
         self._refills_s = min(REFILLS_S, share_s)
@@ -97,12 +97,16 @@ class Spacing:
         ready = getattr(self.loop, "_ready", None)
         if ready is None or len(ready) > READY_MAX:
             return None
-        if not ready or (self._searched_to is not None and self._searched_to() is ready[-1]):
+        if not ready:
             return False
-        for handle in tuple(ready):  # Other threads add to it.
+        # The last alone proves nothing: a socket has the same handle each time that it is ready.
+        if self._searched and self._searched[0]() is ready[0] and self._searched[1]() is ready[-1]:
+            return False
+        handles = tuple(ready)  # Other threads add to it.
+        for handle in handles:
             if self._is_handlers(handle._context):
                 return True
-        self._searched_to = weakref.ref(handle)
+        self._searched = weakref.ref(handles[0]), weakref.ref(handles[-1])
         return False
 
     def _has_ready_task(self) -> bool:
