@@ -170,6 +170,18 @@ async def test_a_schedule_that_is_put_back_follows_its_kind(web, declared):
     assert (priority, await put(stated)) == ("normal", (stated, "normal"))
 
 
+async def test_a_schedule_without_defaults_can_be_put_back(web):
+    """As one that an SDK has put with `skip_kind_defaults`."""
+    await web.put(KIND, json={"options": {"priority": "high"}})
+    body = {"template": {"kind": "greet"}, "kind_defaults": False}
+    for _ in range(2):
+        assert (await web.put("/v1/schedules/s", json={"every_s": 999} | body)).is_success
+        task_id = (await web.post("/v1/schedules/s/trigger")).json()["task_id"]
+        assert (await web.get(f"/v1/tasks/{task_id}")).json()["priority"] == "normal"
+        shown = (await web.get("/v1/schedules/s")).json()
+        body = {name: shown[name] for name in body}
+
+
 async def test_no_task_passes_a_refused_one_of_its_kind_s_sequence(web):
     """Neither task names the sequence."""
     await web.put(KIND, json={"options": {"sequence": "s"}})

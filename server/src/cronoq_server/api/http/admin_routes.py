@@ -59,7 +59,13 @@ _TEMPLATE: Final = {
     "priority": "normal",
     "on_miss": "run_late",
 }
-_DETAIL: Final = {"schedule": SCHEDULE, "template": _TEMPLATE, "skipped": 0, "chain_broken": False}
+_DETAIL: Final = {
+    "schedule": SCHEDULE,
+    "template": _TEMPLATE,
+    "skipped": 0,
+    "chain_broken": False,
+    "kind_defaults": True,
+}
 _TIMES: Final = answered(responses.Occurrences, {"at_unix_ns": [NOW]}, "Their instants.")
 _ONE: Final = "/v1/schedules/{name}"
 

@@ -345,7 +345,7 @@ def schedule_message(name: str, schedule: NewSchedule) -> admin_pb2.RecurringReq
         Refused: Its template is invalid.
     """
     message = timing_message(name, schedule)
-    message.paused, message.kind_defaults = schedule.paused, True
+    message.paused, message.kind_defaults = schedule.paused, schedule.kind_defaults
     try:
         fill_task(message.template, schedule.template)
     except Refused as refused:

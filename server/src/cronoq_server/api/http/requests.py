@@ -262,6 +262,9 @@ class NewSchedule(Timing, kw_only=True):
     overlap: Annotated[OverlapName, Meta(description="If the last one has not ended.")] = "skip"
     catch_up: Annotated[CatchUpName, Meta(description="Occurrences missed.")] = "latest"
     paused: Annotated[bool, Meta(description="Whether to save it as paused.")] = False
+    kind_defaults: Annotated[bool, Meta(description="Occurrences get their kind's defaults.")] = (
+        True
+    )
 
 
 class SchedulePreview(Timing, kw_only=True):

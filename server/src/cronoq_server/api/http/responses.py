@@ -401,9 +401,7 @@ class ScheduleDetail(Answer, kw_only=True):
     jitter_s: float = 0.0
     both_days: bool = False
     unavailable_shards: Shards = []
-    kind_defaults: Annotated[bool, Meta(description="Occurrences get their kind's defaults.")] = (
-        False
-    )
+    kind_defaults: Annotated[bool, Meta(description="Occurrences get their kind's defaults.")]
 
 
 class Schedules(Answer, kw_only=True):
