@@ -559,6 +559,24 @@ func (s *session) wantsGoodbye() bool {
 	return s.version >= lostReportsSince || (isSettled && s.version >= receiptsSince)
 }
 
+// goodbye is the only message of a stream that closes the session. It leaves out the leases that never
+// started, so that they go back unused.
+func (s *session) goodbye(now instant) *pb.WorkerMessage {
+	message := s.opening(now)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	unstarted := map[uint64]bool{}
+	for _, sent := range s.sent {
+		for _, row := range sent.rows {
+			unstarted[row.lease] = row.report.GetNack().GetUnstarted()
+		}
+	}
+	if resume := message.GetRegister().GetResume(); resume != nil {
+		resume.Leases = slices.DeleteFunc(resume.Leases, func(lease uint64) bool { return unstarted[lease] })
+	}
+	return message
+}
+
 // sawShutdown reports whether the server announced the end of the last registered stream.
 func (s *session) sawShutdown() bool {
 	s.mu.Lock()

@@ -136,5 +136,6 @@ func (s *session) replaceReport(row *sentReport, how failed, reason string) (sto
 func undeliveredFailure(size int) failed {
 	return failed{isPermanent: true, message: fmt.Sprintf(
 		"report of %d bytes not delivered: the stream was cut each time it was sent; a proxy may limit "+
-			"the size of a request (nginx: set client_max_body_size 0)", size)}
+			"the size of a request (nginx: set client_max_body_size 0), or the link may be too slow for the "+
+			"keepalive timeout", size)}
 }

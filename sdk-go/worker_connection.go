@@ -287,7 +287,7 @@ func (c *workerConnection) sayGoodbye() {
 	ctx, cancel := context.WithTimeout(context.Background(), streamEndTime)
 	defer cancel()
 	stream, err := pb.NewWorkersClient(conn).Work(withToken(ctx, c.tokenFor(*target)))
-	if err != nil || stream.Send(c.session.opening(c.clock())) != nil {
+	if err != nil || stream.Send(c.session.goodbye(c.clock())) != nil {
 		return
 	}
 	for err = stream.CloseSend(); err == nil; {

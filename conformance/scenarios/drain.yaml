@@ -456,6 +456,33 @@
     - end: s
     - await: stop
 
+- name: goodbye-leaves-out-the-unstarted
+  title: It leaves out a lease that was given back, which might else lose its only attempt
+  levels: [resume]
+  rules: [WP-41, WP-46]
+  languages: [python, go, typescript, rust]
+  because: The rule only recommends this.
+  steps:
+    - worker: {drain_timeout: 0.1}
+      handlers: {work: {act: block}}
+    - stream: a
+      accept: {protocol_version: 8, sequences: true}
+    - lease: s
+      leases: [{lease: 1}, {lease: 2}]
+    - fact: attempt_started
+    - send: stop_worker
+      as: stop
+    - read: s
+      like: {set_slots: {slots: 0}}
+    - reports: s
+      expect: [{nack: {lease: 2, unstarted: true}}, {fail: {lease: 1}}]
+      confirm: false
+    - stream: a
+      register: {slots: 0, resume: {leases: [1]}}
+    - half_closed: s
+    - end: s
+    - await: stop
+
 - name: unconfirmed-are-logged
   title: What has no receipt by the end of the drain is logged by task id
   levels: [core]

@@ -82,6 +82,32 @@ async def test_a_drain_that_ends_during_an_upload_uses_no_attempt(edge):
     assert [await settled_status(edge, one) for one in ids] == [task_pb2.TASK_STATUS_READY] * 2
 
 
+async def test_a_lease_whose_nack_is_behind_an_upload_goes_back_unused(edge):
+    """WP-46: the server has not learnt of the drain, and a task that never ran would be dead."""
+    async with relay_to(edge) as relay:
+        worker = Worker(endpoint=relay.address, slots=2, drain_timeout=86400)
+        started = asyncio.Event()
+
+        @worker.handler
+        async def work() -> None:
+            started.set()
+            await asyncio.Event().wait()
+
+        async with worker:
+            await edge.submit(kind="work")
+            await started.wait()
+            relay.requests.pause()
+            relay.requests = Link()
+            stop = asyncio.create_task(worker.stop())
+            while worker.is_ready:
+                await asyncio.sleep(0)
+            task_id = await edge.submit(**ONCE)
+            while task_id not in worker._here().session.unconfirmed_tasks():
+                await edge.status(task_id)
+            await asyncio.gather(stop, worker.stop(drain_timeout=0))
+    assert await settled_status(edge, task_id) == task_pb2.TASK_STATUS_READY
+
+
 async def test_a_handler_that_never_returns_leaves_the_next_start_a_slot(edge, monkeypatch):
     """WP-11: a program may start its worker again to get past such a handler."""
     monkeypatch.setattr(_run, "HANDLER_ABANDONED", threading.Event())

@@ -528,7 +528,7 @@ export class WorkerConnection {
     }, timeoutMs);
     await new Promise((resolve) => {
       stream.on("error", () => undefined).on("status", resolve);
-      stream.resume().end(this.#session.opening(monotonicMs()));
+      stream.resume().end(this.#session.goodbye(monotonicMs()));
     });
     clearTimeout(timer);
     channel.close();

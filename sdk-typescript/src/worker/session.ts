@@ -161,9 +161,21 @@ export class Session {
 
   /** Returns the first message of a new stream (WP-01, WP-30). */
   opening(now: number, declared: Partial<Register> = {}): WorkerMessage {
+    return this.#opening(now, declared, this.#unconfirmedEnds());
+  }
+
+  /** WP-46: leaves out the leases that never started, so that they go back unused. */
+  goodbye(now: number): WorkerMessage {
+    const started = this.#unconfirmedEnds().filter(
+      ({ report: { report } }) => !(report?.$case === "nack" && report.value.unstarted),
+    );
+    return this.#opening(now, {}, started);
+  }
+
+  #opening(now: number, declared: Partial<Register>, ended: Unconfirmed[]): WorkerMessage {
     this.#openedAt = now;
     this.sawNotLeader = false;
-    const leases = [...this.#attempts.keys(), ...this.#unconfirmedEnds().map(({ lease }) => lease)];
+    const leases = [...this.#attempts.keys(), ...ended.map(({ lease }) => lease)];
     const number = (this.#openings += 1n);
     const resume =
       this.#token.length > 0 ? { sessionToken: this.#token, leases, number } : undefined;

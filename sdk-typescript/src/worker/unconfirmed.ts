@@ -52,7 +52,8 @@ export function giveUpLarge(messages: readonly Unconfirmed[][]): [Unconfirmed, s
       if (size >= limit) {
         const text =
           `report of ${size} bytes not delivered: the stream was cut each time it was sent; ` +
-          "a proxy may limit the size of a request (nginx: set client_max_body_size 0)";
+          "a proxy may limit the size of a request (nginx: set client_max_body_size 0), " +
+          "or the link may be too slow for the keepalive timeout";
         const report = reportOf(kept.lease, failedPermanently(text));
         replaced.push([(message[index] = { ...kept, report, step: undefined }), text]);
       }

@@ -63,5 +63,6 @@ def undelivered_message(size: int) -> str:
     """The failure that replaces a report that cannot be delivered."""
     return (
         f"report of {size} bytes not delivered: the stream was cut each time it was sent; a proxy "
-        "may limit the size of a request (nginx: set client_max_body_size 0)"
+        "may limit the size of a request (nginx: set client_max_body_size 0), or the link may be "
+        "too slow for the keepalive timeout"
     )

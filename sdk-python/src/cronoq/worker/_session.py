@@ -723,7 +723,18 @@ class WorkerSession:
     def goodbye(self, now: float) -> workers_pb2.WorkerMessage | None:
         """WP-46: the only message of a stream that closes the session; None if that is no use."""
         since = RECEIPTS_SINCE if self.is_settled else LOST_REPORTS_SINCE
-        return self.opening(now) if self._version >= since else None
+        if self._version < since:
+            return None
+        message = self.opening(now)
+        with self._lock:
+            unstarted = {
+                lease
+                for lease, _, outcome in self._unconfirmed_ends()
+                if type(outcome) is Nacked and outcome.unstarted
+            }
+        if leases := message.register.resume.leases:  # Those that it leaves out go back unused.
+            leases[:] = [lease for lease in leases if lease not in unstarted]
+        return message
 
     def stop_runs(self, reason: Stop) -> list[RunningAttempt]:
         """Marks every run that was not asked to stop yet, and returns them."""

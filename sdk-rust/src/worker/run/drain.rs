@@ -161,7 +161,7 @@ impl WorkerRun {
     pub(super) async fn say_goodbye(&mut self) {
         let Some((endpoint, may_send_token)) = self.unclosed.take() else { return };
         if self.session.wants_goodbye() {
-            self.connection.open(endpoint, may_send_token, self.session.opening(self.now()));
+            self.connection.open(endpoint, may_send_token, self.session.goodbye(self.now()));
             self.connection.half_close();
             let end = async {
                 while matches!(self.connection.next().await, ConnectionEvent::Message(_)) {}

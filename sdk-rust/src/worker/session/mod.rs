@@ -683,6 +683,25 @@ impl Session {
         self.version >= if self.is_settled() { RECEIPTS_SINCE } else { LOST_REPORTS_SINCE }
     }
 
+    /// The only message of a stream that closes the session. It leaves out the leases that never
+    /// started, so that they go back unused.
+    pub(crate) fn goodbye(&mut self, now: Moment) -> proto::WorkerMessage {
+        let reports = self.sent.values().flat_map(|sent| &sent.reports);
+        let unstarted: HashSet<u64> = reports
+            .filter_map(|report| match &report.report {
+                Some(proto::report::Report::Nack(nack)) if nack.unstarted => Some(nack.lease),
+                _ => None,
+            })
+            .collect();
+        let mut message = self.opening(now);
+        if let Some(FromWorker::Register(register)) = &mut message.message
+            && let Some(resume) = &mut register.resume
+        {
+            resume.leases.retain(|lease| !unstarted.contains(lease));
+        }
+        message
+    }
+
     /// Marks every run that was not told to stop yet, and returns them.
     pub(crate) fn stop_attempts(&self, stop: Stop) -> Vec<Arc<RunningAttempt>> {
         let running = self.runs.values().filter(|run| run.stop().is_none());

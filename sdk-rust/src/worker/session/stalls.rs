@@ -71,7 +71,8 @@ impl Session {
             let size = report.encoded_len();
             (size >= size_min).then(|| format!(
                 "report of {size} bytes not delivered: the stream was cut each time it was sent; \
-                 a proxy may limit the size of a request (nginx: set client_max_body_size 0)"
+                 a proxy may limit the size of a request (nginx: set client_max_body_size 0), \
+                 or the link may be too slow for the keepalive timeout"
             ))
         })
     }
