@@ -94,13 +94,13 @@ async def test_a_lease_whose_nack_is_behind_an_upload_goes_back_unused(edge):
             await asyncio.Event().wait()
 
         async with worker:
-            await edge.submit(kind="work")
+            running_id = await edge.submit(kind="work")
             await started.wait()
             relay.requests.pause()
             relay.requests = Link()
             stop = asyncio.create_task(worker.stop())
             while worker.is_ready:
-                await asyncio.sleep(0)
+                await edge.status(running_id)
             task_id = await edge.submit(**ONCE)
             while task_id not in worker._here().session.unconfirmed_tasks():
                 await edge.status(task_id)
