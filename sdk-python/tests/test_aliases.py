@@ -1,11 +1,11 @@
 """A model's keys are those that its reader uses."""
 
 import dataclasses
-from typing import Annotated
+from typing import Annotated, NewType, TypeVar
 
 import pydantic
 import pytest
-from typing_extensions import TypedDict
+from typing_extensions import TypeAliasType, TypedDict
 
 from cronoq import App, Attempt, JsonCodec, MsgpackCodec, PayloadError
 from cronoq._codec.schemas import schema_of
@@ -290,6 +290,37 @@ def test_the_fields_of_a_subclass_are_missed_beside_a_validator_too():
     parcel = pydantic.create_model("Parcel", options=(VALIDATED, ...))
     with pytest.raises(PayloadError, match="loses note"):
         JsonCodec(strict=True).encode(parcel(options=Larger(note="fragile")))
+
+
+T = TypeVar("T")
+Nested = TypeAliasType("Nested", "list[Nested]")
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        TypeAliasType("Many", list[Options]),
+        TypeAliasType("Many", dict[str, T] | list[Options], type_params=(T,))[int],
+        list[NewType("Own", Options)],
+        list[TypeAliasType("Either", Options | Nested)],
+    ],
+)
+def test_a_class_is_found_behind_another_name(hint):
+    """A `type` statement or `NewType` makes no difference."""
+    parcel, codec = pydantic.create_model("Parcel", options=(hint, ...)), JsonCodec(strict=True)
+    assert codec.decode(*codec.encode(parcel(options=[Renamed(CENTS=5)])), dict) == {
+        "options": [{"cents": 5}]
+    }
+    with pytest.raises(PayloadError, match="loses note"):
+        codec.encode(parcel(options=[Larger(note="fragile")]))
+
+
+def test_a_validator_is_found_behind_another_name():
+    """It chooses the subclass, which therefore keeps its keys."""
+    chosen = Annotated[T, pydantic.BeforeValidator(Renamed.model_validate)]
+    hint = TypeAliasType("Chosen", chosen, type_params=(T,))[Options]
+    parcel = pydantic.create_model("Parcel", options=(hint, ...))
+    assert b"CENTS" in JsonCodec(strict=True).encode(parcel(options={"CENTS": 5}))[0]
 
 
 @pytest.mark.parametrize("cents", [0, 5])

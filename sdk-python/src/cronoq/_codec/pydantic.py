@@ -440,13 +440,22 @@ def _is_serializer(item: Any) -> bool:
 
 
 def _named_models(hint: Any, is_allowed: Callable[[Any], bool]) -> frozenset[type]:
-    parts = [hint]
+    parts, aliases = [hint], set[Any]()
     for part in parts:
         inner = typing.get_args(part)
         is_annotated = typing.get_origin(part) is typing.Annotated
         if part is Any or (is_annotated and not all(map(is_allowed, inner[1:]))):
             return frozenset()
         parts += inner[:1] if is_annotated else inner
+        alias = typing.get_origin(part) or part
+        if type(alias).__name__ == "TypeAliasType" and alias not in aliases:  # It may be recursive.
+            aliases.add(alias)
+            try:
+                parts.append(alias.__value__)
+            except NameError:  # Its names may exist only for type checkers.
+                return frozenset()
+        elif isinstance(part, typing.NewType):
+            parts.append(part.__supertype__)
     classes = (part for part in parts if isinstance(part, type))
     return frozenset(each for each in classes if hasattr(each, "__pydantic_fields__"))
 
