@@ -38,6 +38,17 @@ async def catch_a_wrapped_group():
             group.create_task(fail())
 
 
+async def catch_a_group_behind_anext():
+    """With a default, `anext` wraps the generator's step."""
+
+    async def items():
+        await catch_a_group()
+        yield
+
+    async with contextlib.aclosing(items()) as generator:
+        await anext(generator, None)
+
+
 async def catch_a_group_in_its_body():
     """This one leaves nothing behind."""
     with contextlib.suppress(ExceptionGroup):
@@ -65,7 +76,12 @@ async def await_a_cancelled_future():
     await future
 
 
-GROUPS = [catch_a_group, catch_a_wrapped_group, catch_a_group_in_its_body]
+GROUPS = [
+    catch_a_group,
+    catch_a_wrapped_group,
+    catch_a_group_behind_anext,
+    catch_a_group_in_its_body,
+]
 PLACES = [("handler", one) for one in (*GROUPS, catch_a_cancellation)]
 PLACES += [("step", one) for one in GROUPS]
 

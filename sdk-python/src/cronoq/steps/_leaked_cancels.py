@@ -17,7 +17,8 @@ from typing import Any
 # Neither version gets further changes, so the private attribute below is stable.
 _GROUPS_LEAK = sys.version_info < (3, 13)
 _GROUP_EXIT = asyncio.TaskGroup.__aexit__.__code__
-_OPAQUE_AWAITABLES = ("async_generator_", "coroutine_wrapper")  # How their types' names begin.
+# How their types' names begin.
+_OPAQUE_AWAITABLES = ("anext_awaitable", "async_generator_", "coroutine_wrapper")
 
 
 def without_leaks(awaitable: Awaitable[Any]) -> Awaitable[Any]:
