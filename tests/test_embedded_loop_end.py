@@ -164,6 +164,21 @@ def test_tasks_that_are_cancelled_one_by_one_get_no_shutdown():
     assert not end.has_come
 
 
+def test_a_handler_that_is_cancelled_between_runs_leaves_the_shutdown_in_place():
+    """The scheduler does not depend on it."""
+    end = LoopEnd()
+
+    async def start():
+        end.watch(lambda: None, lambda: asyncio.create_task(asyncio.sleep(0)), 60)
+        return end.start_alone(asyncio.Event().wait())
+
+    with asyncio.Runner() as runner:
+        handler = runner.run(start())
+        handler.cancel()
+        runner.run(asyncio.wait({handler}))
+    assert end.has_come
+
+
 def test_a_handlers_tasks_are_the_applications():
     """The scheduler's task factory does not reach them."""
 

@@ -36,6 +36,7 @@ class LoopEnd:
         self.pid = 0
         self._is_deferring = False
         self._deferred: list[asyncio.Task[Any]] = []
+        self._has_deferred_own = False
         self._watcher: asyncio.Task[None] | None = None
 
     def watch(
@@ -80,10 +81,10 @@ class LoopEnd:
         loop = asyncio.get_running_loop()
         factory = loop.get_task_factory()
         if not isinstance(factory, _Factory):
-            return self._protect(loop.create_task(work))
+            return self._protect(loop.create_task(work), is_own=False)
         loop.set_task_factory(factory.outer)
         try:
-            return self._protect(loop.create_task(work))
+            return self._protect(loop.create_task(work), is_own=False)
         finally:
             loop.set_task_factory(factory)
 
@@ -104,9 +105,9 @@ class LoopEnd:
                     _keep_unreported(deferred)
             raise
 
-    def _protect(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+    def _protect(self, task: asyncio.Task[T], *, is_own: bool = True) -> asyncio.Task[T]:
         # A strong reference would leave every task to the cycle collector.
-        task.cancel = functools.partial(self._cancel, weakref.ref(task))  # type: ignore[method-assign]
+        task.cancel = functools.partial(self._cancel, weakref.ref(task), is_own)  # type: ignore[method-assign]
         return task
 
     def _defers(self, task: asyncio.Task[Any]) -> bool:
@@ -114,23 +115,26 @@ class LoopEnd:
         is_stopped = not (loop.is_running() or loop.is_closed())
         return self._is_deferring and is_stopped and self.pid == os.getpid()
 
-    def _cancel(self, reference: weakref.ref[asyncio.Task[Any]], msg: Any = None) -> bool:
+    def _cancel(
+        self, reference: weakref.ref[asyncio.Task[Any]], is_own: bool, msg: Any = None
+    ) -> bool:
         if (task := reference()) is None or task.done():
             return False
         if not self._defers(task):
             return type(task).cancel(task, msg)
         self._deferred.append(task)
+        self._has_deferred_own |= is_own
         task.get_loop().call_soon(self._cancel_unless_ending)
         return True
 
     def _cancel_unless_ending(self) -> None:
         """A manual clock's alarms, for example, may also ring while the loop is stopped.
 
-        So may a program cancel its tasks one by one. A shutdown would then wait for tasks that are
-        gone, so the protection ends.
+        So may a program cancel its tasks one by one. If one is the scheduler's own, a shutdown
+        would wait for it in vain, so the protection ends.
         """
         while self._deferred and not self.has_come:
-            self._is_deferring = False
+            self._is_deferring &= not self._has_deferred_own
             self._deferred.pop().cancel()
 
 
