@@ -563,6 +563,65 @@ async def test_the_test_driver_keeps_each_line_of_each_branch_once():
     assert (await run_task(handler)).log == ["a", "b", "c"]
 
 
+async def pass_turns(count):
+    """Lets the loop take so many turns."""
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+async def run_writing_branches(plans, text=str):
+    """Each branch writes after each step; a plan has the turns in each step, and those after it."""
+
+    async def handler(attempt: Attempt):
+        async def branch(name, plan):
+            for index, (inside, after) in enumerate(plan):
+                await attempt.step(f"{name}{index}", pass_turns, inside)
+                await pass_turns(after)
+                attempt.log(text(f"{name}{index}"))
+                await attempt.emit(text(f"{name}{index}"))
+
+        await asyncio.gather(*map(branch, "abc", plans))
+
+    return await run_task(handler)
+
+
+@pytest.mark.parametrize("text", [str, lambda _: "done"], ids=["distinct", "equal"])
+@pytest.mark.parametrize("steps", [1, 3])
+async def test_the_test_driver_keeps_the_output_after_concurrent_steps_once(steps, text):
+    """A branch may write between the record of another's step and the release of that result."""
+    for turns in itertools.product([0, 1, 3], repeat=3):
+        run = await run_writing_branches([[(inside, 0)] * steps for inside in turns], text)
+        expected = sorted(map(text, run.steps))
+        assert len(expected) == 3 * steps
+        assert (sorted(run.log), sorted(run.chunks)) == (expected, expected), turns
+
+
+async def test_the_test_driver_loses_no_output_that_a_replay_reaches_sooner():
+    """It follows the newest result in the first run, but precedes it in the replay."""
+    plans = [(20, 0), (0, 1), (20, 40)], [(0, 0), (20, 2), (0, 0)], [(0, 0), (3, 0), (1, 1)]
+    run = await run_writing_branches(plans)
+    assert set(run.log) == set(run.chunks) == set(run.steps)
+    assert len(run.steps) == 9
+    equal = await run_writing_branches(plans, lambda _: "done")
+    assert len(equal.log) == len(run.log)
+
+
+async def test_the_test_driver_keeps_a_winner_whose_result_was_just_replayed():
+    """The other branch's new step takes no turn, and must not make the race a tie."""
+    seen = []
+
+    async def handler(attempt: Attempt):
+        async def second():
+            await attempt.step("b0", str)
+            return await attempt.step("b1", str, "b")
+
+        seen.append(await winners(attempt.step("a", asyncio.sleep, 0, "a"), second()))
+
+    (await run_task(handler)).value()
+    assert len(seen) > 1
+    assert seen == [["a"]] * len(seen)
+
+
 async def test_the_test_driver_keeps_a_winner_that_takes_no_turn():
     """Such as a scripted step, beside one that ends a turn later."""
     seen = []

@@ -137,6 +137,8 @@ class StepExecution:
                     self._journal.running.end(self._running)
                 if self._turn is not None and (receipts := self._journal.order.receipts):
                     await receipts.await_turn(self._turn, self._journal.run)
+                    if (on_released := self._journal.order.on_released) is not None:
+                        on_released(self._name)
             else:
                 self._journal.order.note_replayed()
             return self._result()

@@ -19,6 +19,7 @@ class ResultOrder:
     Attributes:
         replay: That of the recorded results, if there are any.
         receipts: That of the new results, once steps have been concurrent.
+        on_released: Tells a test driver the step whose new result was held and is now returned.
     """
 
     def __init__(
@@ -30,6 +31,7 @@ class ResultOrder:
     ) -> None:
         self.replay = ReplayOrder(results, is_suspended, timeout_s) if results else None
         self.receipts: ReceiptOrder | None = None
+        self.on_released: Callable[[str], None] | None = None
         self._running = running
         self._is_suspended = is_suspended
         self._timeout_s = timeout_s
@@ -44,6 +46,8 @@ class ResultOrder:
     def is_alone(self) -> bool:
         """Whether only one step runs, and no other result is on its way to the handler."""
         is_pausing = self.receipts is not None and self.receipts.is_pausing
+        if self._replayed_to not in (None, id(asyncio.current_task())):
+            return False  # As in `hold_new`: a recorded result has just gone to another task.
         return len(self._running.by_name) == 1 and not self.is_holding and not is_pausing
 
     def note_replayed(self) -> None:

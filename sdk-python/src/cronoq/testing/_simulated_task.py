@@ -18,6 +18,7 @@ from cronoq.transport._reported import Failed, StepRecord
 from cronoq.views import Progress
 
 from ._local_host import LocalHost
+from ._replayed_output import ReplayedOutput
 from ._subtask_options import subtask_problem
 
 SNOOZES_MAX = 1000
@@ -51,9 +52,10 @@ class SimulatedTask(LocalHost):
         self.entries: dict[tuple[str, str, str], Entry] = {}
         self.compensations: dict[str, TaskSpec] = {}
         self.steps: list[str] = []
+        self.kept_lines, self.kept_chunks = ReplayedOutput(), ReplayedOutput()
         self.refusal = ""
         self.recorded = 0
-        self._written = 0, 0  # Lines and chunks at the last record.
+        self._newest = ""  # The name of the last record.
         self._unyielding_steps: set[str] = set()
         self.lease = lease
         self._max_attempts = max_attempts
@@ -98,14 +100,28 @@ class SimulatedTask(LocalHost):
         """Precedes a replay that a server would not make, which writes that output again."""
         self._is_repeat = True
         if self.recorded:
-            del self.lines[self._written[0] :], self.chunks[self._written[1] :]
+            self.kept_lines.rewind()
+            self.kept_chunks.rewind()
+
+    def log(self, text: str, _level: int) -> None:
+        self.has_logged = True
+        self.kept_lines.write(text)
+
+    def emit(self, content: bytes, content_type: str) -> None:
+        self.kept_chunks.write(self.codec.decode(content, content_type, Any))
 
     def _open_journal(self, run: RunningAttempt) -> Journal:
         journal = Journal(run, self, self.entries.values())
         journal.running.begun_this_turn = set()
+        journal.order.on_released = self._note_result
         if journal.order.replay is not None:
             journal.order.replay.unyielding_steps = self._unyielding_steps
         return journal
+
+    def _note_result(self, step: str) -> None:
+        if step == self._newest:
+            self.kept_lines.note_result()
+            self.kept_chunks.note_result()
 
     def record(self, run: RunningAttempt, record: StepRecord) -> None:
         """Takes a record; the handler is then stopped before its next step, to be replayed."""
@@ -133,7 +149,8 @@ class SimulatedTask(LocalHost):
         if record.compensation is not None:
             self.compensations[record.name] = self.decoded(record.compensation)
         self.recorded += 1
-        self._written = len(self.lines), len(self.chunks)
+        self._newest = record.name
+        self._note_result(record.name)  # Again at its release, if it is held.
         self._has_new_outcome |= not record.will_retry
         self._unyielding_steps.discard(record.name)
         if run.journal and record.name in (run.journal.running.begun_this_turn or ()):

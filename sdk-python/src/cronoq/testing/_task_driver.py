@@ -41,6 +41,7 @@ from cronoq.transport._reported import (
 from cronoq.worker._handlers import AnyHandler, Handler
 
 from ._local_host import default_codec, entry_of, prepare, with_kind_defaults
+from ._replayed_output import LAST_STEP
 from ._simulated_task import WAIT_S_MAX, WAITS_MAX, SimulatedTask
 from ._subtask_options import subtask_problem
 
@@ -122,6 +123,7 @@ class _Script:
         self.last_task_id = 1000
 
     def replace_call(self, name: str, call: functools.partial[Any]) -> Callable[[], Any]:
+        LAST_STEP.set(name)
         if name not in self._steps:
             return call
         self.used.add(("step", name))
@@ -213,7 +215,8 @@ class _Driver:
                 await self._follow(outcome)
             if task.refusal:
                 self._end(TaskStatus.FAILED, task.refusal)
-        result.steps, result.log, result.chunks = task.steps, task.lines, task.chunks
+        result.steps = task.steps
+        result.log, result.chunks = task.kept_lines.values, task.kept_chunks.values
         if result.status.is_terminal and result.status is not TaskStatus.SUCCEEDED:
             result.compensations = dict(reversed(task.compensations.items()))
         return result
