@@ -11,6 +11,7 @@ from cronoq_server.engine.events import BackfillSchedule, Cancel, TriggerSchedul
 from cronoq_server.engine.model import SECOND, Overlap, Status
 from tests.engine.harness import World, spec
 from tests.engine.test_redrive import redrive
+from tests.engine.test_rescheduling import cause, move
 from tests.engine.test_schedules import put
 from tests.engine.trees import Trees
 
@@ -51,6 +52,7 @@ def test_it_waits_for_the_live_occurrences(overlap: Overlap) -> None:
     assert len(redrive(world, second).warnings) == (overlap == Overlap.QUEUE_ON_SUCCESS)  # repaired
     redrive(world, first)
     assert world.view(second).waiting_for == (f"schedule s: behind task {live}",)
+    assert cause(move(world, second)) == "dependency"
     assert_run_alone(world, live, second, first)
 
 

@@ -10,6 +10,7 @@ from cronoq_server.engine.steps.repair import needs_fresh_rows
 from tests.engine.harness import spec
 from tests.engine.journals import DONE, LOST, receive, sleep, subtask
 from tests.engine.sequences import member
+from tests.engine.test_rescheduling import move
 from tests.engine.trees import Trees
 
 
@@ -215,6 +216,7 @@ def test_subtasks_of_redriven_members_run_in_turn_and_not_behind_a_hold():
 
     assert world.running() == []
     assert world.view(bookings[0]).waiting_for == (f"the turn of its starter, task {entries[0]}",)
+    assert dict(move(world, bookings[0]).details)["cause"] == "sequence"
     world.release_sequence()
     assert world.drain() == [each for pair in zip(bookings, entries, strict=True) for each in pair]
 

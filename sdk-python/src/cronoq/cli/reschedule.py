@@ -157,7 +157,8 @@ def _warn_of_outages(here: CommandSession, chosen: TaskFilter) -> None:
     for worker in here.run(lambda client: client.workers()):
         if worker.outage and (not chosen.pools or worker.pool in chosen.pools):
             here.output.warn(
-                f"tasks of pool {worker.pool} wait until its webhook is up again: {worker.outage}"
+                f"if any are in pool {worker.pool}, they wait until its webhook is up again: "
+                f"{worker.outage}"
             )
 
 

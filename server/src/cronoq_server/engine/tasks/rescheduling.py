@@ -32,6 +32,7 @@ from cronoq_server.engine.model import (
     Rescheduling,
     Status,
 )
+from cronoq_server.engine.schedules.redriven import occurrence_before
 from cronoq_server.engine.sequences.views import waiting_in_sequence
 from cronoq_server.engine.tasks.ending import refuse_unknown
 from cronoq_server.engine.tasks.overrides import forget_start
@@ -171,7 +172,9 @@ def _expiry(task: Task) -> Instant | None:
 
 
 def _blocked_by(state: State, task: Task) -> str:
-    if task.unmet:
+    while state.steps.is_dormant(task.id) and task.spec.starter in state.tasks.live:
+        task = state.tasks.live[task.spec.starter]
+    if task.unmet or occurrence_before(state, task):
         return "dependency"
     return "sequence" if waiting_in_sequence(state, task) else "cancelled_work"
 

@@ -46,7 +46,7 @@ export function NotMoved({ unchanged, causes }) {
 export function Outages({ pools }) {
   const [view] = useListing("workers", {});
   return (view?.workers ?? []).filter((one) => one.outage && (!pools?.length || pools.includes(one.pool)))
-    .map((one) => html`<p class="note warn">Tasks of pool ${one.pool} wait until its webhook is up again: ${one.outage}</p>`);
+    .map((one) => html`<p class="note warn">If any are in pool ${one.pool}, they wait until its webhook is up again: ${one.outage}</p>`);
 }
 
 export function RescheduleButtons({ task, done }) {
