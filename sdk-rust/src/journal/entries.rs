@@ -2,9 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::journal::Limits;
 use crate::journal::changes::Changes;
 use crate::journal::key::{Key, Namespace};
+use crate::journal::limits::Limits;
 use crate::proto::journal_wait::What;
 use crate::proto::{self, EntryKind, EntryState, JournalEntry};
 

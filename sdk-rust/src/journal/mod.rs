@@ -9,6 +9,7 @@ pub(crate) mod entries;
 pub(crate) mod error;
 mod key;
 mod ledger;
+mod limits;
 mod running_steps;
 mod waves;
 
@@ -31,6 +32,7 @@ use crate::journal::entries::{Entries, call_name, is_open_step};
 use crate::journal::error::JournalError;
 use crate::journal::key::{Key, Namespace};
 use crate::journal::ledger::Ledger;
+pub(crate) use crate::journal::limits::Limits;
 use crate::journal::running_steps::{Probe, RunningSteps};
 use crate::journal::waves::Waves;
 use crate::payload::Encoded;
@@ -53,31 +55,6 @@ const BRANCH_ADVICE: &str = "to wait in concurrent branches, use a subtask for e
 
 pub(crate) fn is_name(name: &str) -> bool {
     (1..=256).contains(&name.chars().count()) && !name.contains(char::is_control)
-}
-
-/// What the session allows at the moment.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Limits {
-    pub(crate) version: u32,
-    pub(crate) is_stopping: bool,
-    /// A test driver suspends only once no step runs, since that may wait for a later one.
-    pub(crate) is_replay_due: bool,
-    /// The highest version that a subtask or compensation may need.
-    pub(crate) subtask_version: u32,
-    /// Of one report.
-    pub(crate) max_bytes: usize,
-    pub(crate) journal_rows: u32,
-    pub(crate) journal_bytes: u64,
-}
-
-impl Limits {
-    /// The used fraction of the nearer limit of a journal; 0 if the server states none.
-    #[expect(clippy::cast_precision_loss, reason = "a fraction need not be exact")]
-    pub(crate) fn share(self, rows: u64, bytes: u64) -> f64 {
-        let share =
-            |used: u64, limit: u64| if limit == 0 { 0.0 } else { used as f64 / limit as f64 };
-        share(rows, self.journal_rows.into()).max(share(bytes, self.journal_bytes))
-    }
 }
 
 /// What a journal needs of the attempt that it belongs to.
