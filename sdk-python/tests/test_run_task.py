@@ -13,6 +13,7 @@ import pytest
 from cronoq import (
     App,
     Attempt,
+    MsgpackCodec,
     Permanent,
     Priority,
     Progress,
@@ -635,3 +636,13 @@ def test_declared_options_that_a_plain_payload_leaves_out_are_reported(caplog):
     assert "ignores" not in caplog.text
     run_task_blocking(limited, 1)
     assert "(retry, timeout); pass its .spec(...)" in caplog.text
+
+
+async def test_a_chunk_that_does_not_equal_itself_is_kept_once():
+    """The replay after concurrent steps emits it again."""
+
+    async def handler(attempt: Attempt):
+        await asyncio.gather(attempt.step("a", int), attempt.step("b", int))
+        await attempt.emit(float("nan"))
+
+    assert len((await run_task(handler, codec=MsgpackCodec())).chunks) == 1

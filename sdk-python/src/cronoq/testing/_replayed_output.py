@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+from collections import defaultdict, deque
 from typing import Any
 
 # The step that a branch has called last, which identifies the branch across replays.
@@ -23,7 +24,8 @@ class ReplayedOutput:
     def __init__(self) -> None:
         self._values: dict[Key, Any] = {}
         self._writers: dict[Key, object] = {}  # Of the values since the newest result.
-        self._replaceable: list[Key] = []
+        # By step and `repr`, since arrays and NaN do not compare as equal.
+        self._replaceable: defaultdict[tuple[str, str], deque[Key]] = defaultdict(deque)
         self._receiver: object = None
         self._lock = threading.Lock()
 
@@ -37,11 +39,8 @@ class ReplayedOutput:
         """Adds a value."""
         step = LAST_STEP.get()
         with self._lock:
-            for key in self._replaceable:
-                if key[0] == step and self._values[key] == value:
-                    self._replaceable.remove(key)
-                    del self._values[key]
-                    break
+            if self._replaceable and (earlier := self._replaceable.get((step, repr(value)))):
+                del self._values[earlier.popleft()]
             key = step, object()
             self._values[key], self._writers[key] = value, _branch()
 
@@ -57,7 +56,7 @@ class ReplayedOutput:
                 if writer is self._receiver:
                     del self._values[key]
                 else:
-                    self._replaceable.append(key)
+                    self._replaceable[key[0], repr(self._values[key])].append(key)
             self._writers = {}
 
 
