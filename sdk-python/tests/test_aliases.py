@@ -1,7 +1,7 @@
 """A model's keys are those that its reader uses."""
 
 import dataclasses
-from typing import Annotated, NewType, TypeVar
+from typing import Annotated, Any, Literal, NewType, TypeVar
 
 import pydantic
 import pytest
@@ -302,6 +302,8 @@ Nested = TypeAliasType("Nested", "list[Nested]")
         TypeAliasType("Many", list[Options]),
         TypeAliasType("Many", dict[str, T] | list[Options], type_params=(T,))[int],
         list[NewType("Own", Options)],
+        list[Options] | TypeAliasType("Meta", dict[str, Any]),
+        TypeAliasType("Many", list[Options] | Literal["none"]),
         list[TypeAliasType("Either", Options | Nested)],
     ],
 )
@@ -313,6 +315,14 @@ def test_a_class_is_found_behind_another_name(hint):
     }
     with pytest.raises(PayloadError, match="loses note"):
         codec.encode(parcel(options=[Larger(note="fragile")]))
+
+
+def test_a_quoted_name_behind_another_name_may_be_the_subclass():
+    """So that keeps its keys."""
+    hint = TypeAliasType("Many", tuple[Options, "Renamed"])
+    parcel = pydantic.create_model("Parcel", options=(hint, ...), __module__=__name__)
+    sent = JsonCodec(strict=True).encode(parcel(options=(Options(), Renamed(CENTS=5))))
+    assert b"CENTS" in sent[0]
 
 
 def test_a_validator_is_found_behind_another_name():

@@ -439,25 +439,36 @@ def _is_serializer(item: Any) -> bool:
     return isinstance(item, pydantic.PlainSerializer | pydantic.WrapSerializer)
 
 
-def _named_models(hint: Any, is_allowed: Callable[[Any], bool]) -> frozenset[type]:
-    parts, aliases = [hint], set[Any]()
+def _named_models(
+    hint: Any, is_allowed: Callable[[Any], bool], aliases: tuple[Any, ...] = ()
+) -> frozenset[type]:
+    """`aliases` are the `type` statements seen so far, which may be recursive."""
+    parts = [hint]
     for part in parts:
-        inner = typing.get_args(part)
-        is_annotated = typing.get_origin(part) is typing.Annotated
-        if part is Any or (is_annotated and not all(map(is_allowed, inner[1:]))):
+        origin, inner = typing.get_origin(part), typing.get_args(part)
+        is_annotated = origin is typing.Annotated
+        is_unknown = part is Any or (aliases and isinstance(part, str | typing.ForwardRef))
+        if is_unknown or (is_annotated and not all(map(is_allowed, inner[1:]))):
             return frozenset()
-        parts += inner[:1] if is_annotated else inner
-        alias = typing.get_origin(part) or part
-        if type(alias).__name__ == "TypeAliasType" and alias not in aliases:  # It may be recursive.
-            aliases.add(alias)
-            try:
-                parts.append(alias.__value__)
-            except NameError:  # Its names may exist only for type checkers.
-                return frozenset()
-        elif isinstance(part, typing.NewType):
+        if origin is not typing.Literal:
+            parts += inner[:1] if is_annotated else inner
+        if isinstance(part, typing.NewType):
             parts.append(part.__supertype__)
+        elif type(alias := origin or part).__name__ == "TypeAliasType" and alias not in aliases:
+            aliases += (alias,)
+            if origin is None:  # Whatever it allows does not apply to the rest of the hint.
+                parts += _named_models(_value_of(alias), is_allowed, aliases)
+            else:
+                parts.append(_value_of(alias))
     classes = (part for part in parts if isinstance(part, type))
     return frozenset(each for each in classes if hasattr(each, "__pydantic_fields__"))
+
+
+def _value_of(alias: Any) -> Any:
+    try:
+        return alias.__value__
+    except NameError:  # Its names may exist only for type checkers.
+        return Any
 
 
 def _is_constraint(item: Any) -> bool:
