@@ -8,6 +8,7 @@ import zlib
 
 import pytest
 
+from cronoq import JsonCodec
 from cronoq_server.api.compression import MEMBERS_MAX
 from cronoq_server.api.webhooks.bodies import CutOff, output_of
 from cronoq_server.api.webhooks.endpoint import Endpoint, Response
@@ -48,6 +49,38 @@ def test_a_body_without_a_type_gets_one_that_can_be_read(body: bytes, expected: 
     assert output(body, content_type="")[1].startswith(expected)
 
 
+@pytest.mark.parametrize(
+    ("content_type", "body"),
+    [
+        ("application/hal+json", '"Grüße"'.encode()),
+        ("text/json", '"Grüße"'.encode()),
+        (JSON, '"Grüße"'.encode("utf-8-sig")),
+        (f"{JSON}; charset=ISO-8859-1", '"Grüße"'.encode("latin-1")),
+        ("text/plain;charset=ISO-8859-1", "Grüße".encode("latin-1")),
+        ("text/plain;charset=ISO-8859-1", "Grüße".encode()),
+        ('text/html; charset="utf-16"', "Grüße".encode("utf-16")),
+    ],
+)
+def test_an_sdk_reads_what_frameworks_answer(content_type: str, body: bytes) -> None:
+    """Otherwise a delivered subtask would fail its starter."""
+    assert JsonCodec().decode(*output(body, content_type=content_type), str) == "Grüße"
+
+
+@pytest.mark.parametrize(
+    ("content_type", "body"),
+    [
+        ("image/png; charset=ISO-8859-1", b"\xff"),
+        ("text/plain; charset=utf-16", b"odd"),
+        ("text/plain; charset=iso-8859-99", b"\xff"),
+        ("text/plain; charset=latin1", b"\xff" * BYTES_MAX),
+    ],
+    ids=["binary", "invalid", "unknown", "too large"],
+)
+def test_what_cannot_be_converted_is_kept(content_type: str, body: bytes) -> None:
+    """It can still be read as bytes."""
+    assert output(body, content_type=content_type) == (body, content_type)
+
+
 def test_the_limits_hold_for_all_members_together() -> None:
     """Those of the output's size and of the number of members."""
     full = gzip.compress(b"x" * (BYTES_MAX // 2)) * 2
@@ -82,7 +115,7 @@ def test_a_body_without_a_length_must_be_complete() -> None:
     with pytest.raises(CutOff):
         output(ONE + TWO[:-3], "gzip", framing="")
     for whole in (b"", b'{"a": 1}\n', b'\xef\xbb\xbf["\xe9", NaN]', b"9" * 5000):
-        assert output(whole, framing="")[0] == whole
+        assert output(whole, framing="")[0] == whole.removeprefix(b"\xef\xbb\xbf")
     assert output(b"{", "", "text/plain", framing="")[0] == b"{"
     for framing in ("content-length", "transfer-encoding"):
         assert output(b"{", framing=framing)[0] == b"{"

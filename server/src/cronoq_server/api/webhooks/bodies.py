@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import json
 import re
 import zlib
@@ -17,6 +18,9 @@ UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii
 """Values of `Content-Encoding` that leave a body as it is; a charset there is a common mistake."""
 
 GZIP_FIRST_BYTE: Final = 0x1F
+CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
+CONVERTED: Final = re.compile(r"iso-8859-\d+|latin-?1|windows-125\d|utf-16([lb]e)?", re.IGNORECASE)
+"""Charsets that frameworks use by default. Python also knows names that are no charset."""
 
 
 class CutOff(Exception):
@@ -57,7 +61,35 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
     if may_be_cut and not codings and _is_broken_json(body, content_type):
         raise CutOff
     # A reader would take a body without a type for JSON, and refuse a plain `OK`.
-    return body, content_type or payload.guess_type(body)
+    return _readable(body, content_type or payload.guess_type(body), bytes_max)
+
+
+def _readable(body: bytes, content_type: str, bytes_max: int) -> tuple[bytes, str]:
+    """SDKs read only `application/json` and text in UTF-8, and fail a starter on anything else."""
+    media, is_json = content_type.partition(";")[0].strip().lower(), _is_json(content_type)
+    if not (is_json or media.startswith("text/")):
+        return body, content_type
+    if (charset := CHARSET.search(content_type)) and CONVERTED.fullmatch(charset[1]):
+        try:  # Many servers mislabel UTF-8.
+            converted = body.decode("utf-8" if looks_like_utf8(body) else charset[1]).encode()
+        except (LookupError, ValueError):
+            return body, content_type
+        if len(converted) > bytes_max:
+            return body, content_type
+        body, content_type = converted, f"{media}; charset=utf-8"
+    if not is_json:
+        return body, content_type
+    is_known = media == payload.JSON_TYPE
+    return body.removeprefix(codecs.BOM_UTF8), content_type if is_known else payload.JSON_TYPE
+
+
+def looks_like_utf8(body: bytes) -> bool:
+    """Whether a body has characters beyond ASCII, all of them in UTF-8."""
+    try:
+        text = codecs.getincrementaldecoder("utf-8")().decode(body)  # its end may be cut off
+    except UnicodeDecodeError:
+        return False
+    return not text.isascii() and "\0" not in text
 
 
 def may_hide_cut(response: Response) -> bool:

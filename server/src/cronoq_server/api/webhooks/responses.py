@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -13,7 +12,13 @@ from http.client import responses as phrases
 from typing import Final, NamedTuple
 
 from cronoq_server.api.messages import validators
-from cronoq_server.api.webhooks.bodies import CutOff, codings_of, output_of
+from cronoq_server.api.webhooks.bodies import (
+    CHARSET,
+    CutOff,
+    codings_of,
+    looks_like_utf8,
+    output_of,
+)
 from cronoq_server.api.webhooks.endpoint import Response
 from cronoq_server.engine import SECOND, Completed, Duration, Failed, FailureInfo, Instant
 
@@ -29,7 +34,6 @@ UNIX_TIME_MIN: Final = 10**9
 GATEWAY_TIMEOUT_MIN: Final = SECOND
 """A 502 or 503 that took this long may be a gateway's timeout, and not a refusal."""
 
-_CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
 _NUMBER: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
 
 
@@ -115,19 +119,11 @@ def _error_text(response: Response, redact: Callable[[str], str]) -> str:
     """An error's body without secrets. Many servers mislabel UTF-8, so that comes first."""
     # A page in any charset may repeat the request's own bytes.
     body = redact(response.body.decode(errors="surrogateescape")).encode(errors="surrogateescape")
-    charset = _CHARSET.search(response.headers.get("content-type", ""))
-    if charset and not _looks_like_utf8(body):
+    charset = CHARSET.search(response.headers.get("content-type", ""))
+    if charset and not looks_like_utf8(body):
         with suppress(LookupError, ValueError):
             return redact(body.decode(charset[1], errors="replace"))
     return body.decode(errors="replace")
-
-
-def _looks_like_utf8(body: bytes) -> bool:
-    try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(body)  # its end may be cut off
-    except UnicodeDecodeError:
-        return False
-    return not text.isascii() and "\0" not in text
 
 
 def _success(lease: int, response: Response, bytes_max: int) -> Outcome:
