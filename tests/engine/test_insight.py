@@ -75,6 +75,7 @@ def load(world: World, **asked):
         ("missing field `b` at line 1", "missing field `b` at line #"),
         ('json: unknown field "b"', 'json: unknown field "b"'),
         ("task 'Call Ann': invalid argument 'Lee'", "task '#': invalid argument '#'"),
+        ("step name 'ship' is used twice", "step name 'ship' is used twice"),
         ("no doorstep 'x'", "no doorstep '#'"),
         (" \n", "(no message)"),
     ],

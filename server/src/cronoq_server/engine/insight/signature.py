@@ -43,7 +43,7 @@ _PASSED_ON = re.compile(r"""(?:step|subtask) (['"])[^'"]*\1 \w+: """)
 """The SDKs put this before the error of a step or subtask."""
 _ABOUT_CODE = re.compile(r"(?:Attribute|Import|ModuleNotFound|Name|Reference|Type)Error\b")
 """These errors quote names in the program, which tell causes apart."""
-_BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool) $")
+_BEFORE_NAME = re.compile(r"\b(?:step|subtask|compensation|wait|signal|kind|pool)(?: name)? $")
 """So does a quotation that follows one of these words."""
 _BEFORE_ENTRY, _AFTER_ENTRY = ("the signal for ", "the result of "), " is not decodable: "
 """The SDKs name a journal entry between these. Either half alone may be about a user's data."""
