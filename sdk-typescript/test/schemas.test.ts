@@ -307,6 +307,7 @@ describe("a payload's schema", () => {
       [slot.nullable(), null],
       [z.any().or(slot), null],
       [z.literal(null).or(slot), null],
+      [z.literal([null, "never"]).or(slot), null],
       [z.coerce.boolean().default(true), null, false],
       [z.coerce.number().default(7), null, 0],
       [z.coerce.date().default(new Date(5)), undefined, new Date(5)],

@@ -72,9 +72,9 @@ function hidesUndefined(part: Declared): boolean {
 function wantsUndefined(layers: readonly Declared[]): boolean {
   // Beside a default, a real null may be meant as 0 or false, but not as a date.
   const isDate = layers.every((it) => (it.coercesTo ?? "date") === "date");
-  const hasUseForNull = ({ const: literal, inner, makeDefault, takes = "" }: Declared): boolean =>
+  const hasUseForNull = ({ inner, makeDefault, takes = "", ...part }: Declared): boolean =>
     (makeDefault !== undefined && !isDate) ||
-    literal === null ||
+    (part.choices ?? [part.const]).includes(null) ||
     takes.startsWith("null") ||
     (OPAQUE.has(takes) && inner === undefined);
   const allowing = layers.findIndex(
