@@ -41,8 +41,8 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub(crate) fn begin_call(&mut self) {
-        self.calls += 1;
+    /// The handler has gone on after the failures that it received, so a redrive keeps them.
+    pub(crate) fn note_handled(&mut self) {
         self.unhandled_steps.clear();
         self.unhandled_waits.clear();
     }

@@ -172,12 +172,14 @@ impl State {
         Err(self.refuse(call, &problem))
     }
 
-    /// Begins a call that has an entry, and returns that if it is recorded.
+    /// Begins a call that has an entry, and returns that if it is recorded. A step that
+    /// `may_give_way` handles no failure until its function runs.
     fn claim(
         &mut self,
         attempt: &impl Owner,
         namespace: Namespace,
         call: Call<'_>,
+        may_give_way: bool,
     ) -> Result<Option<JournalEntry>, JournalError> {
         self.admit(attempt, call)?;
         let key = (namespace, call.name.to_owned());
@@ -189,7 +191,11 @@ impl State {
         if !self.used.insert(key) {
             return Err(self.refuse(call, "is used twice; in a loop, add the index to its name"));
         }
-        attempt.journal().ledger().begin_call();
+        let mut ledger = attempt.journal().ledger();
+        ledger.calls += 1;
+        if !(may_give_way && entry.as_ref().is_none_or(is_open_step)) {
+            ledger.note_handled();
+        }
         Ok(entry)
     }
 
@@ -421,7 +427,9 @@ impl Journal {
         kind: EntryKind,
     ) -> Result<Begun, JournalError> {
         let mut state = self.state();
-        let failed_tries = match state.claim(attempt, Namespace::Step, call)? {
+        let follows_failure_at = state.failed_at.filter(|_| state.running.is_other_than_handler());
+        let may_give_way = follows_failure_at.is_some() && kind == EntryKind::Step;
+        let failed_tries = match state.claim(attempt, Namespace::Step, call, may_give_way)? {
             Some(entry) if entry.kind() != kind => return Err(state.refuse_other_kind(call)),
             Some(entry) if is_open_step(&entry) => entry.tries,
             Some(entry) => {
@@ -439,7 +447,6 @@ impl Journal {
         }
         state.entries.changes.note_begun(call.name);
         let receipts = self.ledger().begin_step(call.name);
-        let follows_failure_at = state.failed_at.filter(|_| state.running.is_other_than_handler());
         let durable = state.running.begin(call.name);
         Ok(Begun::New(NewStep { durable, receipts, failed_tries, follows_failure_at }))
     }
@@ -551,7 +558,7 @@ impl Journal {
         let (mut over, mut open) = (Vec::new(), proto::Suspend::default());
         for wait in waits {
             let call = Call { what: "wait", name: &wait.name, since: JOURNALS_SINCE };
-            match state.claim(attempt, Namespace::Wait, call)? {
+            match state.claim(attempt, Namespace::Wait, call, false)? {
                 Some(entry) if !entry.first.is_empty() || !is_entry_of(&entry, &wait) => {
                     return Err(state.refuse_other_kind(call));
                 }
@@ -575,7 +582,7 @@ impl Journal {
     ) -> Result<Vec<JournalEntry>, JournalError> {
         let mut state = self.state();
         let call = Call { what: "first", name, since: WORKFLOWS_SINCE };
-        let entry = state.claim(attempt, Namespace::Wait, call)?;
+        let entry = state.claim(attempt, Namespace::Wait, call, false)?;
         let Some(winner) = entry.filter(|entry| entry.state() != EntryState::Open) else {
             let open = proto::Suspend { waits, first: name.to_owned(), lease: 0 };
             return Err(state.suspend(attempt, call, open));

@@ -42,7 +42,10 @@ impl<'a> StepRun<'a> {
         Self { attempt, step, begun, began_at, timer: None, is_giving_way: false, has_ended: false }
     }
 
-    fn start_timer(&mut self) {
+    fn start(&mut self) {
+        if self.begun.follows_failure_at.is_some() {
+            self.attempt.run.journal().ledger().note_handled();
+        }
         // A task of its own, since the function may block its thread.
         self.timer = self.step.timeout.map(|limit| {
             let token = self.attempt.run.cancelled.child_token();
@@ -68,7 +71,7 @@ impl<'a> StepRun<'a> {
             self.tracked(give_way(failed_at)).await;
             (self.is_giving_way, self.began_at) = (false, Instant::now());
         }
-        self.start_timer();
+        self.start();
         let result = self
             .tracked(async {
                 if let Some(returned) = self.attempt.host.replace_step(&self.step.name) {
@@ -94,7 +97,7 @@ impl<'a> StepRun<'a> {
         function: impl FnOnce() -> Result<T, HandlerError>,
     ) -> Result<T, JournalError> {
         let _pace = self.step.timeout.and_then(|limit| self.attempt.host.pace_clock(limit));
-        self.start_timer();
+        self.start();
         let work = || unpanicked(catch_unwind(AssertUnwindSafe(function)));
         #[cfg(feature = "otel")]
         let work = || crate::steps::spans::step_blocking(self.attempt, &self.step.name, work);

@@ -1,4 +1,4 @@
-//! Loops over streams of steps on a worker that stops, with a paused clock.
+//! Steps that their worker or their handler stops, with a paused clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,5 +115,31 @@ async fn several_loops_over_buffered_steps_stop_within_the_drain_timeout() {
                 assert!(took < WorkerOptions::default().drain_timeout, "{shape:?}: {took:?}");
             }
         }
+    }
+}
+
+/// The failure is then still unhandled, so a plain redrive forgets it.
+#[tokio::test(start_paused = true)]
+async fn a_step_that_gave_way_has_handled_no_failure() {
+    for (drains, unhandled) in [(false, &["bad"][..]), (true, &[])] {
+        let handler = typed(move |attempt: Attempt, (): ()| async move {
+            let declined = async || Err::<(), _>(HandlerError::permanent("no"));
+            let failure = attempt.step("bad", declined).await;
+            let (called, was_called) = tokio::sync::oneshot::channel();
+            let next = tokio::spawn(async move {
+                let step = attempt.step("next", async || Ok(()));
+                tokio::join!(step, async { called.send(()).unwrap() }).0
+            });
+            was_called.await.unwrap();
+            if !drains {
+                next.abort();
+            }
+            assert_eq!(next.await.is_ok(), drains);
+            Ok::<_, HandlerError>(failure?)
+        });
+        let host = Arc::new(StoppingHost { stops_at: Instant::now() + Duration::from_secs(60) });
+        let run = RunningAttempt::new(proto::Lease::default(), Duration::ZERO, Duration::ZERO);
+        execute(handler, Attempt { run: run.clone(), host }, [].into()).await;
+        assert_eq!(run.journal().ledger().describe_failure(true, 1024).unhandled_steps, unhandled);
     }
 }
