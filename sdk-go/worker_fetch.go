@@ -21,11 +21,10 @@ const (
 	outputsAtOnce     = 16 // More could share a slow link until all of them time out.
 )
 
-// fetchPauses lie between tries, about 20 s together.
+// fetchPauses lie between tries; the last one repeats.
 var fetchPauses = []time.Duration{
 	50 * time.Millisecond, 100 * time.Millisecond, 200 * time.Millisecond, 400 * time.Millisecond,
 	800 * time.Millisecond, 1600 * time.Millisecond, 3 * time.Second, 5 * time.Second,
-	5 * time.Second, 5 * time.Second,
 }
 
 func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
@@ -110,13 +109,13 @@ func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) 
 	})
 }
 
-// fetch makes a call on the present stream's connection, and waits out a broken one.
+// fetch makes a call on the present stream's connection, and waits out a broken one until ctx ends.
 func fetch[T any](
 	ctx context.Context, c *workerConnection, what string, tryTimeout time.Duration, turns chan struct{},
 	once func(context.Context, pb.WorkersClient) (T, error),
 ) (T, error) {
 	var zero T
-	for _, pause := range fetchPauses {
+	for try := 0; ; try++ {
 		endTurn := takeTurn(ctx, turns)
 		c.mu.Lock()
 		conn, token := c.conn, c.token
@@ -140,7 +139,7 @@ func fetch[T any](
 			c.logger.Debug("cronoq: fetch failed", "what", what, "error", err)
 		}
 		select {
-		case <-time.After(pause):
+		case <-time.After(fetchPauses[min(try, len(fetchPauses)-1)]):
 		case <-ctx.Done():
 			if errors.Is(ctx.Err(), context.Canceled) {
 				return zero, outOfTime(ctx, "fetch "+what, nil)
@@ -148,7 +147,6 @@ func fetch[T any](
 			return zero, context.Cause(ctx)
 		}
 	}
-	return zero, failure(ErrUnavailable, "no server answered for %s", what)
 }
 
 // takeTurn waits for room in turns, if there are any. A try whose context has ended needs none.

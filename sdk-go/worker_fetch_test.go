@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -40,4 +42,17 @@ func TestFetch_ReportsACancellationWhileDisconnected(t *testing.T) {
 	if !errors.Is(err, context.Canceled) || !errors.Is(err, cause) {
 		t.Errorf("got %#v", err)
 	}
+}
+
+// TestOutput_WaitsOutAnOutageUntilTheAttemptEnds: also with a context that is not the handler's.
+func TestOutput_WaitsOutAnOutageUntilTheAttemptEnds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		run := newRunningAttempt(lease(1, "read", ""), monotonic(), time.Hour)
+		attempt := &Attempt{run: run, host: &workerRun{connection: new(workerConnection)}}
+		time.AfterFunc(time.Hour, func() { run.requestStop(stopExpired, "") })
+		err := attempt.Output(context.Background(), 7, new(int))
+		if !errors.Is(err, ErrTaskEnded) || !errors.Is(err, context.Canceled) {
+			t.Errorf("got %#v", err)
+		}
+	})
 }

@@ -26,7 +26,8 @@ from cronoq import (
     Worker,
 )
 from cronoq._proto import task_pb2, workers_pb2
-from cronoq.errors import ClosedError
+from cronoq.errors import ClosedError, TaskEndedError
+from cronoq.worker import _connection
 from cronoq.worker._group import WorkerGroup
 from cronoq.worker._options import RunOptions
 from cronoq.worker._session import WorkerSession
@@ -373,6 +374,35 @@ async def test_a_handler_reads_its_parents_outputs(server: ScriptedServer, is_as
         (report,) = await stream.reports(1)
         assert report.complete.output == b"6"
     assert [(r.lease, r.task_id) for r in requests] == [(4, 8), (4, 9)]
+
+
+@pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
+async def test_a_read_outlasts_its_pauses_but_not_its_attempt(
+    server: ScriptedServer, monkeypatch: pytest.MonkeyPatch, is_async: bool
+) -> None:
+    """The last pause repeats, and a read that the handler left behind ends as `task_ended`."""
+    monkeypatch.setattr(_connection, "OUTPUT_PAUSES_S", (0.0,))
+    tries = asyncio.Semaphore(0)
+    reads: list[asyncio.Task[Any]] = []
+
+    async def output(_request: workers_pb2.GetOutputRequest) -> workers_pb2.Output:
+        tries.release()
+        raise Refusal(grpc.StatusCode.UNAVAILABLE)
+
+    async def leave(attempt: Attempt) -> None:
+        read = attempt.output(8) if is_async else asyncio.to_thread(attempt.output_blocking, 8)
+        reads.append(asyncio.create_task(read))
+        for _ in range(3):
+            await tries.acquire()
+
+    server.on_workers("GetOutput", output)
+    worker = _worker(server)
+    worker.handler("echo")(leave)
+    async with _running(worker, server) as stream:
+        await stream.lease(make_lease(4, parents=[8]))
+        await stream.reports(1)
+        with pytest.raises(TaskEndedError):
+            await asyncio.wait_for(reads[0], PATIENCE_S)
 
 
 async def test_a_parents_output_that_is_gone_is_refused(server: ScriptedServer) -> None:

@@ -410,6 +410,27 @@ describe("work", () => {
     ]);
   });
 
+  it("ends a read that no server answers when the attempt is aborted", async () => {
+    const asked = new EventTarget();
+    server.on("getOutput", () => {
+      asked.dispatchEvent(new Event("call"));
+      return new Promise<never>(() => undefined);
+    });
+    let reason: unknown;
+    const worker = workerOf().handler("echo", async (_, attempt) => {
+      reason = await attempt
+        .output(8n)
+        .catch((error: unknown) => (error as { reason?: string }).reason);
+    });
+    await running(worker, async (stream) => {
+      stream.lease(makeLease(4, { parents: [8n] }));
+      await once(asked, "call");
+      stream.abort(4n);
+      await stream.reports(1);
+    });
+    assert.equal(reason, "task_ended");
+  });
+
   it("wraps interceptors around every handler, in order", async () => {
     const events: string[] = [];
     const interceptor =

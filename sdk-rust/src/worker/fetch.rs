@@ -26,8 +26,8 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// It doubles after each expiry, since on a slow link all journals would time out together again.
 const JOURNAL_DOUBLINGS_MAX: u32 = 4;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pauses between tries of a fetch, about 20 s together.
-const FETCH_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
+/// Pauses between tries of a fetch; the last one repeats.
+const FETCH_PAUSES_MS: [u64; 8] = [50, 100, 200, 400, 800, 1600, 3000, 5000];
 
 pub(crate) fn batch_journals(runs: &[Arc<RunningAttempt>]) {
     let runs: Vec<_> = runs
@@ -168,13 +168,14 @@ impl Fetcher {
         self.fetch("the journal", once).await
     }
 
-    /// Waits out a broken connection.
+    /// Waits out a broken connection, however long; the caller bounds the wait.
     async fn fetch<T, Fut: Future<Output = Result<T, Status>>>(
         &self,
         what: &str,
         once: impl Fn(FetchChannel) -> Fut,
     ) -> Result<T> {
-        for pause in FETCH_PAUSES_MS {
+        let mut step = 0;
+        loop {
             let route = self.place().clone();
             if let Some(route) = route {
                 let way = (route.channel().clone(), route.credential.clone());
@@ -192,10 +193,9 @@ impl Fetcher {
                     }
                 }
             }
-            tokio::time::sleep(Duration::from_millis(pause)).await;
+            tokio::time::sleep(Duration::from_millis(FETCH_PAUSES_MS[step])).await;
+            step = (step + 1).min(FETCH_PAUSES_MS.len() - 1);
         }
-        let text = format!("no server answered for {what}");
-        Err(Error::from_code(Code::Unavailable, None, &text))
     }
 }
 
@@ -233,6 +233,12 @@ mod tests {
             tokio::io::copy_bidirectional(&mut proxy.accept().await?.0, &mut upstream).await
         });
         assert!(soon(fetcher.journals(&[1])).await.unwrap().contains_key(&1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fetch_of_an_output_outlasts_its_pauses() {
+        let fetcher = Fetcher::default();
+        tokio::time::timeout(Duration::from_secs(3600), fetcher.output(1, 2)).await.unwrap_err();
     }
 
     #[tokio::test]

@@ -164,6 +164,10 @@ class WorkerSession:
         """Whether leases come through `take_waiting`, and not as `Received.begun`."""
         return self._waiting.is_enabled
 
+    def run_of(self, lease: int) -> RunningAttempt | None:
+        """The run of a lease that is neither reported nor lost."""
+        return self._runs.get(lease)
+
     def holds(self, run: RunningAttempt) -> bool:
         """Whether a run is neither reported nor lost."""
         return self._runs.get(run.lease) is run

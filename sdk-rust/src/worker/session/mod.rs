@@ -476,6 +476,9 @@ impl Session {
                 self.beat(now);
             }
         }
+        for (run, _) in ended.iter().filter(|(_, how)| how.is_final()) {
+            run.set_over();
+        }
         self.held.extend(ended);
         self.flush_unless_ahead(now);
     }
