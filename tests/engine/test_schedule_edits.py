@@ -477,6 +477,17 @@ def test_new_zone_data_repeats_no_occurrence(restart_after: int) -> None:
     assert world.created() == [MIDNIGHT, MIDNIGHT + DAY + HOUR]
 
 
+def test_a_change_of_the_clocks_that_is_called_off_drops_no_occurrence() -> None:
+    """SC-18: the next one comes sooner than stored, but is not the latest one again."""
+    world = Schedules()
+    world.put(replace(daily(zone="Etc/GMT"), cron="0,30 0,1 * * *"))
+    world.run_until(MIDNIGHT + 3 * HOUR // 4)
+    world.ledger.schedules["s"] = replace(world.stored(), next_at=MIDNIGHT + 2 * HOUR)
+    world.crash()
+    world.run_until(MIDNIGHT + 2 * HOUR)
+    assert world.created()[-4:] == [MIDNIGHT + half * HOUR // 2 for half in range(4)]
+
+
 def with_other_zone_data(world: Schedules, zone: str) -> None:
     """A leader takes over whose data gives the schedule's zone the rules of this one."""
     stored = world.stored()

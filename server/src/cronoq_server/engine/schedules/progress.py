@@ -115,9 +115,16 @@ def _with_current_zone_data(stored: StoredSchedule, times: Timetable) -> StoredS
     if must_guess and coming is not None and coming < (stored.next_at or 0):
         nominal = times.nominal_of(coming)
         shift, gap = nominal - stored.latest_at, (stored.next_at or 0) - coming
-        if shift in _OFFSET_CHANGES and shift < gap:
+        if shift in _OFFSET_CHANGES and shift < gap and _may_repeat_latest(stored, times, nominal):
             stored = replace(stored, latest_at=nominal, latest_offset_s=None)
     return replace(stored, next_at=coming)
+
+
+def _may_repeat_latest(stored: StoredSchedule, times: Timetable, nominal: Instant) -> bool:
+    """False if the stored offset shows that an occurrence has a later local time."""
+    if stored.latest_offset_s is None or (offset_s := times.offset_s(nominal)) is None:
+        return True
+    return nominal + offset_s * SECOND <= stored.latest_at + stored.latest_offset_s * SECOND
 
 
 def _shift_s(stored: StoredSchedule, times: Timetable) -> int:
@@ -135,8 +142,7 @@ def is_local_repeat(stored: StoredSchedule, times: Timetable, nominal: Instant) 
     """
     if nominal <= stored.latest_at or _shift_s(stored, times) <= 0:
         return False
-    local = nominal + (times.offset_s(nominal) or 0) * SECOND
-    return local <= stored.latest_at + (stored.latest_offset_s or 0) * SECOND
+    return _may_repeat_latest(stored, times, nominal)
 
 
 def edited(old: Schedule, new: Schedule, owed_max: int) -> Schedule:
