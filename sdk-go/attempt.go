@@ -2,7 +2,6 @@ package cronoq
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -16,7 +15,7 @@ type host interface {
 	codec() Codec
 	logger() *slog.Logger
 	tellProgress(of *runningAttempt, progress *pb.Progress)
-	fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error)
+	fetchOutput(ctx context.Context, run *runningAttempt, taskID uint64) (*pb.Output, error)
 	panicked(attempt *Attempt, thrown any, stack []byte)
 	journalLimits() journalLimits
 	record(of *runningAttempt, step recorded)
@@ -136,25 +135,11 @@ func (a *Attempt) Progress(data []byte, fraction *float64) error {
 	return nil
 }
 
-// fetchOutput ends with the attempt, even if ctx is not the handler's.
-func (a *Attempt) fetchOutput(ctx context.Context, parent uint64) (*pb.Output, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(a.run.ctx, cancel)()
-	answer, err := a.host.fetchOutput(ctx, a.run.message.GetLease(), parent)
-	if errors.Is(err, context.Canceled) && a.run.ctx.Err() != nil {
-		ended := failure(ErrTaskEnded, "the attempt has ended, so it cannot read task %d", parent)
-		ended.cause = errors.Join(context.Canceled, context.Cause(a.run.ctx))
-		return nil, ended
-	}
-	return answer, err
-}
-
-// Output decodes the output of a parent, by its id, into what into points to. It waits out an outage
-// until ctx ends, or fails with ErrTaskEnded once the attempt is stopped or has returned. It fails with
-// ErrOutputUnavailable if the output is no longer kept.
+// Output decodes the output of a parent, by its id, into what into points to. It waits out a broken
+// connection for the lease's TTL, and at least 20 s. It fails with ErrOutputUnavailable if the output is
+// no longer kept.
 func (a *Attempt) Output(ctx context.Context, parent uint64, into any) error {
-	answer, err := a.fetchOutput(ctx, parent)
+	answer, err := a.host.fetchOutput(ctx, a.run, parent)
 	if err != nil {
 		return err
 	}
@@ -198,7 +183,7 @@ func (p ParentResult) Decode(into any) error {
 // ParentResult returns status and output of a parent, by its id. A task that depends on others with
 // [OnComplete] uses it to see which of them failed.
 func (a *Attempt) ParentResult(ctx context.Context, parent uint64) (ParentResult, error) {
-	answer, err := a.fetchOutput(ctx, parent)
+	answer, err := a.host.fetchOutput(ctx, a.run, parent)
 	if err != nil {
 		return ParentResult{}, err
 	}

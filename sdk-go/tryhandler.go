@@ -237,7 +237,7 @@ func (h *fakeHost) tellProgress(_ *runningAttempt, progress *pb.Progress) {
 	}
 }
 
-func (h *fakeHost) fetchOutput(_ context.Context, _, taskID uint64) (*pb.Output, error) {
+func (h *fakeHost) fetchOutput(_ context.Context, _ *runningAttempt, taskID uint64) (*pb.Output, error) {
 	value, isThere := h.fake.Outputs[taskID]
 	status, hasStatus := h.fake.ParentStatuses[taskID]
 	if info, hasFailed := value.(FailureInfo); hasFailed {

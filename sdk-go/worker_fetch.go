@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"sync"
 	"time"
 
@@ -21,16 +22,32 @@ const (
 	outputsAtOnce     = 16 // More could share a slow link until all of them time out.
 )
 
-// fetchPauses lie between tries; the last one repeats.
+// fetchPauses lie between tries, about 20 s together.
 var fetchPauses = []time.Duration{
 	50 * time.Millisecond, 100 * time.Millisecond, 200 * time.Millisecond, 400 * time.Millisecond,
 	800 * time.Millisecond, 1600 * time.Millisecond, 3 * time.Second, 5 * time.Second,
+	5 * time.Second, 5 * time.Second,
 }
 
-func (c *workerConnection) fetchOutput(ctx context.Context, lease, taskID uint64) (*pb.Output, error) {
+// pausesFor repeats the last pause until they outlast the lease, and so any outage that it survives.
+func pausesFor(ttl time.Duration) iter.Seq[time.Duration] {
+	return func(yield func(time.Duration) bool) {
+		var pause, waited time.Duration
+		// No try follows the final pause.
+		for try := 0; try < len(fetchPauses) || waited-pause < ttl; try++ {
+			pause = fetchPauses[min(try, len(fetchPauses)-1)]
+			waited += pause
+			if !yield(pause) {
+				return
+			}
+		}
+	}
+}
+
+func (c *workerConnection) fetchOutput(ctx context.Context, run *runningAttempt, taskID uint64) (*pb.Output, error) {
 	what := fmt.Sprintf("the output of task %d", taskID)
-	return fetch(ctx, c, what, fetchTimeout, c.outputTurns, func(ctx context.Context, client pb.WorkersClient) (*pb.Output, error) {
-		return client.GetOutput(ctx, &pb.GetOutputRequest{Lease: lease, TaskId: taskID})
+	return fetch(ctx, c, what, fetchTimeout, run.ttl, c.outputTurns, func(ctx context.Context, client pb.WorkersClient) (*pb.Output, error) {
+		return client.GetOutput(ctx, &pb.GetOutputRequest{Lease: run.message.GetLease(), TaskId: taskID})
 	})
 }
 
@@ -92,7 +109,7 @@ func (c *workerConnection) fetchJournal(run *runningAttempt) ([]*pb.JournalEntry
 
 func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) (journals, error) {
 	request := &pb.GetJournalRequest{Lease: leases[0], OtherLeases: leases[1:]}
-	return fetch(ctx, c, "the journal", journalTimeoutMax, nil, func(ctx context.Context, client pb.WorkersClient) (journals, error) {
+	return fetch(ctx, c, "the journal", journalTimeoutMax, 0, nil, func(ctx context.Context, client pb.WorkersClient) (journals, error) {
 		found := journals{}
 		stream, err := client.GetJournal(ctx, request)
 		for err == nil {
@@ -109,13 +126,13 @@ func (c *workerConnection) fetchJournals(ctx context.Context, leases ...uint64) 
 	})
 }
 
-// fetch makes a call on the present stream's connection, and waits out a broken one until ctx ends.
+// fetch makes a call on the present stream's connection, and waits out a broken one.
 func fetch[T any](
-	ctx context.Context, c *workerConnection, what string, tryTimeout time.Duration, turns chan struct{},
+	ctx context.Context, c *workerConnection, what string, tryTimeout, ttl time.Duration, turns chan struct{},
 	once func(context.Context, pb.WorkersClient) (T, error),
 ) (T, error) {
 	var zero T
-	for try := 0; ; try++ {
+	for pause := range pausesFor(ttl) {
 		endTurn := takeTurn(ctx, turns)
 		c.mu.Lock()
 		conn, token := c.conn, c.token
@@ -139,7 +156,7 @@ func fetch[T any](
 			c.logger.Debug("cronoq: fetch failed", "what", what, "error", err)
 		}
 		select {
-		case <-time.After(fetchPauses[min(try, len(fetchPauses)-1)]):
+		case <-time.After(pause):
 		case <-ctx.Done():
 			if errors.Is(ctx.Err(), context.Canceled) {
 				return zero, outOfTime(ctx, "fetch "+what, nil)
@@ -147,6 +164,7 @@ func fetch[T any](
 			return zero, context.Cause(ctx)
 		}
 	}
+	return zero, failure(ErrUnavailable, "no server answered for %s", what)
 }
 
 // takeTurn waits for room in turns, if there are any. A try whose context has ended needs none.

@@ -38,21 +38,21 @@ func TestFetch_ReportsACancellationWhileDisconnected(t *testing.T) {
 	cause := errors.New("a sibling failed")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(cause)
-	_, err := new(workerConnection).fetchOutput(ctx, 1, 7)
+	_, err := new(workerConnection).fetchOutput(ctx, new(runningAttempt), 7)
 	if !errors.Is(err, context.Canceled) || !errors.Is(err, cause) {
 		t.Errorf("got %#v", err)
 	}
 }
 
-// TestOutput_WaitsOutAnOutageUntilTheAttemptEnds: also with a context that is not the handler's.
-func TestOutput_WaitsOutAnOutageUntilTheAttemptEnds(t *testing.T) {
+// TestFetch_IsRepeatedForAsLongAsTheLeaseLasts: an outage that the lease survives must not use an attempt.
+func TestFetch_IsRepeatedForAsLongAsTheLeaseLasts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		run := newRunningAttempt(lease(1, "read", ""), monotonic(), time.Hour)
-		attempt := &Attempt{run: run, host: &workerRun{connection: new(workerConnection)}}
-		time.AfterFunc(time.Hour, func() { run.requestStop(stopExpired, "") })
-		err := attempt.Output(context.Background(), 7, new(int))
-		if !errors.Is(err, ErrTaskEnded) || !errors.Is(err, context.Canceled) {
-			t.Errorf("got %#v", err)
+		for ttl, want := range map[time.Duration]time.Duration{0: 21 * time.Second, 2 * time.Minute: 126 * time.Second} {
+			start := time.Now()
+			_, err := new(workerConnection).fetchOutput(t.Context(), &runningAttempt{ttl: ttl}, 7)
+			if took := time.Since(start).Round(time.Second); !errors.Is(err, ErrUnavailable) || took != want {
+				t.Errorf("with a TTL of %v: got %v after %v", ttl, err, took)
+			}
 		}
 	})
 }

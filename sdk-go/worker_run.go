@@ -212,9 +212,9 @@ func (w *workerRun) tellProgress(of *runningAttempt, progress *pb.Progress) {
 }
 
 func (w *workerRun) fetchOutput(
-	ctx context.Context, lease, taskID uint64,
+	ctx context.Context, run *runningAttempt, taskID uint64,
 ) (*pb.Output, error) {
-	return w.connection.fetchOutput(ctx, lease, taskID)
+	return w.connection.fetchOutput(ctx, run, taskID)
 }
 
 func (w *workerRun) journalLimits() journalLimits { return w.session.journalLimits() }

@@ -26,7 +26,7 @@ from cronoq import (
     Worker,
 )
 from cronoq._proto import task_pb2, workers_pb2
-from cronoq.errors import ClosedError, TaskEndedError
+from cronoq.errors import ClosedError
 from cronoq.worker import _connection
 from cronoq.worker._group import WorkerGroup
 from cronoq.worker._options import RunOptions
@@ -377,32 +377,35 @@ async def test_a_handler_reads_its_parents_outputs(server: ScriptedServer, is_as
 
 
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
-async def test_a_read_outlasts_its_pauses_but_not_its_attempt(
+async def test_a_read_is_repeated_for_as_long_as_the_lease_lasts(
     server: ScriptedServer, monkeypatch: pytest.MonkeyPatch, is_async: bool
 ) -> None:
-    """The last pause repeats, and a read that the handler left behind ends as `task_ended`."""
-    monkeypatch.setattr(_connection, "OUTPUT_PAUSES_S", (0.0,))
-    tries = asyncio.Semaphore(0)
-    reads: list[asyncio.Task[Any]] = []
+    """An outage that the lease survives must not use an attempt."""
+    monkeypatch.setattr(_connection, "OUTPUT_PAUSES_S", (0.001,))
+    refusals = [Refusal(grpc.StatusCode.UNAVAILABLE) for _ in range(12)]
 
     async def output(_request: workers_pb2.GetOutputRequest) -> workers_pb2.Output:
-        tries.release()
-        raise Refusal(grpc.StatusCode.UNAVAILABLE)
+        if refusals:
+            raise refusals.pop()
+        return workers_pb2.Output(output=b"5", status=task_pb2.TASK_STATUS_SUCCEEDED)
 
-    async def leave(attempt: Attempt) -> None:
-        read = attempt.output(8) if is_async else asyncio.to_thread(attempt.output_blocking, 8)
-        reads.append(asyncio.create_task(read))
-        for _ in range(3):
-            await tries.acquire()
+    async def read(attempt: Attempt) -> object:
+        return await (
+            attempt.output(8) if is_async else asyncio.to_thread(attempt.output_blocking, 8)
+        )
 
     server.on_workers("GetOutput", output)
     worker = _worker(server)
-    worker.handler("echo")(leave)
+    worker.handler("echo")(read)
     async with _running(worker, server) as stream:
         await stream.lease(make_lease(4, parents=[8]))
-        await stream.reports(1)
-        with pytest.raises(TaskEndedError):
-            await asyncio.wait_for(reads[0], PATIENCE_S)
+        (report,) = await stream.reports(1)
+    assert report.complete.output == b"5"
+
+
+def test_a_read_gives_up_after_its_lease() -> None:
+    """A proxy may refuse it for good while heartbeats pass."""
+    assert [round(sum(_connection.output_pauses(ttl_s))) for ttl_s in (0, 120)] == [21, 126]
 
 
 async def test_a_parents_output_that_is_gone_is_refused(server: ScriptedServer) -> None:

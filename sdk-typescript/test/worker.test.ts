@@ -33,6 +33,7 @@ import {
 } from "../src/index.js";
 import { tracing } from "../src/opentelemetry.js";
 import { threadHandler } from "../src/thread.js";
+import { outputPauses } from "../src/worker/connection.js";
 import {
   Deferred,
   freezeClock,
@@ -410,25 +411,9 @@ describe("work", () => {
     ]);
   });
 
-  it("ends a read that no server answers when the attempt is aborted", async () => {
-    const asked = new EventTarget();
-    server.on("getOutput", () => {
-      asked.dispatchEvent(new Event("call"));
-      return new Promise<never>(() => undefined);
-    });
-    let reason: unknown;
-    const worker = workerOf().handler("echo", async (_, attempt) => {
-      reason = await attempt
-        .output(8n)
-        .catch((error: unknown) => (error as { reason?: string }).reason);
-    });
-    await running(worker, async (stream) => {
-      stream.lease(makeLease(4, { parents: [8n] }));
-      await once(asked, "call");
-      stream.abort(4n);
-      await stream.reports(1);
-    });
-    assert.equal(reason, "task_ended");
+  it("repeats a read of a parent for as long as the lease lasts", () => {
+    const totals = [0, 120_000].map((ttlMs) => [...outputPauses(ttlMs)].reduce((a, b) => a + b));
+    assert.deepEqual(totals, [21_150, 126_150]);
   });
 
   it("wraps interceptors around every handler, in order", async () => {

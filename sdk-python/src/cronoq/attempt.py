@@ -308,9 +308,7 @@ class Attempt(JournalCalls):
             as_type: Type to decode into; untyped by default.
 
         Raises:
-            CronoqError: The server refused.
-            TaskEndedError: The attempt was stopped or has ended; until then, an outage is
-                waited out.
+            CronoqError: The server refused or could not be reached.
             OutputUnavailableError: The parent succeeded, but its output is no longer kept.
             PayloadError: The output is not of that type, or there is none and the type needs one.
         """

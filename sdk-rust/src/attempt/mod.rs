@@ -17,7 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::attempt::running::RunningAttempt;
 use crate::enums::{Numbered, Priority, TaskStatus};
-use crate::errors::{Error, ErrorKind, ErrorReason, Result, TaskFailure};
+use crate::errors::{Error, ErrorKind, Result, TaskFailure};
 use crate::failure_info::FailureInfo;
 use crate::handler_error::HandlerError;
 use crate::journal::entries::call_name;
@@ -34,7 +34,11 @@ pub(crate) const PROGRESS_BYTES_MAX: usize = 1024;
 pub(crate) trait Host: Send + Sync {
     fn codec(&self) -> &dyn Codec;
     fn note_progress(&self, run: &RunningAttempt, progress: &proto::Progress);
-    fn fetch_output(&self, lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>>;
+    fn fetch_output(
+        &self,
+        run: &RunningAttempt,
+        task_id: u64,
+    ) -> BoxFuture<'_, Result<proto::Output>>;
     fn fetch_journal<'a>(
         &'a self,
         run: &'a RunningAttempt,
@@ -249,23 +253,10 @@ impl Attempt {
         Ok(())
     }
 
-    async fn fetch_output(&self, parent: u64) -> Result<proto::Output> {
-        tokio::select! {
-            biased;
-            answer = self.host.fetch_output(self.run.lease(), parent) => answer,
-            () = self.run.over() => {
-                let text = format!("the attempt has ended, so it cannot read task {parent}");
-                let reason = ErrorReason::TaskEnded;
-                Err(Error::new(reason.kind(), text).with_reason(Some(reason)))
-            }
-        }
-    }
-
-    /// The output of a parent, decoded; see [`parents`](Self::parents). Waits out an outage, and
-    /// fails with [`ErrorReason::TaskEnded`] once the attempt is stopped or has returned. Fails
-    /// with [`ErrorKind::OutputUnavailable`] if the output is no longer kept.
+    /// The output of a parent, decoded; see [`parents`](Self::parents). Fails with
+    /// [`ErrorKind::OutputUnavailable`] if it is no longer kept.
     pub async fn output<T: DeserializeOwned + 'static>(&self, parent: u64) -> Result<T> {
-        let answer = self.fetch_output(parent).await?;
+        let answer = self.host.fetch_output(&self.run, parent).await?;
         if answer.output.is_none() && read_status(answer.status)? == TaskStatus::Succeeded {
             return Err(Error::output_unavailable(parent));
         }
@@ -290,7 +281,7 @@ impl Attempt {
     /// Status and output of a parent. A task that depends on others with
     /// [`EdgeCond::OnComplete`](crate::EdgeCond::OnComplete) uses it to see which of them failed.
     pub async fn parent_result(&self, parent: u64) -> Result<ParentResult> {
-        let answer = self.fetch_output(parent).await?;
+        let answer = self.host.fetch_output(&self.run, parent).await?;
         Ok(ParentResult {
             id: parent,
             status: read_status(answer.status)?,

@@ -45,9 +45,6 @@ pub(crate) struct RunningAttempt {
     pub(crate) arrived_at: Moment,
     pub(crate) ttl: Duration,
     pub(crate) cancelled: CancellationToken,
-    /// Wakes those that wait in `over`.
-    over: tokio::sync::Notify,
-    is_over: AtomicBool,
     shared: Mutex<SharedState>,
     journal: OnceLock<Box<Journal>>,
     /// The last restart, whose content replaces the payload (WP-87).
@@ -86,8 +83,6 @@ impl RunningAttempt {
             arrived_at,
             ttl,
             cancelled: CancellationToken::new(),
-            over: tokio::sync::Notify::new(),
-            is_over: false.into(),
             shared: Mutex::default(),
             journal: OnceLock::new(),
             restart: OnceLock::new(),
@@ -183,21 +178,6 @@ impl RunningAttempt {
             reason.clone_into(&mut shared.reason);
         }
         self.cancelled.cancel();
-        self.set_over();
-    }
-
-    /// Ends the reads that the handler has left running.
-    pub(crate) fn set_over(&self) {
-        self.is_over.store(true, Ordering::SeqCst);
-        self.over.notify_waiters();
-    }
-
-    /// Waits until the attempt is stopped or has its outcome.
-    pub(crate) async fn over(&self) {
-        let notified = self.over.notified();
-        if !self.is_over.load(Ordering::SeqCst) {
-            notified.await;
-        }
     }
 
     /// Keeps the handler's latest progress.

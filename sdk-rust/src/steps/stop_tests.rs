@@ -32,7 +32,7 @@ impl Host for StoppingHost {
 
     fn note_progress(&self, _: &RunningAttempt, _: &proto::Progress) {}
 
-    fn fetch_output(&self, _: u64, _: u64) -> BoxFuture<'_, Result<proto::Output>> {
+    fn fetch_output(&self, _: &RunningAttempt, _: u64) -> BoxFuture<'_, Result<proto::Output>> {
         std::future::pending().boxed()
     }
 

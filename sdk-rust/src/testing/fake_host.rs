@@ -205,7 +205,11 @@ impl Host for FakeHost {
         }
     }
 
-    fn fetch_output(&self, _lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>> {
+    fn fetch_output(
+        &self,
+        _: &RunningAttempt,
+        task_id: u64,
+    ) -> BoxFuture<'_, Result<proto::Output>> {
         let found = self.fake.outputs.get(&task_id).ok_or_else(|| missing("that parent's output"));
         let (status, failure) = match found {
             Ok(Payload(Content::Absent(status, failure), _)) => {

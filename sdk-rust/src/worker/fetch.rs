@@ -26,8 +26,16 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// It doubles after each expiry, since on a slow link all journals would time out together again.
 const JOURNAL_DOUBLINGS_MAX: u32 = 4;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pauses between tries of a fetch; the last one repeats.
-const FETCH_PAUSES_MS: [u64; 8] = [50, 100, 200, 400, 800, 1600, 3000, 5000];
+/// Pauses between tries of a fetch, about 20 s together.
+const FETCH_PAUSES_MS: [u64; 10] = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
+
+/// The last pause repeats until they outlast the lease, and so any outage that it survives.
+fn pauses_for(ttl: Duration) -> impl Iterator<Item = Duration> {
+    let pauses = FETCH_PAUSES_MS.map(Duration::from_millis);
+    let [earlier @ .., last] = pauses; // No try follows the final pause.
+    let repeats = ttl.saturating_sub(earlier.iter().sum()).as_millis().div_ceil(last.as_millis());
+    pauses.into_iter().chain((0..repeats).map(move |_| last))
+}
 
 pub(crate) fn batch_journals(runs: &[Arc<RunningAttempt>]) {
     let runs: Vec<_> = runs
@@ -108,7 +116,12 @@ impl Fetcher {
         *self.place() = route;
     }
 
-    pub(crate) async fn output(&self, lease: u64, task_id: u64) -> Result<proto::Output> {
+    pub(crate) async fn output(
+        &self,
+        lease: u64,
+        ttl: Duration,
+        task_id: u64,
+    ) -> Result<proto::Output> {
         let once = |(channel, credential): FetchChannel| async move {
             let request = proto::GetOutputRequest { lease, task_id };
             let request = request_of(request, credential.as_ref());
@@ -124,7 +137,7 @@ impl Fetcher {
                 _ => Err(Status::unavailable("no answer in time")),
             }
         };
-        self.fetch(&format!("the output of task {task_id}"), once).await
+        self.fetch(&format!("the output of task {task_id}"), ttl, once).await
     }
 
     /// A journal that its batch lacks is fetched alone.
@@ -165,17 +178,17 @@ impl Fetcher {
             }
             Ok(found)
         };
-        self.fetch("the journal", once).await
+        self.fetch("the journal", Duration::ZERO, once).await
     }
 
-    /// Waits out a broken connection, however long; the caller bounds the wait.
+    /// Waits out a broken connection.
     async fn fetch<T, Fut: Future<Output = Result<T, Status>>>(
         &self,
         what: &str,
+        ttl: Duration,
         once: impl Fn(FetchChannel) -> Fut,
     ) -> Result<T> {
-        let mut step = 0;
-        loop {
+        for pause in pauses_for(ttl) {
             let route = self.place().clone();
             if let Some(route) = route {
                 let way = (route.channel().clone(), route.credential.clone());
@@ -193,9 +206,10 @@ impl Fetcher {
                     }
                 }
             }
-            tokio::time::sleep(Duration::from_millis(FETCH_PAUSES_MS[step])).await;
-            step = (step + 1).min(FETCH_PAUSES_MS.len() - 1);
+            tokio::time::sleep(pause).await;
         }
+        let text = format!("no server answered for {what}");
+        Err(Error::from_code(Code::Unavailable, None, &text))
     }
 }
 
@@ -235,10 +249,15 @@ mod tests {
         assert!(soon(fetcher.journals(&[1])).await.unwrap().contains_key(&1));
     }
 
+    /// An outage that the lease survives must not use an attempt.
     #[tokio::test(start_paused = true)]
-    async fn a_fetch_of_an_output_outlasts_its_pauses() {
-        let fetcher = Fetcher::default();
-        tokio::time::timeout(Duration::from_secs(3600), fetcher.output(1, 2)).await.unwrap_err();
+    async fn a_fetch_is_repeated_for_as_long_as_the_lease_lasts() {
+        for (ttl_s, expected_s) in [(0, 21), (120, 126)] {
+            let start = tokio::time::Instant::now();
+            let fetched = Fetcher::default().output(1, Duration::from_secs(ttl_s), 2).await;
+            assert!(fetched.unwrap_err().is_unavailable());
+            assert_eq!(start.elapsed().as_secs(), expected_s);
+        }
     }
 
     #[tokio::test]
@@ -246,7 +265,7 @@ mod tests {
         let server = ScriptedServer::start().await;
         let fetcher = fetcher_at(server.endpoint()).await;
         let mut begun: Vec<_> =
-            (0..=OUTPUTS_AT_ONCE).map(|_| Box::pin(fetcher.output(1, 2))).collect();
+            (0..=OUTPUTS_AT_ONCE).map(|_| Box::pin(fetcher.output(1, Duration::ZERO, 2))).collect();
         for fetch in &mut begun {
             server.reply("get_output", Ok(proto::Output::default()));
             assert!(futures_util::FutureExt::now_or_never(fetch).is_none());

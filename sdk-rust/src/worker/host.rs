@@ -58,8 +58,12 @@ impl Host for WorkerHost {
         self.progress.notify_one();
     }
 
-    fn fetch_output(&self, lease: u64, task_id: u64) -> BoxFuture<'_, Result<proto::Output>> {
-        self.fetcher.output(lease, task_id).boxed()
+    fn fetch_output(
+        &self,
+        run: &RunningAttempt,
+        task_id: u64,
+    ) -> BoxFuture<'_, Result<proto::Output>> {
+        self.fetcher.output(run.lease(), run.ttl, task_id).boxed()
     }
 
     fn fetch_journal<'a>(

@@ -264,8 +264,7 @@ export class Attempt extends JournalCalls {
    * Returns the output of a parent, decoded.
    *
    * @param parent Id of one of `parents`.
-   * @throws {CronoqError} The server refused.
-   * @throws {TaskEndedError} The attempt was stopped or has ended; until then, an outage is waited out.
+   * @throws {CronoqError} The server refused or could not be reached.
    * @throws {OutputUnavailableError} The parent succeeded, but its output is no longer kept.
    * @throws {PayloadError} The output is not what is wanted.
    */
@@ -273,7 +272,7 @@ export class Attempt extends JournalCalls {
     parent: bigint,
     options: WithSchema<OutputOptions<T>, T> = {},
   ): Promise<T> {
-    const answer = await this.#host.fetchOutput(this.#run, checkedId(parent, "parent"));
+    const answer = await this.#host.fetchOutput(this.#run.lease, checkedId(parent, "parent"));
     const { codec } = this.#host;
     if (answer.output !== undefined) {
       return decodeOutput(codec, answer.output, answer.contentType, options.as) as T;
@@ -297,7 +296,10 @@ export class Attempt extends JournalCalls {
     options: WithSchema<OutputOptions<T>, T> = {},
   ): Promise<ParentResult<T>> {
     const id = checkedId(parent, "parent");
-    const { contentType, failure, output, status } = await this.#host.fetchOutput(this.#run, id);
+    const { contentType, failure, output, status } = await this.#host.fetchOutput(
+      this.#run.lease,
+      id,
+    );
     return {
       id,
       status: readStatus(status),

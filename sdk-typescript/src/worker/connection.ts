@@ -7,7 +7,7 @@
 
 import type { ClientDuplexStream, Metadata, StatusObject } from "@grpc/grpc-js";
 
-import { ErrorReason, ExhaustedError, TaskEndedError, UnavailableError } from "../errors.js";
+import { ErrorReason, ExhaustedError, UnavailableError } from "../errors.js";
 import type { JournalEntry } from "../gen/cronoq/v1/task.js";
 import {
   GetJournalRequest,
@@ -22,7 +22,6 @@ import type { Channel, Dialer } from "../transport/channel.js";
 import { NO_ANSWER_MS, OutageLog } from "../transport/outage.js";
 import { SilenceWatchdog } from "../transport/silence.js";
 import { callError, codeOf, isConnectFailure, SHARD_ENDPOINT_KEY } from "../transport/status.js";
-import { untilAborted } from "../util/abort.js";
 import { clamped, monotonicMs, sleep } from "../util/clock.js";
 import { Turns } from "../util/turns.js";
 import type { Connect, Decision, ReconnectEvent, ReconnectPolicy } from "./reconnect.js";
@@ -43,9 +42,19 @@ const JOURNAL_PAUSE_MS = 250;
 // More could share a slow link until all of them time out.
 const OUTPUTS_AT_ONCE = 16;
 const OUTPUT_TIMEOUT_MS = 30_000;
-// Pauses between tries to fetch a parent's output; the longest then repeats.
-const OUTPUT_PAUSES_MS = [50, 100, 200, 400, 800, 1600, 3000];
-const OUTPUT_PAUSE_MAX_MS = 5000;
+// Pauses between tries to fetch a parent's output, about 20 s together.
+const OUTPUT_PAUSES_MS = [50, 100, 200, 400, 800, 1600, 3000, 5000, 5000, 5000];
+
+/** The last pause repeats until they outlast the lease, and so any outage that it survives. */
+export function* outputPauses(ttlMs: number): Generator<number> {
+  let [pause, waited] = [0, 0];
+  // No try follows the final pause.
+  for (let tries = 0; tries < OUTPUT_PAUSES_MS.length || waited - pause < ttlMs; tries++) {
+    pause = OUTPUT_PAUSES_MS[tries] ?? pause;
+    waited += pause;
+    yield pause;
+  }
+}
 
 /** Receives the connection's events. */
 export interface Listener {
@@ -584,18 +593,15 @@ export class WorkerConnection {
     throw new UnavailableError("no server answered");
   }
 
-  /** Fetches the output of a parent of a lease; waits out an outage while the attempt lives. */
-  async fetchOutput(run: RunningAttempt, taskId: bigint): Promise<Output> {
-    const { lease, signal } = run;
-    const bounds = { timeoutMs: OUTPUT_TIMEOUT_MS, signal };
-    let output: Output | undefined;
-    const once = async (): Promise<void> => {
-      output = await this.#channel?.unary(WorkersService.getOutput, { lease, taskId }, bounds);
-    };
-    for (let tries = 0; !run.isStopped() && !run.isEnded; tries++) {
+  /** Fetches the output of a parent of a lease; waits out a broken connection. */
+  async fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {
+    for (const pause of outputPauses(this.#session.ttlOf(lease))) {
       try {
-        // Other attempts' calls may hold all turns.
-        await untilAborted(this.#outputTurns.run(once), signal);
+        const bounds = { timeoutMs: OUTPUT_TIMEOUT_MS };
+        const output = await this.#outputTurns.run(
+          async () =>
+            await this.#channel?.unary(WorkersService.getOutput, { lease, taskId }, bounds),
+        );
         if (output !== undefined) {
           return output;
         }
@@ -605,9 +611,9 @@ export class WorkerConnection {
         }
         this.#logger.debug(`output of task ${taskId}: ${error.message}`);
       }
-      await sleep(OUTPUT_PAUSES_MS[tries] ?? OUTPUT_PAUSE_MAX_MS, signal).catch(() => undefined);
+      await sleep(pause);
     }
-    throw new TaskEndedError(`the attempt has ended, so it cannot read task ${taskId}`);
+    throw new UnavailableError(`no server answered for the output of task ${taskId}`);
   }
 }
 

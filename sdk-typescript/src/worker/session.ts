@@ -164,6 +164,11 @@ export class Session {
     return this.#opening(now, declared, this.#unconfirmedEnds());
   }
 
+  /** The TTL of a lease in milliseconds; 0 once it is reported or lost. */
+  ttlOf(lease: bigint): number {
+    return this.#attempts.get(lease)?.ttlMs ?? 0;
+  }
+
   /** WP-46: leaves out the leases that never started, so that they go back unused. */
   goodbye(now: number): WorkerMessage {
     const started = this.#unconfirmedEnds().filter(

@@ -7,7 +7,6 @@ depends on the handlers' event loop, so a handler that blocks it starves no hear
 from __future__ import annotations
 
 import asyncio
-import itertools
 import math
 import queue
 import threading
@@ -22,7 +21,7 @@ from google.rpc import status_pb2
 
 from cronoq._proto import workers_pb2
 from cronoq._safe_logger import SafeLogger
-from cronoq.errors import ErrorReason, TaskEndedError, UnavailableError
+from cronoq.errors import ErrorReason, UnavailableError
 from cronoq.steps._lease import Stop
 from cronoq.steps._running import RunningAttempt
 from cronoq.transport import _grpc
@@ -73,8 +72,17 @@ REGISTER_TIMEOUT_S = 20.0
 REGISTER_TIMEOUT_MAX_S = 320.0
 OUTPUTS_AT_ONCE = 16  # More could share a slow link until all of them time out.
 OUTPUT_TIMEOUT_S = 30.0
-# Pauses between tries to fetch a parent's output; the last one repeats.
-OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0)
+# Pauses between tries to fetch a parent's output, about 20 s together.
+OUTPUT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.0, 5.0, 5.0, 5.0)
+
+
+def output_pauses(ttl_s: float) -> Iterator[float]:
+    """The last pause repeats until they outlast the lease, and so any outage that it survives."""
+    yield from OUTPUT_PAUSES_S
+    left_s = ttl_s - sum(OUTPUT_PAUSES_S[:-1])  # No try follows the final pause.
+    while left_s > 0:
+        yield OUTPUT_PAUSES_S[-1]
+        left_s -= OUTPUT_PAUSES_S[-1]
 
 
 def _may_be_too_large(call: Any) -> bool:
@@ -518,22 +526,12 @@ class WorkerConnection:
 
     # --- parents' outputs -----------------------------------------------------------------------
 
-    def _output_tries(self, lease: int, task_id: int) -> Iterator[tuple[RunningAttempt, float]]:
-        """Yields the attempt and the pause after each try; raises once the attempt has ended."""
-        run = self._session.run_of(lease)
-        for pause in itertools.chain(OUTPUT_PAUSES_S, itertools.repeat(OUTPUT_PAUSES_S[-1])):
-            if run is None or run.stop is not None or not self._session.holds(run):
-                raise TaskEndedError(f"the attempt has ended, so it cannot read task {task_id}")
-            yield run, pause
-
     async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:
-        """Fetches the output of a parent; waits out an outage while the attempt lives."""
+        """Fetches the output of a parent of a lease; waits out a broken connection."""
         request = workers_pb2.GetOutputRequest(lease=lease, task_id=task_id)
         loop = asyncio.get_running_loop()  # A handler on a thread may have its own.
         turns = self._output_turns.setdefault(loop, asyncio.Semaphore(OUTPUTS_AT_ONCE))
-        tries = self._output_tries(lease, task_id)
-        while True:
-            _, pause = next(tries)
+        for pause in output_pauses(self._session.ttl_of(lease)):
             try:
                 async with turns:
                     if (channel := self._channel) is not None:
@@ -541,17 +539,17 @@ class WorkerConnection:
             except UnavailableError as error:
                 logger.debug("output of task %d: %s", task_id, error)
             await asyncio.sleep(pause)
+        raise UnavailableError(f"no server answered for the output of task {task_id}")
 
     def fetch_output_blocking(self, lease: int, task_id: int) -> workers_pb2.Output:
         """Fetches the output of a parent of a lease, on the calling thread."""
         request = workers_pb2.GetOutputRequest(lease=lease, task_id=task_id)
-        tries = self._output_tries(lease, task_id)
-        while True:
-            run, pause = next(tries)
+        for pause in output_pauses(self._session.ttl_of(lease)):
             channel = self._channel
             if channel is not None:
                 try:
                     return channel.blocking_unary(GET_OUTPUT, request, OUTPUT_TIMEOUT_S)
                 except UnavailableError as error:
                     logger.debug("output of task %d: %s", task_id, error)
-            run.wait_stop(pause)
+            time.sleep(pause)
+        raise UnavailableError(f"no server answered for the output of task {task_id}")

@@ -164,9 +164,10 @@ class WorkerSession:
         """Whether leases come through `take_waiting`, and not as `Received.begun`."""
         return self._waiting.is_enabled
 
-    def run_of(self, lease: int) -> RunningAttempt | None:
-        """The run of a lease that is neither reported nor lost."""
-        return self._runs.get(lease)
+    def ttl_of(self, lease: int) -> float:
+        """The TTL of a lease in seconds; 0 once it is reported or lost."""
+        run = self._runs.get(lease)
+        return 0.0 if run is None else run.ttl
 
     def holds(self, run: RunningAttempt) -> bool:
         """Whether a run is neither reported nor lost."""

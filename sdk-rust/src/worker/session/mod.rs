@@ -476,9 +476,6 @@ impl Session {
                 self.beat(now);
             }
         }
-        for (run, _) in ended.iter().filter(|(_, how)| how.is_final()) {
-            run.set_over();
-        }
         self.held.extend(ended);
         self.flush_unless_ahead(now);
     }

@@ -687,29 +687,6 @@ async fn outputs_of_parents_are_fetched() {
     stopped(&worker, stream).await;
 }
 
-#[tokio::test]
-async fn a_read_that_the_handler_leaves_behind_ends_with_the_attempt() {
-    let mut server = ScriptedServer::start().await;
-    for _ in 0..10 {
-        server.reply::<proto::Output>("get_output", Err(Status::unavailable("not yet")));
-    }
-    let mut worker = Worker::new(options(&server)).unwrap();
-    let (reads, mut begun) = tokio::sync::mpsc::unbounded_channel();
-    let handler = move |attempt: Attempt, (): ()| {
-        reads.send(tokio::spawn(async move { attempt.output::<u32>(77).await })).unwrap();
-        async { Ok::<_, HandlerError>(()) }
-    };
-    worker.handler("echo", handler).unwrap();
-    worker.start().unwrap();
-    let mut stream = server.stream().await;
-    stream.accept();
-    stream.lease([proto::Lease { parents: vec![77], ..lease_of(1) }]);
-    stream.reports(1).await;
-    let error = soon(begun.recv().await.unwrap()).await.unwrap().unwrap_err();
-    assert_eq!(error.reason(), Some(crate::ErrorReason::TaskEnded));
-    stopped(&worker, stream).await;
-}
-
 struct Counting(Arc<AtomicUsize>);
 
 impl Interceptor for Counting {
