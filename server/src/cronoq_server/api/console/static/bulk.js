@@ -9,7 +9,7 @@ import { NotMoved, Outages, RescheduleFields, SKIPS_NOTHING, isChange } from "./
 const ACTIONS = {
   reschedule: { verb: "Reschedule", label: "Run all now…", past: "rescheduled", effect: `Those that wait get this start and priority. Running tasks are neither counted nor changed, so repeat this for those that return. ${SKIPS_NOTHING}`, how: { delay_s: 0 } },
   retry: { verb: "Redrive", past: "redriven", effect: "Those that ended without success run again. Unless the filter rules them out, that includes cancelled and missed ones.", left: "their key is in use, a dependency failed, their pool or resource is gone, or their journal does not allow it" },
-  cancel: { verb: "Cancel", past: "cancelled", effect: "Those that have not ended are cancelled; running handlers are told to stop. Their other children are skipped, which can hold a sequence, or start if they wait for any end.", left: "they are compensating for a failure, or their worker does not answer, and may have started them" },
+  cancel: { verb: "Cancel", past: "cancelled", effect: "Those that have not ended are cancelled; running handlers are told to stop. Their children are skipped, even selected ones, which can hold a sequence; others that wait for any end start.", left: "they are compensating for a failure, or their worker does not answer, and may have started them" },
   delete: { verb: "Delete", past: "deleted", effect: "Those that have ended are deleted with their outputs. Any failed compensations, among them or of theirs, can no longer be redriven, so the effects that they should undo remain. Their skipped children can then be redriven, however they ended. This cannot be undone.", left: "live tasks depend on them, or their outbox rows may remain" },
 };
 const DUE = ["ready", "retrying"];
