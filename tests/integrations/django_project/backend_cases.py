@@ -672,6 +672,32 @@ class Processes(Case):
             found = [finished(switch.enqueue("de", "UTC")).return_value for _ in range(2)]
         assert found == [["fr", "Asia/Tokyo"]] * 2, found
 
+    def test_a_cancel_ends_the_running_statement(self):
+        """PostgreSQL would go on with it, and keep its locks."""
+
+        def is_running():
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE %s",
+                    ["% AS slow"],
+                )
+                return bool(cursor.fetchall())
+
+        with worker("--pool=idle", "--processes=1", "--no-reload"):
+            result = tasks.slow_query.enqueue()
+            eventually(is_running)
+            client.cancel(result.id)
+            eventually(lambda: not is_running())
+
+    @unittest.skipIf(django.VERSION < (5, 1), "needs connection pools")
+    def test_a_dead_connection_of_the_async_orm_does_not_return_to_its_pool(self):
+        pids = tasks.pids_in_own_loop.using(queue_name="idle")
+        with worker("--pool=idle", "--processes=1", "--no-reload"):
+            _, session = finished(pids.enqueue("pooled")).return_value
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT pg_terminate_backend(%s, 10000)", [session])
+            assert finished(pids.enqueue("pooled")).return_value[1] != session
+
     def test_each_task_has_its_own_cache_connection(self):
         with worker("--pool=idle", "--processes=1", "--no-reload"):
             used = {finished(tasks.cache_connection.enqueue()).return_value for _ in range(2)}

@@ -13,8 +13,10 @@ from django import db
 from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.memcached import BaseMemcachedCache
+from django.db.backends.signals import connection_created
 
 from cronoq._safe_logger import SafeLogger
+from cronoq.worker import Interrupted
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,6 +38,9 @@ def clean_connections(*, is_alone: bool) -> Iterator[None]:
     _check_shared_thread(is_alone=is_alone)
     if is_alone:
         _close_caches()  # The import or a start hook may have used them long ago.
+        connection_created.connect(_make_interruptible)
+        for connection in db.connections.all(initialized_only=True):
+            _make_interruptible(connection)
     try:
         yield
     finally:
@@ -43,6 +48,22 @@ def clean_connections(*, is_alone: bool) -> Iterator[None]:
         db.close_old_connections()
         if is_alone:
             _close_caches()
+
+
+def _make_interruptible(connection: Any, **_signal: object) -> None:
+    if connection.vendor == "postgresql" and _cancelling not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _cancelling)  # `execute_wrapper` removes the last.
+
+
+def _cancelling(execute: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
+    """PostgreSQL goes on with an interrupted statement, which keeps its locks and can commit."""
+    try:
+        return execute(sql, params, many, context)
+    except Interrupted:
+        raw = context["connection"].connection
+        with contextlib.suppress(AttributeError, context["connection"].Database.Error):
+            getattr(raw, "cancel_safe", raw.cancel)()  # `--kill-grace` bounds the wait.
+        raise
 
 
 def _check_shared_thread(*, is_alone: bool) -> None:
@@ -56,10 +77,11 @@ def _check_shared_thread(*, is_alone: bool) -> None:
         _IS_CHECK_QUEUED.clear()
         if is_alone:
             roll_back()
-            db.close_old_connections()
         for connection in db.connections.all(initialized_only=True):
             if not connection.in_atomic_block:
                 _close_if_dead(connection)
+        if is_alone:  # Only now, or a dead one would return to its pool.
+            db.close_old_connections()
 
     executor = sync.SyncToAsync.single_thread_executor
     if getattr(executor, "_threads", None) and not _IS_CHECK_QUEUED.is_set():

@@ -138,9 +138,16 @@ def pids(database="default"):
 
 
 @task
-def pids_in_own_loop():
+def pids_in_own_loop(database="default"):
     """Runs `pids` as the async ORM runs a query."""
-    return asyncio.run(sync_to_async(pids.func)())
+    return asyncio.run(sync_to_async(pids.func)(database))
+
+
+@task(queue_name="idle")
+def slow_query():
+    """Runs a statement that outlasts the test."""
+    with transaction.atomic(), connections["default"].cursor() as cursor:
+        cursor.execute("SELECT pg_sleep(600) AS slow")
 
 
 @task(queue_name="idle")
