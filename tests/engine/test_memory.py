@@ -194,6 +194,14 @@ def test_far_future_tasks_leave_a_tenth_of_the_bytes(far: dict[str, Any]) -> Non
     world.add(spec(), spec(delay=HOUR))
 
 
+def test_one_call_with_many_far_future_tasks_leaves_that_tenth_too() -> None:
+    """As an outbox's batch, whose size the user does not choose."""
+    world = World(max_memory_bytes=500_000)
+    reminder = spec(delay=2 * HOUR, tags=tuple((f"t{n}", "x" * 200) for n in range(10)))
+    world.submit(*[reminder] * 200, mode=events.SubmitMode.MANY)
+    assert 450_000 <= memory(world).used < 480_000
+
+
 def test_finished_records_leave_room_beside_a_backlog() -> None:
     """They must not take the tenth that far-future tasks leave; the store knows their keys."""
     world = World(max_memory_bytes=50_000)

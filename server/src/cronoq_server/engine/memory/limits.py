@@ -37,6 +37,7 @@ CEILING_PERCENT: Final = 150
 CEILING_CAP_PERCENT: Final = 85
 """Shares of the limit and of the process's cap up to which admitted work may grow."""
 
+_HEAVY_TASK_BYTES = 16 * 1024  # That of one with many long tags.
 _FAR = "tasks that start more than an hour later"
 
 
@@ -130,9 +131,9 @@ def finished_that_fit(state: State) -> int:
 
 
 def takes_far_future(state: State, pool_name: str, count: int) -> bool:
-    """Whether so many more far-future tasks leave room for others, in memory and in their pool."""
-    pool = state.capacity.pools.get(pool_name)
-    return pool is not None and _has_far_bytes(state, 0) and _has_far_room(pool, count)
+    """Whether so many far-future tasks surely leave room for others, so that none needs a check."""
+    pool, weight = state.capacity.pools.get(pool_name), (count - 1) * _HEAVY_TASK_BYTES
+    return pool is not None and _has_far_bytes(state, -weight) and _has_far_room(pool, count)
 
 
 def memory_refusal(
