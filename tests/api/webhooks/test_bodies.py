@@ -58,23 +58,26 @@ def test_a_body_without_a_type_gets_one_that_can_be_read(body: bytes, expected: 
         (f"{JSON}; charset=ISO-8859-1", '"Grüße"'.encode("latin-1")),
         ("text/plain;charset=ISO-8859-1", "Grüße".encode("latin-1")),
         ("text/plain;charset=ISO-8859-1", "Grüße".encode()),
+        ("text/plain; charset=Cp1252", "Grüße".encode("cp1252")),
+        (f"{JSON}; charset=utf-16", '"Grüße"'.encode("utf-16")),
         ('text/html; charset="utf-16"', "Grüße".encode("utf-16")),
     ],
 )
 def test_an_sdk_reads_what_frameworks_answer(content_type: str, body: bytes) -> None:
     """Otherwise a delivered subtask would fail its starter."""
-    assert JsonCodec().decode(*output(body, content_type=content_type), str) == "Grüße"
+    assert JsonCodec().decode(*output(body, "", content_type, framing=""), str) == "Grüße"
 
 
 @pytest.mark.parametrize(
     ("content_type", "body"),
     [
         ("image/png; charset=ISO-8859-1", b"\xff"),
+        ("text/xml; charset=ISO-8859-1", b'<?xml version="1.0" encoding="ISO-8859-1"?><a>\xfc</a>'),
         ("text/plain; charset=utf-16", b"odd"),
         ("text/plain; charset=iso-8859-99", b"\xff"),
         ("text/plain; charset=latin1", b"\xff" * BYTES_MAX),
     ],
-    ids=["binary", "invalid", "unknown", "too large"],
+    ids=["binary", "xml", "invalid", "unknown", "too large"],
 )
 def test_what_cannot_be_converted_is_kept(content_type: str, body: bytes) -> None:
     """It can still be read as bytes."""

@@ -6,6 +6,7 @@ import codecs
 import json
 import re
 import zlib
+from contextlib import suppress
 from typing import Final
 
 from cronoq_server.api.compression import decompress
@@ -19,8 +20,8 @@ UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii
 
 GZIP_FIRST_BYTE: Final = 0x1F
 CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
-CONVERTED: Final = re.compile(r"iso-8859-\d+|latin-?1|windows-125\d|utf-16([lb]e)?", re.IGNORECASE)
-"""Charsets that frameworks use by default. Python also knows names that are no charset."""
+CONVERTED: Final = re.compile(r"iso8859-\d+|cp125\d|utf-16(-[lb]e)?")
+"""Python's names of charsets that frameworks use by default. Some of its codecs are no charset."""
 
 
 class CutOff(Exception):
@@ -58,10 +59,11 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
             raise ValueError(f"its content encoding {codings[0]!r} can't be decoded") from None
     if len(body) > bytes_max:
         raise ValueError(f"its output is too large (more than {bytes_max} bytes)")
+    # A reader would take a body without a type for JSON, and refuse a plain `OK`.
+    body, content_type = _readable(body, content_type or payload.guess_type(body), bytes_max)
     if may_be_cut and not codings and _is_broken_json(body, content_type):
         raise CutOff
-    # A reader would take a body without a type for JSON, and refuse a plain `OK`.
-    return _readable(body, content_type or payload.guess_type(body), bytes_max)
+    return body, content_type
 
 
 def _readable(body: bytes, content_type: str, bytes_max: int) -> tuple[bytes, str]:
@@ -69,18 +71,24 @@ def _readable(body: bytes, content_type: str, bytes_max: int) -> tuple[bytes, st
     media, is_json = content_type.partition(";")[0].strip().lower(), _is_json(content_type)
     if not (is_json or media.startswith("text/")):
         return body, content_type
-    if (charset := CHARSET.search(content_type)) and CONVERTED.fullmatch(charset[1]):
-        try:  # Many servers mislabel UTF-8.
-            converted = body.decode("utf-8" if looks_like_utf8(body) else charset[1]).encode()
-        except (LookupError, ValueError):
-            return body, content_type
-        if len(converted) > bytes_max:
+    if (converted := _as_utf8(body, content_type)) is not None:
+        # XML names its charset itself.
+        if len(converted) > bytes_max or (media.endswith("xml") and converted != body):
             return body, content_type
         body, content_type = converted, f"{media}; charset=utf-8"
     if not is_json:
         return body, content_type
     is_known = media == payload.JSON_TYPE
     return body.removeprefix(codecs.BOM_UTF8), content_type if is_known else payload.JSON_TYPE
+
+
+def _as_utf8(body: bytes, content_type: str) -> bytes | None:
+    """None unless the body is valid in one of the `CONVERTED` charsets. Many mislabel UTF-8."""
+    charset = CHARSET.search(content_type)
+    with suppress(LookupError, ValueError):
+        if charset and CONVERTED.fullmatch(codecs.lookup(charset[1]).name):
+            return body.decode("utf-8" if looks_like_utf8(body) else charset[1]).encode()
+    return None
 
 
 def looks_like_utf8(body: bytes) -> bool:
