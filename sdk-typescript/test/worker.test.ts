@@ -416,6 +416,19 @@ describe("work", () => {
     assert.deepEqual(totals, [21_150, 126_150]);
   });
 
+  it("ends a read that outlasts the worker", async () => {
+    server.on("getOutput", () => Promise.reject(new Refusal(Code.UNAVAILABLE)));
+    let read: Promise<unknown> | undefined;
+    const worker = workerOf().handler("echo", (_, attempt) => {
+      read = attempt.output(8n).catch((error: unknown) => error);
+    });
+    await running(worker, async (stream) => {
+      stream.lease(makeLease(4, { parents: [8n], leaseTtlS: 86_400 }));
+      await stream.reports(1);
+    });
+    assert.ok((await read) instanceof Error);
+  });
+
   it("wraps interceptors around every handler, in order", async () => {
     const events: string[] = [];
     const interceptor =

@@ -611,6 +611,9 @@ export class WorkerConnection {
         }
         this.#logger.debug(`output of task ${taskId}: ${error.message}`);
       }
+      if (this.isOver) {
+        break; // The worker has stopped, and the pauses would keep its process alive.
+      }
       await sleep(pause);
     }
     throw new UnavailableError(`no server answered for the output of task ${taskId}`);
