@@ -693,10 +693,10 @@ class Processes(Case):
     def test_a_dead_connection_of_the_async_orm_does_not_return_to_its_pool(self):
         pids = tasks.pids_in_own_loop.using(queue_name="idle")
         with worker("--pool=idle", "--processes=1", "--no-reload"):
-            _, session = finished(pids.enqueue("pooled")).return_value
+            _, session = finished(pids.enqueue("single")).return_value
             with connection.cursor() as cursor:
                 cursor.execute("SELECT pg_terminate_backend(%s, 10000)", [session])
-            assert finished(pids.enqueue("pooled")).return_value[1] != session
+            assert finished(pids.enqueue("single")).return_value[1] != session
 
     def test_each_task_has_its_own_cache_connection(self):
         with worker("--pool=idle", "--processes=1", "--no-reload"):

@@ -21,6 +21,7 @@ if django.VERSION >= (5, 1):
     DATABASES["pooled"] = {**_POSTGRES, "NAME": "postgres", "OPTIONS": _POOLED}
     _CHECKED = {"pool": {"min_size": 10}, "application_name": "checked"}
     DATABASES["checked"] = {**DATABASES["pooled"], "OPTIONS": _CHECKED, "CONN_HEALTH_CHECKS": True}
+    DATABASES["single"] = {**DATABASES["pooled"], "OPTIONS": {"pool": {"min_size": 1}}}
 _BACKEND = {"BACKEND": "cronoq.django.Backend", "QUEUES": ["default", "idle", "missing"]}
 TASKS = {
     "default": {**_BACKEND, "OPTIONS": {"OUTBOX": "default"}},
