@@ -68,16 +68,24 @@ def test_an_sdk_reads_what_frameworks_answer(content_type: str, body: bytes) -> 
     assert JsonCodec().decode(*output(body, "", content_type, framing=""), str) == "Grüße"
 
 
+@pytest.mark.parametrize("charset", ["ISO-8859-1", "utf-16"])
+@pytest.mark.parametrize("declaration", ["", "<?xml version='1.0' encoding='{}'?>"])
+def test_converted_xml_names_its_new_charset(charset: str, declaration: str) -> None:
+    """A parser that gets the bytes goes by the declaration."""
+    body = f"{declaration.format(charset)}<a>Grüße</a>".encode(charset)
+    converted, _ = output(body, content_type=f"text/xml; charset={charset}")
+    assert converted.decode() == f"{declaration.format('UTF-8')}<a>Grüße</a>"
+
+
 @pytest.mark.parametrize(
     ("content_type", "body"),
     [
         ("image/png; charset=ISO-8859-1", b"\xff"),
-        ("text/xml; charset=ISO-8859-1", b'<?xml version="1.0" encoding="ISO-8859-1"?><a>\xfc</a>'),
         ("text/plain; charset=utf-16", b"odd"),
         ("text/plain; charset=iso-8859-99", b"\xff"),
         ("text/plain; charset=latin1", b"\xff" * BYTES_MAX),
     ],
-    ids=["binary", "xml", "invalid", "unknown", "too large"],
+    ids=["binary", "invalid", "unknown", "too large"],
 )
 def test_what_cannot_be_converted_is_kept(content_type: str, body: bytes) -> None:
     """It can still be read as bytes."""

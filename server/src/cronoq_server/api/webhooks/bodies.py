@@ -20,6 +20,7 @@ UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii
 
 GZIP_FIRST_BYTE: Final = 0x1F
 CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
+XML_CHARSET: Final = re.compile(rb"""(<\?xml\s[^>]{0,80}?encoding\s*=\s*["'])[\w.-]+""")
 CONVERTED: Final = re.compile(r"iso8859-\d+|cp125\d|utf-16(-[lb]e)?")
 """Python's names of charsets that frameworks use by default. Some of its codecs are no charset."""
 
@@ -72,8 +73,9 @@ def _readable(body: bytes, content_type: str, bytes_max: int) -> tuple[bytes, st
     if not (is_json or media.startswith("text/")):
         return body, content_type
     if (converted := _as_utf8(body, content_type)) is not None:
-        # XML names its charset itself.
-        if len(converted) > bytes_max or (media.endswith("xml") and converted != body):
+        if declared := XML_CHARSET.match(converted):
+            converted = b"%sUTF-8%s" % (declared[1], converted[declared.end() :])
+        if len(converted) > bytes_max:
             return body, content_type
         body, content_type = converted, f"{media}; charset=utf-8"
     if not is_json:
