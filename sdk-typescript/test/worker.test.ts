@@ -423,10 +423,10 @@ describe("work", () => {
       read = attempt.output(8n).catch((error: unknown) => error);
     });
     await running(worker, async (stream) => {
-      stream.lease(makeLease(4, { parents: [8n], leaseTtlS: 86_400 }));
+      stream.lease(makeLease(4, { parents: [8n], leaseTtlS: 120 }));
       await stream.reports(1);
     });
-    assert.ok((await read) instanceof Error);
+    assert.ok((await soon(read ?? Promise.resolve())) instanceof Error);
   });
 
   it("wraps interceptors around every handler, in order", async () => {
