@@ -101,6 +101,32 @@ async def test_events_through_a_retry_and_a_reconnect(edge, web, monkeypatch):
     assert (await web.get(f"{url}&format=text")).text == "x" * 20 + "\n[attempt 2]\nabc"
 
 
+async def test_a_reconnect_before_the_first_entry_skips_nothing(edge, web):
+    """It would otherwise get the last entries of a later moment."""
+    task, writer = await running(edge)
+    url = f"/v1/tasks/{task}/log?last=1"
+    async with web.stream("GET", url, headers=SSE) as answer:
+        lines = answer.aiter_lines()
+        (bookmark,) = events("\n".join([await anext(lines) for _ in range(3)]))
+        await lines.aclose()
+    assert (bookmark["event"], bookmark["data"]) == ("bookmark", "")
+    await writer.send(block(task, LOG, 1, "abc"))
+    await writer.complete()
+    again = await web.get(url, headers=SSE | {"last-event-id": bookmark["id"]})
+    assert [one["id"] for one in events(again.text)] == ["1-1", "1-2", "1-3", "end"]
+
+
+async def test_an_error_event_has_the_position(edge, web):
+    """`httpx-sse` begins each connection without an id."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LOG, 1, "ab"))
+    headers = SSE | {"last-event-id": "1-2"}
+    async with web.stream("GET", f"/v1/tasks/{task}/log", headers=headers) as answer:
+        edge.server.stop()
+        (error,) = events((await answer.aread()).decode())
+    assert (error["event"], error["id"]) == ("error", "1-2")
+
+
 async def test_text_that_is_cut_off_says_where_to_resume(edge, web):
     """Plain text has no positions otherwise."""
     task, writer = await running(edge)

@@ -167,7 +167,7 @@ class _Format(NamedTuple):
     entries: Callable[[list[FeedEntry]], bytes]
     chunks: Render
     end: Callable[[str | None, list[int], int], bytes]
-    error: Callable[[Refusal], bytes]
+    error: Callable[[Refusal, str], bytes]  # with the position reached
 
 
 def _end_event(status: str | None, incomplete: list[int], missed: int) -> bytes:
@@ -190,7 +190,11 @@ def _text(entries: list[FeedEntry]) -> bytes:
 
 
 _SSE: Final = _Format(
-    EVENTS, shapes.events, chunk_events, _end_event, lambda refusal: sse_error(refusal, "")
+    EVENTS,
+    shapes.events,
+    chunk_events,
+    _end_event,
+    lambda refusal, position: sse_error(refusal, "", position),
 )
 _TEXT: Final = _Format(
     TEXT_TYPE,
@@ -199,7 +203,7 @@ _TEXT: Final = _Format(
         _text(shapes.entries_of(attempt, first, raw)) for attempt, first, _, raw in parts
     ],
     _end_text,
-    lambda refusal: f"\n[cut off: {refusal.message}]\n".encode(),
+    lambda refusal, _: f"\n[cut off: {refusal.message}]\n".encode(),
 )
 
 
@@ -240,8 +244,12 @@ async def _serve(pollers: Pollers, call: HttpCall) -> Response:
         await cursor.stop_at_newest()
     elif not cursor.request.task.id:
         first = await cursor.read(0.001)  # an outbox row refuses only reads that wait
+    opening = form.entries(first)
+    if form is _SSE and query.last and not first and not cursor.is_done:
+        # Without an id, a reconnect would apply `last` again. Readers skip events without data.
+        opening = b"event: bookmark\nid: %s\ndata: \n\n" % _position(cursor).encode()
     return _FeedStream(
-        form.media, partial(_stream, call, pollers, cursor, form, first, follow=follow)
+        form.media, partial(_stream, call, pollers, cursor, form, opening, follow=follow)
     )
 
 
@@ -272,11 +280,10 @@ async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:
     while cursor.has_more and len(entries) < query.limit and cursor.size < PAGE_BYTES:
         await asyncio.sleep(0)
         entries += await cursor.read(0, query.limit - len(entries))
-    request = cursor.request
     return shapes.FeedPage(
-        id=str(request.task.id),
+        id=str(cursor.request.task.id),
         entries=entries,
-        next_after=f"{request.attempt}-{request.after}",
+        next_after=_position(cursor),
         more=cursor.has_more,
         ended=cursor.ended,
         incomplete_attempts=sorted(cursor.incomplete),
@@ -289,14 +296,14 @@ async def _stream(
     pollers: Pollers,
     cursor: _Cursor,
     form: _Format,
-    first: list[FeedEntry],
+    opening: bytes,
     write: Write,
     *,
     follow: bool,
 ) -> None:
     try:
         with call.authenticator.until_revoked(call.who), pollers.joined(form.chunks) as poller:
-            await write(form.entries(first))
+            await write(opening)
             while not cursor.is_done and (follow or cursor.has_more):
                 await asyncio.sleep(0)  # neither a read from memory nor a write has to yield
                 await write(form.entries(await cursor.read(KEEPALIVE_S if follow else 0)))
@@ -304,14 +311,18 @@ async def _stream(
                     cursor.end_with(await poller.forward(cursor.request, call.try_write))
         last = form.end(cursor.ended, sorted(cursor.incomplete), cursor.missed)
     except Refused as refused:
-        last = form.error(_with_position(refused.refusal, cursor))
+        last = form.error(_with_position(refused.refusal, cursor), _position(cursor))
     await write(last)
 
 
 def _with_position(refusal: Refusal, cursor: _Cursor) -> Refusal:
     """Says where to resume, instead of words that sound as if the task had not run."""
-    cause, request = refusal.message.removesuffix("; nothing was executed"), cursor.request
-    return replace(refusal, message=f"{cause}; read up to {request.attempt}-{request.after}")
+    cause = refusal.message.removesuffix("; nothing was executed")
+    return replace(refusal, message=f"{cause}; read up to {_position(cursor)}")
+
+
+def _position(cursor: _Cursor) -> str:
+    return f"{cursor.request.attempt}-{cursor.request.after}"
 
 
 def feed_routes(backend: Backend) -> list[Route]:

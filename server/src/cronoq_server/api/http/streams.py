@@ -262,14 +262,17 @@ def sse(batch: tasks_pb2.StatusEvents, missing: Sequence[str] = ()) -> bytes:
     )
 
 
-def sse_error(refusal: Refusal, restart_id: str) -> bytes:
+def sse_error(refusal: Refusal, restart_id: str, resume_id: str = "") -> bytes:
     """The last event of a stream that the server ends.
 
     An unknown cursor is replaced by `restart_id`, or a browser would send it again for ever.
+    `resume_id` is for clients that forget the last id with each connection.
     """
     content = one_line(responses.Error(error=serialize.error_body(refusal)))
     if refusal.reason is ErrorReason.CURSOR_UNKNOWN:
         return _sse_event("error", restart_id, content)
+    if resume_id:
+        return _sse_event("error", resume_id, content)
     return b"event: error\ndata: %s\n\n" % content
 
 
