@@ -385,6 +385,13 @@ def lose(result):
     client.delete(task)
 
 
+def test_an_eta_beyond_the_servers_range_parks_the_task():
+    result = app.send_task("proj.tasks.add", (1, 2), eta=datetime(9999, 1, 1, tzinfo=UTC))
+    (task,) = tasks_of(result)
+    assert task.status == TaskStatus.SCHEDULED
+    client.cancel(task)
+
+
 def test_an_eta_before_1970_means_now():
     result = app.send_task("proj.tasks.add", (1, 2), eta=datetime(1960, 1, 1, tzinfo=UTC))
     assert result.get(timeout=120) == 3

@@ -7,7 +7,7 @@ import functools
 import secrets
 import zlib
 from collections.abc import Iterator, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -22,6 +22,8 @@ from cronoq._safe_logger import SafeLogger
 
 logger = SafeLogger("cronoq.celery")
 
+# Programs park a task in the year 9999, but the server's instants end in 2260.
+_LATEST_ETA = datetime(2250, 1, 1, tzinfo=UTC)
 ID_TAG = "celery_id"
 REVOKED_EXPIRES = "2000-01-01T00:00:00+00:00"
 """The `expires` of a message whose id was revoked ahead."""
@@ -110,6 +112,8 @@ def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> Pub
     else:
         envelope["body_base64"] = base64.b64encode(body).decode()
     eta = maybe_iso8601(headers.get("eta"))
+    if eta and eta.year >= _LATEST_ETA.year:
+        eta = _LATEST_ETA
     return Publish(
         kind=headers["task"],
         payload=json.dumps(envelope),
