@@ -212,7 +212,7 @@ class Run:
                 self.features = await beside.check()
                 await self._nothing_is_left(context.group)
                 terms = check(await backend.audit.rows())
-            except (AssertionError, TimeoutError) as error:
+            except (AssertionError, TimeoutError, cronoq.CronoqError) as error:
                 for server in context.group.servers:
                     error.add_note(server.log_tail())
                 for name, worker in self._workers.items():
