@@ -19,7 +19,8 @@ from scripted_server import PATIENCE_S, Refusal, ScriptedServer
 
 from cronoq import Backoff, Client, ClientOptions, Keepalive, TlsOptions, Worker
 from cronoq._proto import task_pb2, tasks_pb2
-from cronoq.errors import NotLeaderError, StoppingError, UnavailableError
+from cronoq.errors import NotLeaderError, PermissionDeniedError, StoppingError, UnavailableError
+from cronoq.transport import _connection
 from cronoq.transport._calls import GET
 from cronoq.transport._client_connection import Connection
 from cronoq.transport._connection import STREAM_BUFFER, ServerStream
@@ -557,3 +558,50 @@ async def test_a_stream_is_read_no_faster_than_its_reader_reads() -> None:
         call.given = number
         assert await anext(messages) == number
     stream.cancel()
+
+
+class _HeldCheck(grpc.GenericRpcHandler):
+    """Leaves health checks unanswered, and notes them among a scripted server's calls."""
+
+    def __init__(self, server: ScriptedServer) -> None:
+        self._server = server
+
+    def service(self, details: Any) -> Any:
+        if not details.method.startswith("/grpc.health."):
+            return self._server.service(details)
+        self._server.calls.append(("Check", None))
+        return grpc.unary_unary_rpc_method_handler(self._hold)
+
+    async def _hold(self, _request: bytes, _context: Any) -> None:
+        await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("method", ["Get", "WaitMany", "WatchBatches"])
+async def test_only_short_health_checks_wait_for_a_new_connection(method, monkeypatch) -> None:
+    """After an early GOAWAY, gRPC may retry whatever waits there until its deadline."""
+    monkeypatch.setattr(_connection, "CHECK_MAX_S", 2 * _connection.CHECK_S)
+    script, server = ScriptedServer(), grpc.aio.server()
+    server.add_generic_rpc_handlers([_HeldCheck(script)])
+    port = server.add_insecure_port("127.0.0.1:0")
+
+    async def refuse(_request):
+        raise Refusal(grpc.StatusCode.PERMISSION_DENIED)
+
+    async def refuse_stream(request):
+        yield await refuse(request)
+
+    script.on(method, refuse if method == "Get" else refuse_stream)
+    await server.start()
+    try:
+        async with Client(f"127.0.0.1:{port}", deadline=PATIENCE_S) as client:
+            calls = {
+                "Get": lambda: client.get(1),
+                "WaitMany": lambda: client.wait(1),
+                "WatchBatches": lambda: anext(aiter(client.watch())),
+            }
+            with pytest.raises(PermissionDeniedError):
+                await calls[method]()
+    finally:
+        await server.stop(None)
+    *before, last = [name for name, _ in script.calls]
+    assert (set(before), last) == ({"Check"}, method)

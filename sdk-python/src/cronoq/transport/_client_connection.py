@@ -85,7 +85,7 @@ class Connection:
         ):
             return self._channel
         try:
-            fresh = self._dialer.dial(self.endpoint, self._token)
+            fresh = self._dialer.dial(self.endpoint, self._token, retries=True)
         except OSError:
             if self._channel is None:
                 raise

@@ -49,6 +49,8 @@ TRY_KEY = "cronoq-try"
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 # A health check's answer as bytes, which saves a dependency.
 _SERVING = b"\x08\x01"
+# The states of a channel in gRPC's core.
+_IDLE, _CONNECTING, _READY, _FAILING, _SHUTDOWN = range(5)
 # Messages a stream may be ahead of its reader; beyond it the server feels the back pressure.
 STREAM_BUFFER = 64
 # How often an open call looks at a connection that is not known to work, seconds.
@@ -63,6 +65,10 @@ BACKOFF_JITTER = 0.2
 SHUFFLED_ADDRESSES = '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}'
 # Time to close a channel before its backoff ends, seconds.
 REDIAL_MARGIN_S = 0.03
+# The first and the last deadline of the health checks on a new connection, seconds.
+CHECK_S, CHECK_MAX_S = 0.25, 1.0
+# Time for gRPC to close a connection on which it has retried a check in vain, seconds.
+CLOSING_S = 0.05
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -115,10 +121,8 @@ class Dialer:
         self._channel_options: list[tuple[str, int | str]] = [
             # By default, gRPC keeps dialing the old address of a server that moved for 30 s.
             ("grpc.dns_min_time_between_resolutions_ms", _ms(RESOLVE_AFTER_S)),
-            # Only of calls that no server has begun, as when a proxy retires its connection. A
-            # policy from DNS could repeat others.
-            ("grpc.enable_retries", 1),
             ("grpc.per_rpc_retry_buffer_size", 8 * 1024 * 1024),
+            # A retry policy from DNS could repeat calls that a server has begun.
             ("grpc.service_config_disable_resolution", 1),
             ("grpc.service_config", SHUFFLED_ADDRESSES),
             ("grpc.initial_reconnect_backoff_ms", _ms(self._first_backoff_s)),
@@ -142,8 +146,11 @@ class Dialer:
         """Whether gRPC's first backoff may be over: it runs from the start of the failed try."""
         return failed_after_s + REDIAL_MARGIN_S >= self._first_backoff_s * (1 - BACKOFF_JITTER)
 
-    def dial(self, endpoint: Endpoint, token: str | None) -> Channel:
+    def dial(self, endpoint: Endpoint, token: str | None, *, retries: bool = False) -> Channel:
         """Returns a new channel whose calls carry `token`; nothing is sent before its first call.
+
+        With `retries`, gRPC repeats calls that no server has begun, as when a proxy retires its
+        connection. Streams must then wait for `Channel.connect`.
 
         Raises:
             OSError: A certificate file cannot be read.
@@ -153,14 +160,15 @@ class Dialer:
         options = [
             *self._channel_options,
             ("grpc.enable_http_proxy", int(not endpoint.is_loopback)),
+            ("grpc.enable_retries", int(retries)),
         ]
         # OpenTelemetry and Sentry patch the factories, with calls that block or lack callbacks.
         if not endpoint.is_encrypted:
             plain = inspect.unwrap(grpc.insecure_channel)(endpoint.target, options=options)
-            return Channel(plain, token, str(endpoint))
+            return Channel(plain, token, str(endpoint), retries=retries)
         credentials = grpc.ssl_channel_credentials(*self.certificates.read())
         secure = inspect.unwrap(grpc.secure_channel)(endpoint.target, credentials, options=options)
-        return Channel(secure, token, str(endpoint))
+        return Channel(secure, token, str(endpoint), retries=retries)
 
 
 def _ms(duration: Any) -> int:
@@ -180,7 +188,9 @@ def _close_dropped(channel: grpc.Channel, pid: int) -> None:
 class Channel:
     """Calls over one connection, of the process that made it."""
 
-    def __init__(self, channel: grpc.Channel, token: str | None, endpoint: str) -> None:
+    def __init__(
+        self, channel: grpc.Channel, token: str | None, endpoint: str, *, retries: bool = False
+    ) -> None:
         self.reachability: Reachability | None = None
         self.observer: CallObserver | None = None
         self._endpoint = endpoint
@@ -196,6 +206,9 @@ class Channel:
         self._is_over = False
         self._metadata: Metadata = () if token is None else (("authorization", f"Bearer {token}"),)
         self._callables: dict[str, Any] = {}
+        self._retries = retries
+        self._check: Any = None  # The last health check of `connect`.
+        self._check_s = CHECK_S
 
     def _callable(self, kind: str, method: Method[Any], request: _Message | None = None) -> Any:
         """The path names the version that the request needs, so an older server refuses it."""
@@ -207,6 +220,56 @@ class Channel:
             self._callables[path] = made
         return made
 
+    async def connect(self, timeout: float | None = None) -> float | None:
+        """Waits until a new connection works or has failed; returns what is left of the timeout.
+
+        Only short health checks may be queued in gRPC meanwhile. If a connection begins with a
+        GOAWAY, as when a server is just stopping, gRPC (seen in 1.85 and 1.86) can retry the queued
+        calls on it in a tight loop, at over 100 MB a second, until their deadlines. The connection
+        closes only after that.
+        """
+        if not self._retries or not self._needs_check():
+            return timeout
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        with contextlib.suppress(TimeoutError, ValueError):  # The call itself reports these.
+            async with asyncio.timeout(timeout):
+                while await self._check_times_out():
+                    if self.is_connected():
+                        await asyncio.sleep(CLOSING_S)
+                    elif self.reachability and loop.time() - began >= NO_ANSWER_S:
+                        self.reachability.failed(self._endpoint, NO_ANSWER)
+                    if not self._needs_check():
+                        break
+        return None if timeout is None else max(0.0, began + timeout - loop.time())
+
+    def _needs_check(self) -> bool:
+        if self._state() in (_IDLE, _CONNECTING):
+            return True
+        if (check := self._check) is None:
+            return False
+        if not check.done():
+            return True
+        is_late = check.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        if is_late and self._check_s < CHECK_MAX_S:  # Beyond it, the connection is merely slow.
+            return True
+        self._check = None
+        return False
+
+    async def _check_times_out(self) -> bool:
+        """Concurrent callers share one check. The deadline doubles while the channel is ready."""
+        check = self._check
+        if check is None or check.done():
+            self._check_s = 2 * self._check_s if check and self.is_connected() else CHECK_S
+            health: Any = self._channel.unary_unary(_HEALTH_CHECK)
+            check = self._check = health.future(b"", timeout=self._check_s)
+            self._count(check)
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[None] = loop.create_future()
+        check.add_done_callback(functools.partial(_wake, loop, done))
+        await done
+        return check.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+
     async def unary(
         self, method: Method[Response], request: _Message, timeout: float | None, try_id: str = ""
     ) -> Response:
@@ -215,6 +278,7 @@ class Channel:
         Raises:
             CronoqError: The call failed; the class says how.
         """
+        timeout = await self.connect(timeout)
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
         metadata = (*self._metadata, (TRY_KEY, try_id)) if try_id else self._metadata
@@ -341,14 +405,16 @@ class Channel:
 
     def is_connected(self) -> bool:
         """Whether gRPC holds a working connection."""
+        return self._state() == _READY
+
+    def _state(self) -> int:
         # The public way, subscribe(), starts a thread that raises when the channel is closed.
         try:
-            state = self._channel._channel.check_connectivity_state(False)  # type: ignore[attr-defined]
+            return int(self._channel._channel.check_connectivity_state(False))  # type: ignore[attr-defined]
         except ValueError:  # closed
-            return False
+            return _SHUTDOWN
         except AttributeError:  # wrapped by instrumentation: only failed calls tell then
-            return True
-        return bool(state == grpc.ChannelConnectivity.READY.value[0])
+            return _READY
 
     def _reached(self) -> None:
         self.on_reached(self)
