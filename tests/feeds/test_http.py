@@ -116,6 +116,18 @@ async def test_a_reconnect_before_the_first_entry_skips_nothing(edge, web):
     assert [one["id"] for one in events(again.text)] == ["1-1", "1-2", "1-3", "end"]
 
 
+async def test_an_error_event_resumes_before_a_gap_that_a_level_has_hidden(edge, web):
+    """The next connection must still report it."""
+    task, writer = await running(edge)
+    await writer.send(block(task, LOG, 1, "a"), block(task, LOG, 4, "de"))
+    async with web.stream(
+        "GET", f"/v1/tasks/{task}/log?level=error&after=1-1", headers=SSE
+    ) as answer:
+        edge.server.stop()
+        (error,) = events((await answer.aread()).decode())
+    assert (error["event"], error["id"]) == ("error", "1-1")
+
+
 async def test_an_error_event_has_the_position(edge, web):
     """`httpx-sse` begins each connection without an id."""
     task, writer = await running(edge)

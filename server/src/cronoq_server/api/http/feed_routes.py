@@ -79,6 +79,17 @@ class _Cursor:
         levels = list(shapes.LEVELS.values())
         self._hidden = levels[: levels.index(query.level)] if isinstance(query, LogQuery) else []
         self.missed = 0  # dropped entries that no returned entry has reported yet
+        self._before_gap = ""
+
+    @property
+    def position(self) -> str:
+        """The position of the last entry that was read."""
+        return f"{self.request.attempt}-{self.request.after}"
+
+    @property
+    def resume_position(self) -> str:
+        """Where a stream that is cut off goes on: before a gap that it has not reported yet."""
+        return self._before_gap if self.missed else self.position
 
     def seek(self, position: str, field: str) -> None:
         """Goes on after a position."""
@@ -146,6 +157,7 @@ class _Cursor:
         )
         if not self.is_log and not part.continues:
             entries[0].first = part.attempt != request.attempt or not request.after
+        self._before_gap = self.resume_position
         request.attempt, request.after = part.attempt, entries[-1].number
         self.has_more = True
         self.may_poll = not self.is_log and len(part.entries) <= POLL_BYTES_MAX
@@ -247,7 +259,7 @@ async def _serve(pollers: Pollers, call: HttpCall) -> Response:
     opening = form.entries(first)
     if form is _SSE and query.last and not first and not cursor.is_done:
         # Without an id, a reconnect would apply `last` again. Readers skip events without data.
-        opening = b"event: bookmark\nid: %s\ndata: \n\n" % _position(cursor).encode()
+        opening = b"event: bookmark\nid: %s\ndata: \n\n" % cursor.resume_position.encode()
     return _FeedStream(
         form.media, partial(_stream, call, pollers, cursor, form, opening, follow=follow)
     )
@@ -283,7 +295,7 @@ async def _page(cursor: _Cursor, query: LiveQuery) -> shapes.FeedPage:
     return shapes.FeedPage(
         id=str(cursor.request.task.id),
         entries=entries,
-        next_after=_position(cursor),
+        next_after=cursor.position,
         more=cursor.has_more,
         ended=cursor.ended,
         incomplete_attempts=sorted(cursor.incomplete),
@@ -311,18 +323,14 @@ async def _stream(
                     cursor.end_with(await poller.forward(cursor.request, call.try_write))
         last = form.end(cursor.ended, sorted(cursor.incomplete), cursor.missed)
     except Refused as refused:
-        last = form.error(_with_position(refused.refusal, cursor), _position(cursor))
+        last = form.error(_with_position(refused.refusal, cursor), cursor.resume_position)
     await write(last)
 
 
 def _with_position(refusal: Refusal, cursor: _Cursor) -> Refusal:
     """Says where to resume, instead of words that sound as if the task had not run."""
     cause = refusal.message.removesuffix("; nothing was executed")
-    return replace(refusal, message=f"{cause}; read up to {_position(cursor)}")
-
-
-def _position(cursor: _Cursor) -> str:
-    return f"{cursor.request.attempt}-{cursor.request.after}"
+    return replace(refusal, message=f"{cause}; read up to {cursor.resume_position}")
 
 
 def feed_routes(backend: Backend) -> list[Route]:
@@ -353,7 +361,8 @@ def feed_routes(backend: Backend) -> list[Route]:
                 200: Answers(
                     shape=shapes.FeedPage,
                     text="One page; or plain text; or server-sent events, one per entry with its "
-                    "position as id, and last `end` with the task's status or `error`.",
+                    "position as id, and last `end` with the task's status or `error` with the id "
+                    "to resume from. With `last`, a `bookmark` without data may come first.",
                     example=page | {"entries": [example]},
                 ),
                 204: Answers(text="`Last-Event-ID` is that of the `end` event."),
