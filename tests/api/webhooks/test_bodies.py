@@ -68,6 +68,35 @@ def test_an_sdk_reads_what_frameworks_answer(content_type: str, body: bytes) -> 
     assert JsonCodec().decode(*output(body, "", content_type, framing=""), str) == "Grüße"
 
 
+@pytest.mark.parametrize(
+    ("labelled", "declared", "codec", "mark", "text"),
+    [
+        ("utf-16le", "UTF-16", "utf-16-le", "\ufeff", "Grüße"),
+        ("UTF-16BE", "UTF-16", "utf-16-be", "\ufeff", "Grüße"),
+        ("utf-16", "UTF-16", "utf-16-be", "", "Grüße"),
+        ("utf-16", "UTF-16", "utf-16-le", "", "Grüße"),
+        ("utf-16", "UTF-16", "ascii", "", "even"),
+        ("utf-16", "UTF-16", "ascii", "", "odd"),
+        ("ISO-8859-1", "windows-1251", "cp1251", "", "Привет"),
+        ("ISO-8859-1", "windows-1252", "cp1252", "", "5 €"),
+        ("ISO-8859-1", "UTF-16", "utf-16-le", "\ufeff", "Grüße"),
+        ("ISO-8859-1", "UTF-8", "latin-1", "", "Grüße"),
+    ],
+)
+def test_a_body_knows_its_charset_better_than_its_header(labelled, declared, codec, mark, text):
+    """By its byte order mark, its declaration or its first character."""
+    document = "<?xml version='1.0' encoding='{}'?><a>" + text + "</a>"
+    body = (mark + document.format(declared)).encode(codec)
+    converted, _ = output(body, content_type=f"text/xml; charset={labelled}")
+    assert converted.decode() == document.format("UTF-8")
+
+
+def test_xml_that_declares_a_charset_that_is_not_converted_is_kept() -> None:
+    """Its header would garble it."""
+    body = "<?xml version='1.0' encoding='Shift_JIS'?><a>東京</a>".encode("shift_jis")
+    assert output(body, content_type="text/xml; charset=ISO-8859-1")[0] == body
+
+
 @pytest.mark.parametrize("charset", ["ISO-8859-1", "utf-16"])
 @pytest.mark.parametrize("declaration", ["", "<?xml version='1.0' encoding='{}'?>"])
 def test_converted_xml_names_its_new_charset(charset: str, declaration: str) -> None:
@@ -81,7 +110,7 @@ def test_converted_xml_names_its_new_charset(charset: str, declaration: str) -> 
     ("content_type", "body"),
     [
         ("image/png; charset=ISO-8859-1", b"\xff"),
-        ("text/plain; charset=utf-16", b"odd"),
+        ("text/plain; charset=utf-16", b"o\0d"),
         ("text/plain; charset=iso-8859-99", b"\xff"),
         ("text/plain; charset=latin1", b"\xff" * BYTES_MAX),
     ],

@@ -20,7 +20,7 @@ UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii
 
 GZIP_FIRST_BYTE: Final = 0x1F
 CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
-XML_CHARSET: Final = re.compile(rb"""(<\?xml\s[^>]{0,80}?encoding\s*=\s*["'])[\w.-]+""")
+XML_CHARSET: Final = re.compile(rb"""(<\?xml\s[^>]{0,80}?encoding\s*=\s*["'])([\w.-]+)""")
 CONVERTED: Final = re.compile(r"iso8859-\d+|cp125\d|utf-16(-[lb]e)?")
 """Python's names of charsets that frameworks use by default. Some of its codecs are no charset."""
 
@@ -85,12 +85,31 @@ def _readable(body: bytes, content_type: str, bytes_max: int) -> tuple[bytes, st
 
 
 def _as_utf8(body: bytes, content_type: str) -> bytes | None:
-    """None unless the body is valid in one of the `CONVERTED` charsets. Many mislabel UTF-8."""
+    """None unless the body is valid in one of the `CONVERTED` charsets."""
     charset = CHARSET.search(content_type)
     with suppress(LookupError, ValueError):
-        if charset and CONVERTED.fullmatch(codecs.lookup(charset[1]).name):
-            return body.decode("utf-8" if looks_like_utf8(body) else charset[1]).encode()
+        if charset and CONVERTED.fullmatch(labelled := codecs.lookup(charset[1]).name):
+            codec = _codec_of(body, labelled)
+            if codec == "utf-8" or CONVERTED.fullmatch(codec):
+                return body.decode(codec).encode().removeprefix(codecs.BOM_UTF8)
     return None
+
+
+def _codec_of(body: bytes, labelled: str) -> str:
+    """What a body says of itself wins, since its header is often a framework's default."""
+    if body.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    if looks_like_utf8(body):
+        return "utf-8"
+    if declared := XML_CHARSET.match(body):
+        named = codecs.lookup(declared[2].decode()).name
+        if not named.startswith(("utf", "ascii")):  # a serializer's default, in turn
+            return named
+        return "utf-8" if labelled.startswith("utf-16") else labelled
+    if labelled != "utf-16":
+        return labelled
+    # Without a byte order mark, only a first character from Latin-1 shows the order.
+    return {0: "utf-16-be", 1: "utf-16-le"}.get(body.find(0, 0, 2), "utf-8")
 
 
 def looks_like_utf8(body: bytes) -> bool:
