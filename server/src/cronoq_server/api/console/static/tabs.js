@@ -53,7 +53,10 @@ export function useCounts(listing, who) {
     counts.All.isRough = counts.Running.total > 0;
     if (counts.Pending.total + counts.Running.total > 0 && !counts.All.isPartial && counts.All.total < COUNT_MAX) {
       const exact = await scan({ ...filter, status: Object.values(TABS).flat() }, signal, defer);
-      if (!exact.isPartial) counts.All = exact;
+      if (!exact.isPartial) {
+        if (exact.total !== counts.All.total) for (const one of all) one.isRough = true;
+        counts.All = exact;
+      }
     }
     return counts;
   }, 5000);
