@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
@@ -164,8 +165,12 @@ func Tracing(tracer trace.Tracer) cronoq.Interceptor {
 			options = append(options, trace.WithLinks(trace.Link{SpanContext: from}))
 		}
 		inner, span := orGlobal(tracer).Start(ctx, "cronoq.attempt", options...)
-		defer span.End() // Records a panic that passes.
-		defer failOnPanic(span)
+		defer end(span)
+		defer func() {
+			if reason := attempt.CancelReason(); reason != "" {
+				span.SetAttributes(attribute.String("cronoq.cancel_reason", reason))
+			}
+		}()
 		return recordError(span, next(cronoq.WithStepInterceptor(inner, stepSpans(tracer))))
 	}
 }
@@ -174,24 +179,37 @@ func stepSpans(tracer trace.Tracer) cronoq.StepInterceptor {
 	return func(ctx context.Context, name string, next func(context.Context) error) error {
 		named := trace.WithAttributes(attribute.String("cronoq.step", name))
 		inner, span := orGlobal(tracer).Start(ctx, "cronoq.step", named)
-		defer span.End()
-		defer failOnPanic(span)
+		defer end(span)
 		return recordError(span, next(inner))
 	}
 }
 
-// failOnPanic sets the status, which Span.End leaves unset, and lets the panic continue.
-func failOnPanic(span trace.Span) {
-	if thrown := recover(); thrown != nil {
-		span.SetStatus(codes.Error, fmt.Sprintf("panic: %v", thrown))
+// end ends a span. It records a panic, and lets that continue.
+func end(span trace.Span) {
+	thrown := recover()
+	if thrown != nil {
+		fail(span, thrown, "panic: ")
+	}
+	span.End()
+	if thrown != nil {
 		panic(thrown)
 	}
 }
 
 func recordError(span trace.Span, err error) error {
 	if err != nil && !cronoq.IsSnooze(err) && !errors.Is(err, cronoq.ErrSuspended) {
-		span.RecordError(err)
-		span.SetStatus(codes.Error, err.Error())
+		fail(span, err, "")
 	}
 	return err
+}
+
+// fail replaces Span.RecordError, since one text that is not UTF-8 makes the exporter drop its
+// whole batch.
+func fail(span trace.Span, cause any, prefix string) {
+	message := strings.ToValidUTF8(fmt.Sprint(cause), "\uFFFD")
+	span.AddEvent("exception", trace.WithAttributes(
+		attribute.String("exception.type", fmt.Sprintf("%T", cause)),
+		attribute.String("exception.message", message),
+	))
+	span.SetStatus(codes.Error, prefix+message)
 }

@@ -2,10 +2,12 @@ package cronoqotel
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"strings"
 	"testing"
 
+	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
@@ -185,5 +187,29 @@ func TestTracing_APanicIsAnError(t *testing.T) {
 		if span.Status().Code != codes.Error {
 			t.Errorf("%s: %v", span.Name(), span.Status())
 		}
+	}
+}
+
+// TestTracing_RecordsValidTextAndAStop uses an error that is cut within a character.
+func TestTracing_RecordsValidTextAndAStop(t *testing.T) {
+	recorder := tracetest.NewSpanRecorder()
+	tracer := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(recorder)).Tracer("test")
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	handle := func(inner context.Context, _ struct{}) (int, error) {
+		cancel()
+		<-inner.Done()
+		return 0, errors.New("Größe"[:3])
+	}
+	fake := cronoq.FakeAttempt{Interceptors: []cronoq.Interceptor{Tracing(tracer)}}
+	_, _ = cronoq.TryHandler(ctx, handle, nil, fake)
+	span := recorder.Ended()[0]
+	event := attribute.NewSet(span.Events()[0].Attributes...)
+	message, _ := event.Value("exception.message")
+	if want := "Gr\uFFFD"; span.Status().Description != want || message.AsString() != want {
+		t.Errorf("status %q, event %q", span.Status().Description, message.AsString())
+	}
+	if own := attribute.NewSet(span.Attributes()...); !own.HasValue("cronoq.cancel_reason") {
+		t.Error(span.Attributes())
 	}
 }

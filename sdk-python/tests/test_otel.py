@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Literal
 
 import grpc
@@ -219,6 +220,25 @@ async def test_an_aborted_attempt_is_an_error(server, tracer, spans):
         stream.end()
     (span,) = spans.get_finished_spans()
     assert not span.status.is_ok
+    assert span.attributes["cronoq.cancel_reason"] == "aborted by the server"
+
+
+async def test_a_caught_error_of_a_step_is_an_error_in_valid_text(tracer, spans, caplog):
+    """The attempt fails anyway, and exporters drop a batch that has a lone surrogate."""
+    caplog.set_level("CRITICAL", "cronoq")  # pytest-xdist cannot send such a log either.
+
+    def read():
+        raise OSError("caf\udce9.txt")
+
+    async def handler(attempt):
+        with tracing(tracer)(attempt), contextlib.suppress(OSError):
+            await attempt.step("read", read)
+
+    assert (await run_handler(handler)).failure
+    step, whole = spans.get_finished_spans()
+    for span in step, whole:
+        assert "caf\\udce9.txt" in span.status.description
+        assert "".join(span.events[0].attributes.values()).isascii()
 
 
 async def test_a_span_does_not_quote_a_value_that_cannot_be_decoded(tracer, spans):

@@ -164,6 +164,10 @@ impl Interceptor for Tracing {
                 context.span().end();
                 resume_unwind(thrown)
             });
+            if attempt.is_cancelled() {
+                let reason = KeyValue::new("cronoq.cancel_reason", attempt.cancel_reason());
+                context.span().set_attribute(reason);
+            }
             end_span(&context, ended)
         })
     }

@@ -98,6 +98,23 @@ async fn submissions_are_spans_and_attempts_are_linked_to_them() {
     a_panic_is_an_error().await;
     submissions_are_spans();
     steps_are_spans_and_suspension_is_no_error().await;
+    a_stop_is_recorded().await;
+}
+
+async fn a_stop_is_recorded() {
+    let exporter = exporter();
+    let fake = FakeAttempt { interceptors: vec![Arc::new(tracing())], ..FakeAttempt::default() };
+    let stop = fake.cancelled.clone();
+    let handler = move |attempt: Attempt, (): ()| {
+        stop.cancel();
+        async move {
+            attempt.cancellation_token().cancelled().await;
+            Ok::<_, HandlerError>(())
+        }
+    };
+    run_handler(handler, fake).await.unwrap();
+    let spans = exporter.get_finished_spans().unwrap();
+    assert_ne!(attribute(&spans[0], "cronoq.cancel_reason"), "");
 }
 
 async fn steps_are_spans_and_suspension_is_no_error() {

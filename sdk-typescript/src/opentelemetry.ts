@@ -130,7 +130,15 @@ export function tracing(options: TracingOptions = {}): Interceptor {
           (step) => within(step, work),
         ),
       );
-      return await within(span, next);
+      return await within(span, async () => {
+        try {
+          return await next();
+        } finally {
+          if (attempt.cancelReason !== "") {
+            span.setAttribute("cronoq.cancel_reason", attempt.cancelReason);
+          }
+        }
+      });
     });
   };
   return Object.assign(interceptor, { [PASSES_OUTPUT]: true });

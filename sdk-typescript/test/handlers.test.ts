@@ -487,9 +487,10 @@ describe("traces", () => {
       undefined,
       { interceptors },
     );
+    await runHandler(() => 1, undefined, { interceptors, signal: AbortSignal.abort("late") });
     assert.deepEqual(
       spans.map(([, , heard]) => heard),
-      [["end"], ["recordException", "setStatus", "end"]],
+      [["end"], ["recordException", "setStatus", "end"], ["setAttribute", "end"]],
     );
     const [name, options] = spans[0] ?? [];
     assert.deepEqual(

@@ -153,7 +153,11 @@ def test_the_environment_can_turn_the_exporter_off(monkeypatch) -> None:
 
 @pytest.mark.parametrize(
     ("name", "value", "cause"),
-    [("EXPORTER_OTLP_COMPRESSION", "zip", "zip"), ("BSP_MAX_QUEUE_SIZE", "2", "max_queue_size")],
+    [
+        ("EXPORTER_OTLP_COMPRESSION", "zip", "zip"),
+        ("BSP_MAX_QUEUE_SIZE", "2", "max_queue_size"),
+        ("ATTRIBUTE_VALUE_LENGTH_LIMIT", "4k", "4k"),
+    ],
 )
 def test_an_invalid_variable_is_a_configuration_error(monkeypatch, name, value, cause) -> None:
     """The message names the cause."""

@@ -180,6 +180,12 @@ def test_alerts_cover_paused_kinds_and_failures_before_the_first_scrape() -> Non
     assert "cronoq_epoch" in rules["CronoqCompensationFails"].partition("unless")[2]
 
 
+def test_a_store_is_down_also_when_nobody_leads() -> None:
+    """Only a leader has `cronoq_store_up`."""
+    [rule] = (rule["expr"] for rule in RULES if rule["alert"] == "CronoqStoreDown")
+    assert re.search(r"or max by \(.*\) \(cronoq_can_lead\) == 0", rule)
+
+
 def test_each_loss_of_commits_is_a_new_alert() -> None:
     """Prometheus tells alerts apart only by their labels, so the time of the loss must be one."""
     [rule] = (rule["expr"] for rule in RULES if rule["alert"] == "CronoqStoreLostCommits")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import traceback
 from collections.abc import Callable, Iterator
 
 from opentelemetry import trace
@@ -134,6 +135,12 @@ def tracing(tracer: Tracer | None = None) -> Interceptor:
                 yield
             finally:
                 AROUND_STEP.reset(token)
+                if reason := attempt.cancel_reason:
+                    span.set_attribute("cronoq.cancel_reason", reason)
+            # The attempt fails even if the handler has caught its step's error.
+            journal = attempt._run.journal
+            if journal is not None and isinstance(journal.verdict, Exception):
+                _record(span, journal.verdict)
 
     return around
 
@@ -147,9 +154,19 @@ def _current(span: Span) -> Iterator[Span]:
         try:
             yield span
         except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, PayloadError) or isinstance(error.__cause__, PayloadError):
-                span.set_status(Status(StatusCode.ERROR, "PayloadError"))  # Its text quotes values.
-            elif not isinstance(meaning_of(error), Snooze):
-                span.record_exception(error)
-                span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {error}"))
+            _record(span, error)
             raise
+
+
+def _record(span: Span, error: BaseException) -> None:
+    if isinstance(error, PayloadError) or isinstance(error.__cause__, PayloadError):
+        span.set_status(Status(StatusCode.ERROR, "PayloadError"))  # Its text quotes values.
+    elif not isinstance(meaning_of(error), Snooze):
+        message, stack = _valid(str(error)), _valid("".join(traceback.format_exception(error)))
+        span.record_exception(error, {"exception.message": message, "exception.stacktrace": stack})
+        span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {message}"))
+
+
+def _valid(text: str) -> str:
+    """One lone surrogate, as in a file's name, would make the exporter drop its whole batch."""
+    return text.encode(errors="backslashreplace").decode()

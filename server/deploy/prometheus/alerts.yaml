@@ -37,11 +37,14 @@ groups:
           summary: The leadership changed {{ $value }} times within half an hour
 
       - alert: CronoqStoreDown
-        expr: min by (namespace, release, shard) (cronoq_store_up) == 0
+        # A leader that loses PostgreSQL steps down, and then has no `cronoq_store_up`.
+        expr: >-
+          min by (namespace, release, shard) (cronoq_store_up) == 0
+          or max by (namespace, release, shard) (cronoq_can_lead) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The store does not confirm what the leader gives it
+          summary: The store does not confirm commits, or no server can use it
 
       - alert: CronoqStoreLostCommits
         # The label `noticed` makes each loss a new alert.

@@ -58,16 +58,15 @@ class Tracing:
         for name, value in list(os.environ.items()):
             if name.startswith("OTEL_") and not value.strip():
                 del os.environ[name]  # the specification takes it for unset; the library fails
-        if os.environ.get("OTEL_TRACES_EXPORTER", "").strip().lower() == "none":
-            return cls(SpanProcessor(), version)
         is_insecure = endpoint.startswith("http://")
         try:
+            if os.environ.get("OTEL_TRACES_EXPORTER", "").strip().lower() == "none":
+                return cls(SpanProcessor(), version)
             exporter = OTLPSpanExporter(endpoint, insecure=is_insecure, compression=_compression())
-            processor = BatchSpanProcessor(exporter)
+            return cls(BatchSpanProcessor(exporter), version)
         except (InvalidCompressionValueException, ValueError) as error:
             problem = Problem("server.otlp_endpoint", f"an OTEL_ variable is invalid: {error}")
             raise ConfigError("the environment", [problem]) from error
-        return cls(processor, version)
 
     def close(self, timeout_s: float = 3.0) -> None:
         """Sends what is left; the SDK alone would wait 30 s for a collector that is down."""
