@@ -223,12 +223,11 @@ async def test_an_aborted_attempt_is_an_error(server, tracer, spans):
     assert span.attributes["cronoq.cancel_reason"] == "aborted by the server"
 
 
-async def test_a_caught_error_of_a_step_is_an_error_in_valid_text(tracer, spans, caplog):
+async def test_a_caught_error_of_a_step_is_an_error_in_valid_text(tracer, spans):
     """The attempt fails anyway, and exporters drop a batch that has a lone surrogate."""
-    caplog.set_level("CRITICAL", "cronoq")  # pytest-xdist cannot send such a log either.
 
     def read():
-        raise OSError("caf\udce9.txt")
+        raise OSError("men\udcfc.txt")
 
     async def handler(attempt):
         with tracing(tracer)(attempt), contextlib.suppress(OSError):
@@ -237,7 +236,7 @@ async def test_a_caught_error_of_a_step_is_an_error_in_valid_text(tracer, spans,
     assert (await run_handler(handler)).failure
     step, whole = spans.get_finished_spans()
     for span in step, whole:
-        assert "caf\\udce9.txt" in span.status.description
+        assert "men\\udcfc.txt" in span.status.description
         assert "".join(span.events[0].attributes.values()).isascii()
 
 

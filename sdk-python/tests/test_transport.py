@@ -19,11 +19,16 @@ from scripted_server import PATIENCE_S, Refusal, ScriptedServer
 
 from cronoq import Backoff, Client, ClientOptions, Keepalive, TlsOptions, Worker
 from cronoq._proto import task_pb2, tasks_pb2
-from cronoq.errors import NotLeaderError, PermissionDeniedError, StoppingError, UnavailableError
-from cronoq.transport import _connection
-from cronoq.transport._calls import GET
+from cronoq.errors import (
+    DeadlineError,
+    NotLeaderError,
+    PermissionDeniedError,
+    StoppingError,
+    UnavailableError,
+)
+from cronoq.transport._calls import GET, WATCH_BATCHES
 from cronoq.transport._client_connection import Connection
-from cronoq.transport._connection import STREAM_BUFFER, ServerStream
+from cronoq.transport._connection import STREAM_BUFFER, Channel, ServerStream
 from cronoq.transport._endpoint import parse_configured
 
 CERTS = Path(__file__).parent / "certs"
@@ -561,28 +566,39 @@ async def test_a_stream_is_read_no_faster_than_its_reader_reads() -> None:
 
 
 class _HeldCheck(grpc.GenericRpcHandler):
-    """Leaves health checks unanswered, and notes them among a scripted server's calls."""
+    """Leaves health checks unanswered, and passes other calls to a scripted server."""
 
-    def __init__(self, server: ScriptedServer) -> None:
-        self._server = server
+    def __init__(self) -> None:
+        self.script = ScriptedServer()
 
     def service(self, details: Any) -> Any:
         if not details.method.startswith("/grpc.health."):
-            return self._server.service(details)
-        self._server.calls.append(("Check", None))
+            return self.script.service(details)
         return grpc.unary_unary_rpc_method_handler(self._hold)
 
     async def _hold(self, _request: bytes, _context: Any) -> None:
         await asyncio.Event().wait()
 
 
+@pytest.fixture
+async def unchecked() -> AsyncIterator[ScriptedServer]:
+    """A server that answers no health check."""
+    handler, server = _HeldCheck(), grpc.aio.server()
+    server.add_generic_rpc_handlers([handler])
+    handler.script.port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    yield handler.script
+    await server.stop(None)
+
+
 @pytest.mark.parametrize("method", ["Get", "WaitMany", "WatchBatches"])
-async def test_only_short_health_checks_wait_for_a_new_connection(method, monkeypatch) -> None:
+async def test_only_short_health_checks_wait_for_a_new_connection(unchecked, method, monkeypatch):
     """After an early GOAWAY, gRPC may retry whatever waits there until its deadline."""
-    monkeypatch.setattr(_connection, "CHECK_MAX_S", 2 * _connection.CHECK_S)
-    script, server = ScriptedServer(), grpc.aio.server()
-    server.add_generic_rpc_handlers([_HeldCheck(script)])
-    port = server.add_insecure_port("127.0.0.1:0")
+    states, make = [], Channel._callable
+
+    def note_state(channel, *arguments):
+        states.append(channel.is_connected())
+        return make(channel, *arguments)
 
     async def refuse(_request):
         raise Refusal(grpc.StatusCode.PERMISSION_DENIED)
@@ -590,18 +606,40 @@ async def test_only_short_health_checks_wait_for_a_new_connection(method, monkey
     async def refuse_stream(request):
         yield await refuse(request)
 
-    script.on(method, refuse if method == "Get" else refuse_stream)
-    await server.start()
-    try:
-        async with Client(f"127.0.0.1:{port}", deadline=PATIENCE_S) as client:
-            calls = {
-                "Get": lambda: client.get(1),
-                "WaitMany": lambda: client.wait(1),
-                "WatchBatches": lambda: anext(aiter(client.watch())),
-            }
-            with pytest.raises(PermissionDeniedError):
-                await calls[method]()
-    finally:
-        await server.stop(None)
-    *before, last = [name for name, _ in script.calls]
-    assert (set(before), last) == ({"Check"}, method)
+    monkeypatch.setattr(Channel, "_callable", note_state)
+    unchecked.on(method, refuse if method == "Get" else refuse_stream)
+    async with Client(unchecked.endpoint, deadline=PATIENCE_S) as client:
+        calls = {
+            "Get": lambda: client.get(1),
+            "WaitMany": lambda: client.wait(1),
+            "WatchBatches": lambda: anext(aiter(client.watch())),
+        }
+        with pytest.raises(PermissionDeniedError):
+            await calls[method]()
+    assert states == [True]
+
+
+async def test_a_stream_opens_on_a_new_connection_while_nobody_reads(unchecked) -> None:
+    """A watch whose first read has timed out must not miss what happens until the next."""
+    opened = asyncio.Event()
+
+    async def watch(_request):
+        opened.set()
+        yield tasks_pb2.StatusEvents()
+
+    unchecked.on("WatchBatches", watch)
+    connection = Connection(ClientOptions(), parse_configured(unchecked.endpoint, tls=False))
+    with contextlib.closing(connection):
+        stream = connection.channel().stream(WATCH_BATCHES, tasks_pb2.WatchRequest(), None)
+        await asyncio.wait_for(opened.wait(), PATIENCE_S)
+        assert len([message async for message in stream]) == 1
+
+
+async def test_the_wait_for_a_connection_ends_at_the_deadline() -> None:
+    """The port accepts, and says nothing."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoint = parse_configured(f"127.0.0.1:{silent.getsockname()[1]}", tls=False)
+        connection = Connection(ClientOptions(connect_timeout=10 * PATIENCE_S), endpoint)
+        call = connection.channel().unary(GET, tasks_pb2.GetRequest(), 0.2)
+        with contextlib.closing(connection), pytest.raises(DeadlineError):
+            await asyncio.wait_for(call, PATIENCE_S)

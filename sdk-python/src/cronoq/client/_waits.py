@@ -314,15 +314,12 @@ class SharedWaits:
 
     async def _read(self, stream: _Stream, backoff: BackoffSeries) -> bool:
         """Reads one stream to its end; True if the next should back off."""
-        channel = self._caller.connection.channel()
-        await channel.connect()
-        if not self._still_owed(stream):
-            return False
         request = tasks_pb2.WaitManyRequest(
             timeout_s=self._slice, columns=True, stream_id=stream.id, replaces=stream.replaces
         )
         request.ids.extend(list(stream.targets))
         begun = self._begun
+        channel = self._caller.connection.channel()
         call = channel.stream(WAIT_MANY, request, self._slice + SLICE_ROOM_S)
         stream.is_open = True
         has_failed_part = False

@@ -14,7 +14,7 @@ from cronoq._cancelled_reads import CancelledRead, or_cancelled
 from cronoq._proto import tasks_pb2
 from cronoq.errors import CronoqError, UnsupportedError, WatchTooSlowError
 from cronoq.transport._calls import WATCH, WATCH_BATCHES, BackoffSeries, Caller
-from cronoq.transport._connection import Channel, is_unavailable
+from cronoq.transport._connection import is_unavailable
 from cronoq.transport._convert import read_event
 from cronoq.views import StatusEvent
 
@@ -50,13 +50,10 @@ async def watch_events(
         last_error: CronoqError | None = None
         cursor = watch.cursor
         try:
-            channel = caller.connection.channel()
-            while isinstance(ended := await or_cancelled(channel.connect()), CancelledRead):
-                yield ended
             async with aclosing(
-                _read_batches(channel, watch, timeout_s)
+                _read_batches(caller, watch, timeout_s)
                 if has_batches
-                else _read_singles(channel, watch)
+                else _read_singles(caller, watch)
             ) as events:
                 async for event in events:
                     if isinstance(event, StatusEvent):
@@ -86,9 +83,9 @@ async def watch_events(
 
 
 async def _read_batches(
-    channel: Channel, watch: _Watch, timeout_s: float
+    caller: Caller, watch: _Watch, timeout_s: float
 ) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
-    stream = channel.stream(WATCH_BATCHES, watch.request(), None)
+    stream = caller.connection.channel().stream(WATCH_BATCHES, watch.request(), None)
     messages = stream.messages(timeout_s)
     try:
         async for message in messages:
@@ -113,9 +110,9 @@ async def _read_batches(
 
 
 async def _read_singles(
-    channel: Channel, watch: _Watch
+    caller: Caller, watch: _Watch
 ) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
-    stream: Any = channel.stream(WATCH, watch.request(), None)
+    stream: Any = caller.connection.channel().stream(WATCH, watch.request(), None)
     messages = stream.messages()
     try:
         async for item in messages:

@@ -65,8 +65,10 @@ BACKOFF_JITTER = 0.2
 SHUFFLED_ADDRESSES = '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}'
 # Time to close a channel before its backoff ends, seconds.
 REDIAL_MARGIN_S = 0.03
-# The first and the last deadline of the health checks on a new connection, seconds.
-CHECK_S, CHECK_MAX_S = 0.25, 1.0
+# The deadline of the health checks that wait for a new connection, seconds.
+CHECK_S = 0.1
+# After so many connections have closed at their first check, the call itself makes the next.
+CONNECTIONS_MAX = 5
 # Time for gRPC to close a connection on which it has retried a check in vain, seconds.
 CLOSING_S = 0.05
 
@@ -150,7 +152,7 @@ class Dialer:
         """Returns a new channel whose calls carry `token`; nothing is sent before its first call.
 
         With `retries`, gRPC repeats calls that no server has begun, as when a proxy retires its
-        connection. Streams must then wait for `Channel.connect`.
+        connection.
 
         Raises:
             OSError: A certificate file cannot be read.
@@ -207,8 +209,7 @@ class Channel:
         self._metadata: Metadata = () if token is None else (("authorization", f"Bearer {token}"),)
         self._callables: dict[str, Any] = {}
         self._retries = retries
-        self._check: Any = None  # The last health check of `connect`.
-        self._check_s = CHECK_S
+        self._check: Any = None  # The health check that the calls in `_connect` share.
 
     def _callable(self, kind: str, method: Method[Any], request: _Message | None = None) -> Any:
         """The path names the version that the request needs, so an older server refuses it."""
@@ -220,7 +221,10 @@ class Channel:
             self._callables[path] = made
         return made
 
-    async def connect(self, timeout: float | None = None) -> float | None:
+    def _is_connecting(self) -> bool:
+        return self._retries and (self._check is not None or self._state() in (_IDLE, _CONNECTING))
+
+    async def _connect(self, timeout: float | None) -> float | None:
         """Waits until a new connection works or has failed; returns what is left of the timeout.
 
         Only short health checks may be queued in gRPC meanwhile. If a connection begins with a
@@ -228,47 +232,28 @@ class Channel:
         calls on it in a tight loop, at over 100 MB a second, until their deadlines. The connection
         closes only after that.
         """
-        if not self._retries or not self._needs_check():
-            return timeout
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        began, connections = loop.time(), 0
         with contextlib.suppress(TimeoutError, ValueError):  # The call itself reports these.
             async with asyncio.timeout(timeout):
-                while await self._check_times_out():
-                    if self.is_connected():
-                        await asyncio.sleep(CLOSING_S)
+                while connections < CONNECTIONS_MAX and self._is_connecting():
+                    check = self._check = self._check or self._start_check()
+                    await _ended(check)
+                    if check.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                        connections += 1
+                    elif self.is_connected():
+                        await asyncio.sleep(CLOSING_S)  # If it outlasts this, it is only slow.
                     elif self.reachability and loop.time() - began >= NO_ANSWER_S:
                         self.reachability.failed(self._endpoint, NO_ANSWER)
-                    if not self._needs_check():
-                        break
+                    if self._check is check:
+                        self._check = None
         return None if timeout is None else max(0.0, began + timeout - loop.time())
 
-    def _needs_check(self) -> bool:
-        if self._state() in (_IDLE, _CONNECTING):
-            return True
-        if (check := self._check) is None:
-            return False
-        if not check.done():
-            return True
-        is_late = check.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        if is_late and self._check_s < CHECK_MAX_S:  # Beyond it, the connection is merely slow.
-            return True
-        self._check = None
-        return False
-
-    async def _check_times_out(self) -> bool:
-        """Concurrent callers share one check. The deadline doubles while the channel is ready."""
-        check = self._check
-        if check is None or check.done():
-            self._check_s = 2 * self._check_s if check and self.is_connected() else CHECK_S
-            health: Any = self._channel.unary_unary(_HEALTH_CHECK)
-            check = self._check = health.future(b"", timeout=self._check_s)
-            self._count(check)
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[None] = loop.create_future()
-        check.add_done_callback(functools.partial(_wake, loop, done))
-        await done
-        return check.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    def _start_check(self) -> Any:
+        health: Any = self._channel.unary_unary(_HEALTH_CHECK)
+        check = health.future(b"", timeout=CHECK_S)
+        self._count(check)
+        return check
 
     async def unary(
         self, method: Method[Response], request: _Message, timeout: float | None, try_id: str = ""
@@ -278,9 +263,8 @@ class Channel:
         Raises:
             CronoqError: The call failed; the class says how.
         """
-        timeout = await self.connect(timeout)
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[None] = loop.create_future()
+        if self._is_connecting():
+            timeout = await self._connect(timeout)
         metadata = (*self._metadata, (TRY_KEY, try_id)) if try_id else self._metadata
         try:
             call = self._callable("unary_unary", method, request).future(
@@ -290,9 +274,8 @@ class Channel:
             raise self._closed() from error
         self._count(call)
         self._observe(call)
-        call.add_done_callback(functools.partial(_wake, loop, done))
         try:
-            await done
+            await _ended(call)
         except asyncio.CancelledError as cancelled:
             call.cancel()
             if self.observer:
@@ -358,6 +341,16 @@ class Channel:
         self, method: Method[Response], request: _Message, timeout: float | None
     ) -> ServerStream[Response]:
         """Opens a stream of answers, read on the running loop."""
+        loop, failed = asyncio.get_running_loop(), functools.partial(self._failed, request)
+        if not self._is_connecting():
+            return ServerStream(self._open(method, request, timeout), loop, failed, self._reached)
+
+        async def open_later() -> Any:
+            return self._open(method, request, await self._connect(timeout))
+
+        return ServerStream(loop.create_task(open_later()), loop, failed, self._reached)
+
+    def _open(self, method: Method[Any], request: _Message, timeout: float | None) -> Any:
         try:
             call = self._callable("unary_stream", method, request)(
                 request, timeout=timeout, metadata=self._metadata
@@ -366,8 +359,7 @@ class Channel:
             raise self._closed() from error
         self._count(call)
         self._observe(call)
-        failed = functools.partial(self._failed, request)
-        return ServerStream(call, asyncio.get_running_loop(), failed, self._reached)
+        return call
 
     def exchange(self, method: Method[Response], requests: Iterator[_Message]) -> Any:
         """Opens a stream in both directions; the caller iterates over it on its own thread."""
@@ -483,6 +475,13 @@ def client_closed() -> ClosedError:
     return ClosedError("the client is closed")
 
 
+def _ended(call: Any) -> asyncio.Future[None]:
+    loop = asyncio.get_running_loop()
+    done: asyncio.Future[None] = loop.create_future()
+    call.add_done_callback(functools.partial(_wake, loop, done))
+    return done
+
+
 def _wake(loop: asyncio.AbstractEventLoop, done: asyncio.Future[None], _call: object) -> None:
     post(loop, _settle, done)
 
@@ -502,7 +501,10 @@ def post(loop: asyncio.AbstractEventLoop, act: Callable[..., object], *arguments
 
 
 class ServerStream(Generic[Response]):
-    """Messages of one stream, read by a thread of its own, handed to one loop."""
+    """Messages of one stream, read by a thread of its own, handed to one loop.
+
+    Its call may be a task that opens the call, which goes on while nobody reads.
+    """
 
     def __init__(
         self,
@@ -520,6 +522,30 @@ class ServerStream(Generic[Response]):
         self._ended = False
         self._wakeup = asyncio.Event()
         self._awake = False
+        self._is_cancelled = False
+        self._unopened: BaseException | None = None
+        if isinstance(call, asyncio.Task):
+            call.add_done_callback(self._opened)
+        else:
+            self._start_reader()
+
+    def _opened(self, opening: asyncio.Task[Any]) -> None:
+        try:
+            self._call = opening.result()
+            if self._is_cancelled:
+                self._call.cancel()
+            self._start_reader()
+        except asyncio.CancelledError:
+            self._unopened = UnavailableError("the stream was cancelled", executed=False)
+        except Exception as error:  # noqa: BLE001 - the reader raises it
+            self._call.cancel()
+            self._unopened = error
+        else:
+            return
+        self._ended = True
+        self._wakeup.set()
+
+    def _start_reader(self) -> None:
         threading.Thread(target=self._read, name="cronoq-stream", daemon=True).start()
 
     def _read(self) -> None:
@@ -573,11 +599,14 @@ class ServerStream(Generic[Response]):
                 except TimeoutError:
                     if not self._items and not self._ended:  # Otherwise the loop was blocked.
                         raise
+        if self._unopened is not None:
+            raise self._unopened
         if self._call.code() is not grpc.StatusCode.OK:
             raise self._failed(self._call)
 
     def cancel(self) -> None:
         """Ends the stream; its reader sees CANCELLED."""
+        self._is_cancelled = True
         self._call.cancel()
         self._room.release(STREAM_BUFFER)
 
