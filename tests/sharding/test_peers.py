@@ -68,7 +68,7 @@ NO_CALL = {b":status": b"200", b"content-type": b"application/grpc", b"grpc-stat
 @asynccontextmanager
 async def peer_behind_proxy(*answers: dict[bytes, bytes]) -> AsyncIterator[Peer]:
     """A peer whose calls get these HTTP/2 headers in turn, and nothing else."""
-    left, writers = list(answers), ExitStack()
+    left, writers = [], ExitStack()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writers.enter_context(closing(writer))
@@ -78,7 +78,7 @@ async def peer_behind_proxy(*answers: dict[bytes, bytes]) -> AsyncIterator[Peer]
             while head := await reader.readexactly(9):
                 await reader.readexactly(int.from_bytes(head[:3]))
                 if head[3] == 1:  # HEADERS, which are answered with the stream's last frame
-                    fields = left.pop(0).items()
+                    fields = (left.pop(0) if left else NO_ROUTE).items()
                     block = b"".join(b"\0%c%b%c%b" % (len(k), k, len(v), v) for k, v in fields)
                     writer.write(len(block).to_bytes(3) + b"\1\5" + head[5:] + block)
 
@@ -87,6 +87,8 @@ async def peer_behind_proxy(*answers: dict[bytes, bytes]) -> AsyncIterator[Peer]
         peer_at(f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}") as peer,
     ):
         with writers:  # an error that is kept holds its connection open
+            await peer._await_connection(0, None)
+            left += answers
             yield peer
 
 
@@ -294,6 +296,20 @@ async def test_calls_that_met_a_standby_together_share_one_new_connection() -> N
         calls = (peer.call(METHOD, NOTHING, task_pb2.Empty, (), None) for _ in range(50))
         assert len(await asyncio.gather(*calls)) == 50
         assert made == 2
+
+
+async def test_no_call_waits_in_grpc_for_a_new_connection() -> None:
+    """After an early GOAWAY, gRPC may retry whatever waits there until its deadline."""
+    async with answering(SERVING, Shows()) as port, peer_at(f"127.0.0.1:{port}") as peer:
+        states, channel = [], peer._channel
+
+        class Request:
+            def SerializeToString(self):  # noqa: N802
+                states.append(channel.get_state())
+                return b""
+
+        await peer.call(METHOD, Request(), task_pb2.Empty, (), None)
+        assert states == [grpc.ChannelConnectivity.READY]
 
 
 async def test_a_probe_that_times_out_ends_the_calls_under_way():

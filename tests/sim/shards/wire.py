@@ -166,6 +166,10 @@ class Line:
         self.check(method, metadata)
         return Call(self, method, content, timeout, metadata)
 
+    def get_state(self) -> grpc.ChannelConnectivity:
+        """A line needs no time to connect."""
+        return grpc.ChannelConnectivity.READY
+
     def unary_unary(
         self,
         method: str,

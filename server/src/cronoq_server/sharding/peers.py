@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -41,6 +42,12 @@ AGAIN_AFTER_S: Final = 0.05
 
 PROBES_MAX: Final = 8
 """Connections that one probe makes at most, if it reaches standbys."""
+
+CHECK_S: Final = 0.1
+"""The deadline of the health checks that wait for a new connection."""
+
+CLOSING_S: Final = 0.05
+"""Time for gRPC to close a connection on which it has retried a check in vain."""
 
 SHUFFLED_ADDRESSES: Final = '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}'
 """In the resolver's order, a standby at a name's first address would get every connection."""
@@ -180,6 +187,7 @@ class Peer:
         self._is_closed = False
         self._calls: dict[grpc.aio.Call, None] = {}  # ordered, so that simulations repeat
         self._retired: set[asyncio.Task[None]] = set()
+        self._connecting: dict[grpc.aio.Channel, asyncio.Task[None]] = {}
 
     async def call(
         self,
@@ -205,8 +213,7 @@ class Peer:
         loop = asyncio.get_running_loop()
         began = loop.time()
         while True:
-            spent = loop.time() - began
-            left = None if timeout_s is None else max(0.0, timeout_s - spent)
+            left = await self._await_connection(began, timeout_s)
             channel = self._usable_channel()
             ask = channel.unary_unary(method, bytes, answer.FromString)
             call = ask(_serialized(request), timeout=left, metadata=metadata)
@@ -235,8 +242,7 @@ class Peer:
         loop = asyncio.get_running_loop()
         began, heard = loop.time(), False
         while True:
-            spent = loop.time() - began
-            left = None if timeout_s is None else max(0.0, timeout_s - spent)
+            left = await self._await_connection(began, timeout_s)
             channel = self._usable_channel()
             ask = channel.unary_stream(method, bytes, answer.FromString)
             call = ask(_serialized(request), timeout=left, metadata=metadata)
@@ -282,9 +288,11 @@ class Peer:
     async def _ask_who_leads(self) -> Leader | None:
         """Probes the connected server; None = unreachable or a standby, which is recorded."""
         known, self.other_shard = self.other_shard, ""
-        call = _check_health(self._channel, self.timeout_s)
+        began = asyncio.get_running_loop().time()
         second = asyncio.create_task(self._leads_on_new_connection()) if self._calls else None
         try:
+            left = await self._await_connection(began, self.timeout_s)
+            call = _check_health(self._channel, left)
             answer = await call
             metadata = {str(key): str(value) for key, value in await call.trailing_metadata()}
         except grpc.aio.AioRpcError as error:
@@ -347,6 +355,22 @@ class Peer:
             return is_unimplemented(error) or reason_of(error) is not None
         return False
 
+    async def _await_connection(self, began: float, timeout_s: float | None) -> float | None:
+        """Waits while the channel connects; returns what is left of a timeout since `began`."""
+        loop, channel = asyncio.get_running_loop(), self._channel
+        if not self._is_closed and channel not in self._connecting and _is_connecting(channel):
+            task = self._connecting[channel] = asyncio.create_task(
+                _connect(channel, self.timeout_s)
+            )
+            task.add_done_callback(lambda _: self._connecting.pop(channel))
+
+        def left() -> float | None:
+            return None if timeout_s is None else max(0.0, began + timeout_s - loop.time())
+
+        if channel in self._connecting:
+            await asyncio.wait([self._connecting[channel]], timeout=left())
+        return left()
+
     def _usable_channel(self) -> grpc.aio.Channel:
         if self._is_closed:  # gRPC's own error would reach the client as an internal one
             raise _connection_closed()
@@ -360,9 +384,10 @@ class Peer:
         """Ends every call, and fails later ones in the same way."""
         self._is_closed = True
         self._cancel_calls()
-        for task in list(self._retired):
+        tasks = [*self._retired, *self._connecting.values()]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._retired, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         await self._channel.close()
 
     def _is_worth_another(self, error: grpc.aio.AioRpcError, spent_s: float) -> bool:
@@ -447,7 +472,28 @@ async def _probe(peer: Peer, pause: Callable[[float], Awaitable[None]]) -> None:
         await pause(PROBE_EVERY_S)
 
 
-def _check_health(channel: grpc.aio.Channel, timeout_s: float) -> Any:
+def _is_connecting(channel: grpc.aio.Channel) -> bool:
+    states = grpc.ChannelConnectivity
+    return channel.get_state() in (states.IDLE, states.CONNECTING)
+
+
+async def _connect(channel: grpc.aio.Channel, timeout_s: float) -> None:
+    """Lets short health checks wait for a connection, in place of the calls.
+
+    If one begins with a GOAWAY, gRPC (seen in 1.85 and 1.86) can retry the queued calls on it in a
+    tight loop, at over 100 MB a second, until their deadlines. A probe would take it for busy.
+    """
+    with suppress(TimeoutError, grpc.aio.UsageError):  # the latter once the channel is closed
+        async with asyncio.timeout(timeout_s):
+            while _is_connecting(channel):
+                try:
+                    await _check_health(channel, CHECK_S)
+                except grpc.aio.AioRpcError as error:
+                    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED or _is_connecting(channel):
+                        await asyncio.sleep(CLOSING_S)
+
+
+def _check_health(channel: grpc.aio.Channel, timeout_s: float | None) -> Any:
     request = health_pb2.HealthCheckRequest(service="cronoq.v1.Tasks")
     return health_pb2_grpc.HealthStub(channel).Check(request, timeout=timeout_s)
 
