@@ -9,6 +9,8 @@ import asyncio
 import glob
 import os
 import re
+import threading
+import time
 import tomllib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -123,22 +125,49 @@ async def sharded(
         yield Cluster(groups, gateways, front, certificates)
 
 
+class _SocketTable:
+    """The machine's TCP sockets.
+
+    A read can take a tenth of a second. With one per connection, a busy machine falls behind the
+    servers' reconnects for good, so one read serves all connections that were made before it.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._text, self._read_at = "", 0.0
+
+    def inode(self, own_port: int, other_port: int) -> str | None:
+        """The socket of an open connection."""
+        # psutil parses the whole table per process, which stalls the event loop.
+        row = re.compile(rf":{own_port:04X} \w+:{other_port:04X}(?: +\S+){{6}} +([1-9]\d*) ")
+        asked_at = time.monotonic()
+        with self._lock:
+            found = row.search(self._text) if asked_at - self._read_at < TABLE_AGE_MAX_S else None
+            if found is None and self._read_at < asked_at:
+                began = time.monotonic()
+                self._text = "".join(Path("/proc/net", n).read_text() for n in ("tcp6", "tcp"))
+                self._read_at, found = began, row.search(self._text)
+        return found[1] if found else None
+
+
+TABLE_AGE_MAX_S = 2.0
+"""Later, another connection may have the same ports."""
+
+_SOCKETS = _SocketTable()
+
+
 def is_from_other_shard(groups: Mapping[str, Group], own: str, *ports: int) -> bool:
     """Whether another shard's server made the connection between these two ports.
 
     Clients, workers and servers share one address per shard, and only servers suffer its faults.
     """
-    # psutil parses the machine's whole socket table per process, which stalls the event loop.
-    pattern = r":{:04X} \w+:{:04X}(?: +\S+){{6}} +([1-9]\d*) ".format(*ports)
-    tables = (Path("/proc/net", name).read_text() for name in ("tcp6", "tcp"))
-    row = next(filter(None, (re.search(pattern, table) for table in tables)), None)
-    if row is None:
+    if (inode := _SOCKETS.inode(*ports)) is None:
         return False
     others = (s for name, group in groups.items() if name != own for s in group.servers if s.is_up)
     for server in others:
         for descriptor in glob.glob(f"/proc/{server.pid}/fd/*"):
             with suppress(OSError):  # closed meanwhile
-                if os.readlink(descriptor) == f"socket:[{row[1]}]":
+                if os.readlink(descriptor) == f"socket:[{inode}]":
                     return True
     return False
 
