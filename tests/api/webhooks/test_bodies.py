@@ -81,6 +81,7 @@ def test_an_sdk_reads_what_frameworks_answer(content_type: str, body: bytes) -> 
         ("ISO-8859-1", "windows-1252", "cp1252", "", "5 €"),
         ("ISO-8859-1", "UTF-16", "utf-16-le", "\ufeff", "Grüße"),
         ("ISO-8859-1", "UTF-8", "latin-1", "", "Grüße"),
+        ("windows-1252", "ISO-8859-1", "cp1252", "", "5 €"),
     ],
 )
 def test_a_body_knows_its_charset_better_than_its_header(labelled, declared, codec, mark, text):
@@ -89,6 +90,13 @@ def test_a_body_knows_its_charset_better_than_its_header(labelled, declared, cod
     body = (mark + document.format(declared)).encode(codec)
     converted, _ = output(body, content_type=f"text/xml; charset={labelled}")
     assert converted.decode() == document.format("UTF-8")
+
+
+@pytest.mark.parametrize("text", ["Привет мир", "一二", "😀 hi"])
+def test_utf16_without_a_mark_is_little_endian_in_doubt(text: str) -> None:
+    """As .NET writes it."""
+    converted, _ = output(text.encode("utf-16-le"), content_type="text/plain; charset=utf-16")
+    assert converted.decode() == text
 
 
 def test_xml_that_declares_a_charset_that_is_not_converted_is_kept() -> None:

@@ -21,6 +21,7 @@ UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii
 GZIP_FIRST_BYTE: Final = 0x1F
 CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
 XML_CHARSET: Final = re.compile(rb"""(<\?xml\s[^>]{0,80}?encoding\s*=\s*["'])([\w.-]+)""")
+PRINTABLE: Final = re.compile(rb"[\t\n\r -~]*")
 CONVERTED: Final = re.compile(r"iso8859-\d+|cp125\d|utf-16(-[lb]e)?")
 """Python's names of charsets that frameworks use by default. Some of its codecs are no charset."""
 
@@ -103,13 +104,18 @@ def _codec_of(body: bytes, labelled: str) -> str:
         return "utf-8"
     if declared := XML_CHARSET.match(body):
         named = codecs.lookup(declared[2].decode()).name
-        if not named.startswith(("utf", "ascii")):  # a serializer's default, in turn
+        if not named.startswith("utf") and named not in ("ascii", "iso8859-1"):  # defaults too
             return named
-        return "utf-8" if labelled.startswith("utf-16") else labelled
+        return "iso8859-1" if labelled.startswith("utf-16") else labelled
     if labelled != "utf-16":
         return labelled
-    # Without a byte order mark, only a first character from Latin-1 shows the order.
-    return {0: "utf-16-be", 1: "utf-16-le"}.get(body.find(0, 0, 2), "utf-8")
+    if PRINTABLE.fullmatch(body):
+        return "utf-8"
+    return (
+        "utf-16-be"
+        if 4 * (body[::2].count(0) - body[1::2].count(0)) > len(body) or body[:2] == b"\0<"
+        else "utf-16-le"
+    )
 
 
 def looks_like_utf8(body: bytes) -> bool:
