@@ -22,6 +22,7 @@ use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, lookup_host};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{AsciiMetadataValue, KeyAndValueRef, MetadataMap};
@@ -437,6 +438,12 @@ impl Connection {
 
     /// The connection for a call that begins now. Calls that need a new one share the dial.
     pub(crate) async fn live(self: &Arc<Self>) -> Result<Live> {
+        if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+            // Between two `block_on`, nobody reads the socket, where the server's close may lie.
+            // One turn polls it, and the next lets the connection's task see that.
+            tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
+        }
         let dialling = {
             let mut state = self.state();
             let certificates = modified_times(&self.options);

@@ -41,6 +41,30 @@ async fn a_keyless_submit_is_repeated_only_if_goaway_left_it_unprocessed() {
     }
 }
 
+#[test]
+fn a_call_notices_a_close_that_arrived_while_its_runtime_stood_still() {
+    let background = tokio::runtime::Runtime::new().unwrap();
+    let server = background.block_on(ScriptedServer::start());
+    let front = background.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let (endpoint, backend) = (front.local_addr().unwrap().to_string(), server.address);
+    let front = Arc::new(front);
+    let own = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let client = Client::new(ClientOptions { endpoint, ..options(&server) }).unwrap();
+    for _ in 0..2 {
+        let front = Arc::clone(&front);
+        let relay = background.spawn(async move {
+            let mut near = front.accept().await.unwrap().0;
+            let mut far = TcpStream::connect(backend).await.unwrap();
+            tokio::io::copy_bidirectional(&mut near, &mut far).await
+        });
+        server.reply::<proto::SubmitBatchResponse>("submit_batch", Err(Status::not_found("here")));
+        let call = async { soon(client.submit_tasks_atomically([TaskSpec::of("k")])).await };
+        assert_eq!(own.block_on(call).unwrap_err().kind(), ErrorKind::NotFound);
+        relay.abort();
+        background.block_on(relay).unwrap_err();
+    }
+}
+
 #[tokio::test]
 async fn a_request_over_the_servers_limit_fails_only_the_large_task() {
     let server = ScriptedServer::start().await;
