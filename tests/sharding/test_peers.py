@@ -17,7 +17,7 @@ from cronoq_server._proto import task_pb2
 from cronoq_server.api.grpc.listener import StandbyHandler
 from cronoq_server.assembly import peer_settings
 from cronoq_server.engine.model import ErrorReason
-from cronoq_server.sharding import Shard
+from cronoq_server.sharding import Shard, peers
 from cronoq_server.sharding.answers import refusal_of
 from cronoq_server.sharding.peers import Peer, Peers, PeerSettings, open_channel
 from tests.api.certificates import Place
@@ -169,16 +169,16 @@ async def test_probes_go_on_while_a_certificates_file_is_gone(tmp_path: Path) ->
     """It is exchanged in two steps, and nobody has to wait for a restart afterwards."""
     place = Place(tmp_path / "certificates")
     shard = Shard("far", 2, frozenset({"b"}), endpoint=f"https://localhost:{free_ports(1)[0]}")
-    peers = Peers([shard], PeerSettings(timeout_s=1.0, ca=str(place.ca)))
+    others = Peers([shard], PeerSettings(timeout_s=1.0, ca=str(place.ca)))
     content = place.ca.read_bytes()
     place.ca.unlink()
     for _ in range(2):
-        await peers.probe()
-        assert peers.answering() == {"far": False}
+        await others.probe()
+        assert others.answering() == {"far": False}
     place.ca.write_bytes(content)
-    await peers.probe()
-    assert peers.answering() == {"far": False}
-    await peers.of(shard).close()
+    await others.probe()
+    assert others.answering() == {"far": False}
+    await others.of(shard).close()
 
 
 @pytest.mark.parametrize("name", ["own.pem", "own-key.pem"])
@@ -298,18 +298,48 @@ async def test_calls_that_met_a_standby_together_share_one_new_connection() -> N
         assert made == 2
 
 
-async def test_no_call_waits_in_grpc_for_a_new_connection() -> None:
+@pytest.mark.parametrize("what", ["call", "stream", "probe", "renewed"])
+async def test_no_call_waits_in_grpc_for_a_new_connection(what, monkeypatch) -> None:
     """After an early GOAWAY, gRPC may retry whatever waits there until its deadline."""
+    states, check, serialize = [], peers._check_health, peers._serialized
+
+    def note_check(channel, timeout_s):
+        if timeout_s != peers.CHECK_S:
+            states.append(channel.get_state())
+        return check(channel, timeout_s)
+
+    def note_request(request):
+        states.append(peer._channel.get_state())
+        return serialize(request)
+
+    monkeypatch.setattr(peers, "_check_health", note_check)
+    monkeypatch.setattr(peers, "_serialized", note_request)
     async with answering(SERVING, Shows()) as port, peer_at(f"127.0.0.1:{port}") as peer:
-        states, channel = [], peer._channel
+        if what == "renewed":
+            asyncio.get_running_loop().call_soon(peer._renew)
+        if what == "stream":
+            await hear_out(peer)
+        elif what == "probe":
+            await peer.probe()
+        else:
+            await peer.call(METHOD, NOTHING, task_pb2.Empty, (), None)
+    assert states == [grpc.ChannelConnectivity.READY]
 
-        class Request:
-            def SerializeToString(self):  # noqa: N802
-                states.append(channel.get_state())
-                return b""
 
-        await peer.call(METHOD, Request(), task_pb2.Empty, (), None)
-        assert states == [grpc.ChannelConnectivity.READY]
+@pytest.mark.parametrize("is_known", [True, False])
+async def test_one_answered_check_is_enough_although_its_connection_closes(is_known, monkeypatch):
+    """A proxy may allow one request for each connection."""
+    checks = []
+
+    async def check(_channel, _timeout_s):
+        checks.append(None)
+        if not is_known:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, (), ())
+
+    monkeypatch.setattr(peers, "_check_health", check)
+    monkeypatch.setattr(peers, "_is_connecting", lambda _: len(checks) < 3)
+    await peers._connect(None, 30)
+    assert len(checks) == 1
 
 
 async def test_a_probe_that_times_out_ends_the_calls_under_way():

@@ -67,7 +67,7 @@ SHUFFLED_ADDRESSES = '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList
 REDIAL_MARGIN_S = 0.03
 # The deadline of the health checks that wait for a new connection, seconds.
 CHECK_S = 0.1
-# After so many connections have closed at their first check, the call itself makes the next.
+# After so many connections have closed without answering a check, the call itself makes the next.
 CONNECTIONS_MAX = 5
 # Time for gRPC to close a connection on which it has retried a check in vain, seconds.
 CLOSING_S = 0.05
@@ -239,8 +239,10 @@ class Channel:
                 while connections < CONNECTIONS_MAX and self._is_connecting():
                     check = self._check = self._check or self._start_check()
                     await _ended(check)
-                    if check.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                    if check.code() is grpc.StatusCode.UNAVAILABLE:
                         connections += 1
+                    elif check.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                        connections = CONNECTIONS_MAX  # Even if a proxy closes after each answer.
                     elif self.is_connected():
                         await asyncio.sleep(CLOSING_S)  # If it outlasts this, it is only slow.
                     elif self.reachability and loop.time() - began >= NO_ANSWER_S:

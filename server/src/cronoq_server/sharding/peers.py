@@ -357,19 +357,24 @@ class Peer:
 
     async def _await_connection(self, began: float, timeout_s: float | None) -> float | None:
         """Waits while the channel connects; returns what is left of a timeout since `began`."""
-        loop, channel = asyncio.get_running_loop(), self._channel
-        if not self._is_closed and channel not in self._connecting and _is_connecting(channel):
-            task = self._connecting[channel] = asyncio.create_task(
-                _connect(channel, self.timeout_s)
-            )
-            task.add_done_callback(lambda _: self._connecting.pop(channel))
+        loop, first = asyncio.get_running_loop(), self._channel
 
         def left() -> float | None:
             return None if timeout_s is None else max(0.0, began + timeout_s - loop.time())
 
-        if channel in self._connecting:
-            await asyncio.wait([self._connecting[channel]], timeout=left())
+        await self._await_channel(first, left())
+        if self._channel is not first:  # only once, since each probe of a silent peer renews it
+            await self._await_channel(self._channel, left())
         return left()
+
+    async def _await_channel(self, channel: grpc.aio.Channel, timeout_s: float | None) -> None:
+        """Concurrent calls share the checks."""
+        if not self._is_closed and channel not in self._connecting and _is_connecting(channel):
+            task = asyncio.create_task(_connect(channel, self.timeout_s))
+            task.add_done_callback(lambda _: self._connecting.pop(channel))
+            self._connecting[channel] = task
+        if channel in self._connecting:
+            await asyncio.wait([self._connecting[channel]], timeout=timeout_s)
 
     def _usable_channel(self) -> grpc.aio.Channel:
         if self._is_closed:  # gRPC's own error would reach the client as an internal one
@@ -489,8 +494,11 @@ async def _connect(channel: grpc.aio.Channel, timeout_s: float) -> None:
                 try:
                     await _check_health(channel, CHECK_S)
                 except grpc.aio.AioRpcError as error:
-                    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED or _is_connecting(channel):
+                    is_cut = error.code() is grpc.StatusCode.UNAVAILABLE and _is_connecting(channel)
+                    if is_cut or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                         await asyncio.sleep(CLOSING_S)
+                        continue
+                return  # any answer will do, even if a proxy closes the connection after it
 
 
 def _check_health(channel: grpc.aio.Channel, timeout_s: float | None) -> Any:
