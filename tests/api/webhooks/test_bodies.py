@@ -92,10 +92,18 @@ def test_a_body_knows_its_charset_better_than_its_header(labelled, declared, cod
     assert converted.decode() == document.format("UTF-8")
 
 
-@pytest.mark.parametrize("text", ["Привет мир", "一二", "😀 hi"])
-def test_utf16_without_a_mark_is_little_endian_in_doubt(text: str) -> None:
+@pytest.mark.parametrize(
+    ("text", "codec"),
+    [
+        *((text, "utf-16-le") for text in ("Привет мир", "一二", "😀 hi")),
+        ('{"text":"Ваш заказ будет доставлен завтра"}', "utf-16-be"),
+        ("OK: 注文を受け付けました", "utf-16-be"),
+        ("\x1b[32mdone\x1b[0m\n", "ascii"),
+    ],
+)
+def test_utf16_without_a_mark_is_little_endian_in_doubt(text: str, codec: str) -> None:
     """As .NET writes it."""
-    converted, _ = output(text.encode("utf-16-le"), content_type="text/plain; charset=utf-16")
+    converted, _ = output(text.encode(codec), content_type="text/plain; charset=utf-16")
     assert converted.decode() == text
 
 

@@ -21,7 +21,7 @@ UNCHANGED: Final = re.compile(r"|identity|none|binary|[78]bit|utf-?8|(us-)?ascii
 GZIP_FIRST_BYTE: Final = 0x1F
 CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
 XML_CHARSET: Final = re.compile(rb"""(<\?xml\s[^>]{0,80}?encoding\s*=\s*["'])([\w.-]+)""")
-PRINTABLE: Final = re.compile(rb"[\t\n\r -~]*")
+PRINTABLE: Final = re.compile(rb"[\t\n\r\x1b -~]*")
 CONVERTED: Final = re.compile(r"iso8859-\d+|cp125\d|utf-16(-[lb]e)?")
 """Python's names of charsets that frameworks use by default. Some of its codecs are no charset."""
 
@@ -111,11 +111,9 @@ def _codec_of(body: bytes, labelled: str) -> str:
         return labelled
     if PRINTABLE.fullmatch(body):
         return "utf-8"
-    return (
-        "utf-16-be"
-        if 4 * (body[::2].count(0) - body[1::2].count(0)) > len(body) or body[:2] == b"\0<"
-        else "utf-16-le"
-    )
+    # Without a mark, the order shows in the zero bytes of ASCII; a few other letters have one too.
+    is_big = body[::2].count(0) > body[1::2].count(0) + 1
+    return "utf-16-be" if is_big else "utf-16-le"
 
 
 def looks_like_utf8(body: bytes) -> bool:
