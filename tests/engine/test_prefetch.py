@@ -27,6 +27,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.workers import prefetch
 from tests.engine.harness import World, spec
+from tests.engine.test_insight import load
 from tests.engine.trees import Trees
 
 RESOURCES = (
@@ -989,3 +990,16 @@ def test_a_long_attempt_at_its_tenants_limit_does_not_end_prefetching():
     world.finish()
     world.complete(world.worker, list(world.out[world.worker])[1])
     assert len(world.held()) > 2
+
+
+def test_a_prefetched_task_is_the_oldest_ready_one() -> None:
+    """Of its pool, and among the tasks that a worker fits."""
+    world, _, _ = with_one_waiting()
+    ready_at = world.snapshot().pools[0].oldest_ready_at
+    world.advance(5 * SECOND)
+    world.add(spec(labels=(("os", "none"),)))
+    (pool,) = world.snapshot().pools
+    assert ready_at is not None
+    assert (pool.ahead, pool.oldest_ready_at, pool.waiting_for) == (1, ready_at, (PREFETCHED,))
+    (served,) = load(world).served
+    assert (served.ready, served.waited) == (1, 5 * SECOND)

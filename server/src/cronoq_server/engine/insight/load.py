@@ -129,8 +129,12 @@ def _unserved(state: State, pool: str) -> list[UnservedView]:
 
 def _served(state: State, pool: str, mono: Instant) -> ServedView:
     queued, oldest = state.placement.served(pool)
-    ready = queued + state.capacity.pools[pool].ahead
-    if oldest is None:
-        return ServedView(pool, ready)
-    reasons = waiting_for(state, state.tasks.live[oldest.id])
-    return ServedView(pool, ready, max(0, mono - oldest.since), reasons)
+    ahead = state.capacity.pools[pool].ahead
+    waits = [(task.since, task.id) for task in state.workers.prefetched(pool)] if ahead else []
+    if oldest is not None:
+        waits.append((oldest.since, oldest.id))
+    if not waits:
+        return ServedView(pool, queued + ahead)
+    since, task_id = min(waits)
+    reasons = waiting_for(state, state.tasks.live[task_id])
+    return ServedView(pool, queued + ahead, max(0, mono - since), reasons)

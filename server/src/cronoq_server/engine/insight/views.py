@@ -413,13 +413,14 @@ def _pool_view(state: State, pool: Pool, sessions: list[Session], now: Now) -> P
     by_status, by_class = list(counts), list(pool.pending_by_class)
     by_status[Status.READY] += pool.ahead
     by_status[Status.RUNNING] -= pool.ahead
-    for prefetched in state.workers.prefetched(name) if pool.ahead else ():
-        by_class[prefetched.priority] += 1
     since = [
         (task.since, task.id)
         for priority in (1, 2, 3, 4)
         if (task := state.placement.longest_waiting(name, priority)) is not None
     ]
+    for prefetched in state.workers.prefetched(name) if pool.ahead else ():
+        by_class[prefetched.priority] += 1
+        since.append((prefetched.since, prefetched.id))
     capacity = pool.usable(sum(group[0] for group in groups.values()))
     busy = sum(group[1] for group in groups.values())
     quality, lease_now = pool.quality, now.mono - state.workers.stalled
