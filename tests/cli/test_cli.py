@@ -23,6 +23,7 @@ from cronoq.cli.inputs import payload_of
 from cronoq.cli.root import CommandSession
 from cronoq.cli.show import Output, plain
 from cronoq.cli.top import Top
+from cronoq.client import Client
 from cronoq_server._proto import kinds_pb2
 from tests.api.conftest import Edge, serving
 
@@ -505,6 +506,22 @@ async def test_the_screen_of_top_fills_with_what_the_server_has(terminal: Termin
         assert str(failures.get_row_at(0)[3]) == "[link=x]no[/link]"
         await pilot.press("q")
     await worker.close()
+
+
+async def test_top_quits_while_a_call_hangs(monkeypatch) -> None:
+    """As when the server is unreachable."""
+    asked = asyncio.Event()
+
+    async def hang(_client):
+        asked.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Client, "snapshot", hang)
+    screen = Top(CommandSession(Target(endpoint="127.0.0.1:1"), Output(as_json=False), 5.0))
+    async with asyncio.timeout(60), screen.run_test() as pilot:
+        await asked.wait()
+        await pilot.press("q")
+    assert screen.return_code == 0
 
 
 def test_a_profile_gives_way_to_the_environment_and_that_to_the_command_line(

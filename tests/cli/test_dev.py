@@ -101,6 +101,31 @@ def test_a_dead_worker_is_reported_once_and_returns_with_a_change(
             running.terminate()
 
 
+@pytest.mark.parametrize(
+    "arguments", ["dev --no-server", "worker --reload", "worker --processes 1"]
+)
+def test_a_project_s_modules_do_not_replace_the_standard_ones(tmp_path, arguments):
+    """The project is loaded, in the last case by the child as well."""
+    for name in "email", "queue":
+        (tmp_path / f"{name}.py").write_text("")
+    (tmp_path / "hello.py").write_text(MODULE + "\nprint('loaded', flush=True)")
+    command = [sys.executable, "-P", "-m", "cronoq.cli", "--endpoint", f"127.0.0.1:{free_port()}"]
+    with subprocess.Popen(
+        [*command, *arguments.split(), "hello:app"],
+        cwd=tmp_path,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as running:
+        try:
+            lines = (line for line in running.stdout if line.startswith(("loaded", "Traceback")))
+            for _ in range(1 + ("--processes" in arguments)):
+                assert next(lines) == "loaded\n"
+        finally:
+            running.terminate()
+            running.communicate()
+
+
 def test_virtual_environments_are_not_watched(tmp_path: Path) -> None:
     """Their thousands of files would be read twice a second."""
     for name in ("shop.py", "lib/mail.py", "venv/pyvenv.cfg", "venv/lib/package.py"):

@@ -13,11 +13,33 @@ from tests.api.webhooks.servers import pool, served
 from tests.cli.test_cli import Terminal
 
 
-def test_top_once_names_missing_shards(monkeypatch, capsys):
-    """A partial table must not pass for the whole."""
+def test_top_refuses_an_endpoint_without_showing_the_token(monkeypatch, capsys):
+    """The screen would print a traceback with local variables."""
+    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: True))
+    assert run(["--endpoint", "127.0.0.1:1x", "--token", "top-secret", "top"]) == 2
+    assert "top-secret" not in "".join(capsys.readouterr())
+
+
+def test_top_closes_its_screen_at_sigterm(monkeypatch):
+    """So that the terminal is restored."""
+    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: True))
+    monkeypatch.setattr(Top, "run", lambda _: signal.getsignal(signal.SIGTERM)(15, None))
+    assert run(["--endpoint", "127.0.0.1:1", "top"]) == 143
+
+
+def test_a_duration_is_a_number(capsys):
+    """`float` also reads NaN."""
+    assert run(["--endpoint", "127.0.0.1:1", "wait", "1", "--timeout", "nan"]) == 2
+    assert "duration" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("flags", [["--once"], []])
+def test_top_once_names_missing_shards(monkeypatch, capsys, flags):
+    """A partial table must not pass for the whole. Without a terminal, `--once` is implied."""
+    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: False))
     view = SimpleNamespace(pools=(), unavailable_shards=("gpu",))
     monkeypatch.setattr(CommandSession, "run", Mock(return_value=view))
-    assert run(["top", "--once"]) == 0
+    assert run(["top", *flags]) == 0
     assert "gpu" in capsys.readouterr().err
 
 

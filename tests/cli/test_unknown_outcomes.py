@@ -41,8 +41,9 @@ async def test_an_unanswered_change_may_have_been_made(
         return b""
 
     class AnyCall(grpc.GenericRpcHandler):
-        def service(self, _details):
-            return grpc.unary_unary_rpc_method_handler(answer)
+        def service(self, details):
+            is_ours = details.method.startswith("/cronoq.")
+            return grpc.unary_unary_rpc_method_handler(answer) if is_ours else None
 
     monkeypatch.setattr("sys.stdin", stdin_of('{"kind": "k"}'))
     server = grpc.aio.server(handlers=[AnyCall()])

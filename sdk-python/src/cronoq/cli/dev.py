@@ -32,12 +32,12 @@ _FLAGS = {
 
 RUN = """
 import importlib, json, logging, os, sys
+from cronoq.cli import connection, sources
 target, flags = json.loads(os.environ.pop("CRONOQ_DEV_ACCESS"))
 sys.path.insert(0, os.getcwd())
 logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
 name, _, attribute = sys.argv[1].partition(":")
 found = getattr(importlib.import_module(name), attribute or "worker")
-from cronoq.cli import connection, sources
 sources.fill_in_access(found, connection.Target(**target), flags, keep_endpoint=True)
 found.run_forever()
 """
@@ -177,7 +177,7 @@ def dev(
     try:
         while not children.signals:
             if working is None:
-                working = children.start_worker([sys.executable, "-c", RUN, worker], env)
+                working = children.start_worker([sys.executable, "-P", "-c", RUN, worker], env)
             time.sleep(LOOK_EVERY_S)
             if serving is not None and serving.poll() is not None:
                 raise typer.Exit(_exit_code(serving.returncode) or 1)

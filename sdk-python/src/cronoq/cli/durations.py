@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Any
 
@@ -22,7 +23,8 @@ def seconds(given: str | float) -> float:
     """A duration with units, or a number of seconds. Its range is checked where it is used."""
     text = str(given).strip()
     try:
-        return float(text)
+        if not math.isnan(number := float(text)):
+            return number
     except ValueError:
         if (found := with_units(text)) is not None:
             return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from time import monotonic
 from typing import ClassVar
@@ -114,7 +115,8 @@ class Top(App[int]):
         self._sessions: list[WorkerInfo] = []
         self._looks = 0
         self._paused = False
-        self._client: Client | None = None
+        # Not in the running screen, whose traceback of a refusal would show the token.
+        self._client = here.target.client(deadline=here.deadline)
 
     def compose(self) -> ComposeResult:
         """Lays the screen out."""
@@ -138,14 +140,19 @@ class Top(App[int]):
 
     async def on_mount(self) -> None:
         """Begins to look every second."""
-        self._client = self._here.target.client(deadline=self._here.deadline)
-        self.set_interval(EVERY_S, self._look)
-        self.call_later(self._look)
+        self.run_worker(self._keep_looking())  # A timer's callback would hold up the keys.
+
+    async def _keep_looking(self) -> None:
+        while True:
+            began = monotonic()
+            if not self._paused:
+                await self._look()
+            await asyncio.sleep(began + EVERY_S - monotonic())
 
     async def on_unmount(self) -> None:
         """Ends the connection."""
-        if self._client is not None:
-            await self._client.close()
+        self.workers.cancel_all()
+        await self._client.close()
 
     def action_pause(self) -> None:
         """Stops and goes on looking."""
@@ -153,8 +160,6 @@ class Top(App[int]):
 
     async def _look(self) -> None:
         client = self._client
-        if client is None or self._paused:
-            return
         try:
             view = await client.snapshot()
             if self._looks % WORKERS_EVERY == 0:
@@ -162,6 +167,8 @@ class Top(App[int]):
             failures = await self._failures.look(client, view)
         except CronoqError as error:
             self._say(f"{self._here.target.endpoint}: {error}")
+            return
+        if not self.is_running:
             return
         self._looks += 1
         self._rates.take(view, monotonic())
@@ -197,4 +204,5 @@ class Top(App[int]):
         table.add_rows([tuple(Text(escaped(cell)) for cell in row) for row in rows])
 
     def _say(self, text: str) -> None:
-        self.query_one("#line", Static).update(escaped(text))
+        for line in self.query("#line").results(Static):  # none once the screen has closed
+            line.update(escaped(text))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+import sys
 from typing import Annotated
 
 import typer
@@ -16,9 +18,9 @@ def top(
     context: typer.Context,
     once: Annotated[bool, typer.Option(help="Print one snapshot and end.")] = False,
 ) -> None:
-    """Watch pools, rates, workers and failures live; q quits."""
+    """Watch pools, rates, workers and failures live; q quits. Without a terminal, print once."""
     here = session(context)
-    if once or here.output.as_json:
+    if once or here.output.as_json or not (sys.stdin and sys.stdin.isatty()):
         view = here.run(lambda client: client.snapshot())
         if here.output.as_json:
             here.output.value(view)
@@ -28,5 +30,11 @@ def top(
         return
     with requiring_extra():
         from .top import Top
-    here.target.usable_endpoint()  # inside the screen, a refusal would be a traceback
-    Top(here).run()
+    screen = Top(here)
+    # The default action would leave the terminal in the screen's modes.
+    before = signal.signal(signal.SIGTERM, lambda number, _: screen.exit(return_code=128 + number))
+    try:
+        screen.run()
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    raise typer.Exit(screen.return_code or 0)

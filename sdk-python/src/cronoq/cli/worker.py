@@ -144,7 +144,8 @@ def _load(context: typer.Context, name: str, options: RunOptions, log_level: str
 def _restart_on_changes(context: typer.Context, drain_s: float) -> None:
     """Runs this command in a subprocess, and again after each change of code."""
     children = Children()
-    command = [sys.executable, "-m", "cronoq.cli", *sys.argv[1:]]
+    # Without -P, a project's `email.py` would replace the module that this program needs.
+    command = [sys.executable, "-P", "-m", "cronoq.cli", *sys.argv[1:]]
     seen = stamps(Path.cwd())
     while True:
         process = children.start_worker(command, {_RELOADED: "1"})
