@@ -106,7 +106,8 @@ def test_a_dead_worker_is_reported_once_and_returns_with_a_change(
 )
 def test_a_project_s_modules_do_not_replace_the_standard_ones(tmp_path, arguments):
     """The project is loaded, in the last case by the child as well."""
-    for name in "email", "queue":
+    # `dev` imports the project first, as `python hello.py` does.
+    for name in ["email"] if "dev" in arguments else ["email", "queue", "select"]:
         (tmp_path / f"{name}.py").write_text("")
     (tmp_path / "hello.py").write_text(MODULE + "\nprint('loaded', flush=True)")
     command = [sys.executable, "-P", "-m", "cronoq.cli", "--endpoint", f"127.0.0.1:{free_port()}"]

@@ -1,5 +1,6 @@
 """What the command says when part of an installation is down or outdated."""
 
+import signal
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -7,22 +8,25 @@ import pytest
 
 from cronoq.cli.app import run
 from cronoq.cli.root import CommandSession
+from cronoq.cli.top import Top
 from cronoq.errors import NotLeaderError, UnsupportedError
 from tests.api.webhooks.receiver import reserved_port
 from tests.api.webhooks.servers import pool, served
 from tests.cli.test_cli import Terminal
 
+TERMINAL = Mock(stdin=Mock(isatty=lambda: True), stdout=Mock(isatty=lambda: True))
+
 
 def test_top_refuses_an_endpoint_without_showing_the_token(monkeypatch, capsys):
     """The screen would print a traceback with local variables."""
-    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: True))
+    monkeypatch.setattr("cronoq.cli.top_command.sys", TERMINAL)
     assert run(["--endpoint", "127.0.0.1:1x", "--token", "top-secret", "top"]) == 2
     assert "top-secret" not in "".join(capsys.readouterr())
 
 
 def test_top_closes_its_screen_at_sigterm(monkeypatch):
     """So that the terminal is restored."""
-    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: True))
+    monkeypatch.setattr("cronoq.cli.top_command.sys", TERMINAL)
     monkeypatch.setattr(Top, "run", lambda _: signal.getsignal(signal.SIGTERM)(15, None))
     assert run(["--endpoint", "127.0.0.1:1", "top"]) == 143
 

@@ -95,7 +95,8 @@ def test_a_body_knows_its_charset_better_than_its_header(labelled, declared, cod
 @pytest.mark.parametrize(
     ("text", "codec"),
     [
-        *((text, "utf-16-le") for text in ("Привет мир", "一二", "😀 hi")),
+        *((text, "utf-16-le") for text in ("Привет мир", "一二", "😀 hi", "最新の一覧")),
+        ("1", "utf-16-be"),
         ('{"text":"Ваш заказ будет доставлен завтра"}', "utf-16-be"),
         ("OK: 注文を受け付けました", "utf-16-be"),
         ("\x1b[32mdone\x1b[0m\n", "ascii"),

@@ -32,12 +32,14 @@ _FLAGS = {
 
 RUN = """
 import importlib, json, logging, os, sys
-from cronoq.cli import connection, sources
 target, flags = json.loads(os.environ.pop("CRONOQ_DEV_ACCESS"))
 sys.path.insert(0, os.getcwd())
 logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
 name, _, attribute = sys.argv[1].partition(":")
 found = getattr(importlib.import_module(name), attribute or "worker")
+path, sys.path[:] = sys.path[:], [one for one in sys.path if one != os.getcwd()] + sys.path
+from cronoq.cli import connection, sources
+sys.path[:] = path
 sources.fill_in_access(found, connection.Target(**target), flags, keep_endpoint=True)
 found.run_forever()
 """

@@ -20,7 +20,8 @@ def top(
 ) -> None:
     """Watch pools, rates, workers and failures live; q quits. Without a terminal, print once."""
     here = session(context)
-    if once or here.output.as_json or not (sys.stdin and sys.stdin.isatty()):
+    has_terminal = all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout))
+    if once or here.output.as_json or not has_terminal:
         view = here.run(lambda client: client.snapshot())
         if here.output.as_json:
             here.output.value(view)

@@ -26,7 +26,8 @@ _CHILD_PROGRAM = (
     "import sys; sys.path[:] = filter(None, sys.path); "  # `-c` puts the current folder first.
     "import json, os; path = json.loads(os.environ.pop('CRONOQ_CHILD_PATH')); "
     # The parent may have added the project's folder, with a `queue.py`, after it imported the SDK.
-    "sys.path[:] = [os.path.dirname(json.__path__[0]), *path]; "
+    "built = [one for one in sys.path if one.endswith('lib-dynload')]; "
+    "sys.path[:] = [os.path.dirname(json.__path__[0]), *built, *path]; "
     "from cronoq.worker.processes._child import main; sys.path[:] = path; main()"
 )
 # Found as a module, since the SDK may be in an archive or have no sources.

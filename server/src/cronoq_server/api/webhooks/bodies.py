@@ -22,6 +22,8 @@ GZIP_FIRST_BYTE: Final = 0x1F
 CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
 XML_CHARSET: Final = re.compile(rb"""(<\?xml\s[^>]{0,80}?encoding\s*=\s*["'])([\w.-]+)""")
 PRINTABLE: Final = re.compile(rb"[\t\n\r\x1b -~]*")
+ASCII_RUN: Final = re.compile(r"[\t\n\r -~]{3,}|\A[ -~]+\Z")
+SAMPLE_BYTES: Final = 4096
 CONVERTED: Final = re.compile(r"iso8859-\d+|cp125\d|utf-16(-[lb]e)?")
 """Python's names of charsets that frameworks use by default. Some of its codecs are no charset."""
 
@@ -111,9 +113,12 @@ def _codec_of(body: bytes, labelled: str) -> str:
         return labelled
     if PRINTABLE.fullmatch(body):
         return "utf-8"
-    # Without a mark, the order shows in the zero bytes of ASCII; a few other letters have one too.
-    is_big = body[::2].count(0) > body[1::2].count(0) + 1
-    return "utf-16-be" if is_big else "utf-16-le"
+    return max(("utf-16-le", "utf-16-be"), key=lambda order: _ascii_in(body[:SAMPLE_BYTES], order))
+
+
+def _ascii_in(body: bytes, codec: str) -> int:
+    """Counts runs only: in the wrong byte order, some Chinese characters read as ASCII too."""
+    return sum(map(len, ASCII_RUN.findall(body.decode(codec, "replace"))))
 
 
 def looks_like_utf8(body: bytes) -> bool:
