@@ -435,3 +435,23 @@ async def test_renewal_with_a_key_form_that_grpc_refuses_waits(place, caplog, ke
     await certificates.refresh()
     assert certificates.expires_at == expiry
     assert "keeping the current certificate" in caplog.text
+
+
+async def test_the_dates_of_the_whole_chain_count(place) -> None:
+    """For the expiry, for a renewal that comes early, and for the order of CAs."""
+
+    def pem(starts_in_h):
+        key = ec.generate_private_key(ec.SECP256R1())
+        made = certify(place.authority, key, timedelta(hours=starts_in_h))
+        return made, made.public_bytes(serialization.Encoding.PEM)
+
+    file = place.folder / "server.pem"
+    place.issue("server", ["localhost"], for_server=True, valid_for=timedelta(days=3000))
+    leaf, (issuer, current), (_, early) = file.read_bytes(), pem(-1), pem(1)
+    file.write_bytes(leaf + current)
+    certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
+    file.write_bytes(leaf + early)
+    await certificates.refresh()
+    assert certificates.expires_at == issuer.not_valid_after_utc.timestamp()
+    place.ca.write_bytes(early + current)
+    assert config.read_cas(str(place.ca)) == current + early

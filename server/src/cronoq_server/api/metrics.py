@@ -96,7 +96,10 @@ FAMILIES: Final = (
     _gauge("info", "Always 1; carries the version of the server.", "version"),
     _gauge("leader", "1 while this process leads and may be sent calls, else 0."),
     _gauge("can_lead", "1 while this process leads or could take over, else 0."),
-    _gauge("certificate_expiry_timestamp_seconds", "When the certificate expires; +Inf if none."),
+    _gauge(
+        "certificate_expiry_timestamp_seconds",
+        "When the certificate or one of its chain expires; +Inf if none.",
+    ),
     _gauge("replicas_ready", "Other servers of this store that lead or could take over."),
     _gauge(
         "store_losses",

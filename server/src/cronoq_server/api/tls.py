@@ -91,7 +91,7 @@ class Certificates:
         """
         material = found = _read(config)
         context = server_context(*found)
-        until, cause = _deferral(_leaf(self._material), _leaf(found))
+        until, cause = _deferral(_chain(self._material), _chain(found))
         if cause:
             material = self._material._replace(client_ca=found.client_ca)
             context = server_context(*material)
@@ -104,8 +104,8 @@ class Certificates:
 
     @property
     def expires_at(self) -> float:
-        """When the certificate in use expires, in seconds since the Unix epoch."""
-        return _leaf(self._material).not_valid_after_utc.timestamp()
+        """When the first certificate of the chain in use expires, in Unix seconds."""
+        return min(one.not_valid_after_utc for one in _chain(self._material)).timestamp()
 
     async def watch(self) -> NoReturn:
         """Loads renewed files until it is cancelled."""
@@ -168,7 +168,7 @@ def _log_refusal(cause: str) -> None:
 
 
 def _warn_of_key(config: TlsConfig, material: Material) -> None:
-    if _key_type(_leaf(material)) not in _PORTABLE_KEYS:
+    if _key_type(_chain(material)[0]) not in _PORTABLE_KEYS:
         text = (
             "%s has a key that Python clients refuse, and that some versions of grpcio serve to "
             f"no gRPC client: {_KEY_ADVICE}"
@@ -176,19 +176,19 @@ def _warn_of_key(config: TlsConfig, material: Material) -> None:
         log.warning(text, config.cert, extra={"action": "certificate_not_portable"})
 
 
-def _leaf(material: Material) -> Certificate:
+def _chain(material: Material) -> list[Certificate]:
     from cryptography import x509
 
-    return x509.load_pem_x509_certificate(material.certificate)
+    return x509.load_pem_x509_certificates(material.certificate)
 
 
-def _deferral(current: Certificate, new: Certificate) -> tuple[float, str]:
-    """When to reconsider a new certificate and why; no cause = use it now."""
-    now, expiry = time(), current.not_valid_after_utc.timestamp()
-    if current.not_valid_before_utc.timestamp() <= now < expiry:
-        if _key_type(current) in _LOADABLE_KEYS and _key_type(new) not in _LOADABLE_KEYS:
+def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float, str]:
+    """When to reconsider a new chain and why; no cause = use it now."""
+    now, expiry = time(), min(one.not_valid_after_utc for one in current).timestamp()
+    if max(one.not_valid_before_utc for one in current).timestamp() <= now < expiry:
+        if _key_type(current[0]) in _LOADABLE_KEYS and _key_type(new[0]) not in _LOADABLE_KEYS:
             return expiry, f"has a key that gRPC cannot load: {_KEY_ADVICE}"
-        start = new.not_valid_before_utc
+        start = max(one.not_valid_before_utc for one in new)
         if now < start.timestamp():
             return min(start.timestamp(), expiry), f"is not valid before {start}"
     return math.inf, ""

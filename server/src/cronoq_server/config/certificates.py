@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import warnings
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -74,7 +75,8 @@ def _certificates(file: str, *, are_cas: bool) -> list[Certificate]:
     from cryptography import x509
 
     try:
-        found = x509.load_pem_x509_certificates(_read(file))
+        with warnings.catch_warnings(action="ignore"):  # Some public CAs have the serial 0.
+            found = x509.load_pem_x509_certificates(_read(file))
     except x509.InvalidVersion as error:
         raise ValueError(f"{file} holds a certificate that is not X.509 version 1 or 3") from error
     except ValueError as error:

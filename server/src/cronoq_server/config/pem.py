@@ -46,24 +46,29 @@ def read_pem(file: str) -> bytes:
 
 
 def read_cas(file: str) -> bytes:
-    """Like `read_pem`, without expired CAs unless all are: gRPC may prefer one to its renewal."""
-    return _without_expired(read_pem(file))
+    """Like `read_pem`, with the CAs that are valid now first."""
+    return _current_first(read_pem(file))
 
 
-def _without_expired(content: bytes) -> bytes:
+def _current_first(content: bytes) -> bytes:
+    """Leaves out expired CAs unless all are. gRPC takes the first of a name, whatever its dates."""
     now = datetime.now(UTC)
     blocks = (found[0] + b"\n" for found in _BLOCK.finditer(content))
-    return b"".join(one for one in blocks if (_expiry_of(one) or now) >= now) or content
+    spans = {one: _validity_of(one) or (now, now) for one in blocks}
+    kept = [one for one, (_, end) in spans.items() if end >= now]
+    kept.sort(key=lambda one: spans[one][0] > now)
+    return b"".join(kept) or content
 
 
 @functools.lru_cache(maxsize=1024)
-def _expiry_of(block: bytes) -> datetime | None:
+def _validity_of(block: bytes) -> tuple[datetime, datetime] | None:
     """None for any other block, such as OpenSSL's `TRUSTED CERTIFICATE`."""
     from cryptography import x509
 
     try:
         with warnings.catch_warnings(action="ignore"):  # Some public CAs have the serial 0.
-            return x509.load_pem_x509_certificate(block).not_valid_after_utc
+            found = x509.load_pem_x509_certificate(block)
+        return found.not_valid_before_utc, found.not_valid_after_utc
     except (ValueError, x509.InvalidVersion):
         return None
 
@@ -80,7 +85,7 @@ def system_cas() -> bytes | None:
     for file in files:
         with suppress(OSError):
             found.append(read_pem(str(file)))
-    return _without_expired(b"".join(found)) or None
+    return _current_first(b"".join(found)) or None
 
 
 def server_context(certificate: bytes, key: bytes, client_ca: bytes | None) -> ssl.SSLContext:
