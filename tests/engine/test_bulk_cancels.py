@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cronoq_server.engine import events
+from cronoq_server.engine.insight.views import SLOTS_WITHHELD
 from cronoq_server.engine.model import (
     SECOND,
     BulkAction,
@@ -519,3 +520,14 @@ def test_a_cancel_of_running_tasks_spares_the_next_in_a_sequence():
     other_pages(world, cursor, wanted)
 
     assert world.running() == [behind]
+
+
+def test_a_task_behind_withheld_slots_names_the_cancel():
+    """The worker is idle, so more slots would not help."""
+    world = Trees()
+    world.step(events.SlotsSet(world.worker, 0))
+    *_, other = world.add(spec(tags=THEIRS), spec(tags=THEIRS), spec(tags=THEIRS), spec())
+    page(world)
+    world.crash()
+    world.work(slots=1)
+    assert SLOTS_WITHHELD in world.view(other).waiting_for

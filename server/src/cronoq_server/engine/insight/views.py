@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
+from itertools import chain
 
 import msgspec
 
@@ -48,6 +49,7 @@ from cronoq_server.engine.model import (
 )
 from cronoq_server.engine.mutations import OpenWait, StoredTask
 from cronoq_server.engine.placement import Resource
+from cronoq_server.engine.placement.placement import NO_FREE_SLOT
 from cronoq_server.engine.placement.worker_index import CHANGES_LABEL, EXTENDED_LABEL, JOURNAL_LABEL
 from cronoq_server.engine.sequences.undoing import awaited_turn
 from cronoq_server.engine.sequences.views import (
@@ -68,6 +70,7 @@ HEARTBEAT_GRACE = 2 * SECOND
 WAITS_LISTED_MAX = 10
 """More waits of one kind than this are summarized."""
 
+SLOTS_WITHHELD = "(idle slots are withheld until a bulk cancel ends)"
 PREFETCHED = "a slot of the worker that has prefetched it"
 
 _PLAIN_WORDS = {
@@ -142,6 +145,8 @@ def _reasons(state: State, task: Task, silent: dict[str, SilentWorkers] | None) 
             )
         lacks = in_plain_words(state.placement.waiting_for(task))
         pool, silent = task.spec.pool, {} if silent is None else silent
+        if NO_FREE_SLOT in lacks and _has_withheld_slots(state, pool):
+            lacks += (SLOTS_WITHHELD,)
         if lost := state.workers.lost_requests(pool):
             lacks += (f"(requests of an earlier leader hold {lost} of the webhook's slots)",)
         if pool not in silent:
@@ -168,6 +173,12 @@ def _reasons(state: State, task: Task, silent: dict[str, SilentWorkers] | None) 
     if branch is not None and any(held.retry for held in branch.handlers):
         return ("the handler of its last attempt to stop",)
     return ()
+
+
+def _has_withheld_slots(state: State, pool: str) -> bool:
+    fences = state.fences.by_id.values()
+    kept = (one for fence in fences for one in chain(fence.withheld, fence.passed_over))
+    return any(session.pool == pool and session.connected for session, _ in kept)
 
 
 def _silent_workers(state: State, pool: str) -> SilentWorkers:

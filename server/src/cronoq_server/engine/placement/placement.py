@@ -29,6 +29,7 @@ from cronoq_server.engine.placement.waiting import OUT, STARTED, URGENT, Waiting
 from cronoq_server.engine.placement.window_timers import WindowTimers
 from cronoq_server.engine.placement.worker_index import HELD_BIT, SessionSlots
 
+NO_FREE_SLOT = "no free slot"
 SLOTS_HELD = "the free slots are held for fixed starts"
 REFILL_DEMANDS_MAX = 2_000
 
@@ -599,4 +600,4 @@ def _lacking_worker(pool: PoolQueues, demand: Demand) -> list[str]:
         return ["the workers with a free slot have just refused it"]
     if pool.holds.keep_any_of(fits):
         return [SLOTS_HELD]
-    return ["no free slot"]
+    return [NO_FREE_SLOT]
