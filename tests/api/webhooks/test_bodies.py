@@ -96,7 +96,7 @@ def test_a_body_knows_its_charset_better_than_its_header(labelled, declared, cod
     ("text", "codec"),
     [
         *((text, "utf-16-le") for text in ("Привет мир", "一二", "😀 hi", "最新の一覧")),
-        ("1", "utf-16-be"),
+        *((text, "utf-16-be") for text in ("1", "1\n", "Ваш заказ принят", "é à ü")),
         ('{"text":"Ваш заказ будет доставлен завтра"}', "utf-16-be"),
         ("OK: 注文を受け付けました", "utf-16-be"),
         ("\x1b[32mdone\x1b[0m\n", "ascii"),

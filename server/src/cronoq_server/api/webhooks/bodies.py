@@ -22,7 +22,7 @@ GZIP_FIRST_BYTE: Final = 0x1F
 CHARSET: Final = re.compile(r';\s*charset="?([\w-]{1,40})', re.IGNORECASE)
 XML_CHARSET: Final = re.compile(rb"""(<\?xml\s[^>]{0,80}?encoding\s*=\s*["'])([\w.-]+)""")
 PRINTABLE: Final = re.compile(rb"[\t\n\r\x1b -~]*")
-ASCII_RUN: Final = re.compile(r"[\t\n\r -~]{3,}|\A[ -~]+\Z")
+ASCII_RUN: Final = re.compile(r"[\t\n\r -~]{3,}|\A[ -~]+\Z|[\n ]")
 SAMPLE_BYTES: Final = 4096
 CONVERTED: Final = re.compile(r"iso8859-\d+|cp125\d|utf-16(-[lb]e)?")
 """Python's names of charsets that frameworks use by default. Some of its codecs are no charset."""
@@ -117,7 +117,7 @@ def _codec_of(body: bytes, labelled: str) -> str:
 
 
 def _ascii_in(body: bytes, codec: str) -> int:
-    """Counts runs only: in the wrong byte order, some Chinese characters read as ASCII too."""
+    """Counts only runs and spaces: in the wrong order, some Chinese characters read as ASCII."""
     return sum(map(len, ASCII_RUN.findall(body.decode(codec, "replace"))))
 
 
