@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
+from cronoq.transport._trust import best_first
 from cronoq_server import cli, config, dev_certs
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
 from cronoq_server.api.tls import Certificates
@@ -455,3 +456,20 @@ async def test_the_dates_of_the_whole_chain_count(place) -> None:
     assert certificates.expires_at == issuer.not_valid_after_utc.timestamp()
     place.ca.write_bytes(early + current)
     assert config.read_cas(str(place.ca)) == current + early
+    expired = pem(-1000)[1]
+    assert best_first(expired + early + current).split() == (current + early + expired).split()
+
+
+async def test_a_spare_certificate_does_not_end_the_deferral(place) -> None:
+    """The chain in use works without it."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    early = certify(place.authority, key, timedelta(hours=1))
+    with (place.folder / "server.pem").open("ab") as file:
+        file.write(early.public_bytes(serialization.Encoding.PEM))
+    certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
+    expiry = certificates.expires_at
+    for file in place.folder.glob("server*"):
+        file.unlink()
+    dev_certs.write(place.folder, "server", early, key)
+    await certificates.refresh()
+    assert certificates.expires_at == expiry

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cronoq.options import TlsOptions
 
-from ._trust import system_roots
+from ._trust import best_first, system_roots
 
 
 class CertificateFiles:
@@ -38,7 +38,7 @@ class CertificateFiles:
         )
         if bool(key) != bool(cert):  # gRPC would abort the process.
             raise OSError(f"{tls.cert if key else tls.key} is empty")
-        return system_roots() if ca is None else ca, key, cert
+        return system_roots() if ca is None else best_first(ca), key, cert
 
     def are_usable(self) -> bool:
         """False while a file is missing or incomplete, or the key is not the certificate's."""
