@@ -127,6 +127,14 @@ def without_autocommit(alias):
         transaction.set_autocommit(True, alias)
 
 
+def is_sleeping(alias):
+    """Whether PostgreSQL runs a `pg_sleep` whose column has this name."""
+    with connection.cursor() as cursor:
+        query = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE %s"
+        cursor.execute(query, [f"% AS {alias}"])
+        return bool(cursor.fetchall())
+
+
 class Case(unittest.TestCase):
     """All cases share a server, on which one that failed or was killed may have left tasks."""
 
@@ -674,20 +682,27 @@ class Processes(Case):
 
     def test_a_cancel_ends_the_running_statement(self):
         """PostgreSQL would go on with it, and keep its locks."""
-
-        def is_running():
-            with connection.cursor() as cursor:
-                cursor.execute(
-                    "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE %s",
-                    ["% AS slow"],
-                )
-                return bool(cursor.fetchall())
-
         with worker("--pool=idle", "--processes=1", "--no-reload"):
             result = tasks.slow_query.enqueue()
-            eventually(is_running)
+            eventually(lambda: is_sleeping("slow"))
             client.cancel(result.id)
-            eventually(lambda: not is_running())
+            eventually(lambda: not is_sleeping("slow"))
+
+    def test_the_cleanup_after_an_interrupted_statement_may_query_and_raise(self):
+        """The task runs again, as after any drain."""
+        options = (
+            "--pool=idle",
+            "--processes=1",
+            "--drain-timeout=0",
+            "--no-reload",
+            "--kill-grace=600",
+        )
+        with worker(*options):
+            result = tasks.slow_query_with_cleanup.enqueue()
+            eventually(lambda: is_sleeping("tidy"))
+        assert Path(f"{result.id}.cleaned").exists()
+        with worker(*options):
+            assert (finished(result).status, result.attempts) == ("SUCCESSFUL", 2)
 
     @unittest.skipIf(django.VERSION < (5, 1), "needs connection pools")
     def test_a_dead_connection_of_the_async_orm_does_not_return_to_its_pool(self):

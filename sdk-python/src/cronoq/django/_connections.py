@@ -24,6 +24,7 @@ T = TypeVar("T")
 logger = SafeLogger("cronoq.worker")
 
 _TAKE_S = 0.1
+_COPYING = (3, 4, 8)  # libpq repeats these statuses until the data is transferred.
 _IS_CHECK_QUEUED = threading.Event()
 
 
@@ -63,6 +64,9 @@ def _cancelling(execute: Callable[..., T], sql: Any, params: Any, many: bool, co
         raw = context["connection"].connection
         with contextlib.suppress(AttributeError, context["connection"].Database.Error):
             getattr(raw, "cancel_safe", raw.cancel)()  # `--kill-grace` bounds the wait.
+            # Until its results are read, the task's cleanup cannot use the connection.
+            while (result := raw.pgconn.get_result()) is not None and result.status not in _COPYING:
+                pass
         raise
 
 

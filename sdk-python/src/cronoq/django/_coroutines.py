@@ -40,9 +40,14 @@ def on_abort(attempt: Attempt, _reason: str) -> None:
 
 
 def call_task(attempt: Attempt, task: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Calls a task; raises `Interrupted` if a stop has ended its coroutine."""
+    """Calls a task; raises `Interrupted` if a stop has ended it."""
     if not inspect.iscoroutinefunction(task.func):
-        return task.call(*args, **kwargs)
+        try:
+            return task.call(*args, **kwargs)
+        except Exception as error:
+            if attempt.is_cancelled and not _is_meant(error):  # as from a `finally` block
+                raise Interrupted(attempt.cancel_reason) from error
+            raise
     stop: Future[None] = Future()
     executor = ClosingExecutor()
 
@@ -61,11 +66,14 @@ def call_task(attempt: Attempt, task: Any, /, *args: Any, **kwargs: Any) -> Any:
         with watching(attempt, stop), executor:
             return dataclasses.replace(task, func=cancellable).call(*args, **kwargs)
     except BaseException as error:
-        is_meant = isinstance(meaning_of(error), Permanent | Cancel | Reject | Snooze)
         # WP-42: libraries turn the cancellation into exceptions of their own.
-        if stop.cancelled() and not is_meant:
+        if stop.cancelled() and not _is_meant(error):
             raise Interrupted(attempt.cancel_reason) from error
         raise
+
+
+def _is_meant(error: BaseException) -> bool:
+    return isinstance(meaning_of(error), Permanent | Cancel | Reject | Snooze)
 
 
 @contextlib.contextmanager

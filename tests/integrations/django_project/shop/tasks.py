@@ -150,6 +150,20 @@ def slow_query():
         cursor.execute("SELECT pg_sleep(600) AS slow")
 
 
+@task(takes_context=True, queue_name="idle")
+def slow_query_with_cleanup(context):
+    """Its first attempt runs a long statement, then queries and raises in its cleanup."""
+    if context.attempt > 1:
+        return
+    with connections["default"].cursor() as cursor:
+        try:
+            cursor.execute("SELECT pg_sleep(600) AS tidy")
+        finally:
+            cursor.execute("SELECT 1")
+            Path(f"{context.task_result.id}.cleaned").touch()
+            Path("never written").unlink()
+
+
 @task(queue_name="idle")
 @task_options(timeout=0.3, retries=1)
 def overrun():
