@@ -21,6 +21,7 @@ from typing import Any
 from asgiref.sync import SyncToAsync  # type: ignore[import-not-found,unused-ignore]
 
 from cronoq import Attempt, Cancel, Permanent, Reject, Snooze
+from cronoq._safe_logger import SafeLogger
 from cronoq.steps._meaning import meaning_of
 from cronoq.transport._connection import post
 from cronoq.worker import Interrupted
@@ -28,6 +29,8 @@ from cronoq.worker.processes._host import ChildHost
 from cronoq.worker.processes._messages import INTERRUPT_SIGNAL
 
 from ._connections import ClosingExecutor
+
+logger = SafeLogger("cronoq.worker")
 
 _ON_THREADS: dict[object, Future[None]] = {}
 """For each running attempt of an async task, a future whose cancellation reaches the coroutine."""
@@ -46,6 +49,7 @@ def call_task(attempt: Attempt, task: Any, /, *args: Any, **kwargs: Any) -> Any:
             return task.call(*args, **kwargs)
         except Exception as error:
             if attempt.is_cancelled and not _is_meant(error):  # as from a `finally` block
+                logger.warning("task %d raised while it stopped", attempt.task_id, exc_info=error)
                 raise Interrupted(attempt.cancel_reason) from error
             raise
     stop: Future[None] = Future()
