@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -17,7 +18,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
-from cronoq.transport._trust import best_first
+from cronoq import TlsOptions
+from cronoq.transport._certificates import CertificateFiles
 from cronoq_server import cli, config, dev_certs
 from cronoq_server._proto import task_pb2, tasks_pb2, tasks_pb2_grpc
 from cronoq_server.api.tls import Certificates
@@ -456,8 +458,44 @@ async def test_the_dates_of_the_whole_chain_count(place) -> None:
     assert certificates.expires_at == issuer.not_valid_after_utc.timestamp()
     place.ca.write_bytes(early + current)
     assert config.read_cas(str(place.ca)) == current + early
-    expired = pem(-1000)[1]
-    assert best_first(expired + early + current).split() == (current + early + expired).split()
+
+
+def test_a_python_client_trusts_the_valid_versions_of_a_ca(place, monkeypatch) -> None:
+    """They keep their order, and the file is read again when a renewal begins."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    expired, early, older, newer = (
+        certify(place.authority, key, timedelta(hours=h)).public_bytes(serialization.Encoding.PEM)
+        for h in (-1000, 1, -2, -1)
+    )
+    other = place.ca.read_bytes()
+    place.ca.write_bytes(expired + early + older + other + newer)
+    files = CertificateFiles(TlsOptions(ca=place.ca))
+    assert files.read()[0].split() == (older + other + newer).split()
+    version, later = files.version(), time.time() + 7200
+    assert files.version() == version
+    monkeypatch.setattr(time, "time", lambda: later)
+    assert files.version() != version
+    assert files.read()[0].split() == (early + older + other + newer).split()
+    place.ca.write_bytes(expired + other)
+    assert files.read()[0] == expired + other
+
+
+async def test_an_expired_issuer_ends_the_deferral(place, monkeypatch) -> None:
+    """The chain in use no longer works, so an early renewal is no worse."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    place.issue("server", ["localhost"], for_server=True, valid_for=timedelta(days=3000))
+    issuer = certify(place.authority, key, timedelta(hours=-1))
+    with (place.folder / "server.pem").open("ab") as file:
+        file.write(issuer.public_bytes(serialization.Encoding.PEM))
+    certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
+    early = certify(place.authority, key, timedelta(days=20))
+    for file in place.folder.glob("server*"):
+        file.unlink()
+    dev_certs.write(place.folder, "server", early, key)
+    later = time.time() + timedelta(days=10).total_seconds()
+    monkeypatch.setattr("cronoq_server.api.tls.time", lambda: later)
+    await certificates.refresh()
+    assert certificates.expires_at == early.not_valid_after_utc.timestamp()
 
 
 async def test_a_spare_certificate_does_not_end_the_deferral(place) -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import ssl
+import time
 from pathlib import Path
 
 from cronoq.options import TlsOptions
 
-from ._trust import best_first, system_roots
+from ._trust import current_roots, system_roots
 
 
 class CertificateFiles:
@@ -20,10 +22,14 @@ class CertificateFiles:
         self._paths = [Path(path) for path in (tls.ca, tls.cert, tls.key) if path is not None]
         self._refused: tuple[object, ...] | None = None
         self._problem: str | None = None
+        self._roots_version = 0
+        self._roots_change_at = math.inf
 
     def version(self) -> tuple[int, ...]:
-        """Changes when a file does."""
-        return tuple(_modified(path) for path in self._paths)
+        """Changes when a file does, and when one version of a CA takes over from another."""
+        if time.time() >= self._roots_change_at:
+            self._roots_version, self._roots_change_at = self._roots_version + 1, math.inf
+        return (self._roots_version, *map(_modified, self._paths))
 
     def read(self) -> tuple[bytes | None, bytes | None, bytes | None]:
         """Returns the roots, the key and the certificate.
@@ -38,7 +44,10 @@ class CertificateFiles:
         )
         if bool(key) != bool(cert):  # gRPC would abort the process.
             raise OSError(f"{tls.cert if key else tls.key} is empty")
-        return system_roots() if ca is None else best_first(ca), key, cert
+        roots = system_roots() if ca is None else ca
+        if roots is not None:
+            roots, self._roots_change_at = current_roots(roots)
+        return roots, key, cert
 
     def are_usable(self) -> bool:
         """False while a file is missing or incomplete, or the key is not the certificate's."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import re
 import ssl
@@ -15,25 +16,26 @@ from typing import Any
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
 
-def best_first(bundle: bytes) -> bytes:
-    """Orders CAs that share a name: first those that are valid now, and for longest.
+def current_roots(bundle: bytes) -> tuple[bytes, float]:
+    """Leaves out expired and early versions of a valid CA; also returns when that may change.
 
-    gRPC takes the first CA of a name, whatever its dates, and so would miss a renewal.
+    gRPC takes any one CA of a name, whatever its dates, and so would miss a renewal.
     """
-    now, ranked = time.time(), []
+    now = time.time()
+    by_name: dict[str, list[tuple[bytes, int, int]]] = {}
     for block in _CERTIFICATE.findall(bundle):
         if found := _name_and_dates(block):
-            name, start, end = found
-            ranked.append((not start <= now <= end, -end, name, block))
-    if len({name for _, _, name, _ in ranked}) == len(ranked):
-        return bundle
-    return b"\n".join(
-        [*(block for *_, block in sorted(ranked)), _CERTIFICATE.sub(_unknown, bundle)]
-    )
-
-
-def _unknown(block: re.Match[bytes]) -> bytes:
-    return b"" if _name_and_dates(block[0]) else block[0]
+            by_name.setdefault(found[0], []).append((block, found[1], found[2]))
+    changes_at = math.inf
+    for versions in by_name.values():
+        if len({(start, end) for _, start, end in versions}) == 1:
+            continue
+        changes_at = min([changes_at, *(at for _, *span in versions for at in span if at > now)])
+        invalid = [block for block, start, end in versions if not start <= now < end]
+        if len(invalid) < len(versions):
+            for block in invalid:
+                bundle = bundle.replace(block, b"")
+    return bundle, changes_at
 
 
 @functools.lru_cache(maxsize=1024)

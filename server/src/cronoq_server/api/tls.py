@@ -184,7 +184,7 @@ def _chain(material: Material) -> list[Certificate]:
 
 def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float, str]:
     """When to reconsider a new chain and why; no cause = use it now."""
-    now, expiry = time(), current[0].not_valid_after_utc.timestamp()
+    now, expiry = time(), min(one.not_valid_after_utc for one in current).timestamp()
     if current[0].not_valid_before_utc.timestamp() <= now < expiry:  # it may not need the others
         if _key_type(current[0]) in _LOADABLE_KEYS and _key_type(new[0]) not in _LOADABLE_KEYS:
             return expiry, f"has a key that gRPC cannot load: {_KEY_ADVICE}"
