@@ -49,8 +49,7 @@ def call_task(attempt: Attempt, task: Any, /, *args: Any, **kwargs: Any) -> Any:
             return task.call(*args, **kwargs)
         except Exception as error:
             if attempt.is_cancelled and not _is_meant(error):  # as from a `finally` block
-                logger.warning("task %d raised while it stopped", attempt.task_id, exc_info=error)
-                raise Interrupted(attempt.cancel_reason) from error
+                raise _interrupted(attempt, error) from error
             raise
     stop: Future[None] = Future()
     executor = ClosingExecutor()
@@ -72,8 +71,14 @@ def call_task(attempt: Attempt, task: Any, /, *args: Any, **kwargs: Any) -> Any:
     except BaseException as error:
         # WP-42: libraries turn the cancellation into exceptions of their own.
         if stop.cancelled() and not _is_meant(error):
-            raise Interrupted(attempt.cancel_reason) from error
+            raise _interrupted(attempt, error) from error
         raise
+
+
+def _interrupted(attempt: Attempt, error: BaseException) -> Interrupted:
+    if isinstance(error, Exception):
+        logger.warning("task %d raised while it stopped", attempt.task_id, exc_info=error)
+    return Interrupted(attempt.cancel_reason)
 
 
 def _is_meant(error: BaseException) -> bool:
