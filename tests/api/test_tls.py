@@ -480,22 +480,26 @@ def test_a_python_client_trusts_the_valid_versions_of_a_ca(place, monkeypatch) -
     assert files.read()[0] == expired + other
 
 
-async def test_an_expired_issuer_ends_the_deferral(place, monkeypatch) -> None:
-    """The chain in use no longer works, so an early renewal is no worse."""
+@pytest.mark.parametrize("is_issuer", [True, False])
+async def test_only_an_expired_issuer_ends_the_deferral(place, monkeypatch, is_issuer) -> None:
+    """The chain in use then no longer works, so an early renewal is no worse."""
     key = ec.generate_private_key(ec.SECP256R1())
-    place.issue("server", ["localhost"], for_server=True, valid_for=timedelta(days=3000))
-    issuer = certify(place.authority, key, timedelta(hours=-1))
-    with (place.folder / "server.pem").open("ab") as file:
-        file.write(issuer.public_bytes(serialization.Encoding.PEM))
-    certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
+    other = certify(place.authority, key, timedelta(hours=-1))
     early = certify(place.authority, key, timedelta(days=20))
+    if is_issuer:
+        place.authority.certificate, place.authority.key = other, key
+    place.issue("server", ["localhost"], for_server=True, valid_for=timedelta(days=3000))
+    with (place.folder / "server.pem").open("ab") as file:
+        file.write(other.public_bytes(serialization.Encoding.PEM))
+    certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
     for file in place.folder.glob("server*"):
         file.unlink()
     dev_certs.write(place.folder, "server", early, key)
     later = time.time() + timedelta(days=10).total_seconds()
     monkeypatch.setattr("cronoq_server.api.tls.time", lambda: later)
     await certificates.refresh()
-    assert certificates.expires_at == early.not_valid_after_utc.timestamp()
+    shown = early if is_issuer else other
+    assert certificates.expires_at == shown.not_valid_after_utc.timestamp()
 
 
 async def test_a_spare_certificate_does_not_end_the_deferral(place) -> None:

@@ -184,7 +184,7 @@ def _chain(material: Material) -> list[Certificate]:
 
 def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float, str]:
     """When to reconsider a new chain and why; no cause = use it now."""
-    now, expiry = time(), min(one.not_valid_after_utc for one in current).timestamp()
+    now, expiry = time(), _works_until(current)
     if current[0].not_valid_before_utc.timestamp() <= now < expiry:  # it may not need the others
         if _key_type(current[0]) in _LOADABLE_KEYS and _key_type(new[0]) not in _LOADABLE_KEYS:
             return expiry, f"has a key that gRPC cannot load: {_KEY_ADVICE}"
@@ -192,6 +192,15 @@ def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float
         if now < start.timestamp():
             return min(start.timestamp(), expiry), f"is not valid before {start}"
     return math.inf, ""
+
+
+def _works_until(chain: list[Certificate]) -> float:
+    """When the leaf or one of its issuers expires; the file may hold others too."""
+    latest = {one.subject: one for one in sorted(chain[1:], key=lambda c: c.not_valid_after_utc)}
+    path = [chain[0]]
+    while (issuer := latest.pop(path[-1].issuer, None)) is not None:
+        path.append(issuer)
+    return min(one.not_valid_after_utc for one in path).timestamp()
 
 
 def _key_type(certificate: Certificate) -> str:
