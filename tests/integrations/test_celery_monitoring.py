@@ -50,6 +50,16 @@ def test_monitoring_and_test_workers(project, tmp_path):
     assert code == 0, output
 
 
+@pytest.mark.parametrize("option", ["--processes=1", "--slots=1"])
+def test_no_task_starts_before_the_receivers_of_worker_ready_have_returned(project, option):
+    """The worker is connected meanwhile, and offers no slot."""
+    project["env"]["BROKER"] = project["env"]["BROKER"].replace("web-apps", "operators")
+    command = python_with("newest"), "-m", "cronoq.cli", "worker", "warming:app"
+    code, output = _finish(*command, "--max-tasks=1", option, **project)
+    assert code == 0, output
+    assert (project["cwd"] / "seen").read_text() == "ready"
+
+
 @pytest.mark.long
 def test_a_project_that_patches_with_gevent_runs_in_greenlets(project):
     """Child processes are refused, with the reason."""

@@ -10,7 +10,14 @@ from typing import Any
 
 from celery import signals
 
+from cronoq import Worker
+from cronoq._safe_logger import SafeLogger
+from cronoq.transport._connection import post
+
+logger = SafeLogger("cronoq.celery")
+
 HEARTBEAT_S = 2.0  # as in Celery
+READY_WAIT_S = 30.0  # A receiver may wait for a task, or never return.
 
 
 class LifeSignals:
@@ -22,6 +29,14 @@ class LifeSignals:
         self._has_connected = self._has_had_sigint = False
         self._heartbeat: threading.Thread | None = None
         self._announcements: list[threading.Thread] = []
+        self._held: list[Worker] = []
+        self._is_ready = False
+
+    def starting(self, worker: Worker) -> None:
+        """As in Celery, no task starts before the receivers of `worker_ready` have returned."""
+        if signals.worker_ready.receivers and not self._is_ready:
+            worker._withhold_slots(True)
+            self._held.append(worker)
 
     def connected(self, _endpoint: str) -> None:
         """Notes that the server has accepted the worker of a pool."""
@@ -30,8 +45,26 @@ class LifeSignals:
             self._has_connected = True
             # `atexit` would first wait for the threads that a receiver is to stop.
             threading._register_atexit(self._shut_down, os.getpid())  # type: ignore[attr-defined]
-            _send(signals.worker_ready, sender=self._sender)
+            loop = asyncio.get_running_loop()
+            threading.Thread(target=self._send_ready, args=(loop,), daemon=True).start()
+            loop.call_later(READY_WAIT_S, self._stop_waiting)
             self._beat()
+
+    def _send_ready(self, loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            signals.worker_ready.send(sender=self._sender)
+        finally:
+            post(loop, self._take_tasks)
+
+    def _stop_waiting(self) -> None:
+        if self._held:
+            logger.warning("worker_ready is not done after %d s; taking tasks anyway", READY_WAIT_S)
+        self._take_tasks()
+
+    def _take_tasks(self) -> None:
+        self._is_ready = True
+        while self._held:
+            self._held.pop()._withhold_slots(False)
 
     def disconnected(self, _endpoint: str, _reason: str) -> None:
         """Notes the end of such a connection. As in Celery, no heartbeat is sent without one."""

@@ -170,6 +170,7 @@ class CeleryWorkers:
             options["prefetch"] = prefetch_of(self.app, slots)
         worker = Worker(**{**access, **hooks, "pool": pool, "name": name, **options})
         make_inspectable(worker, self.app)
+        worker._before_start = self._life.starting
         worker._handlers.background_kinds = {REMINDER_KIND}
         worker.default_handler(self._handle)
         worker.on_child_start(self._start_child)

@@ -136,7 +136,7 @@ class WorkerRun:
         self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._stopped.set_running_or_notify_cancel()  # So that no waiter can cancel it.
         self._pid = os.getpid()
-        self._is_connecting = False
+        self._is_connecting = self._withholds_slots = False
         self._children: ChildPool | None = None
         if processes is not None:
             self._children = ChildPool(self, processes, handlers.declared_kinds())
@@ -224,12 +224,17 @@ class WorkerRun:
         self._is_connecting = True
         self.connection.start()
 
+    def withhold_slots(self, withholds: bool) -> None:
+        """While it withholds them, the worker is connected but gets no tasks."""
+        self._withholds_slots = withholds
+        self._offer_slots()
+
     def _offer_slots(self) -> None:
         slots = self._slots if self._children is None else self._children.usable
         if self._budget is not None:
             # A lease that comes back unused has still taken its tokens.
             slots = min(slots, len(self._tasks) + self._budget.left)
-        self.session.set_slots(slots)
+        self.session.set_slots(0 if self._withholds_slots else slots)
 
     def children_changed(self) -> None:
         """Asks for as many slots as there are usable children; connects once they have started."""

@@ -151,6 +151,7 @@ class Worker:
         self._child_hooks = ChildHooks()
         self._budget: AttemptBudget | None = None
         self._before_start: Callable[[Worker], None] | None = None
+        self._withholds_slots = False
         self._processes: PoolSettings | None = None
         self._worker_run: WorkerRun | None = None
         self._leftovers = Leftovers()
@@ -299,7 +300,15 @@ class Worker:
             self._leftovers,
             self._budget,
         )
+        if self._withholds_slots:
+            self._worker_run.withhold_slots(True)
         self._worker_run.start(self._endpoint)
+
+    def _withhold_slots(self, withholds: bool) -> None:
+        """Lets an integration finish its start between the connection and the first task."""
+        self._withholds_slots = withholds
+        if (worker_run := self._here()) is not None:
+            worker_run.withhold_slots(withholds)
 
     def _warn_of_skipped_hooks(self) -> None:
         hooks = self._child_hooks
