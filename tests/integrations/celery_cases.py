@@ -1527,6 +1527,8 @@ def test_exchanges_route_by_the_apps_queues():
         other.send_task("x", exchange="events", routing_key="unbound")
     with pytest.raises(UnsupportedError, match="broadcast"):
         other.send_task("x", queue="all")
+    with pytest.raises(UnsupportedError, match="no 'headers' exchanges"):
+        other.send_task("x", queue=Queue("matched", Exchange("by", type="headers")))
 
 
 @pytest.mark.parametrize("exchange_type", ["direct", "topic"])
@@ -1541,6 +1543,35 @@ def test_exchanges_route_by_a_queues_list_of_bindings(exchange_type):
         assert sorted(task.pool for task in submitted) == pools
         for task in submitted:
             client.cancel(task.id)
+
+
+def test_a_queue_that_only_a_call_names_gets_its_retries():
+    """With a topic exchange for such queues, a retry names the exchange and not the queue."""
+    result = other_app().send_task("x", exchange="mail", routing_key="mail", countdown=3600)
+    (task,) = tasks_of(result)
+    assert task.pool == "mail"
+    client.cancel(task.id)
+    with pytest.raises(OperationalError, match="no queue is bound"):
+        other_app(task_create_missing_queues=False).send_task("x", exchange="a", routing_key="a")
+
+
+@pytest.mark.parametrize(
+    ("options", "pool"),
+    [
+        ({"exchange": "media", "routing_key": "video.cut"}, "mail"),
+        ({"exchange": "media", "routing_key": "unbound"}, "celery"),
+        ({"routing_key": "video.cut"}, "celery"),  # The default queue's exchange is direct.
+        ({"queue": "text", "routing_key": "video.cut"}, "mail"),
+        ({"queue": "text"}, "text"),
+    ],
+)
+def test_an_occurrence_waits_in_the_queue_that_gets_its_task(options, pool):
+    topic = Exchange("media", type="topic")
+    other = other_app(
+        task_queues=[Queue("mail", topic, "video.#"), Queue("text", topic, "text.#")],
+        beat_schedule={"cut": {"task": "x", "schedule": 60, "options": options}},
+    )
+    assert Beat(other).queue_of("cut") == pool
 
 
 def test_purge_cancels_waiting_tasks():
@@ -1596,7 +1627,7 @@ def test_limits_that_are_set_after_a_task_was_bound_apply():
     request = SimpleNamespace(task=task, time_limits=(None, None))
     assert Runner(other, "celery@test")._limits(request) == (3, 1)
     task.time_limit = 0
-    assert Runner(other, "celery@test")._limits(request) == (0, 1)
+    assert Runner(other, "celery@test")._limits(request) == (None, 1)
 
 
 def test_another_apps_occurrence_is_passed_to_its_default_queue_once():

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
+
+from kombu.transport.virtual.exchange import STANDARD_EXCHANGE_TYPES, DirectExchange
 
 
 def named_queues(app: Any) -> set[str]:
@@ -21,6 +23,26 @@ def configured_queues(app: Any) -> set[str]:
         for _, route in rows if isinstance(table, Mapping | list) else ():
             queues.append(route.get("queue") if isinstance(route, Mapping) else route)
     return _names(queues)
+
+
+def queue_of_route(app: Any, route: Mapping[str, Any]) -> str:
+    """Returns a queue that gets the message; an exchange and a key win over the route's queue."""
+    queue = route.get("queue") or app.amqp.default_queue
+    exchange, key = route.get("exchange"), route.get("routing_key")
+    is_direct = (route.get("exchange_type") or getattr(queue.exchange, "type", "")) == "direct"
+    if not key or (is_direct and not exchange):
+        return str(queue.name)
+    bound = sorted(_bound_queues(app, _names([exchange or queue.exchange]), key))
+    return str(queue.name if queue.name in bound or not bound else bound[0])
+
+
+def _bound_queues(app: Any, exchanges: set[str], key: str) -> Iterator[str]:
+    for queue in list(app.amqp.queues.values()):
+        for each in (queue, *queue.bindings):
+            if each.exchange and each.exchange.name in exchanges:
+                rules = STANDARD_EXCHANGE_TYPES.get(each.exchange.type, DirectExchange)(None)
+                row = rules.prepare_bind(queue.name, each.exchange.name, each.routing_key, None)
+                yield from rules.lookup([row], each.exchange.name, key, None)
 
 
 def _names(queues: Iterable[Any]) -> set[str]:

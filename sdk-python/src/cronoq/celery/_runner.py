@@ -294,10 +294,10 @@ class Runner:
     def _limits(self, request: Any) -> tuple[float | None, float | None]:
         """The hard and the soft one. A start-up signal may set the app's after tasks were bound."""
         task, (hard, soft) = request.task, request.time_limits
-        return (
-            hard or (self._time_limit if task.time_limit is None else task.time_limit),
-            soft
-            or (self._soft_time_limit if task.soft_time_limit is None else task.soft_time_limit),
+        own_hard, own_soft = task.time_limit, task.soft_time_limit
+        return (  # 0 means no limit.
+            hard or (self._time_limit if own_hard is None else own_hard) or None,
+            soft or (self._soft_time_limit if own_soft is None else own_soft) or None,
         )
 
     def _set_limits(self, request: Any, attempt: Attempt) -> bool:

@@ -35,7 +35,7 @@ from ._marks import is_key_taken
 from ._messages import warn_once
 from ._outages import while_leased
 from ._publishing import first_key
-from ._queues import named_queues
+from ._queues import named_queues, queue_of_route
 from ._stored_entries import DISABLED, StoredEntry, stored_entries
 
 logger = SafeLogger("cronoq.celery")
@@ -191,7 +191,7 @@ class Beat:
         task = self._app.tasks.get(entry.task)
         options = {**(task._get_exec_options() if task else {}), **entry.options}
         route = self._app.amqp.router.route(options, entry.task, entry.args, entry.kwargs, task)
-        return str((route.get("queue") or self._app.amqp.default_queue).name)
+        return queue_of_route(self._app, route)
 
     def specs(self) -> Iterator[ScheduleSpec]:
         """Yields the schedule of each entry that the server runs."""

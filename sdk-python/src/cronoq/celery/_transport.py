@@ -105,6 +105,15 @@ class Channel(virtual.Channel):
                     task = replace(task, priority=kept or task.priority)
                 publish(self._broker, task)
 
+    def typeof(self, exchange: str, default: str = "direct") -> Any:
+        """Returns an exchange's rules of routing."""
+        try:
+            return super().typeof(exchange, default)
+        except KeyError as error:
+            raise UnsupportedError(
+                f"cronoq has no {error} exchanges: use direct or topic"
+            ) from None
+
     def _follow_caller(self) -> None:
         if (app := find_app(self._url)).conf.broker_write_url == self._url:
             self._app = app
@@ -120,6 +129,9 @@ class Channel(virtual.Channel):
         if self.typeof(exchange).type == "fanout":
             raise UnsupportedError("cronoq has no broadcast queues: publish to each queue")
         if not (queues := self._lookup(exchange, routing_key)):
+            known = self._app.amqp.queues
+            if known.create_missing and exchange == routing_key and exchange not in known:
+                return [exchange]  # as Celery binds a queue that only a call or `-Q` names
             raise OperationalError(
                 f"no queue is bound to the exchange {exchange!r} with {routing_key!r}"
             )
