@@ -486,11 +486,13 @@ async def test_only_an_expired_issuer_ends_the_deferral(place, monkeypatch, is_i
     key = ec.generate_private_key(ec.SECP256R1())
     other = certify(place.authority, key, timedelta(hours=-1))
     early = certify(place.authority, key, timedelta(days=20))
+    namesake = certify(place.authority, ec.generate_private_key(ec.SECP256R1()), timedelta(days=5))
     if is_issuer:
         place.authority.certificate, place.authority.key = other, key
     place.issue("server", ["localhost"], for_server=True, valid_for=timedelta(days=3000))
     with (place.folder / "server.pem").open("ab") as file:
         file.write(other.public_bytes(serialization.Encoding.PEM))
+        file.write(namesake.public_bytes(serialization.Encoding.PEM))
     certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
     for file in place.folder.glob("server*"):
         file.unlink()

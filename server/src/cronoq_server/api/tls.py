@@ -196,11 +196,25 @@ def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float
 
 def _works_until(chain: list[Certificate]) -> float:
     """When the leaf or one of its issuers expires; the file may hold others too."""
-    latest = {one.subject: one for one in sorted(chain[1:], key=lambda c: c.not_valid_after_utc)}
     path = [chain[0]]
-    while (issuer := latest.pop(path[-1].issuer, None)) is not None:
-        path.append(issuer)
+    while issuers := [one for one in chain if one not in path and _has_issued(one, path[-1])]:
+        path.append(max(issuers, key=lambda one: one.not_valid_after_utc))
+        if path[-1].issuer == path[-1].subject:
+            break
     return min(one.not_valid_after_utc for one in path).timestamp()
+
+
+def _has_issued(issuer: Certificate, certificate: Certificate) -> bool:
+    """A CA that has changed its key keeps its name."""
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except InvalidSignature:
+        return False
+    except (TypeError, ValueError, UnsupportedAlgorithm):  # another name, or an unknown algorithm
+        return certificate.issuer == issuer.subject
+    return True
 
 
 def _key_type(certificate: Certificate) -> str:
