@@ -1560,6 +1560,7 @@ def test_a_queue_that_only_a_call_names_gets_its_retries():
     [
         ({"exchange": "media", "routing_key": "video.cut"}, "mail"),
         ({"exchange": "media", "routing_key": "unbound"}, "celery"),
+        ({"exchange": "media", "routing_key": "video.subtitles"}, "celery"),  # two queues
         ({"routing_key": "video.cut"}, "celery"),  # The default queue's exchange is direct.
         ({"queue": "text", "routing_key": "video.cut"}, "mail"),
         ({"queue": "text"}, "text"),
@@ -1568,7 +1569,7 @@ def test_a_queue_that_only_a_call_names_gets_its_retries():
 def test_an_occurrence_waits_in_the_queue_that_gets_its_task(options, pool):
     topic = Exchange("media", type="topic")
     other = other_app(
-        task_queues=[Queue("mail", topic, "video.#"), Queue("text", topic, "text.#")],
+        task_queues=[Queue("mail", topic, "video.#"), Queue("text", topic, "#.subtitles")],
         beat_schedule={"cut": {"task": "x", "schedule": 60, "options": options}},
     )
     assert Beat(other).queue_of("cut") == pool

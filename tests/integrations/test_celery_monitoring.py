@@ -50,9 +50,12 @@ def test_monitoring_and_test_workers(project, tmp_path):
     assert code == 0, output
 
 
-@pytest.mark.parametrize("option", ["--processes=1", "--slots=1"])
-def test_no_task_starts_before_the_receivers_of_worker_ready_have_returned(project, option):
+@pytest.mark.parametrize(
+    ("option", "stop"), [("--processes=1", ""), ("--slots=1", ""), ("--slots=1", "1")]
+)
+def test_tasks_and_a_stop_wait_for_the_receivers_of_worker_ready(project, option, stop):
     """The worker is connected meanwhile, and offers no slot."""
+    project["env"]["STOP"] = stop
     project["env"]["BROKER"] = project["env"]["BROKER"].replace("web-apps", "operators")
     command = python_with("newest"), "-m", "cronoq.cli", "worker", "warming:app"
     code, output = _finish(*command, "--max-tasks=1", option, **project)

@@ -198,6 +198,7 @@ def test_signals_are_sent_as_often_as_by_prefork(worker):
         "worker_ready": 1,
         WARM: 2,
         "worker_process_shutdown": 2,
+        "on_worker_shutdown": 1,
         "worker_shutdown": 1,
     }
     assert lines[-1] == "worker_shutdown"

@@ -55,6 +55,7 @@ for each in (
     signals.worker_shutdown,
 ):
     each.connect(record)
+app.loader.on_worker_shutdown = lambda: record(signals.Signal(name="on_worker_shutdown"))
 
 
 @signals.worker_ready.connect

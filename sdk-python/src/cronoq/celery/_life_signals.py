@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import threading
+import time
 from typing import Any
 
 from celery import signals
@@ -43,10 +44,13 @@ class LifeSignals:
         self._connections += 1
         if not self._has_connected:
             self._has_connected = True
-            # `atexit` would first wait for the threads that a receiver is to stop.
-            threading._register_atexit(self._shut_down, os.getpid())  # type: ignore[attr-defined]
             loop = asyncio.get_running_loop()
-            threading.Thread(target=self._send_ready, args=(loop,), daemon=True).start()
+            ready = threading.Thread(target=self._send_ready, args=(loop,), daemon=True)
+            # `atexit` would first wait for the threads that a receiver is to stop.
+            threading._register_atexit(  # type: ignore[attr-defined]
+                self._shut_down, os.getpid(), ready, time.monotonic() + READY_WAIT_S
+            )
+            ready.start()
             loop.call_later(READY_WAIT_S, self._stop_waiting)
             self._beat()
 
@@ -90,11 +94,15 @@ class LifeSignals:
         )
         return how == "Warm"
 
-    def _shut_down(self, pid: int) -> None:
+    def _shut_down(self, pid: int, ready: threading.Thread, ready_by: float) -> None:
         if os.getpid() == pid:  # A process that a task has forked inherits the hook.
+            ready.join(max(0.0, ready_by - time.monotonic()))
             for thread in self._announcements:
                 thread.join()
-            signals.worker_shutdown.send(sender=self._sender)
+            try:
+                self._sender.app.loader.shutdown_worker()
+            finally:
+                signals.worker_shutdown.send(sender=self._sender)
 
 
 def _send(sent: Any, *, daemon: bool = True, **arguments: Any) -> threading.Thread:

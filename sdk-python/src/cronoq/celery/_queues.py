@@ -26,14 +26,15 @@ def configured_queues(app: Any) -> set[str]:
 
 
 def queue_of_route(app: Any, route: Mapping[str, Any]) -> str:
-    """Returns a queue that gets the message; an exchange and a key win over the route's queue."""
+    """Returns the only queue that the route's exchange and key select, or else its own queue."""
     queue = route.get("queue") or app.amqp.default_queue
     exchange, key = route.get("exchange"), route.get("routing_key")
     is_direct = (route.get("exchange_type") or getattr(queue.exchange, "type", "")) == "direct"
     if not key or (is_direct and not exchange):
         return str(queue.name)
-    bound = sorted(_bound_queues(app, _names([exchange or queue.exchange]), key))
-    return str(queue.name if queue.name in bound or not bound else bound[0])
+    bound = set(_bound_queues(app, _names([exchange or queue.exchange]), key))
+    # Of several, any may lack a worker, which would keep the message from the others.
+    return str(bound.pop() if len(bound) == 1 else queue.name)
 
 
 def _bound_queues(app: Any, exchanges: set[str], key: str) -> Iterator[str]:

@@ -272,7 +272,7 @@ class Worker:
     @property
     def _is_idle(self) -> bool:
         worker_run = self._here()
-        return worker_run is None or worker_run.is_idle
+        return worker_run is None or (worker_run.is_idle and not self._withholds_slots)
 
     def start(self) -> None:
         """Starts the worker on the running loop; returns at once, connects in the background.
