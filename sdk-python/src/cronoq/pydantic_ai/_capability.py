@@ -262,6 +262,16 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         with marking_permanent():
             return super().get_wrapper_toolset(toolset)
 
+    async def after_tool_validate(self, ctx: RunContext[Any], **arguments: Any) -> Any:
+        """Runs before the same hook of other capabilities."""
+        if self.in_durable_context and (turn := current_turn(ctx)) is not None:
+            call, args = arguments["call"], arguments["args"]
+            if ctx.tool_call_approved:
+                arguments["args"] = turn.args.restore(call.tool_call_id, args)
+            else:
+                turn.args.note(call, args)
+        return await super().after_tool_validate(ctx, **arguments)
+
     async def wrap_tool_execute(
         self,
         ctx: RunContext[Any],

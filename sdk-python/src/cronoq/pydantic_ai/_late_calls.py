@@ -24,6 +24,7 @@ from pydantic_ai.messages import ToolCallPart, ToolReturnPart
 
 from cronoq.steps._journal import Journal
 
+from ._approved_args import ApprovedArgs
 from ._foreign import IncomparableError
 from ._names import current_attempt, current_names
 from ._snapshots import snapshot
@@ -55,6 +56,7 @@ class Turn:
 
     def __init__(self, agent: str, ctx: RunContext[Any]) -> None:
         self._agent = agent
+        self.args = ApprovedArgs()
         names = current_names()
         self._prefix = names.unique(f"{names.turn(agent, ctx)}/calls.outcomes")
         self._has_gone_on = bool(_next_requests(agent, ctx))

@@ -8,6 +8,7 @@ it, and a replay that finds the record skips them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import functools
 from collections.abc import Awaitable, Callable
@@ -21,7 +22,7 @@ from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ToolFailed, T
 
 from cronoq.steps._running_steps import watching_calls
 
-from . import _actions, _results, _values
+from . import _actions, _results, _validated, _values
 from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import Failures
@@ -146,8 +147,8 @@ async def process_output(
                 return _values.load(dumped, hint)
             case {"retry": dumped}:
                 return _load_result(dumped)
-            case _:
-                return output
+            case outcome:
+                return _validated.restore(output, outcome.get("parsed"))
     before, actions = _copy_of(output), _actions.Actions(ctx)
     with watching_calls() as calls, log.watching(name, meter) as call, actions.noting():
         try:
@@ -166,20 +167,26 @@ async def process_output(
         _actions.note_lost(ctx, "submit_output")
         return result
     try:
-        outcome = {"output": _values.dump(result, hint)}
+        outcome = _dump_output(result, hint, output, before)
     except _values.NotRecordableError as error:
-        if result is not output or result != before:
-            raise fail_task(
-                f"step {name!r}: {error}; an output function or validator must return JSON values, "
-                "dataclasses or Pydantic models"
-            ) from error
-        outcome = {}  # A replay parses the same output from the model's response.
+        raise fail_task(
+            f"step {name!r}: {error}; an output function or validator must return JSON values, "
+            "dataclasses or Pydantic models"
+        ) from error
     log.finish(call)
     if call.record is not None:
         # If a recovery hook has submitted this output, its record has these changes too.
         _actions.note_lost(ctx, "submit_output")
     await _record(name, call, actions, outcome)
     return result
+
+
+def _dump_output(result: Any, hint: Any, output: Any, before: Any) -> dict[str, Any]:
+    with contextlib.suppress(_values.NotRecordableError):
+        return {"output": _values.dump(result, hint)}
+    if result is output and result == before:  # A replay parses the model's response again.
+        return {"parsed": _validated.dump(result, with_excluded=True)}
+    return {"output": _values.dump(result, hint, is_exact=True)}
 
 
 def _copy_of(output: Any) -> Any:

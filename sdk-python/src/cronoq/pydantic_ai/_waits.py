@@ -21,6 +21,7 @@ from cronoq.options import Seconds
 from cronoq.outcomes import ReceiveTimeoutError
 from cronoq.steps._attempt_threads import start_in_thread
 
+from ._approved_args import ApprovedArgs
 from ._failures import FAILURES
 from ._late_calls import UNREACHED_KEY, current_turn
 from ._names import SCOPE, current_attempt, current_names
@@ -91,28 +92,33 @@ async def resolve_calls(
             turn.note_answered(part.tool_call_id)
         await turn.record_refusals()
     pending: dict[str, PendingCall] = {}
-    waits: dict[str, str] = {}  # The signal of each wait.
+    announced: dict[str, Any] = {}
+    args = ApprovedArgs() if turn is None else turn.args
     # Sorted, because calls that a tool deferred are listed as they finished.
     for part in sorted([*requests.approvals, *requests.calls], key=lambda one: one.tool_call_id):
         call = pending[part.tool_call_id] = _pending_call(agent, ctx, requests, part)
         is_unreached = call.needs_approval and turn and not turn.has_reached(part.tool_call_id)
-        marks = {UNREACHED_KEY: True} if is_unreached else {}
-        waits[call.signal] = await _announce(call, on_pending, marks)
+        marks = args.marks(part.tool_call_id) if call.needs_approval else {}
+        marks |= {UNREACHED_KEY: True} if is_unreached else {}
+        announced[part.tool_call_id] = await _announce(call, on_pending, marks)
     answers = await task.all_settled(
         *(
             task.receive(
-                waits[call.signal],
+                announced[call_id]["signal"],
                 bool | _SentDecision if call.needs_approval else Any,
                 timeout=timeout,
                 name=call.signal,
             )
-            for call in pending.values()
+            for call_id, call in pending.items()
         )
     )
     results = DeferredToolResults()
     for (call_id, call), answer in zip(pending.items(), answers, strict=True):
         if call.needs_approval:
-            results.approvals[call_id] = _approval(answer)
+            results.approvals[call_id] = approval = _approval(answer)
+            if isinstance(approval, ToolApproved):
+                edited = approval.override_args
+                approval.override_args = args.approve(call_id, announced[call_id], edited)
         elif isinstance(answer, ReceiveTimeoutError):
             results.calls[call_id] = ToolFailed("No result arrived in time.")
         else:
@@ -148,9 +154,9 @@ def _new_signal(wait: str) -> str:
 
 
 async def _announce(
-    unannounced: PendingCall, on_pending: OnPending | None, marks: dict[str, bool]
-) -> str:
-    """Returns the signal that was announced, now or in an earlier attempt."""
+    unannounced: PendingCall, on_pending: OnPending | None, marks: dict[str, Any]
+) -> Any:
+    """Returns what was announced, now or in an earlier attempt."""
     call = dataclasses.replace(unannounced, signal=_new_signal(unannounced.signal))
 
     async def announce() -> dict[str, Any]:
@@ -163,8 +169,7 @@ async def _announce(
                 await result
         return dataclasses.asdict(call) | marks
 
-    announced = await run_step(f"{unannounced.signal}.ask", {}, announce)
-    return str(announced["signal"])
+    return await run_step(f"{unannounced.signal}.ask", {}, announce)
 
 
 def _approval(answer: object) -> ToolApproved | ToolDenied:

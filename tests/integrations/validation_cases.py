@@ -1,0 +1,185 @@
+"""Agents whose values change when they are validated again; `test_libraries.py` runs this."""
+
+# ruff: noqa: D101, D102, D103
+
+import asyncio
+import dataclasses
+import json
+from datetime import date
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import BaseModel, Field, PrivateAttr, SecretStr, create_model, field_serializer
+from pydantic_ai import Agent, Tool
+from pydantic_ai.capabilities import Hooks
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+
+from cronoq import Attempt, TaskStatus
+from cronoq.pydantic_ai import CronoqDurability, _validated
+from cronoq.testing import run_task
+
+
+def agent_calling(tool, args, *capabilities, on_pending=None, **options):
+    def respond(messages, _):
+        return ModelResponse([ToolCallPart(tool, args) if len(messages) == 1 else TextPart("done")])
+
+    durability = CronoqDurability(event_stream_handler=None, strict=True, on_pending=on_pending)
+    capabilities = [*capabilities, durability]
+    return Agent(FunctionModel(respond), name="a", capabilities=capabilities, **options)
+
+
+def outputs_of(agent, **options):
+    """The run's output in each attempt that reaches it."""
+    outputs = []
+
+    async def handler(task: Attempt) -> None:
+        outputs.append((await agent.run("q")).output)
+        await task.sleep("replay", 1)
+
+    result = asyncio.run(run_task(handler, **options))
+    assert result.status is TaskStatus.SUCCEEDED, result.message
+    assert len(outputs) > 1
+    return outputs
+
+
+class Renamed(BaseModel):
+    city: str = Field(serialization_alias="City")
+
+
+class Reasoned(BaseModel):
+    city: str
+    why: str = Field(exclude=True)
+
+
+class Scored(BaseModel):
+    city: str
+    _score: int = PrivateAttr(0)
+
+
+class Dated(BaseModel):
+    city: str
+    when: date = date(2020, 1, 2)
+    extra: dict[str, Any] = {"at": date(2020, 1, 3)}
+
+    @field_serializer("when")
+    def local(self, when):
+        return f"{when:%d.%m.%Y}"
+
+
+@pytest.mark.parametrize("kind", [Renamed, Reasoned, Scored, Dated])
+def test_a_validator_may_change_a_model_that_does_not_survive_its_own_json(kind):
+    agent = agent_calling("final_result", {"city": "x", "why": "w"}, output_type=kind)
+    expected = kind(city="X", why="w")
+
+    @agent.output_validator
+    def shout(output):
+        output.city = output.city.upper()
+        if kind is Scored:
+            output._score = expected._score = 3
+        return output
+
+    assert all(output == expected for output in outputs_of(agent))
+
+
+@pytest.mark.parametrize("note", [(str, Field(exclude=True)), (SecretStr, ...)])
+def test_an_output_that_is_parsed_again_keeps_its_drawn_defaults(note):
+    ticket = create_model("Ticket", note=note, id=(UUID, Field(default_factory=uuid4)))
+    args = {"response": [{"note": "n"}] * 2}
+    first, *others = outputs_of(agent_calling("final_result", args, output_type=list[ticket]))
+    assert all(output == first for output in others)
+
+
+class Refund(BaseModel, frozen=True):
+    order: int
+    id: UUID = Field(default_factory=uuid4)
+
+
+@dataclasses.dataclass
+class Parcel:
+    order: int
+    id: UUID = dataclasses.field(default_factory=uuid4)
+
+
+def approve(function, args, answer, *capabilities):
+    """Returns the arguments that were announced."""
+    announced = []
+    tools = [Tool(function, name="t", requires_approval=True)]
+    agent = agent_calling("t", args, *capabilities, tools=tools, on_pending=announced.append)
+    outputs_of(agent, signals={"a/1/t/approval": answer})
+    return announced[0].args
+
+
+def test_an_approved_call_gets_the_drawn_defaults_that_were_announced():
+    got = []
+
+    def tool(
+        refund: Refund, parcels: list[Parcel], key: Annotated[UUID, Field(default_factory=uuid4)]
+    ):
+        got.append([str(one) for one in (refund.id, parcels[0].id, key)])
+
+    args = approve(tool, {"refund": {"order": 7}, "parcels": [{"order": "8"}]}, True)
+    assert got == [[args["refund"]["id"], args["parcels"][0]["id"], args["key"]]]
+
+
+def test_a_hook_after_validation_still_decides_anew():
+    got = []
+
+    def tool(refund: Refund, token: str = ""):
+        got.append((str(refund.id), token))
+
+    def sign(ctx, *, args, **_):
+        return args | {"token": f"{args['token']}{ctx.tool_call_approved}"}
+
+    args = approve(tool, {"refund": {"order": 7}}, True, Hooks(after_tool_validate=sign))
+    assert got == [(args["refund"]["id"], "True")]
+
+
+class Payment(BaseModel):
+    amount: int
+    currency: str = Field("USD", serialization_alias="Currency")
+    account: str = Field("default", exclude=True)
+
+
+SENT = {"amount": 100, "currency": "JPY", "account": "other"}
+
+
+@pytest.mark.parametrize(
+    ("edited", "expected"),
+    [
+        ({"payment": {"amount": 100, "Currency": "JPY"}}, SENT),
+        ({"payment": {"amount": 5, "Currency": "EUR"}}, SENT | {"amount": 5, "currency": "EUR"}),
+        ({"amount": 5, "currency": "JPY", "account": "a"}, SENT | {"amount": 5, "account": "a"}),
+    ],
+)
+def test_an_approver_edits_the_arguments_as_they_were_announced(edited, expected):
+    got = []
+
+    def tool(payment: Payment):
+        got.append(payment)
+
+    approve(tool, SENT, {"approved": True, "args": edited})
+    assert got == [Payment(**expected)]
+
+
+def test_an_excluded_field_stays_with_its_item():
+    got = []
+
+    def tool(payments: list[Payment]):
+        got.extend((one.amount, one.currency, one.account) for one in payments)
+
+    sent = [SENT | {"amount": number, "account": str(number)} for number in (1, 2, 3)]
+    edited = [{"amount": number, "Currency": "JPY"} for number in (3, 9)]
+    approve(tool, {"payments": sent}, {"approved": True, "args": {"payments": edited}})
+    assert got == [(3, "JPY", "3"), (9, "JPY", "default")]
+
+
+def test_a_record_has_no_input_or_excluded_field_and_outlasts_a_deploy():
+    before = create_model("Login", __base__=Refund, key=(str, Field("secret", exclude=True)))
+    after = create_model("Login", __base__=Refund, region=(str, "eu"))
+    first = before(order=7)
+    record = _validated.dump(first, {"order": 7}, with_excluded=False)
+    assert list(record) == ["id"]
+    restored = _validated.restore(after(order=7), json.loads(json.dumps(record)))
+    assert restored == after(order=7, id=first.id)
