@@ -379,6 +379,10 @@ def test_rewind_forgets_what_began_after_the_entry_and_keeps_its_siblings(name, 
     preview = world.redrive(Rewind(name), dry_run=True)
     assert (forgotten(preview), world.ledger.position) == (names, position)
     assert (preview.dropped_signals, preview.unread_signals) == (("go",), ("other",))
+    found = tuple(world.ledger.find([world.task], []).values())
+    bulk = events.Bulk(world.call(), TaskFilter(), BulkAction.RETRY, 10, found=found)
+    bulk = replace(bulk, histories=world.ledger.histories(), rewind=Rewind(name), dry_run=True)
+    assert any("signals that were received" in one for one in world.ask(bulk).warnings)
     assert world.redrive(Rewind(name)) == preview
     assert list(world.entries()) == [each for each in before if each not in names]
     assert world.signal(signal_id="taken") == Done(True)

@@ -88,6 +88,8 @@ def warnings_after(event: Bulk, done: Redriven) -> Iterator[str]:
         )
     if event.rewind is None and done.dropped_signals:
         yield "some signals are dropped; if one had an id, send it again with a new one"
+    elif done.dropped_signals:
+        yield "some signals that were received are dropped, and must be sent again"
     if done.has_expired:
         yield "some tasks have expired, and a redrive runs them all the same"
     if done.has_late_subtask:
