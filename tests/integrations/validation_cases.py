@@ -4,13 +4,23 @@
 
 import asyncio
 import dataclasses
+import itertools
 import json
+from collections.abc import Iterable
 from datetime import date
 from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, Field, PrivateAttr, SecretStr, create_model, field_serializer
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    PrivateAttr,
+    SecretStr,
+    create_model,
+    field_serializer,
+)
 from pydantic_ai import Agent, Tool
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
@@ -149,7 +159,10 @@ SENT = {"amount": 100, "currency": "JPY", "account": "other"}
     ("edited", "expected"),
     [
         ({"payment": {"amount": 100, "Currency": "JPY"}}, SENT),
-        ({"payment": {"amount": 5, "Currency": "EUR"}}, SENT | {"amount": 5, "currency": "EUR"}),
+        (
+            {"payment": {"amount": 100, "Currency": "EUR", "account": "other"}},
+            SENT | {"currency": "EUR"},
+        ),
         ({"amount": 5, "currency": "JPY", "account": "a"}, SENT | {"amount": 5, "account": "a"}),
     ],
 )
@@ -163,23 +176,71 @@ def test_an_approver_edits_the_arguments_as_they_were_announced(edited, expected
     assert got == [Payment(**expected)]
 
 
-def test_an_excluded_field_stays_with_its_item():
+def test_an_edit_that_loses_an_excluded_field_is_doubted():
+    def tool(payments: list[Payment]):
+        pytest.fail(f"it has run with {payments}")
+
+    edited = {"payments": [{"amount": 9, "Currency": "JPY"}]}
+    with pytest.raises(AssertionError, match="excluded field 'account'"):
+        approve(tool, {"payments": [SENT]}, {"approved": True, "args": edited})
+
+
+def test_a_default_that_private_attributes_may_depend_on_is_doubted():
+    class Upload(Refund):
+        _path: str = PrivateAttr(default_factory=str)
+
+    def tool(upload: Upload):
+        pytest.fail(f"it has run with {upload}")
+
+    with pytest.raises(AssertionError, match=r"Upload\.id gets another default"):
+        approve(tool, {"order": 7}, True)
+
+
+def test_a_masked_default_and_a_validators_result_come_from_the_new_validation():
+    got, draws = [], itertools.count()
+
+    class Login(BaseModel):
+        limit: Annotated[int, AfterValidator(lambda _: next(draws))]
+        token: str = Field(default_factory=lambda: f"secret-{next(draws)}")
+
+        @field_serializer("token")
+        def masked(self, _):
+            return "***"
+
+    def tool(login: Login):
+        got.append(login)
+
+    announced = approve(tool, {"limit": 5}, True)["login"]
+    assert got[0].limit > announced["limit"]
+    assert got[0].token == f"secret-{got[0].limit + 1}"
+
+
+def test_arguments_are_neither_consumed_nor_compared():
     got = []
 
-    def tool(payments: list[Payment]):
-        got.extend((one.amount, one.currency, one.account) for one in payments)
+    class Vector(list):
+        def __eq__(self, _):
+            raise ValueError("ambiguous")
 
-    sent = [SENT | {"amount": number, "account": str(number)} for number in (1, 2, 3)]
-    edited = [{"amount": number, "Currency": "JPY"} for number in (3, 9)]
-    approve(tool, {"payments": sent}, {"approved": True, "args": {"payments": edited}})
-    assert got == [(3, "JPY", "3"), (9, "JPY", "default")]
+    class Batch(BaseModel):
+        items: Iterable[int]
+
+    class Job(BaseModel):
+        batch: Batch = Field(alias="Batch")
+
+    def tool(job: Job, vector: Annotated[list[int], AfterValidator(Vector)]):
+        got.append([*job.batch.items, *vector])
+
+    args = {"job": {"Batch": {"items": [1, 2]}}, "vector": [3]}
+    outputs_of(agent_calling("tool", args, tools=[tool]))
+    assert got == [[1, 2, 3]]
 
 
 def test_a_record_has_no_input_or_excluded_field_and_outlasts_a_deploy():
     before = create_model("Login", __base__=Refund, key=(str, Field("secret", exclude=True)))
     after = create_model("Login", __base__=Refund, region=(str, "eu"))
     first = before(order=7)
-    record = _validated.dump(first, {"order": 7}, with_excluded=False)
+    record = _validated.dump(_validated.unsent(first, {"order": 7}))
     assert list(record) == ["id"]
     restored = _validated.restore(after(order=7), json.loads(json.dumps(record)))
     assert restored == after(order=7, id=first.id)

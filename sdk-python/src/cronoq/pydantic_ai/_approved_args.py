@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
+from collections.abc import Iterator
 from typing import Any
 
-from pydantic import AliasChoices
 from pydantic_ai.messages import ToolCallPart
 from pydantic_core import to_jsonable_python
 
 from . import _validated
+from ._strict import doubt
 
-_KEY = "cronoq_validated"
+_KEY = "cronoq_defaults"
 
 
 class ApprovedArgs:
@@ -22,13 +24,16 @@ class ApprovedArgs:
 
     def note(self, call: ToolCallPart, args: dict[str, Any]) -> None:
         """Follows the validation of a call that is not approved."""
-        sent = _by_parameter(call.args_as_dict(), args)
-        record = _validated.dump(args, sent, with_excluded=False) if args else None
-        self._asked[call.tool_call_id] = dict(args), record
+        defaults = _validated.unsent(args, _by_parameter(call.args_as_dict(), args))
+        self._asked[call.tool_call_id] = dict(args), defaults
 
-    def marks(self, call_id: str) -> dict[str, Any]:
-        """What to record with a call's announcement."""
-        _, record = self._asked.get(call_id, (None, None))
+    def marks(self, call_id: str, announced: dict[str, Any]) -> dict[str, Any]:
+        """What to record with a call's announcement; no value that a serializer has masked."""
+        _, defaults = self._asked.get(call_id, (None, None))
+        shown = set(_leaves(announced))
+        record = _validated.dump(
+            defaults, lambda one: to_jsonable_python(one, serialize_unknown=True) in shown
+        )
         return {} if record is None else {_KEY: record}
 
     def approve(
@@ -41,7 +46,7 @@ class ApprovedArgs:
         self._approved.pop(call_id, None)
         args, _ = self._asked.get(call_id, ({}, None))
         original = args if _by_parameter(edited, args) is edited else next(iter(args.values()))
-        return dict(_as_input(edited, original, is_same=True))
+        return dict(_as_input(edited, original))
 
     def restore(self, call_id: str, args: dict[str, Any]) -> dict[str, Any]:
         """Follows the validation of an approved call."""
@@ -50,55 +55,42 @@ class ApprovedArgs:
 
 def _by_parameter(sent: dict[str, Any], args: dict[str, Any]) -> dict[str, Any]:
     """The input of a tool whose only parameter is a model has that model's fields."""
-    match list(args.items()):
-        case [(name, value)] if name not in sent and _validated.fields_of(value):
+    if len(args) == 1:
+        ((name, value),) = args.items()
+        if name not in sent and (_validated.fields_of(value) or dataclasses.is_dataclass(value)):
             return {name: sent}
-        case _:
-            return sent
+    return sent
 
 
-def _as_input(edited: Any, original: Any, *, is_same: bool) -> Any:
-    """Undoes serialization: it renames fields, and leaves out the excluded ones.
+def _leaves(value: Any) -> Iterator[Any]:
+    if isinstance(value, dict | list):
+        for one in value.values() if isinstance(value, dict) else value:
+            yield from _leaves(one)
+    else:
+        yield value
 
-    Those keep their values if `edited` is a version of `original`, and not just of its type.
-    """
+
+def _as_input(edited: Any, original: Any) -> Any:
+    """Gives fields their keys of the input again, where serialization has renamed them."""
     if isinstance(edited, list) and isinstance(original, list | tuple) and original:
-        return _items_as_input(edited, original, is_same=is_same)
+        last = len(original) - 1
+        return [_as_input(one, original[min(index, last)]) for index, one in enumerate(edited)]
     if not isinstance(edited, dict):
         return edited
     if isinstance(original, dict):
-        return {
-            key: _as_input(one, original.get(key), is_same=is_same) for key, one in edited.items()
-        }
-    result = dict(edited)
-    fields = _validated.fields_of(original)
-    inputs = {name: _input_key(name, field) for name, field in fields.items()}
+        return {key: _as_input(one, original.get(key)) for key, one in edited.items()}
+    result, fields = dict(edited), _validated.fields_of(original)
+    inputs = {name: [*_validated.aliases_of(field), name][0] for name, field in fields.items()}
     for name, field in fields.items():
-        key, shown, value = inputs[name], field.serialization_alias or name, getattr(original, name)
+        key, shown = inputs[name], field.serialization_alias or name
         if key not in result and shown in result and shown not in inputs.values():
             result[key] = result.pop(shown)
         if key in result:
-            result[key] = _as_input(result[key], value, is_same=is_same)
-        elif field.exclude and is_same:
-            result[key] = value
+            result[key] = _as_input(result[key], getattr(original, name, None))
+        elif field.exclude and name in getattr(original, "model_fields_set", ()):
+            # Keeping it could pay the old account after a change of the payee.
+            doubt(
+                f"the arguments of an approval replace a {type(original).__name__} without its "
+                f"excluded field {name!r}, which loses the model's value; send that field too"
+            )
     return result
-
-
-def _items_as_input(edited: list[Any], original: Any, *, is_same: bool) -> list[Any]:
-    shown = to_jsonable_python(original, serialize_unknown=True, bytes_mode="base64")
-    result = []
-    for index, item in enumerate(edited):
-        has_place = len(edited) == len(original)
-        if shown[index : index + 1] == [item]:
-            has_place = True
-        elif isinstance(item, dict) and item in shown:
-            index, has_place = shown.index(item), True
-        one = original[index if has_place else 0]
-        result.append(_as_input(item, one, is_same=is_same and has_place))
-    return result
-
-
-def _input_key(name: str, field: Any) -> str:
-    alias = field.validation_alias
-    choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
-    return next((one for one in choices if isinstance(one, str)), name)

@@ -1,7 +1,7 @@
-"""Carries over what validation makes anew each time, such as a default from `uuid4`.
+"""Carries over the defaults that validation draws anew each time, as from `uuid4` or the clock.
 
-A later attempt validates the same input again, and the record is laid over the result. So a value
-that cannot be recorded, or a field that a deploy has added, comes from that validation. For
+A later attempt validates the same input again, and the record is laid over the result. So all else,
+such as a field that a deploy has added, comes from that validation. For
 `{"refund": Refund(order=7, id=UUID(…))}` from the input `{"refund": {"order": 7}}`, the record is
 
     {"refund": {"id": [["object", "uuid:UUID", "…"]]}}
@@ -12,34 +12,55 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+from collections.abc import Callable
+from datetime import date, time, timedelta
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
-from pydantic import BaseModel
+from pydantic import AliasChoices, BaseModel
 
 from . import _values
 from ._foreign import has_only_attributes
+from ._strict import doubt
 
-_DEPTH_MAX = 32  # A validator may link objects in a cycle.
+_SCALARS = (str, int, float, Decimal, UUID, date, time, timedelta)
+_MISSING: Any = object()
 
 
-def dump(value: Any, sent: Any = None, *, with_excluded: bool, depth: int = 0) -> Any:
-    """Returns the record of what `value` has besides its input `sent`; None if there is nothing."""
-    if sent is not None and type(sent) is type(value) and sent == value:
-        return None
-    members = _members(value) if depth < _DEPTH_MAX else {}
+def unsent(value: Any, sent: Any = _MISSING, above: tuple[int, ...] = ()) -> Any:
+    """Returns a tree of the scalars in `value` that its input `sent` lacks, or None.
+
+    It shares nothing that a hook could change, and leaves out excluded text, which may be secret.
+    """
+    if isinstance(value, _SCALARS):
+        return value if sent is _MISSING else None
     if isinstance(sent, list):
         sent = _members(sent)
-    if not (members and isinstance(sent, dict)):
+    if id(value) in above or not (sent is _MISSING or isinstance(sent, dict)):
+        return None
+    inputs, fields, tree = {} if sent is _MISSING else sent, fields_of(value), {}
+    for key, member in _members(value).items():
+        field = fields.get(key)
+        if field and field.exclude and (isinstance(member, str) or _members(member)):
+            continue
+        own = inputs.get(key, _MISSING)
+        if field and own is _MISSING:
+            own = next((inputs[one] for one in aliases_of(field) if one in inputs), own)
+        if (part := unsent(member, own, (*above, id(value)))) is not None:
+            tree[key] = part
+    return tree or None
+
+
+def dump(tree: Any, is_kept: Callable[[Any], bool] = lambda _: True) -> Any:
+    """Returns the record of a tree from `unsent`, or None."""
+    if isinstance(tree, dict):
+        parts = {key: dump(part, is_kept) for key, part in tree.items()}
+        return {key: part for key, part in parts.items() if part is not None} or None
+    if tree is not None and is_kept(tree):
         with contextlib.suppress(_values.NotRecordableError):
-            return [_values.dump(value, is_exact=not members)]
-        sent = {}
-    fields = fields_of(value)
-    parts = {
-        key: dump(member, sent.get(key), with_excluded=with_excluded, depth=depth + 1)
-        for key, member in members.items()
-        if with_excluded or not (key in fields and fields[key].exclude)
-    }
-    return {key: part for key, part in parts.items() if part is not None} or None
+            return [_values.dump(tree, is_exact=True)]
+    return None
 
 
 def restore(value: Any, record: Any) -> Any:
@@ -51,14 +72,19 @@ def restore(value: Any, record: Any) -> Any:
     changed = {key: part for key, part in parts.items() if part is not members[key]}
     if not changed:
         return value
+    if isinstance(value, list | tuple):
+        return type(value)((members | changed).values())
+    if isinstance(value, dict):
+        return members | changed
+    if getattr(value, "__pydantic_private__", None):
+        doubt(
+            f"{type(value).__name__}.{min(changed)} gets another default in a later attempt, and "
+            "private attributes may depend on it; set it in a tool or an output validator"
+        )
+        return value
     value = copy.copy(value)
     for key, part in changed.items():
-        if isinstance(value, list):
-            value[int(key)] = part
-        elif isinstance(value, dict):
-            value[key] = part
-        else:
-            object.__setattr__(value, key, part)
+        object.__setattr__(value, key, part)
     return value
 
 
@@ -67,25 +93,32 @@ def fields_of(value: Any) -> dict[str, Any]:
     return getattr(type(value), "__pydantic_fields__", {})
 
 
+def aliases_of(field: Any) -> list[str]:
+    """The keys besides its name that a field may have in the input."""
+    alias = field.validation_alias
+    choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
+    return [one for one in choices if isinstance(one, str)]
+
+
 def _recorded_or(value: Any, dumped: Any) -> Any:
     try:
         recorded = _values.load(dumped)
-        if recorded is None or value is None:
-            return recorded
-        return recorded if type(recorded) is type(value) and recorded != value else value
-    except Exception:  # noqa: BLE001 - a class that a deploy has changed may raise anything
+    except (LookupError, ValueError):  # A deploy has changed its class.
         return value
+    return recorded if type(recorded) is type(value) and recorded != value else value
 
 
 def _members(value: Any) -> dict[str, Any]:
-    if type(value) is list:
+    kind = type(value)
+    if kind in (list, tuple):
         return {str(index): one for index, one in enumerate(value)}
-    if type(value) is dict:
+    if kind is dict:
         return value if all(type(key) is str for key in value) else {}
-    if hasattr(value, "_sa_instance_state") or not has_only_attributes(type(value)):
+    is_model = isinstance(value, BaseModel)
+    if not (is_model or dataclasses.is_dataclass(kind)) or not has_only_attributes(kind):
         return {}
-    if isinstance(value, BaseModel):
+    if "_sa_instance_state" in getattr(value, "__dict__", ()):  # A row belongs to its session.
+        return {}
+    if is_model:  # Reading a deprecated field's attribute would warn.
         return {name: one for name, one in vars(value).items() if name in fields_of(value)}
-    if dataclasses.is_dataclass(type(value)):
-        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
-    return {}
+    return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}

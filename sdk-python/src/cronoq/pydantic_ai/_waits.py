@@ -98,7 +98,7 @@ async def resolve_calls(
     for part in sorted([*requests.approvals, *requests.calls], key=lambda one: one.tool_call_id):
         call = pending[part.tool_call_id] = _pending_call(agent, ctx, requests, part)
         is_unreached = call.needs_approval and turn and not turn.has_reached(part.tool_call_id)
-        marks = args.marks(part.tool_call_id) if call.needs_approval else {}
+        marks = args.marks(part.tool_call_id, call.args) if call.needs_approval else {}
         marks |= {UNREACHED_KEY: True} if is_unreached else {}
         announced[part.tool_call_id] = await _announce(call, on_pending, marks)
     answers = await task.all_settled(
