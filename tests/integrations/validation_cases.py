@@ -20,6 +20,7 @@ from pydantic import (
     SecretStr,
     create_model,
     field_serializer,
+    model_validator,
 )
 from pydantic_ai import Agent, Tool
 from pydantic_ai.capabilities import Hooks
@@ -185,11 +186,41 @@ def test_an_edit_that_loses_an_excluded_field_is_doubted():
         approve(tool, {"payments": [SENT]}, {"approved": True, "args": edited})
 
 
-def test_a_default_that_private_attributes_may_depend_on_is_doubted():
-    class Upload(Refund):
-        _path: str = PrivateAttr(default_factory=str)
+def test_an_edit_that_has_a_secrets_mask_is_doubted():
+    def tool(user: str, password: SecretStr):
+        pytest.fail(f"it has run with {user} and {password}")
 
-    def tool(upload: Upload):
+    edited = {"user": "b", "password": str(SecretStr("p"))}
+    with pytest.raises(AssertionError, match="secret's mask"):
+        approve(tool, {"user": "a", "password": "p"}, {"approved": True, "args": edited})
+
+
+def test_a_value_from_a_hook_before_validation_is_no_default():
+    got = []
+
+    def tool(order: int, dry_run: bool = False):
+        got.append((order, dry_run))
+
+    def guard(ctx, *, args, **_):
+        return args | {"dry_run": not ctx.tool_call_approved}
+
+    approve(tool, {"order": 7}, True, Hooks(before_tool_validate=guard))
+    assert got == [(7, False)]
+
+
+class PrivateUpload(Refund):
+    _path: str = PrivateAttr(default_factory=str)
+
+
+class CheckedUpload(Refund):
+    @model_validator(mode="after")
+    def check(self):
+        return self
+
+
+@pytest.mark.parametrize("kind", [PrivateUpload, CheckedUpload])
+def test_a_default_that_other_values_may_depend_on_is_doubted(kind):
+    def tool(upload: kind):
         pytest.fail(f"it has run with {upload}")
 
     with pytest.raises(AssertionError, match=r"Upload\.id gets another default"):
@@ -240,7 +271,7 @@ def test_a_record_has_no_input_or_excluded_field_and_outlasts_a_deploy():
     before = create_model("Login", __base__=Refund, key=(str, Field("secret", exclude=True)))
     after = create_model("Login", __base__=Refund, region=(str, "eu"))
     first = before(order=7)
-    record = _validated.dump(_validated.unsent(first, {"order": 7}))
+    record = _validated.dump(_validated.drawn(first))
     assert list(record) == ["id"]
     restored = _validated.restore(after(order=7), json.loads(json.dumps(record)))
     assert restored == after(order=7, id=first.id)

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from pydantic_ai.messages import ToolCallPart
-from pydantic_core import to_jsonable_python
 
 from . import _validated
 from ._strict import doubt
@@ -22,18 +21,22 @@ class ApprovedArgs:
         self._asked: dict[str, tuple[dict[str, Any], Any]] = {}
         self._approved: dict[str, Any] = {}
 
-    def note(self, call: ToolCallPart, args: dict[str, Any]) -> None:
+    def note(self, call: ToolCallPart, schema: dict[str, Any], args: dict[str, Any]) -> None:
         """Follows the validation of a call that is not approved."""
-        defaults = _validated.unsent(args, _by_parameter(call.args_as_dict(), args))
+        sent = _by_parameter(call.args_as_dict(), args)
+        defaults = {
+            name: _validated.drawn(
+                value, sent.get(name), is_drawn=name not in sent and _has_factory(schema, name)
+            )
+            for name, value in args.items()
+        }
         self._asked[call.tool_call_id] = dict(args), defaults
 
     def marks(self, call_id: str, announced: dict[str, Any]) -> dict[str, Any]:
-        """What to record with a call's announcement; no value that a serializer has masked."""
+        """What to record with a call's announcement; no text that a serializer has masked."""
         _, defaults = self._asked.get(call_id, (None, None))
         shown = set(_leaves(announced))
-        record = _validated.dump(
-            defaults, lambda one: to_jsonable_python(one, serialize_unknown=True) in shown
-        )
+        record = _validated.dump(defaults, lambda one: type(one) is not str or one in shown)
         return {} if record is None else {_KEY: record}
 
     def approve(
@@ -57,9 +60,16 @@ def _by_parameter(sent: dict[str, Any], args: dict[str, Any]) -> dict[str, Any]:
     """The input of a tool whose only parameter is a model has that model's fields."""
     if len(args) == 1:
         ((name, value),) = args.items()
-        if name not in sent and (_validated.fields_of(value) or dataclasses.is_dataclass(value)):
+        is_model = _validated.fields_of(value) or dataclasses.is_dataclass(value)
+        if is_model and not isinstance(sent.get(name), dict):
             return {name: sent}
     return sent
+
+
+def _has_factory(schema: dict[str, Any], name: str) -> bool:
+    """Such a parameter is optional, but shows no default."""
+    own = schema.get("properties", {}).get(name)
+    return isinstance(own, dict) and "default" not in own and name not in schema.get("required", ())
 
 
 def _leaves(value: Any) -> Iterator[Any]:
@@ -75,6 +85,8 @@ def _as_input(edited: Any, original: Any) -> Any:
     if isinstance(edited, list) and isinstance(original, list | tuple) and original:
         last = len(original) - 1
         return [_as_input(one, original[min(index, last)]) for index, one in enumerate(edited)]
+    if hasattr(original, "get_secret_value") and edited == str(original) != "":
+        doubt("the arguments of an approval have a secret's mask in place of its value")
     if not isinstance(edited, dict):
         return edited
     if isinstance(original, dict):
@@ -87,10 +99,15 @@ def _as_input(edited: Any, original: Any) -> Any:
             result[key] = result.pop(shown)
         if key in result:
             result[key] = _as_input(result[key], getattr(original, name, None))
-        elif field.exclude and name in getattr(original, "model_fields_set", ()):
+        elif field.exclude and _is_set(original, name, field):
             # Keeping it could pay the old account after a change of the payee.
             doubt(
                 f"the arguments of an approval replace a {type(original).__name__} without its "
                 f"excluded field {name!r}, which loses the model's value; send that field too"
             )
     return result
+
+
+def _is_set(model: Any, name: str, field: Any) -> bool:
+    is_given = name in getattr(model, "model_fields_set", (name,))
+    return is_given and repr(getattr(model, name, None)) != repr(field.default)

@@ -269,7 +269,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             if ctx.tool_call_approved:
                 arguments["args"] = turn.args.restore(call.tool_call_id, args)
             else:
-                turn.args.note(call, args)
+                turn.args.note(call, arguments["tool_def"].parameters_json_schema, args)
         return await super().after_tool_validate(ctx, **arguments)
 
     async def wrap_tool_execute(

@@ -185,7 +185,7 @@ def _dump_output(result: Any, hint: Any, output: Any, before: Any) -> dict[str, 
     with contextlib.suppress(_values.NotRecordableError):
         return {"output": _values.dump(result, hint)}
     if result is output and result == before:  # A replay parses the model's response again.
-        return {"parsed": _validated.dump(_validated.unsent(result))}
+        return {"parsed": _validated.dump(_validated.drawn(result))}
     return {"output": _values.dump(result, hint, is_exact=True)}
 
 

@@ -25,35 +25,40 @@ from ._foreign import has_only_attributes
 from ._strict import doubt
 
 _SCALARS = (str, int, float, Decimal, UUID, date, time, timedelta)
-_MISSING: Any = object()
+Above = tuple[int, ...]
 
 
-def unsent(value: Any, sent: Any = _MISSING, above: tuple[int, ...] = ()) -> Any:
-    """Returns a tree of the scalars in `value` that its input `sent` lacks, or None.
+def drawn(value: Any, sent: Any = None, *, is_drawn: bool = False, above: Above = ()) -> Any:
+    """Returns a tree of the scalars in `value` that default factories have made, or None.
 
-    It shares nothing that a hook could change, and leaves out excluded text, which may be secret.
+    A dataclass does not know which those are, so it needs its input `sent`. The tree shares nothing
+    that a hook could change, and leaves out excluded text, which may be secret.
     """
     if isinstance(value, _SCALARS):
-        return value if sent is _MISSING else None
-    if isinstance(sent, list):
-        sent = _members(sent)
-    if id(value) in above or not (sent is _MISSING or isinstance(sent, dict)):
+        return value if is_drawn else None
+    if id(value) in above or not (members := _members(value)):
         return None
-    inputs, fields, tree = {} if sent is _MISSING else sent, fields_of(value), {}
-    for key, member in _members(value).items():
+    inputs = _members(sent)
+    fields = fields_of(value) or getattr(value, "__dataclass_fields__", {})
+    tree = {}
+    for key, member in members.items():
         field = fields.get(key)
-        if field and field.exclude and (isinstance(member, str) or _members(member)):
+        if getattr(field, "exclude", False) and (isinstance(member, str) or _members(member)):
             continue
-        own = inputs.get(key, _MISSING)
-        if field and own is _MISSING:
-            own = next((inputs[one] for one in aliases_of(field) if one in inputs), own)
-        if (part := unsent(member, own, (*above, id(value)))) is not None:
-            tree[key] = part
-    return tree or None
+        given = [inputs[one] for one in (*aliases_of(field), key) if one in inputs]
+        is_set = key in value.model_fields_set if isinstance(value, BaseModel) else bool(given)
+        has_factory = getattr(field, "default_factory", None) not in (None, dataclasses.MISSING)
+        tree[key] = drawn(
+            member,
+            next(iter(given), None),
+            is_drawn=is_drawn or (has_factory and not is_set),
+            above=(*above, id(value)),
+        )
+    return {key: part for key, part in tree.items() if part is not None} or None
 
 
 def dump(tree: Any, is_kept: Callable[[Any], bool] = lambda _: True) -> Any:
-    """Returns the record of a tree from `unsent`, or None."""
+    """Returns the record of a tree from `drawn`, or None."""
     if isinstance(tree, dict):
         parts = {key: dump(part, is_kept) for key, part in tree.items()}
         return {key: part for key, part in parts.items() if part is not None} or None
@@ -76,10 +81,10 @@ def restore(value: Any, record: Any) -> Any:
         return type(value)((members | changed).values())
     if isinstance(value, dict):
         return members | changed
-    if getattr(value, "__pydantic_private__", None):
+    if _may_derive(value):
         doubt(
             f"{type(value).__name__}.{min(changed)} gets another default in a later attempt, and "
-            "private attributes may depend on it; set it in a tool or an output validator"
+            "the class may derive other values from it; set it in a tool or an output validator"
         )
         return value
     value = copy.copy(value)
@@ -95,9 +100,17 @@ def fields_of(value: Any) -> dict[str, Any]:
 
 def aliases_of(field: Any) -> list[str]:
     """The keys besides its name that a field may have in the input."""
-    alias = field.validation_alias
+    alias = getattr(field, "validation_alias", None)
     choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
     return [one for one in choices if isinstance(one, str)]
+
+
+def _may_derive(value: Any) -> bool:
+    """Whether code of its class has run after the defaults, as it does for private attributes."""
+    decorators = getattr(value, "__pydantic_decorators__", None)
+    validators = decorators.model_validators.values() if decorators else ()
+    has_hook = getattr(value, "__pydantic_post_init__", None) or hasattr(value, "__post_init__")
+    return bool(has_hook) or any(one.info.mode != "before" for one in validators)
 
 
 def _recorded_or(value: Any, dumped: Any) -> Any:
