@@ -446,11 +446,13 @@ async def test_the_dates_of_the_whole_chain_count(place) -> None:
     def pem(starts_in_h):
         key = ec.generate_private_key(ec.SECP256R1())
         made = certify(place.authority, key, timedelta(hours=starts_in_h))
-        return made, made.public_bytes(serialization.Encoding.PEM)
+        return made, key, made.public_bytes(serialization.Encoding.PEM)
 
     file = place.folder / "server.pem"
+    (issuer, key, current), (*_, early) = pem(-1), pem(1)
+    place.authority.certificate, place.authority.key = issuer, key
     place.issue("server", ["localhost"], for_server=True, valid_for=timedelta(days=3000))
-    leaf, (issuer, current), (_, early) = file.read_bytes(), pem(-1), pem(1)
+    leaf = file.read_bytes()
     file.write_bytes(leaf + current)
     certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
     file.write_bytes(leaf + early)
@@ -490,6 +492,7 @@ async def test_only_an_expired_issuer_ends_the_deferral(place, monkeypatch, is_i
     if is_issuer:
         place.authority.certificate, place.authority.key = other, key
     place.issue("server", ["localhost"], for_server=True, valid_for=timedelta(days=3000))
+    leaf = x509.load_pem_x509_certificate((place.folder / "server.pem").read_bytes())
     with (place.folder / "server.pem").open("ab") as file:
         file.write(other.public_bytes(serialization.Encoding.PEM))
         file.write(namesake.public_bytes(serialization.Encoding.PEM))
@@ -500,7 +503,7 @@ async def test_only_an_expired_issuer_ends_the_deferral(place, monkeypatch, is_i
     later = time.time() + timedelta(days=10).total_seconds()
     monkeypatch.setattr("cronoq_server.api.tls.time", lambda: later)
     await certificates.refresh()
-    shown = early if is_issuer else other
+    shown = early if is_issuer else leaf
     assert certificates.expires_at == shown.not_valid_after_utc.timestamp()
 
 
@@ -517,3 +520,88 @@ async def test_a_spare_certificate_does_not_end_the_deferral(place) -> None:
     dev_certs.write(place.folder, "server", early, key)
     await certificates.refresh()
     assert certificates.expires_at == expiry
+
+
+def python_credentials(tls: TlsOptions) -> grpc.ChannelCredentials:
+    """What a Python client connects with."""
+    return grpc.ssl_channel_credentials(*CertificateFiles(tls).read())
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("name", ["ca", "client", "client-key"])
+async def test_a_python_client_takes_a_byte_order_mark(place, name, encoding) -> None:
+    """Both to connect and to accept a renewal."""
+    file = place.folder / f"{name}.pem"
+    file.write_bytes(("\ufeff" + file.read_text()).replace("\n", "\r\n").encode(encoding))
+    cert, key = place.folder / "client.pem", place.folder / "client-key.pem"
+    tls = TlsOptions(ca=place.ca, cert=cert, key=key)
+    async with (
+        serving(place.tls(client_ca=True) + CERTS) as plain,
+        connected(plain, python_credentials(tls)) as edge,
+    ):
+        assert await code_of(edge) is grpc.StatusCode.OK
+    assert CertificateFiles(tls).are_usable()
+
+
+async def test_a_python_client_takes_a_byte_order_mark_inside_a_bundle(place) -> None:
+    """Joining files leaves one there."""
+    stranger = Place(place.folder / "stranger")
+    place.ca.write_bytes(stranger.ca.read_bytes() + place.ca.read_text().encode("utf-8-sig"))
+    async with (
+        serving(place.tls(client_ca=False)) as plain,
+        connected(plain, python_credentials(TlsOptions(ca=place.ca))) as edge,
+    ):
+        assert await code_of(edge) is grpc.StatusCode.OK
+
+
+def write_chain(place: Place, names: list[str]) -> x509.Certificate:
+    """Gives the server a leaf followed by these CAs; returns the leaf's valid issuer."""
+    key, other_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    cas = {
+        "issuer": certify(place.authority, key, -timedelta(hours=1)),
+        "expired issuer": certify(place.authority, key, -timedelta(days=20)),
+        "expired namesake": certify(place.authority, other_key, -timedelta(days=20)),
+        "expiring namesake": certify(place.authority, other_key, -timedelta(days=8)),
+    }
+    place.authority.certificate, place.authority.key = cas["issuer"], key
+    place.issue("server", ["127.0.0.1"], for_server=True, valid_for=timedelta(days=30))
+    with (place.folder / "server.pem").open("ab") as file:
+        file.writelines(cas[name].public_bytes(serialization.Encoding.PEM) for name in names)
+    return cas["issuer"]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["issuer", "expired namesake"],
+        ["expired namesake", "issuer"],
+        ["issuer", "expired issuer"],
+        ["expired issuer", "issuer"],
+        ["issuer", "expiring namesake"],
+    ],
+    ids=", ".join,
+)
+async def test_the_expiry_of_a_spare_certificate_does_not_count(place, names) -> None:
+    """The server starts, reports the path's expiry, and Python clients connect."""
+    issuer = write_chain(place, names)
+    async with (
+        serving(place.tls(client_ca=False)) as plain,
+        connected(plain, python_credentials(TlsOptions(ca=place.ca))) as edge,
+    ):
+        assert await code_of(edge) is grpc.StatusCode.OK
+        assert plain.server.certificates.expires_at == issuer.not_valid_after_utc.timestamp()
+
+
+def test_an_expired_issuer_is_refused_despite_a_valid_spare(place) -> None:
+    """A CA of the same name but another key does not stand in for it."""
+    write_chain(place, ["expiring namesake", "expired issuer"])
+    with pytest.raises(config.ConfigError, match="expired at"):
+        config.parse(place.tls(client_ca=False))
+
+
+def test_a_peer_certificate_may_have_no_expired_spare(place) -> None:
+    """A shard sends its whole file, so the spare could hide the issuer."""
+    write_chain(place, ["expired issuer", "issuer"])
+    files = config.PeerTlsConfig(cert=str(place.folder / "server.pem"))
+    (problem,) = config.tls_file_problems("server.peer_tls", files)
+    assert "expired at" in problem.message

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import math
 import os
 import ssl
+import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from cronoq.options import TlsOptions
@@ -39,8 +42,7 @@ class CertificateFiles:
         """
         tls = self._tls
         ca, key, cert = (
-            None if path is None else Path(path).read_bytes()
-            for path in (tls.ca, tls.key, tls.cert)
+            None if path is None else _read_pem(Path(path)) for path in (tls.ca, tls.key, tls.cert)
         )
         if bool(key) != bool(cert):  # gRPC would abort the process.
             raise OSError(f"{tls.cert if key else tls.key} is empty")
@@ -70,17 +72,40 @@ class CertificateFiles:
 
     def _check(self) -> None:
         for path in self._paths:
-            if not _is_complete_pem(path.read_bytes()):
+            if not _is_complete_pem(_read_pem(path)):
                 raise OSError(f"{path} is not a complete PEM file")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # This context never connects, and must not refuse a weak certificate that gRPC accepts.
         with contextlib.suppress(ssl.SSLError):  # Not every TLS library has security levels.
             context.set_ciphers("DEFAULT:@SECLEVEL=0")
         if self._tls.cert is not None:
-            # Without a password, an encrypted key would prompt for one.
-            context.load_cert_chain(self._tls.cert, self._tls.key, password="")
+            with _for_ssl(self._tls.cert) as cert, _for_ssl(self._tls.key or self._tls.cert) as key:
+                # Without a password, an encrypted key would prompt for one.
+                context.load_cert_chain(cert, key, password="")
         if self._tls.ca is not None:
-            context.load_verify_locations(self._tls.ca)
+            with _for_ssl(self._tls.ca) as ca:
+                context.load_verify_locations(ca)
+
+
+def _read_pem(path: Path) -> bytes:
+    """The content without byte order marks, which editors add and gRPC does not skip."""
+    content = path.read_bytes()
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        content = content.decode("utf-16", "replace").encode()
+    return content.replace(codecs.BOM_UTF8, b"")  # Joined files have them in the middle too.
+
+
+@contextlib.contextmanager
+def _for_ssl(file: str | os.PathLike[str]) -> Iterator[Path]:
+    """The file, or a copy if it is in UTF-16, since `ssl` loads keys from files only."""
+    path = Path(file)
+    if not path.read_bytes().startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        yield path
+        return
+    with tempfile.TemporaryDirectory() as folder:  # readable by this user only
+        copy = Path(folder, "pem")
+        copy.write_bytes(_read_pem(path))
+        yield copy
 
 
 def _is_complete_pem(text: bytes) -> bool:

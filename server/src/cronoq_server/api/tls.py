@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import grpc
 
 from cronoq_server.config import TlsConfig, read_cas, read_pem, server_context, tls_file_problems
+from cronoq_server.config.certificates import leaf_path, read_chain
 from cronoq_server.safe_logger import SafeLogger
 
 if TYPE_CHECKING:
@@ -104,8 +105,8 @@ class Certificates:
 
     @property
     def expires_at(self) -> float:
-        """When the first certificate of the chain in use expires, in Unix seconds."""
-        return min(one.not_valid_after_utc for one in _chain(self._material)).timestamp()
+        """When the certificate in use or one of its issuers expires, in Unix seconds."""
+        return _works_until(_chain(self._material))
 
     async def watch(self) -> NoReturn:
         """Loads renewed files until it is cancelled."""
@@ -196,25 +197,7 @@ def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float
 
 def _works_until(chain: list[Certificate]) -> float:
     """When the leaf or one of its issuers expires; the file may hold others too."""
-    path = [chain[0]]
-    while issuers := [one for one in chain if one not in path and _has_issued(one, path[-1])]:
-        path.append(max(issuers, key=lambda one: one.not_valid_after_utc))
-        if path[-1].issuer == path[-1].subject:
-            break
-    return min(one.not_valid_after_utc for one in path).timestamp()
-
-
-def _has_issued(issuer: Certificate, certificate: Certificate) -> bool:
-    """A CA that has changed its key keeps its name."""
-    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except InvalidSignature:
-        return False
-    except (TypeError, ValueError, UnsupportedAlgorithm):  # another name, or an unknown algorithm
-        return certificate.issuer == issuer.subject
-    return True
+    return min(one.not_valid_after_utc for one in leaf_path(chain)).timestamp()
 
 
 def _key_type(certificate: Certificate) -> str:
@@ -235,4 +218,4 @@ def _read(config: TlsConfig) -> Material:
     assert config.cert is not None, "the configuration has been checked"
     assert config.key is not None
     client_ca = None if config.client_ca is None else read_cas(config.client_ca)
-    return Material(read_pem(config.cert), read_pem(config.key), client_ca)
+    return Material(read_chain(config.cert), read_pem(config.key), client_ca)

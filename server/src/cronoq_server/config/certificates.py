@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 import warnings
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -37,7 +38,9 @@ def tls_file_problems(path: str, tls: TlsConfig | PeerTlsConfig) -> list[Problem
         file = getattr(tls, name)
         if file is not None:
             try:
-                found[name] = _certificates(file, are_cas=name == ca_key)
+                found[name] = _certificates(
+                    file, are_cas=name == ca_key, is_served=isinstance(tls, TlsConfig)
+                )
             except ValueError as error:
                 problems.append(Problem(f"{path}.{name}", str(error)))
     if tls.key is not None:
@@ -51,10 +54,47 @@ def tls_file_problems(path: str, tls: TlsConfig | PeerTlsConfig) -> list[Problem
                 problems.append(Problem(f"{path}.key", message))
     if not problems and isinstance(tls, TlsConfig) and tls.cert and tls.key:
         try:
-            server_context(read_pem(tls.cert), read_pem(tls.key), None)
+            server_context(read_chain(tls.cert), read_pem(tls.key), None)
         except ssl.SSLError as error:
             problems.append(Problem(f"{path}.cert", f"OpenSSL refuses {tls.cert}: {error.reason}"))
     return problems
+
+
+def read_chain(file: str) -> bytes:
+    """Like `read_pem`, without expired spares: gRPC clients might take one for the issuer."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    content, now = read_pem(file), datetime.now(UTC)
+    with suppress(ValueError, x509.InvalidVersion):  # `tls_file_problems` reports these
+        chain = x509.load_pem_x509_certificates(content)
+        for one in chain:
+            if one.not_valid_after_utc < now and one not in leaf_path(chain):
+                content = content.replace(one.public_bytes(Encoding.PEM), b"")
+    return content
+
+
+def leaf_path(chain: list[Certificate]) -> list[Certificate]:
+    """The leaf and its issuers, each in the version that lasts longest; the rest are spares."""
+    path = [chain[0]]
+    while issuers := [one for one in chain if one not in path and _has_issued(one, path[-1])]:
+        path.append(max(issuers, key=lambda one: one.not_valid_after_utc))
+        if path[-1].issuer == path[-1].subject:
+            break
+    return path
+
+
+def _has_issued(issuer: Certificate, certificate: Certificate) -> bool:
+    """A CA that has changed its key keeps its name."""
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except InvalidSignature:
+        return False
+    except (TypeError, ValueError, UnsupportedAlgorithm):  # another name, or an unknown algorithm
+        return certificate.issuer == issuer.subject
+    return True
 
 
 def _read(file: str) -> bytes:
@@ -64,10 +104,11 @@ def _read(file: str) -> bytes:
         raise ValueError(f"{file} can't be read: {error.strerror}") from error
 
 
-def _certificates(file: str, *, are_cas: bool) -> list[Certificate]:
-    """The certificates in a file, of which only some CAs may be out of date.
+def _certificates(file: str, *, are_cas: bool, is_served: bool) -> list[Certificate]:
+    """The certificates in a file, of which only some CAs and spares may be out of date.
 
-    Bundles often keep expired CAs, which `read_cas` leaves out.
+    Bundles often keep expired CAs, which `read_cas` leaves out. `read_chain` does so for the spares
+    of a served chain; a shard sends its peer certificate's whole file.
 
     Raises:
         ValueError: There are none, or one is invalid.
@@ -84,7 +125,8 @@ def _certificates(file: str, *, are_cas: bool) -> list[Certificate]:
             raise
         raise ValueError(f"{file} holds no certificate in PEM") from error
     now = datetime.now(UTC)
-    expired = [one for one in found if one.not_valid_after_utc < now]
+    needed = leaf_path(found) if is_served and not are_cas else found
+    expired = [one for one in needed if one.not_valid_after_utc < now]
     if expired and not (are_cas and len(expired) < len(found)):
         when = expired[0].not_valid_after_utc.isoformat(" ", "seconds")
         raise ValueError(f"{file} holds a certificate that expired at {when}")
