@@ -446,7 +446,7 @@ function parseMsgpack(payload: Uint8Array): unknown {
     throw new TypeError("its text is not UTF-8");
   }
   const spared = withSpareBoms(payload);
-  return spared === payload ? value : readMsgpack(spared);
+  return notingProtoKey(payload, spared === payload ? value : readMsgpack(spared));
 }
 
 function parseJson(payload: Uint8Array): unknown {

@@ -66,7 +66,7 @@ export function* inAnyForm(given: unknown, contentType = ""): Validating<Validat
   // A last resort, since another member of a union may take the null once the rest is converted.
   const last = hasNullItem === true ? yield* inOtherForms(given, contentType, true) : result;
   if (last.issues === undefined) {
-    checkProtoKey(given, last.value);
+    checkProtoKey(given, last.value, last.schema);
   }
   return last;
 }
