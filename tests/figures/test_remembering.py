@@ -69,6 +69,22 @@ async def assert_outage_is_known(client):
     assert (found.wait.count, found.run.count, found.run.p50_s) == (10, 5, 2)
 
 
+@pytest.mark.parametrize("later_s", [0, 60])
+async def test_the_redrive_of_a_lost_error_is_not_credited_to_another(file_store, later_s):
+    """Both share the row of their hour, and perhaps that of their minute."""
+    async with scene(file_store) as now:
+        lost = [await now.fail("broken") for _ in range(2)]
+        now.recorder.collect()
+        now.recorder.archive.errors.clear()  # as a crash does
+        now.clock.set_wall(later_s * SECOND)
+        await now.fail("broken")
+        for task_id in lost:
+            await now.client.redrive(task_id)
+        await now.recorder.write()
+        (group,) = (await now.client.errors(since=THREE, before=THREE + 60 * MINUTE)).groups
+        assert (group.failed, group.redriven) == (1, 0 if later_s else 1)
+
+
 @pytest.mark.parametrize("store", ["memory", "sqlite", "postgres"], indirect=True)
 async def test_a_repaired_incident_is_remembered_and_compared(store, capsys):
     """First partly unwritten, then from the rows of an earlier leader."""

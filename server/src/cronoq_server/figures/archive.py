@@ -124,6 +124,7 @@ class Archive:
 
     async def _write(self, now: int) -> None:
         await self._send()
+        await self._limit_outcomes(now)
         self._stamp = _new_stamp()
         parts = (("figures", self.figures), ("errors", self.errors), ("errors", self.outcomes))
         for part, minutes in parts:
@@ -134,6 +135,19 @@ class Archive:
                         self._unsent.setdefault(key, []).append(interval)
             minutes.clear()
         await self._send()
+
+    async def _limit_outcomes(self, now: int) -> None:
+        stored: dict[int, list[Row]] = {}
+        for start in list(self.outcomes):
+            if self.finest_span(start, now) == MINUTE:
+                stored[start] = await self._rows.read(
+                    Key("errors", MINUTE, start), start + MINUTE, 1
+                )
+        for start, rows in stored.items():
+            errors = _decoded(rows[0], Errors) if rows else Errors()
+            errors.add(self.errors.get(start) or Errors())
+            if start in self.outcomes:
+                self.outcomes[start].limit_to(errors)
 
     async def _send(self) -> None:
         while keys := list(islice(self._unsent, ROWS_AT_ONCE)):

@@ -245,6 +245,20 @@ class Errors(msgspec.Struct, array_like=True):
             for tenant, hits in tenants.items():
                 self.count(group, tenant, hits, may_create=bool(hits.first_at))
 
+    def limit_to(self, errors: Errors) -> None:
+        """Drops those of these outcomes whose errors a crash has lost from their interval.
+
+        A longer interval cannot tell, and would credit them to other errors of their signature.
+        """
+        for group, tenants in self.groups.items():
+            if (*group[:2], ERASED) in errors.groups:
+                continue  # A longer interval may have kept the signature.
+            known = errors.groups.get(group) or errors.groups.get((group[0], OTHER, OTHER), {})
+            for tenant, hits in tenants.items():
+                own = known.get(tenant) or known.get(OTHER) or Hits()
+                hits.redriven = max(0, min(hits.redriven, own.failed - own.redriven))
+                hits.recovered = hits.recovered if own.first_at else 0
+
     def examples(self) -> Iterator[tuple[int, bytes]]:
         """All examples, with their marks."""
         for by_tenant in self.groups.values():
