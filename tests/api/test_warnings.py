@@ -13,6 +13,7 @@ from cronoq import (
     Dep,
     EdgeCond,
     Overlap,
+    Permanent,
     RetryPolicy,
     ScheduleSpec,
     TaskFilter,
@@ -85,6 +86,30 @@ async def test_a_redrive_names_the_children_that_stay_skipped(tmp_path):
                 assert "skipped children" in await bulk_warnings(caller, "charge")
                 (warning,) = (await caller.redrive(parent.id, dry_run=token == "a")).warnings
             assert warning.endswith(f"a redrive of their own: {named}")
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_redrive_warns_of_a_child_that_its_failure_has_released(client, is_late):
+    """Also of one that came after the failure, and names its parent by key."""
+    parent = await client.submit("charge", key="charge-1")
+    branch = TaskSpec(
+        "refund", deps=[Dep("charge-1" if is_late else parent.id, EdgeCond.ON_FAILURE)]
+    )
+    worker = Worker(endpoint=client.options.endpoint)
+
+    @worker.handler("charge")
+    async def charge(_: Attempt) -> None:
+        raise Permanent("declined")
+
+    child = None if is_late else await client.submit(branch)
+    async with worker:
+        await parent.wait()
+    child = child or await client.submit(branch)
+    assert "`on_failure` children" in await bulk_warnings(client, "charge")
+    (warning,) = (await client.redrive(parent.id, dry_run=True)).warnings
+    assert "`on_failure` child" in warning
+    await child.cancel()
+    assert not (await client.redrive(parent.id)).warnings
 
 
 async def test_a_redrive_says_when_it_could_not_check_the_children(client, monkeypatch):

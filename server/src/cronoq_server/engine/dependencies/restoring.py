@@ -216,3 +216,15 @@ def _ended_status(state: State, parent: int, known: StoredTask | None) -> int:
     ):
         return 0
     return known.change.status
+
+
+def has_failure_branch(state: State, parent: StoredTask) -> bool:
+    """Whether a child that the parent's failure has released is unfinished."""
+    stored = parent.change.children if parent.change else ()
+    children = (*stored, *state.graph.child_ids.get(parent.task_id, ()))
+    return any(
+        edge.condition == EdgeCondition.ON_FAILURE
+        and edge.target in (parent.task_id, parent.spec.key)
+        for child in filter(None, map(state.tasks.live.get, children))
+        for edge in child.spec.dependencies
+    )

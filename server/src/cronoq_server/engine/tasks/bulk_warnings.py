@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cronoq_server.engine.core.state import State
-from cronoq_server.engine.dependencies.restoring import unchecked_conditions
+from cronoq_server.engine.dependencies.restoring import has_failure_branch, unchecked_conditions
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Bulk
 from cronoq_server.engine.filters import SCHEDULE_TAG
@@ -67,6 +67,8 @@ def warnings_before(state: State, event: Bulk, stored: StoredTask) -> Iterator[s
         yield "some parents are not found, so their outcomes cannot be read"
     if precedes_chain(state, dict(stored.spec.tags).get(SCHEDULE_TAG, ""), stored.task_id):
         yield "some chains were repaired, so later occurrences may have run first"
+    if has_failure_branch(state, stored):
+        yield "some `on_failure` children go on, even if their parents now succeed"
     if loses_place(state, stored):
         yield "some tasks run after any newer task of their sequence, and may overwrite its work"
 

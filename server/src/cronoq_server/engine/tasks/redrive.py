@@ -20,7 +20,7 @@ from cronoq_server.engine.core.state import State
 from cronoq_server.engine.core.unit_of_work import UnitOfWork
 from cronoq_server.engine.dependencies.linking import key_arrived
 from cronoq_server.engine.dependencies.resolution import pin_parents, save_link
-from cronoq_server.engine.dependencies.restoring import check_edges
+from cronoq_server.engine.dependencies.restoring import check_edges, has_failure_branch
 from cronoq_server.engine.effects import Redriven
 from cronoq_server.engine.events import Found, Histories, Redrive
 from cronoq_server.engine.filters import SCHEDULE_TAG
@@ -87,6 +87,7 @@ REDRIVABLE = tuple(s for s in Status if s >= FIRST_TERMINAL and s != Status.SUCC
 _LATE_SUBTASK_WARNING = (
     "a subtask runs after any newer task of its sequence, and may overwrite its work"
 )
+_BRANCH_WARNING = "an `on_failure` child goes on, even if this task now succeeds"
 _CHAIN_WARNING = "its chain was repaired, so later occurrences may have run, and go on if it fails"
 _SLOT_WARNING = (
     "the pool is fully booked around its or a subtask's fixed start, so no slot is reserved; "
@@ -197,6 +198,7 @@ def redrive_stored(
         "a subtask has expired, and a redrive runs it all the same" if has_expired_subtask else "",
         _LATE_SUBTASK_WARNING if has_late_subtask else "",
         _OVERLAP_WARNING if may_overlap else "",
+        _BRANCH_WARNING if has_failure_branch(unit.state, stored) else "",
         _CHAIN_WARNING if is_overtaken else "",
         _SLOT_WARNING if may_lack_slot else "",
         kept_failure,
