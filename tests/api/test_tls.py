@@ -527,12 +527,11 @@ def python_credentials(tls: TlsOptions) -> grpc.ChannelCredentials:
     return grpc.ssl_channel_credentials(*CertificateFiles(tls).read())
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("name", ["ca", "client", "client-key"])
-async def test_a_python_client_takes_a_byte_order_mark(place, name, encoding) -> None:
+async def test_a_python_client_takes_a_byte_order_mark(place, name) -> None:
     """Both to connect and to accept a renewal."""
     file = place.folder / f"{name}.pem"
-    file.write_bytes(("\ufeff" + file.read_text()).replace("\n", "\r\n").encode(encoding))
+    file.write_bytes(("\ufeff" + file.read_text()).replace("\n", "\r\n").encode())
     cert, key = place.folder / "client.pem", place.folder / "client-key.pem"
     tls = TlsOptions(ca=place.ca, cert=cert, key=key)
     async with (
@@ -541,6 +540,9 @@ async def test_a_python_client_takes_a_byte_order_mark(place, name, encoding) ->
     ):
         assert await code_of(edge) is grpc.StatusCode.OK
     assert CertificateFiles(tls).are_usable()
+    file.write_text(file.read_text("utf-8-sig"), "utf-16")
+    with pytest.raises(OSError, match="UTF-16"):
+        CertificateFiles(tls).read()
 
 
 async def test_a_python_client_takes_a_byte_order_mark_inside_a_bundle(place) -> None:

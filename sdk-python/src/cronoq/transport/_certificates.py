@@ -7,9 +7,7 @@ import contextlib
 import math
 import os
 import ssl
-import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 from cronoq.options import TlsOptions
@@ -79,33 +77,18 @@ class CertificateFiles:
         with contextlib.suppress(ssl.SSLError):  # Not every TLS library has security levels.
             context.set_ciphers("DEFAULT:@SECLEVEL=0")
         if self._tls.cert is not None:
-            with _for_ssl(self._tls.cert) as cert, _for_ssl(self._tls.key or self._tls.cert) as key:
-                # Without a password, an encrypted key would prompt for one.
-                context.load_cert_chain(cert, key, password="")
+            # Without a password, an encrypted key would prompt for one.
+            context.load_cert_chain(self._tls.cert, self._tls.key, password="")
         if self._tls.ca is not None:
-            with _for_ssl(self._tls.ca) as ca:
-                context.load_verify_locations(ca)
+            context.load_verify_locations(self._tls.ca)
 
 
 def _read_pem(path: Path) -> bytes:
     """The content without byte order marks, which editors add and gRPC does not skip."""
     content = path.read_bytes()
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        content = content.decode("utf-16", "replace").encode()
+        raise OSError(f"{path} is in UTF-16; save it as UTF-8")
     return content.replace(codecs.BOM_UTF8, b"")  # Joined files have them in the middle too.
-
-
-@contextlib.contextmanager
-def _for_ssl(file: str | os.PathLike[str]) -> Iterator[Path]:
-    """The file, or a copy if it is in UTF-16, since `ssl` loads keys from files only."""
-    path = Path(file)
-    if not path.read_bytes().startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        yield path
-        return
-    with tempfile.TemporaryDirectory() as folder:  # readable by this user only
-        copy = Path(folder, "pem")
-        copy.write_bytes(_read_pem(path))
-        yield copy
 
 
 def _is_complete_pem(text: bytes) -> bool:
