@@ -107,6 +107,7 @@ func writePayload(message *pb.TaskSpec, spec *TaskSpec, codec Codec) error {
 	if !isBytes && areOtherFormats(plain, contentType) {
 		plain = "" // It is the type of a payload that this value has replaced.
 	} else if !isBytes {
+		warnIfLabelledAsBytes(plain, contentType)
 		plain = withParametersOf(spec.Payload, plain, contentType)
 	}
 	message.Payload, message.ContentType = payload, or(plain, contentType)

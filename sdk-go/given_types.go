@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 )
 
-var hasWarnedOfNamedTransforms atomic.Bool
+var hasWarnedOfNamedTransforms, hasWarnedOfBytesType atomic.Bool
 
 // signalType returns a given content type, followed by the transforms that the codec applied. A type that
 // already ends with them stays as it is: up to 0.5.1 the caller had to name them.
@@ -80,4 +80,14 @@ func withParametersOf(value any, given, written string) string {
 func areOtherFormats(one, other string) bool {
 	one, other = mediaOf(one), mediaOf(other)
 	return (one == jsonType && other == msgpackType) || (one == msgpackType && other == jsonType)
+}
+
+// warnIfLabelledAsBytes logs once that a value keeps the content type of bytes, which may be deliberate.
+func warnIfLabelledAsBytes(given, written string) {
+	media := mediaOf(written)
+	isValue := media == jsonType || media == msgpackType
+	if isValue && given != "" && mediaOf(given) == bytesType && !hasWarnedOfBytesType.Swap(true) {
+		slog.Warn("cronoq: a value is sent with the content type application/octet-stream, so handlers get its " +
+			"encoding as bytes; if it replaces the bytes of a schedule that you have read, clear the content type too")
+	}
 }

@@ -165,3 +165,15 @@ func TestTransformingCodec_ReadsItsOwnOutputWhenNested(t *testing.T) {
 		}
 	}
 }
+
+func TestWriteSpec_WarnsOfAValueWithTheTypeOfBytes(t *testing.T) {
+	hasWarnedOfBytesType.Store(false)
+	for _, payload := range []any{[]byte("x"), map[string]int{"a": 1}} {
+		if _, err := writeSpec(&TaskSpec{Payload: payload, ContentType: bytesType}, JSONCodec{}); err != nil {
+			t.Fatal(err)
+		}
+		if _, isBytes := payload.([]byte); hasWarnedOfBytesType.Load() == isBytes {
+			t.Errorf("%T: warned = %t", payload, isBytes)
+		}
+	}
+}

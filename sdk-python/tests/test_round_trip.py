@@ -17,7 +17,11 @@ from cronoq import (
     TransformingCodec,
     ZlibTransform,
 )
-from cronoq._codec.given_types import _warn_once_of_named_transforms, signal_type
+from cronoq._codec.given_types import (
+    _warn_once_of_bytes_type,
+    _warn_once_of_named_transforms,
+    signal_type,
+)
 from cronoq._proto import task_pb2
 from cronoq.client._columns import EncodedTask, SpecEncoder
 from cronoq.testing import run_task
@@ -237,3 +241,14 @@ async def test_transformed_bytes_in_a_buffer_are_sent_as_they_are(buffer) -> Non
 
     await run_task(handler, spec, codec=codec)
     assert (EncodedTask(*SpecEncoder(codec).encode(spec)).payload, seen) == (b"!7", [7, 7])
+
+
+def test_a_value_that_replaces_stored_bytes_warns_of_their_content_type(caplog) -> None:
+    """It may be deliberate, so the type stays."""
+    _warn_once_of_bytes_type.cache_clear()
+    stored = task_pb2.TaskSpec()
+    fill_spec(stored, TaskSpec("job", b"x"), JsonCodec())
+    fill_spec(task_pb2.TaskSpec(), read_spec(stored), JsonCodec())
+    assert not caplog.records
+    fill_spec(task_pb2.TaskSpec(), replace(read_spec(stored), payload={"a": 1}), JsonCodec())
+    assert "clear the content type" in caplog.text

@@ -100,3 +100,13 @@ it("a nested codec reads its own output", () => {
     }
   }
 });
+
+it("a value that replaces stored bytes warns of their content type", (context) => {
+  const warn = context.mock.method(process, "emitWarning", () => undefined);
+  const codec = new JsonCodec();
+  const read = readSpec(writeSpec({ payload: Buffer.from("x") }, codec));
+  writeSpec(read, codec);
+  assert.equal(warn.mock.callCount(), 0);
+  writeSpec({ ...read, payload: { a: 1 } }, codec);
+  assert.match(String(warn.mock.calls[0]?.arguments[0]), /clear the content type/);
+});

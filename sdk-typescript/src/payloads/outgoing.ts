@@ -5,9 +5,10 @@ import { isDeepStrictEqual, types } from "node:util";
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
 import { TASK_SPEC, type TaskSpec } from "../spec.js";
-import { copyFields } from "../util/fields.js";
+import { copyFields, warnOnce } from "../util/fields.js";
 import {
   BYTES,
+  BYTES_TYPE,
   type Codec,
   decodeWith,
   type Encoded,
@@ -266,6 +267,14 @@ export function typeOfValue(given: string, written: string): string {
   const formats = [given, written].map((name) => plainMedia(name.split(";")[0] ?? ""));
   // The other format is that of a payload which this value has replaced.
   const isStale = formats.includes(JSON_TYPE) && formats.includes(MSGPACK_TYPE);
+  const isValue = formats[1] === JSON_TYPE || formats[1] === MSGPACK_TYPE;
+  if (isValue && given !== "" && formats[0] === BYTES_TYPE) {
+    warnOnce(
+      "a value is sent with the content type application/octet-stream, so handlers get its " +
+        "encoding as bytes; if it replaces the bytes of a schedule that you have read, clear the " +
+        "content type too",
+    );
+  }
   return isStale ? written : withParametersOf(given, written);
 }
 

@@ -17,6 +17,8 @@ def type_to_send(value: object, given: str, written: str) -> str:
         formats = {plain_type(given), plain_type(written)}
         if formats == {JSON_TYPE, MSGPACK_TYPE}:
             return written  # The given type is that of a payload which this value has replaced.
+        if plain_type(given) == BYTES_TYPE and formats & {JSON_TYPE, MSGPACK_TYPE}:
+            _warn_once_of_bytes_type()
         given = with_parameters_of(value, given, written)
     _, mark, transforms = written.partition(TRANSFORM_MARK)
     return given.partition(TRANSFORM_MARK)[0] + mark + transforms
@@ -40,6 +42,15 @@ def signal_type(value: object, given: str, written: str) -> str:
     if is_named and applied and media == BYTES_TYPE:
         _warn_once_of_named_transforms()
     return named if is_named else named + applied
+
+
+@functools.cache
+def _warn_once_of_bytes_type() -> None:
+    SafeLogger("cronoq").warning(
+        "a value is sent with the content type application/octet-stream, so handlers get its "
+        "encoding as bytes; if it replaces the bytes of a schedule that you have read, clear the "
+        "content type too"
+    )
 
 
 @functools.cache
