@@ -27,14 +27,12 @@ import {
   Reject,
   Retryable,
   TransformingCodec,
-  UnavailableError,
   Worker,
   type WorkerOptions,
   ZlibTransform,
 } from "../src/index.js";
 import { tracing } from "../src/opentelemetry.js";
 import { threadHandler } from "../src/thread.js";
-import { nextTurn } from "../src/util/clock.js";
 import { outputPauses } from "../src/worker/connection.js";
 import {
   Deferred,
@@ -416,77 +414,6 @@ describe("work", () => {
   it("repeats a read of a parent for as long as the lease lasts", () => {
     const totals = [0, 120_000].map((ttlMs) => [...outputPauses(ttlMs)].reduce((a, b) => a + b));
     assert.deepEqual(totals, [21_150, 126_150]);
-  });
-
-  for (const place of ["the event loop", "a thread"]) {
-    it(`ends the retries of a read in ${place} when its attempt is aborted`, async () => {
-      const thread = threadHandler(new URL("./thread-handler.js", import.meta.url));
-      const worker = workerOf().handler(
-        "echo",
-        place === "a thread" ? thread : (_, attempt) => attempt.output(8n),
-      );
-      await running(worker, async (stream) => {
-        server.on("getOutput", () => {
-          stream.abort(4n);
-          return Promise.reject(new Refusal(Code.UNAVAILABLE));
-        });
-        const payload = Buffer.from('{"act":"work"}');
-        stream.lease(makeLease(4, { ...LONG_LEASE, parents: [8n], payload }));
-        assert.equal((await stream.reports(1))[0]?.report?.$case, "cancelled");
-      });
-    });
-  }
-
-  it("ends a read that is not awaited yet when its lease is lost, and not the process", async () => {
-    server.on("getOutput", () => Promise.reject(new Refusal(Code.UNAVAILABLE)));
-    const [began, ended] = [new Deferred(), new Deferred<unknown>()];
-    const worker = workerOf().handler("echo", async (_, attempt) => {
-      const reads = [attempt.output(8n), attempt.parentResult(9n)];
-      began.resolve(undefined);
-      await Promise.allSettled([attempt.output(8n)]);
-      await nextTurn(); // Node reports unhandled rejections between turns.
-      ended.resolve(await Promise.all(reads).catch((error: unknown) => error));
-    });
-    worker.start();
-    const first = await server.stream();
-    first.accept();
-    first.lease(makeLease(4, LONG_LEASE));
-    await soon(began.promise);
-    first.cut();
-    const second = await server.stream();
-    second.accept({ adopted: [] });
-    try {
-      assert.ok((await soon(ended.promise)) instanceof UnavailableError);
-    } finally {
-      await stopped(worker, second);
-    }
-  });
-
-  it("tries a read once after an abort, and repeats it after a drain", async () => {
-    let refusals = 0;
-    server.on("getOutput", () =>
-      refusals-- > 0
-        ? Promise.reject(new Refusal(Code.UNAVAILABLE))
-        : { output: Buffer.from("1"), contentType: "application/json", status: 6 },
-    );
-    const seen = new Queue<unknown>();
-    const worker = workerOf().handler("echo", async (_, attempt) => {
-      seen.put("began");
-      await once(attempt.signal, "abort");
-      seen.put(await attempt.output(8n).catch((error: unknown) => error));
-    });
-    await running(worker, async (stream) => {
-      stream.lease(makeLease(4, LONG_LEASE));
-      await seen.take();
-      stream.abort(4n);
-      assert.equal(await seen.take(), 1);
-
-      refusals = 1;
-      stream.lease(makeLease(5, LONG_LEASE));
-      await seen.take();
-      void worker.stop({ drainTimeoutMs: 0 });
-      assert.equal(await seen.take(), 1);
-    });
   });
 
   it("ends a read that outlasts the worker", async () => {

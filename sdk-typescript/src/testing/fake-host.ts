@@ -183,7 +183,7 @@ export class FakeHost<T> implements Host {
     return Promise.resolve();
   }
 
-  fetchOutput(_run: RunningAttempt, taskId: bigint): Promise<Output> {
+  fetchOutput(_lease: bigint, taskId: bigint): Promise<Output> {
     const { contentType, payload } = encodeWith(this.codec, this.fake.outputs?.get(taskId));
     const failure = writeFailure(this.fake.parentFailures?.get(taskId));
     const ended = this.fake.parentStatuses?.get(taskId) ?? (failure ? "failed" : "succeeded");

@@ -272,7 +272,7 @@ export class Attempt extends JournalCalls {
     parent: bigint,
     options: WithSchema<OutputOptions<T>, T> = {},
   ): Promise<T> {
-    const answer = await this.#host.fetchOutput(this.#run, checkedId(parent, "parent"));
+    const answer = await this.#host.fetchOutput(this.#run.lease, checkedId(parent, "parent"));
     const { codec } = this.#host;
     if (answer.output !== undefined) {
       return decodeOutput(codec, answer.output, answer.contentType, options.as) as T;
@@ -296,7 +296,10 @@ export class Attempt extends JournalCalls {
     options: WithSchema<OutputOptions<T>, T> = {},
   ): Promise<ParentResult<T>> {
     const id = checkedId(parent, "parent");
-    const { contentType, failure, output, status } = await this.#host.fetchOutput(this.#run, id);
+    const { contentType, failure, output, status } = await this.#host.fetchOutput(
+      this.#run.lease,
+      id,
+    );
     return {
       id,
       status: readStatus(status),

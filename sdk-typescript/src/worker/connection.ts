@@ -18,7 +18,6 @@ import {
   WorkersService,
 } from "../gen/cronoq/v1/workers.js";
 import type { Logger } from "../logger.js";
-import { Interceptor } from "../steps/unhandled.js";
 import type { Channel, Dialer } from "../transport/channel.js";
 import { NO_ANSWER_MS, OutageLog } from "../transport/outage.js";
 import { SilenceWatchdog } from "../transport/silence.js";
@@ -27,7 +26,7 @@ import { clamped, monotonicMs, sleep } from "../util/clock.js";
 import { Turns } from "../util/turns.js";
 import type { Connect, Decision, ReconnectEvent, ReconnectPolicy } from "./reconnect.js";
 import type { Declarations } from "./declarations.js";
-import { type RunningAttempt, Stop } from "./running-attempt.js";
+import type { RunningAttempt } from "./running-attempt.js";
 import type { Session } from "./session.js";
 
 // RR-08: outlasts a failing try. gRPC would otherwise open a connection that is closed unused, and so
@@ -594,9 +593,8 @@ export class WorkerConnection {
     throw new UnavailableError("no server answered");
   }
 
-  /** Fetches the output of a parent of a lease; waits out a broken connection while the lease is wanted. */
-  async fetchOutput(run: RunningAttempt, taskId: bigint): Promise<Output> {
-    const { lease } = run;
+  /** Fetches the output of a parent of a lease; waits out a broken connection. */
+  async fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {
     for (const pause of outputPauses(this.#session.ttlOf(lease))) {
       try {
         const bounds = { timeoutMs: OUTPUT_TIMEOUT_MS };
@@ -616,13 +614,7 @@ export class WorkerConnection {
       if (this.isOver) {
         break; // The worker has stopped, and the pauses would keep its process alive.
       }
-      // A handler that a drain has stopped still holds its lease, and its result counts.
-      await sleep(pause, run.stop === Stop.STOPPED ? undefined : run.signal).catch(() => undefined);
-      if (run.stop !== undefined && run.stop !== Stop.STOPPED) {
-        const error = new UnavailableError(`output of task ${taskId} not read: ${run.stopText}`);
-        new Interceptor().add(error); // The handler may not await this read yet.
-        throw error;
-      }
+      await sleep(pause);
     }
     throw new UnavailableError(`no server answered for the output of task ${taskId}`);
   }

@@ -39,7 +39,7 @@ export interface Host {
   /** An attempt has new progress. */
   noteProgress(run: RunningAttempt): void;
   /** Fetches a parent's output. */
-  fetchOutput(run: RunningAttempt, taskId: bigint): Promise<Output>;
+  fetchOutput(lease: bigint, taskId: bigint): Promise<Output>;
   /** Reports a step. Resolves at its receipt, which may never come for a stopped attempt. */
   record(run: RunningAttempt, record: StepRecord): Promise<void>;
   /** Adds a log line. */

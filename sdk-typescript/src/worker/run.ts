@@ -285,8 +285,8 @@ export class WorkerRun implements Listener, Host {
     this.#emitTurn = undefined;
   }
 
-  fetchOutput(run: RunningAttempt, taskId: bigint): Promise<Output> {
-    return this.#connection.fetchOutput(run, taskId);
+  fetchOutput(lease: bigint, taskId: bigint): Promise<Output> {
+    return this.#connection.fetchOutput(lease, taskId);
   }
 
   // --- running ----------------------------------------------------------------------------------

@@ -164,7 +164,7 @@ export class HostRelay {
       case "check":
         return Promise.resolve(run.payloadCheck?.decoded(request.copy));
       case "fetch":
-        return host.fetchOutput(run, request.taskId);
+        return host.fetchOutput(run.lease, request.taskId);
       case "record":
         return untilAborted(host.record(run, request.record), run.signal);
       case "emit":
@@ -246,7 +246,7 @@ export class ThreadHost implements Host {
     await this.#ask({ type: "record", record });
   }
 
-  async fetchOutput(_run: RunningAttempt, taskId: bigint): Promise<Output> {
+  async fetchOutput(_lease: bigint, taskId: bigint): Promise<Output> {
     return (await this.#ask({ type: "fetch", taskId })) as Output;
   }
 
