@@ -19,6 +19,7 @@ from cronoq_server.engine import SECOND, SnapshotQuery
 from cronoq_server.engine.mutations import JournalState
 from cronoq_server.engine.placement import placement
 from cronoq_server.figures import recorder
+from cronoq_server.figures.intervals import OTHER, Errors, Hits
 from cronoq_server.runtime import forgotten
 from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.stores.base import Fenced, Unavailable
@@ -67,6 +68,17 @@ async def assert_outage_is_known(client):
     assert (found.submitted, found.failed_attempts, found.redriven) == (5, 5, 3)
     assert found.ended == {"failed": 3, "succeeded": 5}
     assert (found.wait.count, found.run.count, found.run.p50_s) == (10, 5, 2)
+
+
+@pytest.mark.parametrize("nameless", [(("p", "k", "s"), OTHER), (("p", OTHER, OTHER), "t")])
+def test_redrives_are_kept_where_their_errors_may_have_lost_their_names(nameless):
+    """A full write counts some of a name's errors as `(other)`."""
+    errors, outcomes = Errors(), Errors()
+    for group, tenant in (("p", "k", "s"), "t"), nameless:
+        errors.count(group, tenant, Hits(failed=1, first_at=1))
+    outcomes.count(("p", "k", "s"), "t", Hits(redriven=2))
+    outcomes.limit_to(errors)
+    assert outcomes.groups["p", "k", "s"]["t"].redriven == 2
 
 
 @pytest.mark.parametrize("later_s", [0, 60])

@@ -137,17 +137,13 @@ class Archive:
         await self._send()
 
     async def _limit_outcomes(self, now: int) -> None:
-        stored: dict[int, list[Row]] = {}
-        for start in list(self.outcomes):
-            if self.finest_span(start, now) == MINUTE:
-                stored[start] = await self._rows.read(
-                    Key("errors", MINUTE, start), start + MINUTE, 1
-                )
-        for start, rows in stored.items():
-            errors = _decoded(rows[0], Errors) if rows else Errors()
+        pace = Pace()
+        for start in [one for one in self.outcomes if self.finest_span(one, now) == MINUTE]:
+            found = await self._rows.read(Key("errors", MINUTE, start), start + MINUTE, 1)
+            errors = _decoded(found[0], Errors) if found else Errors()
             errors.add(self.errors.get(start) or Errors())
-            if start in self.outcomes:
-                self.outcomes[start].limit_to(errors)
+            (self.outcomes.get(start) or Errors()).limit_to(errors)
+            await pace.rest()
 
     async def _send(self) -> None:
         while keys := list(islice(self._unsent, ROWS_AT_ONCE)):

@@ -251,11 +251,12 @@ class Errors(msgspec.Struct, array_like=True):
         A longer interval cannot tell, and would credit them to other errors of their signature.
         """
         for group, tenants in self.groups.items():
-            if (*group[:2], ERASED) in errors.groups:
-                continue  # A longer interval may have kept the signature.
-            known = errors.groups.get(group) or errors.groups.get((group[0], OTHER, OTHER), {})
+            known = errors.groups.get(group, {})
+            nameless = (*group[:2], ERASED), (group[0], OTHER, OTHER)
+            if OTHER in known or OTHER in tenants or any(one in errors.groups for one in nameless):
+                continue  # The errors may be counted there.
             for tenant, hits in tenants.items():
-                own = known.get(tenant) or known.get(OTHER) or Hits()
+                own = known.get(tenant) or Hits()
                 hits.redriven = max(0, min(hits.redriven, own.failed - own.redriven))
                 hits.recovered = hits.recovered if own.first_at else 0
 
