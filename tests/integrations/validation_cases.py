@@ -126,7 +126,9 @@ def test_an_approved_call_gets_the_drawn_defaults_that_were_announced():
     got = []
 
     def tool(
-        refund: Refund, parcels: list[Parcel], key: Annotated[UUID, Field(default_factory=uuid4)]
+        refund: Refund,
+        parcels: list[Parcel],
+        key: Annotated[UUID, Field(default_factory=uuid4, alias="Key")],
     ):
         got.append([str(one) for one in (refund.id, parcels[0].id, key)])
 

@@ -24,11 +24,12 @@ class ApprovedArgs:
     def note(self, call: ToolCallPart, schema: dict[str, Any], args: dict[str, Any]) -> None:
         """Follows the validation of a call that is not approved."""
         sent = _by_parameter(call.args_as_dict(), args)
+        keys = _input_keys(schema, args)
         defaults = {
             name: _validated.drawn(
-                value, sent.get(name), is_drawn=name not in sent and _has_factory(schema, name)
+                value, sent.get(key), is_drawn=key not in sent and _has_factory(schema, key)
             )
-            for name, value in args.items()
+            for key, (name, value) in zip(keys, args.items(), strict=True)
         }
         self._asked[call.tool_call_id] = dict(args), defaults
 
@@ -58,12 +59,23 @@ class ApprovedArgs:
 
 def _by_parameter(sent: dict[str, Any], args: dict[str, Any]) -> dict[str, Any]:
     """The input of a tool whose only parameter is a model has that model's fields."""
-    if len(args) == 1:
-        ((name, value),) = args.items()
-        is_model = _validated.fields_of(value) or dataclasses.is_dataclass(value)
-        if is_model and not isinstance(sent.get(name), dict):
-            return {name: sent}
+    if _has_only_a_model(args) and not isinstance(sent.get(name := next(iter(args))), dict):
+        return {name: sent}
     return sent
+
+
+def _has_only_a_model(args: dict[str, Any]) -> bool:
+    return len(args) == 1 and all(
+        _validated.fields_of(one) or dataclasses.is_dataclass(one) for one in args.values()
+    )
+
+
+def _input_keys(schema: dict[str, Any], args: dict[str, Any]) -> list[str]:
+    """The schema names a parameter by its alias; both have the parameters in their order."""
+    keys = list(schema.get("properties", ()))
+    if _has_only_a_model(args) or len(keys) != len(args):
+        return list(args)
+    return [name if name in keys else key for name, key in zip(args, keys, strict=True)]
 
 
 def _has_factory(schema: dict[str, Any], name: str) -> bool:
