@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from cronoq_server.api.metrics import FAMILIES
 from tests.api.conftest import serving
 from tests.api.web import browsing
+from tests.sharding.conftest import sharded
 from tools.check_text import ROOT
 
 DEPLOY = ROOT / "server/deploy"
@@ -38,6 +39,7 @@ GROUPING = re.compile(r"\b(?:by|on)\s*\(([^)]*)\)")
 FUNCTIONS = {
     *("absent", "and", "by", "histogram_quantile", "label_values", "max", "max_over_time", "min"),
     *("min_over_time", "on", "or", "rate", "sum", "time", "unless", "changes", "count_values"),
+    "label_replace",
 }
 
 
@@ -59,10 +61,16 @@ class Exported(NamedTuple):
 
 @pytest.fixture
 async def exported(tmp_path: Path) -> Exported:
-    """Samples of a leader that has pools, resources, a webhook and an outbox (which is down)."""
+    """Samples of a leader that has pools, resources, a webhook and an outbox (which is down).
+
+    Only a shard has samples of its peers.
+    """
     outbox = f"[[outboxes]]\nname = 'shop'\nurl = 'postgres:///shop?host={tmp_path}'\n"
     async with serving(SEMAPHORE + BUCKET + IDLE_WEBHOOK + outbox) as edge, browsing(edge) as web:
         text = (await web.get("/metrics")).text
+    async with sharded() as cluster:
+        _, scrape = await cluster.servers["cpu"].metrics.render()
+    text += "".join(re.findall(r"(?m)^(?:# TYPE )?cronoq_shard_unavailable.*\n", scrape.decode()))
     labels: dict[str, set[str]] = {"up": set()}
     values: dict[tuple[str, str], set[str]] = defaultdict(set)
     kinds = {"up": "gauge"}
@@ -168,6 +176,7 @@ def test_alerts_cover_paused_pools_vanished_targets_and_rare_schedules() -> None
     rules = {rule["alert"]: rule for rule in RULES}
     assert "cronoq_pool_paused" in rules["CronoqNoWorkers"]["expr"].partition("unless")[2]
     assert "max_over_time(up" in rules["CronoqShardUnavailable"]["expr"]
+    assert "cronoq_shard_unavailable" in rules["CronoqShardUnavailable"]["expr"]
     for name in "CronoqSchedulesLate", "CronoqLeasesExpire", "CronoqTasksDie":
         window = METRIC.findall(rules[name]["expr"])[0][2]
         assert int(window.strip("[m]")) > int(rules[name]["for"].strip("m")), name

@@ -67,8 +67,11 @@ groups:
 
       - alert: CronoqShardUnavailable
         # Service discovery drops the targets of pods that are gone, and their `up` with them.
+        # After an hour, only the other shards still know of them.
         expr: >-
-          max by (namespace, release, shard) (max_over_time(up{job="cronoq"}[1h]))
+          (max by (namespace, release, shard) (max_over_time(up{job="cronoq"}[1h]))
+          or max by (namespace, release, shard)
+          (label_replace(cronoq_shard_unavailable == 1, "shard", "$1", "peer", "(.+)")))
           unless max by (namespace, release, shard) (up{job="cronoq"}) == 1
         for: 1m
         labels: {severity: critical}
