@@ -218,7 +218,7 @@ def test_child_that_is_past_an_edge_stays_past_it(by_key: bool, ends_again: bool
     child = world.add(spec(dependencies=edges + after(gate)))
     session = world.join(kinds=("parent",))
     world.fail(session, permanent=True)
-    assert redrive(world, parent) == REDRIVEN
+    assert redrive(world, parent) == effects.Redriven(changed=True, warnings=(ANY,))
     later = world.add(spec(dependencies=edges))
     if ends_again:
         world.complete(session)
