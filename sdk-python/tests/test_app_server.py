@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import anyio
 import fastapi
 import httpx
 import msgspec
@@ -299,6 +300,21 @@ async def test_a_lifespan_drains_its_pools_together(cronoq_server: TestServer) -
         async with app.worker_lifespan():
             pass
     assert sorted(stopped) == ["default", "mail"]
+
+
+@pytest.mark.parametrize("is_lifespan", [False, True])
+async def test_a_block_that_is_cancelled_at_every_await_stops_its_workers(
+    cronoq_server: TestServer, is_lifespan: bool
+) -> None:
+    """As in a cancel scope of AnyIO."""
+    app = _app()
+    with anyio.CancelScope() as scope:
+        async with app.worker_lifespan() if is_lifespan else app.running(worker=True):
+            assert await app.client.workers()
+            scope.cancel()
+    async with asyncio.timeout(60), app.running():
+        while await app.client.workers():
+            await cronoq_server.settle()
 
 
 async def test_a_web_application_starts_before_its_server_answers(

@@ -23,7 +23,8 @@ async def draining(workers: Sequence[Worker]) -> AsyncIterator[None]:
         yield
     finally:
         exits = (worker.__aexit__(None, None, None) for worker in workers)
-        errors = await asyncio.gather(*exits, return_exceptions=True)
+        # AnyIO cancels every await, which would reach the exits before they have begun.
+        errors = await asyncio.shield(asyncio.gather(*exits, return_exceptions=True))
     for error in errors:
         if error is not None:
             raise error

@@ -242,9 +242,11 @@ class Client(FigureCalls, KindCalls):
         """Cancels calls in flight and closes the connection; idempotent."""
         self._is_closed = True
         shared = self._shared.pop(asyncio.get_running_loop(), None)
-        if shared is not None and shared.pid == os.getpid():
-            await shared.close()
-        self._caller.connection.close()
+        try:
+            if shared is not None and shared.pid == os.getpid():
+                await shared.close()
+        finally:  # also inside a cancelled scope of AnyIO
+            self._caller.connection.close()
         if shared is not None and shared.pid == os.getpid():
             await shared.hooks.wait()
 

@@ -262,7 +262,8 @@ class WorkerGroup:
         self._is_stopping = True
         if (preparing := self._preparing) is not None:
             post(preparing.get_loop(), preparing.cancel)  # It may be another thread's.
-        await asyncio.gather(*(one.stop(drain_timeout=drain_timeout) for one in self.workers))
+        stops = (one.stop(drain_timeout=drain_timeout) for one in self.workers)
+        await asyncio.shield(asyncio.gather(*stops))  # They begin even if the caller is cancelled.
 
     async def _prepare_unless_stopped(self) -> None:
         """A stop must not wait for a server."""
