@@ -129,10 +129,11 @@ def test_an_approved_call_gets_the_drawn_defaults_that_were_announced():
         refund: Refund,
         parcels: list[Parcel],
         key: Annotated[UUID, Field(default_factory=uuid4, alias="Key")],
+        **_: int,
     ):
         got.append([str(one) for one in (refund.id, parcels[0].id, key)])
 
-    args = approve(tool, {"refund": {"order": 7}, "parcels": [{"order": "8"}]}, True)
+    args = approve(tool, {"refund": {"order": 7}, "parcels": [{"order": "8"}], "x": 1}, True)
     assert got == [[args["refund"]["id"], args["parcels"][0]["id"], args["key"]]]
 
 

@@ -73,8 +73,9 @@ def _has_only_a_model(args: dict[str, Any]) -> bool:
 def _input_keys(schema: dict[str, Any], args: dict[str, Any]) -> list[str]:
     """The schema names a parameter by its alias; both have the parameters in their order."""
     keys = list(schema.get("properties", ()))
-    if _has_only_a_model(args) or len(keys) != len(args):
+    if _has_only_a_model(args) or len(keys) > len(args):
         return list(args)
+    keys += list(args)[len(keys) :]  # those of `**kwargs`
     return [name if name in keys else key for name, key in zip(args, keys, strict=True)]
 
 
