@@ -22,6 +22,7 @@ from cronoq import (
     App,
     AppHandle,
     Attempt,
+    Client,
     Cron,
     CronoqError,
     Declared,
@@ -37,8 +38,9 @@ from cronoq import (
     Worker,
     ZlibTransform,
 )
-from cronoq.errors import PermissionDeniedError
+from cronoq.errors import ClosedError, PermissionDeniedError
 from cronoq.testing import TestServer, start_test_server
+from cronoq.worker._run import WorkerRun
 
 pytest_plugins = ["pytest_cronoq"]
 
@@ -302,19 +304,63 @@ async def test_a_lifespan_drains_its_pools_together(cronoq_server: TestServer) -
     assert sorted(stopped) == ["default", "mail"]
 
 
-@pytest.mark.parametrize("is_lifespan", [False, True])
-async def test_a_block_that_is_cancelled_at_every_await_stops_its_workers(
-    cronoq_server: TestServer, is_lifespan: bool
+@pytest.mark.parametrize("how", ["running", "lifespan", "run", "worker", "worker.run"])
+async def test_a_cancel_scope_waits_for_the_drain(cronoq_server: TestServer, how: str) -> None:
+    """AnyIO cancels every await in it, also those of a `finally`."""
+    app, began = App(cronoq_server.endpoint), asyncio.Event()
+    is_stopping, begin_stop, ended = asyncio.Event(), WorkerRun._begin_stop, []
+
+    @app.task(retries=0)
+    async def slow() -> None:
+        began.set()
+        await is_stopping.wait()
+        await cronoq_server.settle()
+        ended.append(True)
+
+    def noting_stop(*arguments):
+        is_stopping.set()
+        return begin_stop(*arguments)
+
+    async def work() -> None:
+        if how.endswith("run"):
+            await (app if how == "run" else app.worker()).run()
+        blocks = {"running": lambda: app.running(worker=True), "lifespan": app.worker_lifespan}
+        async with blocks.get(how, app.worker)():
+            await asyncio.Future()
+
+    async with asyncio.timeout(60), app:
+        handle = await app.submit(slow)
+        with patch.object(WorkerRun, "_begin_stop", noting_stop):
+            async with anyio.create_task_group() as group:
+                group.start_soon(work)
+                await began.wait()
+                group.cancel_scope.cancel()
+        assert ended
+        assert await handle.result() is None
+
+
+async def test_a_client_that_closes_in_a_cancel_scope_ends_its_waits(
+    cronoq_server: TestServer,
 ) -> None:
-    """As in a cancel scope of AnyIO."""
-    app = _app()
-    with anyio.CancelScope() as scope:
-        async with app.worker_lifespan() if is_lifespan else app.running(worker=True):
-            assert await app.client.workers()
-            scope.cancel()
-    async with asyncio.timeout(60), app.running():
-        while await app.client.workers():
-            await cronoq_server.settle()
+    """Those of other tasks, which the scope does not cancel."""
+    async with asyncio.timeout(60), Client(cronoq_server.endpoint) as other:
+        handle = await other.submit("nobody")
+        with anyio.CancelScope() as scope:
+            async with Client(cronoq_server.endpoint) as client:
+                waiting = asyncio.create_task(client.result(handle.id))
+                await client.get(handle.id)
+                scope.cancel()
+        with pytest.raises(ClosedError):
+            await waiting
+
+
+async def test_a_stop_reaches_a_run_whose_task_has_yet_to_begin(cronoq_server: TestServer) -> None:
+    """As when a lifespan fails right after it has created that task."""
+    app = App(cronoq_server.endpoint)
+    app.task(kind="ping")(lambda: None)
+    running = asyncio.create_task(app.run())
+    await app.stop()
+    await asyncio.wait_for(running, 60)
 
 
 async def test_a_web_application_starts_before_its_server_answers(

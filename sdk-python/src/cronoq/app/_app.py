@@ -690,6 +690,8 @@ class App:
         Args:
             drain_timeout: Time for running calls, seconds, instead of the option's.
         """
+        if self._group is None:
+            await asyncio.sleep(0)  # A task for `run` may have yet to begin.
         if self._group is not None:
             await self._group.stop(drain_timeout=drain_timeout)
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
+from cronoq._cancel_scopes import ignoring_repeated_cancellation
 from cronoq._safe_logger import SafeLogger
 from cronoq.worker import Worker
 from cronoq.worker._group import until_available
@@ -23,8 +24,9 @@ async def draining(workers: Sequence[Worker]) -> AsyncIterator[None]:
         yield
     finally:
         exits = (worker.__aexit__(None, None, None) for worker in workers)
-        # AnyIO cancels every await, which would reach the exits before they have begun.
-        errors = await asyncio.shield(asyncio.gather(*exits, return_exceptions=True))
+        with ignoring_repeated_cancellation():
+            # A further cancellation must not reach the exits before they have begun.
+            errors = await asyncio.shield(asyncio.gather(*exits, return_exceptions=True))
     for error in errors:
         if error is not None:
             raise error

@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 import msgspec
 
+from cronoq._cancel_scopes import ignoring_repeated_cancellation
 from cronoq._cancelled_reads import GuardedGenerator
 from cronoq._codec.given_types import signal_type
 from cronoq._codec.payload import Codec
@@ -244,8 +245,9 @@ class Client(FigureCalls, KindCalls):
         shared = self._shared.pop(asyncio.get_running_loop(), None)
         try:
             if shared is not None and shared.pid == os.getpid():
-                await shared.close()
-        finally:  # also inside a cancelled scope of AnyIO
+                with ignoring_repeated_cancellation():
+                    await shared.close()
+        finally:
             self._caller.connection.close()
         if shared is not None and shared.pid == os.getpid():
             await shared.hooks.wait()

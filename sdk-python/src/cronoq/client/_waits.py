@@ -414,5 +414,7 @@ class SharedWaits:
             self._timer.cancel()
         for task in tuple(self._running):
             task.cancel()
-        await asyncio.gather(*self._running, return_exceptions=True)
-        self._fail(tuple(self._waiting), client_closed())
+        try:
+            await asyncio.gather(*self._running, return_exceptions=True)
+        finally:
+            self._fail(tuple(self._waiting), client_closed())

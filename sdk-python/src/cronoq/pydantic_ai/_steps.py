@@ -16,6 +16,7 @@ from pydantic_ai.exceptions import (
     UserError,
 )
 
+from cronoq._cancel_scopes import ignoring_repeated_cancellation
 from cronoq._proto import task_pb2
 from cronoq.options import Seconds
 from cronoq.outcomes import Cancel, Permanent, Reject, Retryable, Snooze
@@ -23,7 +24,7 @@ from cronoq.spec import RetryPolicy
 from cronoq.steps import Step, _deferred_cancel
 from cronoq.steps._execution import LateRecord, Withdrawn
 from cronoq.steps._meaning import describe, has_meaning, mark_permanent, meaning_of
-from cronoq.steps._running_steps import RunningStep, ignoring_repeated_cancellation
+from cronoq.steps._running_steps import RunningStep
 
 from ._names import current_attempt
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 
-from ._running_steps import RunningStep, is_in_cancelled_scope
+from cronoq._cancel_scopes import is_in_cancelled_scope
+
+from ._running_steps import RunningStep
 from ._spacing import TURNS
 
 

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, get_origin
 
 from cronoq import _forks
+from cronoq._cancel_scopes import ignoring_repeated_cancellation
 from cronoq._codec.hints import has_untyped_part, is_untyped, return_type, warn_if_untyped
 from cronoq._codec.payload import JSON_TYPE, require_decodable
 from cronoq._codec.records import require_same_fields
@@ -54,7 +55,7 @@ from ._leaked_cancels import without_leaks
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._result_warnings import has_typed_dict, warn_of_lost_class, warn_of_lost_keys, warn_of_sets
-from ._running_steps import INSIDE, CancelWatch, RunningStep, ignoring_repeated_cancellation
+from ._running_steps import INSIDE, CancelWatch, RunningStep
 
 logger = SafeLogger("cronoq.worker")
 

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import contextvars
 import functools
-import math
 import sys
 import threading
 import time
@@ -320,20 +319,6 @@ class WatchedFuture(asyncio.Future[None]):
         """See `asyncio.Future`."""
         self.on_cancel()
         return super().cancel(msg)
-
-
-def ignoring_repeated_cancellation() -> contextlib.AbstractContextManager[object]:
-    """Shields a block from an AnyIO scope that is cancelled already, and so cancels every await."""
-    shield: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
-    if is_in_cancelled_scope():
-        shield = sys.modules["anyio"].CancelScope(shield=True)
-    return shield
-
-
-def is_in_cancelled_scope() -> bool:
-    """Whether AnyIO is cancelling the current task."""
-    anyio = sys.modules.get("anyio")
-    return anyio is not None and anyio.current_effective_deadline() == -math.inf
 
 
 def waker() -> tuple[asyncio.Future[None], Wake]:

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from typing import Any, Protocol, Self, TypeVar
 
 from cronoq import _default_logging
+from cronoq._cancel_scopes import ignoring_repeated_cancellation
 from cronoq._safe_logger import SafeLogger
 from cronoq.client import Client
 from cronoq.errors import DeadlineError, UnavailableError
@@ -298,7 +299,7 @@ class WorkerGroup:
             for hook in reversed(dict.fromkeys(hook for each in hooks for hook in each.on_stop)):
                 what = f"the stop hook {getattr(hook, '__qualname__', hook)}"
                 try:
-                    with exiting_if_signalled(what):
+                    with exiting_if_signalled(what), ignoring_repeated_cancellation():
                         if inspect.isawaitable(result := hook()):
                             await result
                 except Exception:
@@ -322,7 +323,8 @@ class WorkerGroup:
         finally:
             for each in (*runs, *waits[1:]):
                 each.cancel()
-            await asyncio.gather(*runs, *waits, return_exceptions=True)
+            with ignoring_repeated_cancellation():
+                await asyncio.gather(*runs, *waits, return_exceptions=True)
 
     async def _until_empty(self) -> None:
         own = self.workers[0].options

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack, overload
 
+from cronoq._cancel_scopes import ignoring_repeated_cancellation
 from cronoq._codec.payload import Codec
 from cronoq._safe_logger import SafeLogger
 from cronoq._start_guard import check_start
@@ -354,7 +355,8 @@ class Worker:
             await worker_run.until(lambda: worker_run.is_stopped)
         finally:
             if self._worker_run is worker_run:  # It may have been started again meanwhile.
-                await self.stop()
+                with ignoring_repeated_cancellation():
+                    await self.stop()
 
     def run_forever(self, **options: Unpack[RunArguments]) -> None:
         """Runs until SIGTERM or SIGINT, then drains; a second signal ends the drain.
@@ -395,7 +397,8 @@ class Worker:
     ) -> None:
         worker_run = self._here()
         failure = worker_run.failure if worker_run is not None else None
-        await self.stop()
+        with ignoring_repeated_cancellation():
+            await self.stop()
         if failure is not None and error is None:
             raise failure
 
