@@ -299,7 +299,7 @@ class WorkerGroup:
             for hook in reversed(dict.fromkeys(hook for each in hooks for hook in each.on_stop)):
                 what = f"the stop hook {getattr(hook, '__qualname__', hook)}"
                 try:
-                    with exiting_if_signalled(what), ignoring_repeated_cancellation():
+                    with exiting_if_signalled(what):
                         if inspect.isawaitable(result := hook()):
                             await result
                 except Exception:
