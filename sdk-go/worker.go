@@ -92,8 +92,9 @@ func (w *Worker) Start() error {
 }
 
 // WaitReady waits until the worker receives work. It fails with ErrGaveUp when it never will, with
-// ErrClosed when it is stopped, and when the context ends. It may follow `go worker.Run(ctx)`: a worker
-// that has never started gets its ConnectTimeout to do so.
+// ErrClosed when it is stopped, and when the context ends. It may follow the first
+// `go worker.Run(ctx)`, which gets the ConnectTimeout to start. After a stop it cannot tell that
+// another Run is about to begin, so restart with Start.
 func (w *Worker) WaitReady(ctx context.Context) error {
 	select {
 	case <-w.firstStart:

@@ -30,7 +30,7 @@ const TYPES = {
     (value) => isObject(value) && Object.entries(value).every((pair) => pair.every(isString)),
   ],
   parser: [
-    "something that has parse(), such as a zod schema",
+    "something that has parse(), such as a zod schema or one of a definition's schemas",
     (value) => typeof (value as { parse?: unknown }).parse === "function",
   ],
   signal: ["an AbortSignal", (value) => isObject(value) && "throwIfAborted" in value],
