@@ -29,6 +29,8 @@ def load(world: World, **asked):
         ("ClientResponseError: 503, message='a'", "ClientResponseError: 503, message='#'"),
         (f"failed for url '{'a/' * 200}'", "failed for url '#'"),
         ("bad query 'url=' refused", "bad query '#' refused"),
+        ("\u0633\u0637\u0631 \u0664\u0662\u066b\u0665", "\u0633\u0637\u0631 #"),
+        ("\u884c\uff14\uff12\u3067", "\u884c#\u3067"),
         ("Server error 'no user bob'", "Server error '#'"),
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
         ("a.b@example.org: 0a1b2c3d-abcd-4abc-abcd-0123456789ab", "#: #"),

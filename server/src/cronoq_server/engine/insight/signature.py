@@ -21,7 +21,7 @@ _VARIABLE = re.compile(
       )
     | \b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b
     | (?<![\w.+-])[\w.+-]+@[\w.-]+
-    | (?<![a-z0-9])[a-z]*\d[a-z0-9]*(?:[.,:]\d+)*
+    | (?<![a-z0-9])[a-z]*\d[a-z\d]*(?:[.,:\u066b\u066c]\d+)*  # of any script
     """,
     re.IGNORECASE | re.VERBOSE,
 )
