@@ -9,24 +9,27 @@ NO_MESSAGE = "(no message)"
 
 _TRACEBACK = "Traceback (most recent call last):"
 _UNINDENTED = re.compile(r"\n(\S.*)")
+_LETTER = r"[^\W\u0e00-\u0eff\u2e80-\ud7ff]"
+"""What continues a word; Chinese, Japanese, Korean, Thai and Lao put no space around a value."""
 _VARIABLE = re.compile(
-    r"""
+    rf"""
       (?P<kept>  # status codes and exception classes distinguish causes
-        \b(?:(?:smtp|status|code|error)[ :=]{1,3})?  # or the word would take the first number
-        [45]\d\d[ -][45]\.\d{1,3}\.\d{1,3}(?!\.?\w)  # an SMTP reply
+        (?<!{_LETTER})
+        (?:(?:smtp|status|code|error)[ :=]{{1,3}})?  # or the word would take the first number
+        [45]\d\d[ -][45]\.\d{{1,3}}\.\d{{1,3}}(?!\.?{_LETTER})  # an SMTP reply
         | (?<=\()[45]\d\d(?=,\ b['"])  # smtplib
-        | \b(?:http|smtp|status|code|errno|error)[ :=]{1,3}\d{1,3}\b | ^[\w.]+(?:error|exception)\b
+        | (?<!{_LETTER})(?:http|smtp|status|code|errno|error)[ :=]{{1,3}}\d{{1,3}}(?!{_LETTER})
+        | ^[\w.]+(?:error|exception)\b
         | (?<=\berror\ ')[45]\d\d(?=\ )  # httpx
         | (?<=:\ )[45]\d\d(?=,\ message=)  # aiohttp
       )
-    | \b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b
-    | (?<![\w.+-])[\w.+-]+@[\w.-]+
+    | (?<![a-z0-9])[0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}(?![a-z0-9])
+    | (?<!{_LETTER})(?<![.+-])(?:{_LETTER}|[.+-])+@(?:(?:{_LETTER}|[.-])+|[\w.-]+)
+    | (?<![\w.+-])[\w.+-]+(?<!{_LETTER})(?<![.+-])@[\w.-]+  # its name is in such a script too
     | (?<![a-z0-9])[a-z]*\d[a-z\d]*(?:[.,:\u066b\u066c]\d+)*  # of any script
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-_LETTER = r"[^\W\u2e80-\ud7ff]"
-"""Beside one, a mark is an apostrophe; but Chinese, Japanese and Korean put no space there."""
 _QUOTED = re.compile(
     rf"""
       (?:(?<!{_LETTER})(?<!['"`]) | (?<=[\w,=]\ N)(?=') | (?<=[=(]N)(?='))  # SQL Server's
