@@ -66,7 +66,8 @@ export function History({ who, values }) {
     ${seesErrors && (errors || !errorsTrouble) && html`<section class="card"><h2>Errors</h2><${ErrorTable} groups=${errors?.groups} filter=${given} missing=${errors?.unavailable_shards} partial=${errors?.partial}/>
       ${errors?.partial && html`<p class="note warn">Errors may be missing: there were too many to record each tenant and kind. The task list has those that are still failed.</p>`}
       <p class="dim small">${errors?.groups_omitted > 0 && `${count(errors.groups_omitted)} smaller groups are left out. `}
-        Failed counts each time that a task ended with the error, also after a redrive. Redriven and Recovered include what has happened since.</p></section>`}
+        Failed counts each time that a task ended with the error, also after a redrive. Redriven and Recovered include what has happened since.
+        All counts on this page lack the last ten seconds before a crash or a lost leadership; the task list is exact.</p></section>`}
     ${seesFigures && (figures || !figuresTrouble) && html`<section class="card">
       <div class="head"><h2>Kinds</h2><${Choice} label="Compared with" value=${compare} options=${SHIFTS} onChange=${(shift) => go({ compare: shift })}/></div>
       <${KindFigureTable} kinds=${figures?.kinds} missing=${figures?.unavailable_shards}/>
