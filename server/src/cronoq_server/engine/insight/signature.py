@@ -18,7 +18,8 @@ _VARIABLE = re.compile(
         (?:(?:smtp|status|code|error)[ :=]{{1,3}})?  # or the word would take the first number
         [45]\d\d[ -][45]\.\d{{1,3}}\.\d{{1,3}}(?!\.?{_LETTER})  # an SMTP reply
         | (?<=\()[45]\d\d(?=,\ b['"])  # smtplib
-        | (?<!{_LETTER})(?:http|smtp|status|code|errno|error)[ :=]{{1,3}}\d{{1,3}}(?!{_LETTER})
+        | (?<!{_LETTER})(?:http|smtp|status|code|errno)[ :=]{{1,3}}\d{{1,3}}(?!{_LETTER})
+        | \berror[ :=]{{1,3}}\d{{1,3}}\b  # before a letter of any script, it is a count
         | ^[\w.]+(?:error|exception)\b
         | (?<=\berror\ ')[45]\d\d(?=\ )  # httpx
         | (?<=:\ )[45]\d\d(?=,\ message=)  # aiohttp
