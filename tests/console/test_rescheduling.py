@@ -7,6 +7,7 @@ from playwright.async_api import expect
 from cronoq import Client, Priority, TaskSpec
 from tests.api.webhooks.receiver import reserved_port
 from tests.api.webhooks.servers import clock_of_today, eventually, pool
+from tests.cli.test_cli import Terminal
 from tests.figures.past import Scene, clock_at
 
 
@@ -77,6 +78,7 @@ async def test_a_replaced_start_is_not_shown_as_the_current_one(visit):
             await expect(tab.page.locator(f"dt:text-is('{name}') + dd")).to_contain_text(
                 "originally"
             )
+        await expect(tab.page.locator("dt:text-is('If late') + dd")).to_contain_text("originally")
 
 
 async def test_running_now_names_a_webhook_that_is_down(visit):
@@ -148,3 +150,15 @@ async def test_the_pending_tab_runs_later_tasks_only_on_request(visit):
     await expect(dialog).to_contain_text("0 tasks found")
     await dialog.get_by_label("Include scheduled and blocked tasks").check()
     await expect(dialog).to_contain_text("1 task found")
+
+
+async def test_an_awaited_key_is_not_said_to_be_forgotten(visit, capsys):
+    """Neither on the task's page nor by the command."""
+    tab = await visit("[[pools]]\nname = 'default'\nawait_unknown_dependencies_s = 3600\n")
+    async with Client(str(tab.edge.server.address)) as client:
+        task = await client.submit("mail", deps=["invoice-7"])
+    await tab.open_task(task.id)
+    await expect(tab.page.get_by_label("Parents and children")).to_contain_text("key not found")
+    assert "not submitted yet" in await Terminal(tab.edge, capsys).type(
+        "get", str(task.id), "--detail"
+    )

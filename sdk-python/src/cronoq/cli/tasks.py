@@ -272,7 +272,8 @@ def _detail(output: Output, known: TaskDetail, repaired: dict[int, str]) -> None
         where = f" on {one.worker}" if one.worker else ""
         output.say(f"attempt {one.number}{where}: {one.outcome}: {one.message}")
     for parent in known.parents:
-        how = parent.status.name.lower() if parent.status is not None else "no longer known"
+        absent = "not submitted yet, or " if isinstance(parent.target, str) else ""
+        how = f"{absent}no longer known" if parent.status is None else parent.status.name.lower()
         output.say(f"after {parent.target} ({parent.cond.name.lower()}): {how}")
     if known.task.status.is_terminal and any(isinstance(one.target, str) for one in known.parents):
         output.say("a key shows the task that has it now, which a redrive would wait for")

@@ -179,8 +179,8 @@ function About({ task, spec }) {
     "Not before": original(moment(spec.not_before_unix_ns, spec.delay_s)),
     "Longest delay": length(spec.max_delay_s),
     "Fixed start": original(start),
-    Tolerance: length(spec.tolerance_s),
-    "If late": (start || spec.on_miss !== "run_late") && words(spec.on_miss ?? "run_late"),
+    Tolerance: original(length(spec.tolerance_s)),
+    "If late": original((start || spec.on_miss !== "run_late") && words(spec.on_miss ?? "run_late")),
     Deadline: moment(spec.deadline_unix_ns, spec.deadline_in_s),
     "Must start by": original(moment(null, spec.expires_in_s)),
     "Expected run time": length(spec.duration_hint_s),
@@ -244,7 +244,7 @@ function Graph({ task, parents, children }) {
   return html`<svg width="720" height=${height} role="group" aria-label="Parents and children of this task">
     ${left.map((one, index) => html`<path d=${`M200 ${y(index, left.length)} C230 ${y(index, left.length)} 230 ${middle} 260 ${middle}`}/>`)}
     ${right.map((_, index) => html`<path d=${`M460 ${middle} C490 ${middle} 490 ${y(index, right.length)} 520 ${y(index, right.length)}`}/>`)}
-    ${left.map((one, index) => box(0, y(index, left.length), one.id ?? one.key, `${one.cond.replace("_", " ")}: ${one.status ?? "no longer known"}`, one.id ? `#/task/${one.id}` : `#/tasks?key=${encodeURIComponent(one.key)}`))}
+    ${left.map((one, index) => box(0, y(index, left.length), one.id ?? one.key, `${one.cond.replace("_", " ")}: ${one.status ?? (one.id ? "no longer known" : "key not found")}`, one.id ? `#/task/${one.id}` : `#/tasks?key=${encodeURIComponent(one.key)}`))}
     ${box(260, middle, task.id, task.status, `#/task/${task.id}`, true)}
     ${right.map((id, index) => box(520, y(index, right.length), id, notes?.[index] ?? "child", `#/task/${id}`))}
   </svg>
