@@ -58,7 +58,7 @@ async def test_a_refused_login_is_waited_for(postgres: PostgresPlace, url: str) 
 
 
 async def test_tables_of_another_owner_end_the_start(postgres: PostgresPlace, url: str) -> None:
-    """Grants are not enough; with the advice followed, partitions can be added."""
+    """Grants are not enough; with the advice followed, partitions can be added. A copy is none."""
     await written(postgres, inserted(1))
     await postgres.close()
     schema = postgres.settings.schema
@@ -68,6 +68,7 @@ async def test_tables_of_another_owner_end_the_start(postgres: PostgresPlace, ur
     tables = "SELECT tablename FROM pg_tables WHERE schemaname = $1"
     for (table,) in await postgres.execute(tables, schema):
         await postgres.execute(f"ALTER TABLE {table} OWNER TO app")
+    await postgres.execute("CREATE TABLE cronoq_tasks_20270105 AS SELECT * FROM cronoq_tasks")
     store = postgres.open_with(url=url, segment_rows=1)
     await store.commit(await lead_soon(store), batch(2, inserted(2)))
     assert len(await postgres.execute("SELECT * FROM cronoq_tasks_2")) == 1

@@ -15,7 +15,8 @@ from cronoq_server.stores.postgres.session import Connection, quoted
 
 _TABLES = """
 SELECT c.relname, pg_get_userbyid(c.relowner), pg_has_role(c.relowner, 'USAGE'),
-    c.relname ~ '^cronoq_(tasks|keys|changes|starts|ends)(_[0-9]+)?$',
+    c.relname ~ '^cronoq_(tasks|keys|changes|starts|ends)(_[0-9]+)?$'
+        AND (c.relispartition OR c.relname !~ '[0-9]$'),  -- not a dated copy
     ARRAY(SELECT p FROM unnest($2::text[]) p WHERE NOT has_table_privilege(c.oid, p))
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE n.oid = to_regnamespace($1) AND c.relkind IN ('r', 'p') AND c.relname LIKE 'cronoq%'
