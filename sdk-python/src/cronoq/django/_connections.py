@@ -17,6 +17,7 @@ from django.db.backends.signals import connection_created
 
 from cronoq._safe_logger import SafeLogger
 from cronoq.worker import Interrupted
+from cronoq.worker.processes._unblocking import unblocked_by
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -58,10 +59,13 @@ def _make_interruptible(connection: Any, **_signal: object) -> None:
 
 def _cancelling(execute: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
     """PostgreSQL goes on with an interrupted statement, which keeps its locks and can commit."""
+    raw = context["connection"].connection
+    if raw is not None and not hasattr(raw, "pgconn"):  # psycopg2 waits in libpq.
+        with unblocked_by(raw.cancel):
+            return execute(sql, params, many, context)
     try:
         return execute(sql, params, many, context)
     except Interrupted:
-        raw = context["connection"].connection
         with contextlib.suppress(AttributeError, context["connection"].Database.Error):
             getattr(raw, "cancel_safe", raw.cancel)()  # `--kill-grace` bounds the wait.
             # Until its results are read, the task's cleanup cannot use the connection.

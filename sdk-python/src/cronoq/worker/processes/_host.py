@@ -31,6 +31,7 @@ from cronoq.transport._reported import StepRecord
 from . import _messages as messages
 from ._cancellation import TaskInterruption
 from ._options import DEATH_HOOKS_S
+from ._unblocking import unblock
 
 
 class Interrupter:
@@ -47,6 +48,8 @@ class Interrupter:
         """Raises an error in the main thread as soon as that is allowed."""
         self._pending = error
         signal.pthread_kill(self._main, messages.INTERRUPT_SIGNAL)
+        if self._is_allowed:
+            unblock()
 
     def _raise_pending(self) -> None:
         if self._is_allowed and (error := self._pending) is not None:
