@@ -17,7 +17,7 @@ from django.db.backends.signals import connection_created
 
 from cronoq._safe_logger import SafeLogger
 from cronoq.worker import Interrupted
-from cronoq.worker.processes._unblocking import unblocked_by
+from cronoq.worker.processes._unblocking import call_unblockable
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -60,9 +60,8 @@ def _make_interruptible(connection: Any, **_signal: object) -> None:
 def _cancelling(execute: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
     """PostgreSQL goes on with an interrupted statement, which keeps its locks and can commit."""
     raw = context["connection"].connection
-    if raw is not None and not hasattr(raw, "pgconn"):  # psycopg2 waits in libpq.
-        with unblocked_by(raw.cancel):
-            return execute(sql, params, many, context)
+    if hasattr(raw, "cancel") and not hasattr(raw, "pgconn"):  # psycopg2 waits in libpq.
+        return call_unblockable(lambda: execute(sql, params, many, context), raw.cancel)
     try:
         return execute(sql, params, many, context)
     except Interrupted:

@@ -4,32 +4,35 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from typing import TypeVar
 
-_cancels: list[Callable[[], None]] = []
+T = TypeVar("T")
+
+_cancel: Callable[[], object] | None = None
+_in_flight = threading.Lock()
 
 
-@contextlib.contextmanager
-def unblocked_by(cancel: Callable[[], object]) -> Iterator[None]:
-    """Has another thread call `cancel` if the main thread is interrupted during the block."""
-    lock, is_over = threading.Lock(), threading.current_thread() is not threading.main_thread()
-
-    def cancel_once() -> None:
-        with lock, contextlib.suppress(Exception):  # The child is killed if this does not help.
-            if not is_over:
-                cancel()
-
-    _cancels.append(cancel_once)
+def call_unblockable(function: Callable[[], T], cancel: Callable[[], object]) -> T:
+    """Calls a function, which another thread ends with `cancel` if the handler is interrupted."""
+    global _cancel
+    if threading.current_thread() is not threading.main_thread():
+        return function()
     try:
-        yield
+        with _in_flight:  # The cancel of an earlier call must not hit this one.
+            _cancel = cancel
+        return function()
     finally:
-        is_over = True
-        _cancels.remove(cancel_once)
-        with lock:  # A cancel that is under way must not hit the next call.
-            pass
+        _cancel = None
 
 
 def unblock() -> None:
     """Follows the signal of an interruption. A cancel may block, so it gets a thread."""
-    for cancel in _cancels.copy():
-        threading.Thread(target=cancel, name="cronoq-unblock", daemon=True).start()
+    if (cancel := _cancel) is not None:
+        threading.Thread(target=_send, args=(cancel,), name="cronoq-unblock", daemon=True).start()
+
+
+def _send(cancel: Callable[[], object]) -> None:
+    with _in_flight, contextlib.suppress(Exception):  # The child is killed if this does not help.
+        if _cancel is cancel:
+            cancel()
