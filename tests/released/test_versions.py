@@ -78,6 +78,7 @@ def test_additions_are_marked_with_their_version(released: Path) -> None:
 async def downgraded(cluster: Cluster, released: Path) -> AsyncIterator[None]:
     """Replaces the server of `gpu` by the released one, at the same address."""
     await cluster.stop("gpu")
+    await cluster.agree("gpu")  # Or one may take it for up, and notice its absence only later.
     (released / "gpu.toml").write_text(cluster.config_text("gpu"))
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "cronoq_server", "--config", "gpu.toml"),
@@ -110,6 +111,12 @@ async def cancelled(client: Client) -> list[str]:
     return [task.key async for task in client.list(TaskFilter(statuses=[TaskStatus.CANCELLED]))]
 
 
+async def bulk_on_all_shards(cluster: Cluster, client: Client, action: BulkAction) -> None:
+    """A probe from before a server's start may fail after it, and have its shard left out."""
+    while (await client.bulk(action, CHAT)).unavailable_shards:
+        await cluster.agree()
+
+
 async def test_a_bulk_call_by_sequence_is_refused_after_a_downgrade(released: Path) -> None:
     """The clients and the other shards have just talked to a current server at that address."""
     async with (
@@ -133,7 +140,7 @@ async def test_a_bulk_call_by_sequence_is_refused_after_a_downgrade(released: Pa
             for client in (direct, routed):
                 for action in BulkAction:
                     with pytest.raises(UnsupportedError, match=r"sequence: .* protocol 8"):
-                        await client.bulk(action, CHAT)
+                        await bulk_on_all_shards(cluster, client, action)
                 with pytest.raises(UnsupportedError, match=r"sequence: .* protocol 8"):
                     await client.redrive_many(CHAT)
             order = {"action": "cancel", "filter": {"pools": ["llm"], "sequence": "chat"}}
