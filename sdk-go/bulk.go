@@ -3,6 +3,7 @@ package cronoq
 import (
 	"cmp"
 	"context"
+	"reflect"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
 )
@@ -45,8 +46,12 @@ func (c *Client) Bulk(
 	})
 }
 
-// warnOfEmptySlices logs each slice that is set but empty, since its caller may mean no task.
+// warnOfEmptySlices logs each slice that is set but empty, since its caller may mean no task. A nil
+// slice, an empty string and the zero time look unset, so it also logs a filter that has nothing else.
 func (c *Client) warnOfEmptySlices(ctx context.Context, wanted TaskFilter) {
+	if reflect.ValueOf(wanted).IsZero() {
+		c.caller.options.Logger.WarnContext(ctx, "cronoq: the filter is empty, so this bulk change selects every task")
+	}
 	check := func(field string, isSet bool, length int) {
 		if isSet && length == 0 {
 			c.caller.options.Logger.WarnContext(ctx,

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -72,6 +73,18 @@ func TestClient_BulkChangesWarnOfAnEmptySlice(t *testing.T) {
 	for field, want := range map[string]int{"Keys": 1, "Tenants": 1, "Kinds": 1, "Pools": 0, "Statuses": 0} {
 		if got := strings.Count(log.String(), "field="+field); got != want {
 			t.Errorf("%s: got %d warnings, want %d", field, got, want)
+		}
+	}
+}
+
+// TestClient_BulkChangesWarnOfAnEmptyFilter covers a cutoff that was never set.
+func TestClient_BulkChangesWarnOfAnEmptyFilter(t *testing.T) {
+	for cutoff, want := range map[time.Time]bool{{}: true, time.Unix(1, 0): false} {
+		var log strings.Builder
+		client := newTestClient(t, &scriptedTasks{}, ClientOptions{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+		_, _ = client.Bulk(t.Context(), BulkDelete, TaskFilter{EndedBefore: cutoff}, BulkOptions{})
+		if got := strings.Contains(log.String(), "selects every task"); got != want {
+			t.Errorf("%v: warned is %t, want %t", cutoff, got, want)
 		}
 	}
 }

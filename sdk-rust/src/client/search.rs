@@ -181,6 +181,10 @@ impl Client {
                 "is empty, which would select every task",
             ));
         }
+        if wanted.filter == proto::TaskFilter::default() {
+            // An emptied list cannot be told from none, and its caller may mean no task.
+            tracing::warn!("the filter is empty, so this bulk change selects every task");
+        }
         let force = change == BulkChange::ForceCancel;
         let action = i32::from(match change {
             BulkChange::Cancel | BulkChange::ForceCancel => proto::BulkAction::Cancel,

@@ -585,10 +585,8 @@ async fn a_silent_watch_resumes() {
     assert_eq!(server.requests::<proto::WatchRequest>("watch_batches")[1].after_cursor, "a");
 }
 
-/// A listing goes on over short and empty pages until the server says that it was the last.
-/// It warns once of a shard that they lack.
-#[tokio::test]
-async fn listings_read_all_pages() {
+/// Collects this thread's warnings until the guard is dropped.
+fn capture_warnings() -> (std::sync::mpsc::Receiver<String>, impl Sized) {
     let (sender, warnings) = std::sync::mpsc::channel();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::WARN)
@@ -597,8 +595,31 @@ async fn listings_read_all_pages() {
         }))
         .with_writer(std::io::sink);
     // With only one subscriber, a test on another thread could disable the shared call site.
-    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-    let _default = tracing::subscriber::set_default(subscriber.finish());
+    let second = tracing::Dispatch::new(tracing_subscriber::registry());
+    (warnings, (tracing::subscriber::set_default(subscriber.finish()), second))
+}
+
+#[tokio::test]
+async fn a_bulk_change_warns_of_an_empty_filter() {
+    let (warnings, _guard) = capture_warnings();
+    let server = ScriptedServer::start().await;
+    for (keys, expected) in [(vec![], 1), (vec!["k".to_owned()], 0)] {
+        server.reply("bulk", Ok(proto::BulkResponse::default()));
+        let wanted = TaskFilter { keys, ..TaskFilter::default() }.into();
+        let (client, all) = (client_of(&server), crate::BulkOptions::default());
+        soon(client.bulk_change(crate::BulkChange::Cancel, &wanted, all)).await.unwrap();
+        assert_eq!(
+            warnings.try_iter().filter(|text| text.contains("every task")).count(),
+            expected
+        );
+    }
+}
+
+/// A listing goes on over short and empty pages until the server says that it was the last.
+/// It warns once of a shard that they lack.
+#[tokio::test]
+async fn listings_read_all_pages() {
+    let (warnings, _guard) = capture_warnings();
     let server = ScriptedServer::start().await;
     let status = TaskStatus::Ready.number();
     let task = |id| proto::TaskInfo { id, status, ..Default::default() };
