@@ -2,6 +2,7 @@
 
 import pytest
 
+from cronoq_server.engine.effects import CaughtUpLate
 from cronoq_server.engine.events import PauseSchedule
 from cronoq_server.engine.model import SECOND, MissPolicy, Overlap, Status
 from cronoq_server.engine.schedules.cron import CatchUp
@@ -26,6 +27,26 @@ def test_pause_survives_deploys_and_is_caught_up(catch_up: CatchUp, made: int) -
     world.ask(PauseSchedule(world.call(), "s", False))
     world.advance(SECOND)
     assert (len(occurrences(world)), stored(world).skipped) == (made, 10 - made)
+
+
+@pytest.mark.parametrize(
+    ("limits", "is_reported"),
+    [
+        ({"expires_in": 10 * SECOND}, True),
+        ({"deadline_in": 10 * SECOND}, True),
+        ({"expires_in": MINUTE}, False),
+        ({"expires_in": 10 * SECOND, "on_miss": MissPolicy.SKIP}, False),
+        ({}, False),
+    ],
+)
+def test_an_occurrence_caught_up_after_its_limits_is_reported(limits, is_reported) -> None:
+    """The limits count from its creation, so it runs."""
+    world = World()
+    put(world, template=spec(**limits))
+    world.crash(gap=TO_MINUTE + 30 * SECOND)
+    world.advance(SECOND)
+    effects = [effect for taken in world.taken for effect in taken.step.effects]
+    assert (CaughtUpLate("s") in effects) == is_reported
 
 
 def test_a_pause_is_no_lag() -> None:

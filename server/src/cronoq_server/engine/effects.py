@@ -824,6 +824,12 @@ class MissPolicyIgnored(msgspec.Struct, frozen=True, gc=False):
     kind: str
 
 
+class CaughtUpLate(msgspec.Struct, frozen=True, gc=False):
+    """An occurrence was created later than its template's expiry or deadline, and still runs."""
+
+    schedule: str
+
+
 class FindKeys(msgspec.Struct, frozen=True, gc=False):
     """Asks which of a schedule's keys finished tasks have; the event `KeysFound` answers."""
 
@@ -880,6 +886,7 @@ Effect: TypeAlias = (
     | TenantIgnored
     | DelayIgnored
     | MissPolicyIgnored
+    | CaughtUpLate
     | ReadJournal
     | FindKeys
     | Watching

@@ -12,6 +12,7 @@ from typing import Any
 
 from cronoq_server.engine.effects import (
     CancelAttempt,
+    CaughtUpLate,
     DefaultLeftOut,
     DelayIgnored,
     Dispatch,
@@ -78,6 +79,7 @@ class EffectDelivery:
             ScheduleRestored: _audit_declaration,
             MissPolicyIgnored: functools.lru_cache(1024)(_warn_of_on_miss),  # once for each kind
             NotJoined: to_session,
+            CaughtUpLate: functools.lru_cache(1024)(_warn_of_catch_up),  # once for each schedule
             ParentForgotten: functools.lru_cache(1024)(_warn_of_parent),  # once for a fan-out
             Publish: watchers.publish,
             ReadJournal: read_journal,
@@ -150,6 +152,15 @@ def _warn_of_on_miss(effect: MissPolicyIgnored) -> None:
         "set start_at or start_in, or use expires_in, which also limits triggers and backfills",
         effect.kind,
         extra={"action": "on_miss_ignored"},
+    )
+
+
+def _warn_of_catch_up(effect: CaughtUpLate) -> None:
+    log.warning(
+        "schedule %r caught up an occurrence that is older than its expires_in or deadline_in, "
+        "which count from now; to drop late occurrences, set on_miss to skip, or catch_up to none",
+        effect.schedule,
+        extra={"action": "caught_up_late"},
     )
 
 

@@ -36,7 +36,7 @@ from cronoq_server.engine.dependencies.resolution import (
     save_link,
     skip_message,
 )
-from cronoq_server.engine.effects import Backfilled, Done, ScheduleView, Triggered
+from cronoq_server.engine.effects import Backfilled, CaughtUpLate, Done, ScheduleView, Triggered
 from cronoq_server.engine.events import (
     BackfillSchedule,
     Found,
@@ -83,6 +83,7 @@ from cronoq_server.engine.schedules.skips import covered, with_skip
 from cronoq_server.engine.schedules.starts import DEFAULT_TOLERANCE, miss_if_late, tolerance_of
 from cronoq_server.engine.schedules.table import Schedule
 from cronoq_server.engine.schedules.timetable import EVERY_MIN, Timetable, stored_timetable
+from cronoq_server.engine.schedules.warnings import outlasts_limits
 from cronoq_server.engine.sequences.options import options_refusal
 from cronoq_server.engine.steps.keys import occurrence_prefix
 from cronoq_server.engine.tasks.admission import new_task
@@ -523,6 +524,8 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
             continue
         prefix = occurrence_prefix(stored, nominal)
         _create(unit, schedule, key, instant, behind, prefix)
+        if instant in due.late and outlasts_limits(spec.template, unit.now.wall - instant):
+            unit.effects.append(CaughtUpLate(spec.name))
         latest_at = max(latest_at, nominal)
         lag = max(0, unit.now.wall - max(instant, schedule.resumed_at))  # a pause is no lag
         unit.state.capacity.pools[spec.template.pool].quality.lagged.count(lag)

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from cronoq_server.engine.model import SECOND, Instant, Overlap, Refusal
+from cronoq_server.engine.model import (
+    SECOND,
+    Duration,
+    Instant,
+    MissPolicy,
+    Overlap,
+    Refusal,
+    TaskSpec,
+)
 from cronoq_server.engine.mutations import StoredSchedule
 from cronoq_server.engine.schedules.cron import Fold, Gap
 from cronoq_server.engine.schedules.cron_pattern import pitfalls, read_pattern
@@ -39,6 +47,13 @@ def schedule_warnings(stored: StoredSchedule) -> list[str]:
             "it delays only triggers and backfills. Move the schedule, or use `jitter`"
         )
     return found
+
+
+def outlasts_limits(template: TaskSpec, lateness: Duration) -> bool:
+    """Whether a missed occurrence runs, though one created on time would have ended by now."""
+    if template.on_miss in (MissPolicy.SKIP, MissPolicy.FAIL):
+        return False
+    return any(limit and limit < lateness for limit in (template.expires_in, template.deadline_in))
 
 
 def backfill_warnings(
