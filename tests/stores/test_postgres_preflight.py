@@ -21,6 +21,7 @@ from cronoq_server.testing.builders import batch, changed, inserted
 from cronoq_server.testing.store_suite import acquire, ids, lead, recovered, written
 from tests.stores.durable_suite import lead_soon
 from tests.stores.pg_place import PostgresPlace
+from tests.stores.test_postgres_failover import make_format_5
 
 
 @pytest.fixture
@@ -96,6 +97,19 @@ async def test_a_standby_finds_what_would_fail_later(
         await acquire(running)
     with pytest.raises(Unusable, match=message):
         await acquire(starting)
+
+
+async def test_a_store_that_is_refused_is_not_migrated(postgres: PostgresPlace, url: str) -> None:
+    """The previous release can still open it."""
+    old = postgres.open_with(url=url)
+    await old.release_leadership(await lead(old))
+    await make_format_5(postgres)
+    await postgres.execute("REVOKE DELETE ON cronoq_schedules FROM app")
+    with pytest.raises(Unusable, match="GRANT DELETE"):
+        await acquire(postgres.open_with(url=url))
+    assert await postgres.execute("SELECT max(version) FROM cronoq_schema_version") == [(5,)]
+    await postgres.execute("GRANT DELETE ON cronoq_schedules TO app")
+    await lead_soon(postgres.open_with(url=url))
 
 
 async def test_a_lock_url_on_another_database_is_refused(postgres: PostgresPlace) -> None:

@@ -46,11 +46,11 @@ async def check_same_database(db: Connection, session: LockSession) -> None:
     await db.execute("SELECT pg_advisory_unlock($1)", key)
 
 
-async def check_privileges(db: Connection, schema: str) -> None:
+async def check_privileges(db: Connection, schema: str, *, is_migrated: bool = True) -> None:
     """Raises `Misconfigured`, with the statement that helps, if the role lacks a privilege."""
     role, name = quoted(await db.fetchval("SELECT current_user")), quoted(schema)
     tables = await db.fetch(_TABLES, name, READ_WRITE)
-    if absent := sorted(PRIVILEGES.keys() - {row[0] for row in tables}):
+    if is_migrated and (absent := sorted(PRIVILEGES.keys() - {row[0] for row in tables})):
         raise Misconfigured(
             f"schema {name} lacks {', '.join(absent)}: restore it from a backup, or, "
             "if an older release's was restored, stop all servers and run raise-epoch"

@@ -366,6 +366,8 @@ class PostgresStore:
             # A promoted replica may lack the migration. A store that is gone is not created anew.
             instance, migrated_on = self._instance, self._migrated_on
             if migrated_on is None or (instance != migrated_on and await is_outdated(db)):
+                if await is_outdated(db):
+                    await check_privileges(db, settings.schema, is_migrated=False)
                 await session.run(lambda direct: migrate(direct, settings.schema, session.instance))
                 await self._publications.warn_of_new(db)
                 # An event trigger may secure new tables.
