@@ -36,6 +36,8 @@ def load(world: World, **asked):
         ("\u8fd4\u56deHTTP 503\u4e86", "\u8fd4\u56deHTTP 503\u4e86"),
         ("no order_0a1b2c3d-abcd-4abc-abcd-0123456789ab_a", "no order_#_a"),
         ("to \u7530\u4e2d@example.com or a@\u4f8b.jp", "to # or #"),
+        ("to \u7530\u4e2d12@example.jp now", "to # now"),
+        ("Error: \u523012345@example.com\u56e0", "Error: \u5230#\u56e0"),
         ("Error: 11\u4ef6", "Error: #\u4ef6"),
         ("Server error 'no user bob'", "Server error '#'"),
         ("HTTP 503 from 10.0.0.7:443 for cus_9fK2", "HTTP 503 from # for cus_#"),
