@@ -6,6 +6,7 @@ Every model request and tool call appends a line to FOLDER/TASK_ID. A killed wor
 import asyncio
 import gc
 import json
+import logging
 import os
 import signal
 import sys
@@ -260,6 +261,9 @@ def start(pool):
 
 
 if __name__ == "__main__":
+    logging.basicConfig(
+        handlers=[logging.StreamHandler(), logging.FileHandler(FOLDER / "warnings")]
+    )
     # The agent works outside a task and under the test driver. This also fills the framework's
     # caches, which takes seconds, once for all workers.
     plain = Agent(TestModel(), name="plain", capabilities=[CronoqDurability()])

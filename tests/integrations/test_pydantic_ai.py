@@ -146,7 +146,7 @@ async def test_tokens_are_live_and_long_text_is_split(client, play):
     assert "".join([chunk.value["text"] async for chunk in client.follow(task.id)]) == text + " "
 
 
-@pytest.mark.parametrize("key", ["args", "override_args"])
+@pytest.mark.parametrize("key", ["args", "override_args", "overrideArgs"])
 async def test_each_approval_has_its_own_signal(client, play, calls, key):
     """Denied, denied with a reason, and approved with other arguments; answered out of order."""
     task = await play([["pay", {"amount": n}] for n in (1, 2, 3)], "$")
@@ -160,10 +160,19 @@ async def test_each_approval_has_its_own_signal(client, play, calls, key):
     assert [call for call in calls(task) if call.startswith("pay")] == ["pay 30"]
 
 
-async def test_a_malformed_approval_approves_nothing(client, play, calls):
+async def test_an_approval_with_an_unknown_object_warns(play, folder):
+    """Its sender may have meant other arguments."""
+    task = await play([["pay", {"amount": 1}]], "$")
+    await task.signal("a/1/pay/approval", {"approved": True, "by": "a", "edit": {"amount": 2}})
+    assert await output(task) == "paid 1"
+    assert "ignored: ['edit']" in (folder / "warnings").read_text()
+
+
+@pytest.mark.parametrize("answer", ["no", "yes", 1, {"approved": "yes"}, {"approved": 1}, {}])
+async def test_a_malformed_approval_approves_nothing(client, play, calls, answer):
     """It fails the task, and a redrive waits again."""
     task = await play([["pay", {"amount": 1}]], "$")
-    await task.signal("a/1/pay/approval", "no")
+    await task.signal("a/1/pay/approval", answer)
     assert (await task.wait()).status is TaskStatus.FAILED
     assert "pay 1" not in calls(task)
     await client.redrive(task.id)

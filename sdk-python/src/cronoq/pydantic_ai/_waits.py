@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+from pydantic import BaseModel, StrictBool
 from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext
 from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.messages import ToolCallPart
 from pydantic_ai.tools import ToolApproved, ToolDenied
 
+from cronoq._safe_logger import SafeLogger
 from cronoq.options import Seconds
 from cronoq.outcomes import ReceiveTimeoutError
 from cronoq.steps._attempt_threads import start_in_thread
@@ -28,6 +30,8 @@ from ._names import SCOPE, current_attempt, current_names
 from ._steps import run_step
 
 _SIGNAL_KEY = "cronoq_signal"
+
+_logger = SafeLogger("cronoq")
 
 
 @dataclass(frozen=True)
@@ -66,12 +70,26 @@ class Decision:
     args: dict[str, Any] | None = None
 
 
-@dataclass(frozen=True)
-class _SentDecision(Decision):
+class _SentDecision(BaseModel, extra="allow"):
     """Also reads the usual other names of `args`, or the call would run with its old arguments."""
 
+    approved: StrictBool
+    reason: str = ""
+    args: dict[str, Any] | None = None
     override_args: dict[str, Any] | None = None
+    overrideArgs: dict[str, Any] | None = None  # noqa: N815 - as JavaScript spells it
     arguments: dict[str, Any] | None = None
+
+    def edited_args(self) -> dict[str, Any] | None:
+        """Returns the new arguments, and warns if some may be under a key that is not read."""
+        for given in (self.args, self.override_args, self.overrideArgs, self.arguments):
+            if given is not None:
+                return given
+        if keys := [key for key, value in (self.model_extra or {}).items() if type(value) is dict]:
+            _logger.warning(
+                "an approval has no `args`, so the call keeps its arguments; ignored: %.200r", keys
+            )
+        return None
 
 
 OnPending = Callable[[PendingCall], object]
@@ -105,7 +123,7 @@ async def resolve_calls(
         *(
             task.receive(
                 announced[call_id]["signal"],
-                bool | _SentDecision if call.needs_approval else Any,
+                StrictBool | _SentDecision if call.needs_approval else Any,
                 timeout=timeout,
                 name=call.signal,
             )
@@ -177,9 +195,8 @@ def _approval(answer: object) -> ToolApproved | ToolDenied:
         case True:
             return ToolApproved()
         case _SentDecision(approved=True):
-            given = (answer.args, answer.override_args, answer.arguments)
-            return ToolApproved(override_args=next((one for one in given if one is not None), None))
-        case Decision() if answer.reason:
+            return ToolApproved(override_args=answer.edited_args())
+        case _SentDecision() if answer.reason:
             return ToolDenied(answer.reason)
         case ReceiveTimeoutError():
             return ToolDenied("Nobody approved the call in time.")
