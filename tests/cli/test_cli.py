@@ -468,6 +468,7 @@ async def test_an_unreachable_server_is_reported(capsys: pytest.CaptureFixture[s
         (("--endpoint", "ftp://x", "snapshot"), "neither http nor https"),
         (("--token", "two words", "snapshot"), "token: "),
         (("--tls-cert", "cert.pem", "snapshot"), "cert and key go together"),
+        (("snapshot", "--tls-key", "key.pem"), "cert and key go together"),
         (("--endpoint", "https://127.0.0.1:1", "--tls-ca", "/no.pem", "snapshot"), "/no.pem"),
         (("list", "--limit", "-1"), "--limit"),
         (("schedules", "next", "s", "--count", "0"), "--count"),

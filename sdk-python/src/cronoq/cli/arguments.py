@@ -7,7 +7,9 @@ from typing import Any
 
 import typer
 
-ANYWHERE = frozenset({"--endpoint", "--token", "--profile", "--deadline"})
+ANYWHERE = frozenset(
+    {"--endpoint", "--token", "--profile", "--deadline", "--tls-ca", "--tls-cert", "--tls-key"}
+)
 """Options with a value that may stand before the command's name or behind it, as `--json` may."""
 
 # With an empty shell variable, `--key $KEY --dry-run` would be no dry run. The options that may
