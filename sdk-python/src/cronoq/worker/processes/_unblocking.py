@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from collections.abc import Callable
 from typing import TypeVar
 
+from cronoq._safe_logger import SafeLogger
+
 T = TypeVar("T")
+
+logger = SafeLogger("cronoq.worker")
 
 _cancel: Callable[[], object] | None = None
 _in_flight = threading.Lock()
@@ -33,6 +36,10 @@ def unblock() -> None:
 
 
 def _send(cancel: Callable[[], object]) -> None:
-    with _in_flight, contextlib.suppress(Exception):  # The child is killed if this does not help.
-        if _cancel is cancel:
+    with _in_flight:
+        if _cancel is not cancel:
+            return
+        try:
             cancel()
+        except Exception as error:  # noqa: BLE001 - the child is killed after its grace period
+            logger.warning("could not cancel a call that blocks the handler: %s", error)
