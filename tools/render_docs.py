@@ -142,7 +142,7 @@ def shown_default(entry: dataclasses.Field[object]) -> str:
         case bool() as claim:
             return f"`{str(claim).lower()}`"
         case int() | float() as number:
-            return f"`{number:_}`" if isinstance(number, int) else f"`{number:g}`"
+            return f"`{number:_}`" if isinstance(number, int) else f"`{number:_.12g}`"
         case other:
             return f'`"{other}"`'
 

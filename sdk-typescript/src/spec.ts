@@ -173,7 +173,7 @@ export interface TaskOptions {
   readonly contentType?: string | undefined;
   /** Pool to run in; the server's default if not given. */
   readonly pool?: string | undefined;
-  /** Priority class; normal if not given. */
+  /** Priority class; if not given, the kind's, or else normal. */
   readonly priority?: Priority | undefined;
   /** Idempotency key: submitting it again returns the same task. */
   readonly key?: string | undefined;

@@ -64,7 +64,8 @@ def number(low: float, high: float, *, above: bool = False) -> Rule:
             raise ValueError(f"must be a number, not {kind_of(value)}")
         # Of NaN no comparison is true; a whole number may be beyond all floats.
         if not low <= value <= high or (above and value == low):
-            bound = f"above {low:g} and at most {high:g}" if above else f"from {low:g} to {high:g}"
+            least, most = f"{low:.12g}", f"{high:.12g}"
+            bound = f"above {least} and at most {most}" if above else f"from {least} to {most}"
             raise ValueError(f"must be {bound}, not {_short(value)}")
         return float(value)
 
