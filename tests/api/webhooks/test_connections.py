@@ -537,6 +537,26 @@ async def test_a_408_that_closes_a_reused_connection_is_not_the_response(
     assert not list(left)
 
 
+async def test_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An endpoint that serves one connection at a time would never come to the others."""
+    monkeypatch.setattr("cronoq_server.api.webhooks.endpoint.KEEPALIVE_S", 0.01)
+    only_thread = asyncio.Lock()
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async with only_thread:
+            with suppress(asyncio.IncompleteReadError):
+                while await reader.readuntil(b"{}"):
+                    writer.write(OK)
+
+    async with (
+        asyncio.timeout(60),
+        listening(handle) as url,
+        aclosing(Connections(Endpoint.of(WebhookConfig(url=url)))) as connections,
+    ):
+        posts = [connections.post({}, b"{}", 1000, Transmission()) for _ in range(3)]
+        assert [response.status for response in await asyncio.gather(*posts)] == [200] * 3
+
+
 async def test_a_cancelled_task_is_not_sent_again_after_a_408(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from cronoq_server import config as configuration
 from cronoq_server.api.webhooks.endpoint import Endpoint
+from cronoq_server.api.webhooks.secrets import redacted
 from cronoq_server.api.webhooks.service import endpoints_of
 from cronoq_server.reloading import plan
 from tests.api.webhooks.receiver import SECRET, secret_of
@@ -79,6 +80,23 @@ def test_the_password_of_the_proxy_is_redacted() -> None:
     config = parse(URL + SIGNED + "proxy = 'http://bot:quiet@127.0.0.1:1'")
     endpoint = Endpoint.of(config.pools[0].webhook)
     assert endpoint.redact("quiet, Basic Ym90OnF1aWV0") == "[redacted], Basic [redacted]"
+
+
+@pytest.mark.parametrize(
+    ("target", "echo"),
+    [
+        ("/?v=1&sig=hushhush%2Bhush%3D", "/?v=1&amp;sig=hushhush%2Bhush%3D"),
+        ("/?v=1&sig=hushhush%2Bhush%3D", r"/?v=1\u0026sig=hushhush%2bhush%3d"),
+        ("/?v=1&code=hushhush+hush=", "code=hushhush&#43;hush="),
+        ("/?v=1&code=hushhush/hush", r"code=hushhush\/hush"),
+        ("/a/hushhush-schlüssel", "/a/hushhush-schl%C3%BCssel"),
+        ("/a/hushhush-schlüssel", r"hushhush-schl\u00fcssel"),
+    ],
+)
+def test_an_escaped_token_is_redacted(target: str, echo: str) -> None:
+    """Error pages repeat the URL as HTML or JSON."""
+    text = redacted(f"no {echo} here", f"http://127.0.0.1:1{target}", None, ())
+    assert text in ("no [redacted] here", "no code=[redacted] here", "no /?[redacted] here")
 
 
 def test_a_reload_takes_the_webhook_while_the_rest_of_the_pool_waits() -> None:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import errno
 import os
 import socket
 import ssl
 from asyncio import sleep
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
+from urllib.parse import urlsplit
 
 from cronoq_server.api.webhooks.budget import SMALL_BYTES
 from cronoq_server.api.webhooks.early_reads import EarlyReads
+from cronoq_server.api.webhooks.secrets import credentials_of, redacted
 from cronoq_server.config import WebhookConfig, client_context, read_cas, signing_keys
 from cronoq_server.runtime.scaler import import_http_client
 
@@ -45,9 +45,6 @@ NO_TUNNEL: Final = "cannot connect to the endpoint through the proxy"
 
 HANDSHAKE_ALERTS: Final = ("_ALERT_CERTIFICATE_REQUIRED", "_ALERT_BAD_CERTIFICATE")
 """The ends of OpenSSL's codes for a refused client, which in TLS 1.3 has already begun to send."""
-
-SECRET_PART_MIN: Final = 12
-"""A path segment or query value of this length may be a token."""
 
 _NO_FILES: Final = (errno.EMFILE, errno.ENFILE)
 
@@ -197,34 +194,13 @@ class Endpoint:
 
     def redact(self, text: str) -> str:
         """Removes secrets from what the endpoint said; error pages often repeat the path."""
-        parts = urlsplit(self.url)
-        tokens = [*parts.path.split("/"), *(value for _, value in parse_qsl(parts.query))]
-        secrets = {parts.path, parts.query, parts.password or "", _credentials(self.url)}
-        if self.proxy is not None:  # a proxy's error page may repeat the request's headers
-            secrets.update((urlsplit(self.proxy).password or "", _credentials(self.proxy)))
-        secrets.update(token for token in tokens if len(token) >= SECRET_PART_MIN)
-        secrets.update(base64.b64encode(key).decode().rstrip("=") for key in self.keys)
-        for secret in list(secrets):
-            secrets.add(unquote(secret, errors="surrogateescape"))
-            secrets.update((unquote(secret), unquote(secret, "latin-1")))
-        for secret in sorted(secrets, key=len, reverse=True):
-            if len(secret) > 1:
-                text = text.replace(secret, "[redacted]")
-        return text
-
-
-def _credentials(url: str) -> str:
-    """The user and password of a URL as basic authentication encodes them; empty without any."""
-    parts = urlsplit(url)
-    if parts.username is None:
-        return ""
-    pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
-    return base64.b64encode(pair).decode()
+        return redacted(text, self.url, self.proxy, self.keys)
 
 
 class _Connection(NamedTuple):
     transport: httpx.AsyncHTTPTransport
     early: EarlyReads
+    idle_since: float = 0
 
 
 class Connections:
@@ -244,7 +220,7 @@ class Connections:
         self.endpoint = endpoint
         self._url = httpx.URL(endpoint.url)
         self._headers = {"user-agent": "cronoq", "accept-encoding": "identity"}
-        if credentials := _credentials(endpoint.url):
+        if credentials := credentials_of(endpoint.url):
             self._headers["authorization"] = f"Basic {credentials}"
             self._url = self._url.copy_with(userinfo=b"")
         # Shorter than the whole request's, so that an address that drops packets is recognized.
@@ -252,7 +228,8 @@ class Connections:
         self._is_tunnelled = endpoint.proxy is not None and self._url.scheme == "https"
         self._is_forwarded = endpoint.proxy is not None and not self._is_tunnelled
         self._idle: list[_Connection] = []
-        self._is_closed = False
+        self._closed = asyncio.Event()
+        self._expiring: asyncio.Task[None] | None = None
 
     async def post(
         self,
@@ -297,7 +274,7 @@ class Connections:
     ) -> Response:
         import httpx
 
-        transport, early = connection
+        transport, early, _ = connection
         early.limit(bytes_max, transmission.reserve)
         transmission.early = early
         headers = self._headers | headers | {"content-length": str(len(body))}
@@ -317,7 +294,7 @@ class Connections:
                         response.status_code, dict(response.headers), b""
                     )
                 content = await _read(response, bytes_max, transmission)
-            is_reusable = not self._is_closed and early.is_clean and not _has_surplus(response)
+            is_reusable = early.is_clean and not (self._closed.is_set() or _has_surplus(response))
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError) as error:
             if _lacked_files(error):
                 raise OutOfFiles from None
@@ -340,7 +317,7 @@ class Connections:
         finally:
             if is_reusable:
                 early.limit(0, None)  # an idle connection must not keep its last delivery
-                self._idle.append(connection)
+                self._keep(connection)
             else:
                 await transport.aclose()
         if self._is_forwarded and response.status_code == httpx.codes.PROXY_AUTHENTICATION_REQUIRED:
@@ -350,6 +327,25 @@ class Connections:
         if types := response.headers.get_list("content-type"):
             received["content-type"] = types[-1]  # a gateway may add one, and a list is no type
         return Response(response.status_code, received, content)
+
+    def _keep(self, connection: _Connection) -> None:
+        self._idle.append(connection._replace(idle_since=asyncio.get_running_loop().time()))
+        if self._expiring is None or self._expiring.done():
+            self._expiring = asyncio.create_task(self._close_expired(), name="webhook keep-alive")
+
+    async def _close_expired(self) -> None:
+        """Closes idle connections, each of which may occupy a thread of the endpoint.
+
+        httpcore would notice that one has expired only at its next use.
+        """
+        while self._idle:
+            expires_at = self._idle[0].idle_since + KEEPALIVE_S
+            if self._closed.is_set() or expires_at <= asyncio.get_running_loop().time():
+                await self._idle.pop(0).transport.aclose()
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(expires_at):
+                    await self._closed.wait()
 
     def _extensions(self, transmission: Transmission, early: EarlyReads) -> dict[str, Any]:
         """A request's options for httpcore. Opening a tunnel counts as connecting."""
@@ -390,7 +386,7 @@ class Connections:
         limits = httpx.Limits(max_connections=1, keepalive_expiry=KEEPALIVE_S)
         proxy = None
         if self.endpoint.proxy is not None:
-            credentials = _credentials(self.endpoint.proxy)  # httpx would decode them as UTF-8
+            credentials = credentials_of(self.endpoint.proxy)  # httpx would decode them as UTF-8
             proxy = httpx.Proxy(
                 httpx.URL(self.endpoint.proxy).copy_with(userinfo=b""),
                 ssl_context=self.endpoint.proxy_tls,
@@ -400,9 +396,11 @@ class Connections:
 
     async def aclose(self) -> None:
         """Closes the idle connections, and each of the others when its request ends."""
-        self._is_closed = True
+        self._closed.set()
         while self._idle:
             await self._idle.pop().transport.aclose()
+        if self._expiring is not None:
+            await asyncio.wait([self._expiring])
 
 
 async def _parts(body: bytes) -> AsyncIterator[bytes]:
