@@ -27,7 +27,8 @@ _VARIABLE = re.compile(
     | (?<![a-z0-9])[0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}(?![a-z0-9])
     | (?<!{_LETTER})(?<![.+-])(?:{_LETTER}|[.+-])+@(?:(?:{_LETTER}|[.-])+|[\w.-]+)
     | (?<![\w.+-])[\w.+-]+(?<!{_LETTER})(?<![.+-])@[\w.-]+  # its name is in such a script too
-    | (?<=[\s<])(?:(?!{_LETTER})\w)+\d{{1,4}}@[\w.-]+  # a longer number is a name of its own
+    | (?<![\w.+-])(?:(?!{_LETTER})\w){{1,4}}\d{{1,4}}  # a name; more is a phrase, or an account
+      @(?:{_LETTER}|[.-])+
     | (?<![a-z0-9])[a-z]*\d[a-z\d]*(?:[.,:\u066b\u066c]\d+)*  # of any script
     """,
     re.IGNORECASE | re.VERBOSE,
