@@ -34,6 +34,7 @@ def test_pause_survives_deploys_and_is_caught_up(catch_up: CatchUp, made: int) -
     [
         ({"expires_in": 10 * SECOND}, True),
         ({"deadline_in": 10 * SECOND}, True),
+        ({"expires_in": 10 * SECOND, "tolerance": 45 * SECOND, "on_miss": MissPolicy.SKIP}, True),
         ({"expires_in": MINUTE}, False),
         ({"expires_in": 10 * SECOND, "on_miss": MissPolicy.SKIP}, False),
         ({}, False),

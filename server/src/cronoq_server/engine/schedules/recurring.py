@@ -523,8 +523,8 @@ def _fire(unit: UnitOfWork, schedule: Schedule, times: Timetable, as_of: Instant
             passed.append(instant)
             continue
         prefix = occurrence_prefix(stored, nominal)
-        _create(unit, schedule, key, instant, behind, prefix)
-        if instant in due.late and outlasts_limits(spec.template, unit.now.wall - instant):
+        created = tasks.live.get(_create(unit, schedule, key, instant, behind, prefix))
+        if created is not None and outlasts_limits(created.spec, unit.now.wall - instant):
             unit.effects.append(CaughtUpLate(spec.name))
         latest_at = max(latest_at, nominal)
         lag = max(0, unit.now.wall - max(instant, schedule.resumed_at))  # a pause is no lag

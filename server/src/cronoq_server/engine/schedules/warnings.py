@@ -6,7 +6,6 @@ from cronoq_server.engine.model import (
     SECOND,
     Duration,
     Instant,
-    MissPolicy,
     Overlap,
     Refusal,
     TaskSpec,
@@ -49,11 +48,10 @@ def schedule_warnings(stored: StoredSchedule) -> list[str]:
     return found
 
 
-def outlasts_limits(template: TaskSpec, lateness: Duration) -> bool:
-    """Whether a missed occurrence runs, though one created on time would have ended by now."""
-    if template.on_miss in (MissPolicy.SKIP, MissPolicy.FAIL):
-        return False
-    return any(limit and limit < lateness for limit in (template.expires_in, template.deadline_in))
+def outlasts_limits(spec: TaskSpec, lateness: Duration) -> bool:
+    """Whether an occurrence would have ended by now, had it been created on time."""
+    limits = (spec.expires_in, spec.deadline_in)
+    return lateness > SECOND and any(limit is not None and limit < lateness for limit in limits)
 
 
 def backfill_warnings(
