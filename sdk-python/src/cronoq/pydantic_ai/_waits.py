@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from pydantic import BaseModel, StrictBool
+from pydantic import BaseModel, ConfigDict, RootModel, StrictBool
 from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext
 from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 from pydantic_ai.exceptions import ToolFailed
@@ -77,19 +77,25 @@ class _SentDecision(BaseModel, extra="allow"):
     reason: str = ""
     args: dict[str, Any] | None = None
     override_args: dict[str, Any] | None = None
-    overrideArgs: dict[str, Any] | None = None  # noqa: N815 - as JavaScript spells it
+    overrideArgs: Any = None  # noqa: N815 - as JavaScript spells it
     arguments: dict[str, Any] | None = None
 
     def edited_args(self) -> dict[str, Any] | None:
         """Returns the new arguments, and warns if some may be under a key that is not read."""
         for given in (self.args, self.override_args, self.overrideArgs, self.arguments):
-            if given is not None:
+            if isinstance(given, dict):
                 return given
         if keys := [key for key, value in (self.model_extra or {}).items() if type(value) is dict]:
             _logger.warning(
                 "an approval has no `args`, so the call keeps its arguments; ignored: %.200r", keys
             )
         return None
+
+
+class _Approval(RootModel[StrictBool | _SentDecision]):
+    """The content of an approval's signal."""
+
+    model_config = ConfigDict(hide_input_in_errors=True)
 
 
 OnPending = Callable[[PendingCall], object]
@@ -123,7 +129,7 @@ async def resolve_calls(
         *(
             task.receive(
                 announced[call_id]["signal"],
-                StrictBool | _SentDecision if call.needs_approval else Any,
+                _Approval if call.needs_approval else Any,
                 timeout=timeout,
                 name=call.signal,
             )
@@ -191,13 +197,13 @@ async def _announce(
 
 
 def _approval(answer: object) -> ToolApproved | ToolDenied:
-    match answer:
+    match answer.root if isinstance(answer, _Approval) else answer:
         case True:
             return ToolApproved()
-        case _SentDecision(approved=True):
-            return ToolApproved(override_args=answer.edited_args())
-        case _SentDecision() if answer.reason:
-            return ToolDenied(answer.reason)
+        case _SentDecision(approved=True) as decision:
+            return ToolApproved(override_args=decision.edited_args())
+        case _SentDecision(reason=reason) if reason:
+            return ToolDenied(reason)
         case ReceiveTimeoutError():
             return ToolDenied("Nobody approved the call in time.")
         case _:
