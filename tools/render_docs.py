@@ -322,7 +322,7 @@ def command_line() -> str:
         MARK,
         "",
         "Comes with the `cli` extra of the Python SDK: see [Installation](../install.md).",
-        "`--json`, `--endpoint`, `--token`, `--profile` and `--deadline` may appear anywhere.",
+        "The options of every command, except `--version`, may appear anywhere.",
         "If a command fails and its change may have been made, it says so on standard error.",
         "",
         "| exit code | meaning |",
