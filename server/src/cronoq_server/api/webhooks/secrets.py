@@ -6,7 +6,7 @@ import base64
 import html
 import json
 import re
-from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote, unquote_plus, unquote_to_bytes, urlsplit
 
@@ -23,8 +23,18 @@ def credentials_of(url: str) -> str:
     return base64.b64encode(pair).decode()
 
 
-def redacted(text: str, url: str, proxy: str | None, keys: Iterable[bytes]) -> str:
-    """Replaces each secret, also where a URL, HTML or JSON has escaped it."""
+def redacted(text: str, url: str, proxy: str | None, keys: tuple[bytes, ...]) -> str:
+    """Replaces the secrets, as they are and with the usual escapes of URLs, HTML and JSON."""
+    for secret, escaped in _secrets(url, proxy, keys):
+        text = escaped.sub("[redacted]", text.replace(secret, "[redacted]"))
+    return text
+
+
+@lru_cache(256)
+def _secrets(
+    url: str, proxy: str | None, keys: tuple[bytes, ...]
+) -> list[tuple[str, re.Pattern[str]]]:
+    """Each secret with a pattern for its escaped forms, the longest first."""
     parts = urlsplit(url)
     values = [pair.partition("=")[2] or pair for pair in parts.query.split("&")]
     tokens = [*parts.path.split("/"), *values, *map(unquote_plus, values)]
@@ -36,10 +46,11 @@ def redacted(text: str, url: str, proxy: str | None, keys: Iterable[bytes]) -> s
     for secret in list(secrets):
         secrets.add(unquote(secret, errors="surrogateescape"))
         secrets.update((unquote(secret), unquote(secret, "latin-1")))
-    for secret in sorted(secrets, key=len, reverse=True):
-        if len(secret) > 1:
-            text = re.sub("".join(map(_any_form, secret)), "[redacted]", text)
-    return text
+    return [
+        (secret, re.compile("".join(map(_any_form, secret))))
+        for secret in sorted(secrets, key=len, reverse=True)
+        if len(secret) > 1
+    ]
 
 
 def _any_form(char: str) -> str:
@@ -50,5 +61,10 @@ def _any_form(char: str) -> str:
     percent = "".join(f"%{byte:02x}" for byte in char.encode(errors="surrogateescape"))
     in_json = json.dumps(char)[1:-1], f"\\u{code:04x}", f"\\{char}"
     in_html = html.escape(char), f"&#{code};", f"&#{code:03};", f"&#x{code:x};"
-    escapes = "|".join(map(re.escape, sorted({percent, *in_json, *in_html} - {char})))
-    return f"(?:(?i:{escapes})|{re.escape(char)})"
+    escapes = "|".join(
+        map(
+            re.escape,
+            sorted({percent, "+" if char == " " else percent, *in_json, *in_html} - {char}),
+        )
+    )
+    return f"(?>(?i:{escapes})|{re.escape(char)})"  # atomic, or backslashes would backtrack
