@@ -37,6 +37,7 @@ def load(world: World, **asked):
         ("no order_0a1b2c3d-abcd-4abc-abcd-0123456789ab_a", "no order_#_a"),
         ("to \u7530\u4e2d@example.com or a@\u4f8b.jp", "to # or #"),
         ("to \u7530\u4e2d12@example.jp now", "to # now"),
+        ("to \u7530\u4e2d12@\u4f8b.jp now", "to # now"),
         ("(\u7530\u4e2d12@example.jp\u3078)", "(#\u3078)"),
         ("\u6536\u4ef6\u4eba\u4e0d\u572812@example.com", "\u6536\u4ef6\u4eba\u4e0d\u5728#"),
         ("Error: \u523012345@example.com\u56e0", "Error: \u5230#\u56e0"),

@@ -28,7 +28,7 @@ _VARIABLE = re.compile(
     | (?<!{_LETTER})(?<![.+-])(?:{_LETTER}|[.+-])+@(?:(?:{_LETTER}|[.-])+|[\w.-]+)
     | (?<![\w.+-])[\w.+-]+(?<!{_LETTER})(?<![.+-])@[\w.-]+  # its name is in such a script too
     | (?<![\w.+-])(?:(?!{_LETTER})\w){{1,4}}\d{{1,4}}  # a name; more is a phrase, or an account
-      @(?:{_LETTER}|[.-])+
+      @(?:(?:{_LETTER}|[.-])+|[\w.-]+)
     | (?<![a-z0-9])[a-z]*\d[a-z\d]*(?:[.,:\u066b\u066c]\d+)*  # of any script
     """,
     re.IGNORECASE | re.VERBOSE,
