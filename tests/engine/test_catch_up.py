@@ -50,6 +50,16 @@ def test_an_occurrence_caught_up_after_its_limits_is_reported(limits, is_reporte
     assert (CaughtUpLate("s") in effects) == is_reported
 
 
+def test_a_punctual_occurrence_is_not_reported() -> None:
+    """Even if it must start at once."""
+    world = World()
+    put(world, template=spec(expires_in=0))
+    world.crash(gap=TO_MINUTE + SECOND // 2)
+    world.advance(SECOND)
+    assert stored(world).last_task
+    assert not [taken for taken in world.taken if CaughtUpLate("s") in taken.step.effects]
+
+
 def test_a_pause_is_no_lag() -> None:
     """Else each resume would raise the alert about late occurrences."""
     world = World()

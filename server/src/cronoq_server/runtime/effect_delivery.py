@@ -158,7 +158,7 @@ def _warn_of_on_miss(effect: MissPolicyIgnored) -> None:
 def _warn_of_catch_up(effect: CaughtUpLate) -> None:
     log.warning(
         "schedule %r caught up an occurrence that is older than its expires_in or deadline_in, "
-        "which count from now; to drop late occurrences, set on_miss to skip, or catch_up to none",
+        "which count from now; to drop it, set on_miss to skip, with a tolerance below that limit",
         effect.schedule,
         extra={"action": "caught_up_late"},
     )
