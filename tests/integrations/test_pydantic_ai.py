@@ -160,12 +160,13 @@ async def test_each_approval_has_its_own_signal(client, play, calls, key):
     assert [call for call in calls(task) if call.startswith("pay")] == ["pay 30"]
 
 
-async def test_an_approval_with_an_unknown_object_warns(play, folder):
+@pytest.mark.parametrize(("key", "value"), [("edit", {"amount": 2}), ("overrideArgs", "{}")])
+async def test_an_approval_with_unread_arguments_warns(play, folder, key, value):
     """Its sender may have meant other arguments."""
     task = await play([["pay", {"amount": 1}]], "$")
-    await task.signal("a/1/pay/approval", {"approved": True, "by": "a", "edit": {"amount": 2}})
+    await task.signal("a/1/pay/approval", {"approved": True, "by": "a", key: value})
     assert await output(task) == "paid 1"
-    assert "ignored: ['edit']" in (folder / "warnings").read_text()
+    assert f"ignored: ['{key}']" in (folder / "warnings").read_text()
 
 
 @pytest.mark.parametrize("answer", ["no", "yes", 1, {"approved": "yes"}, {"approved": 1}, {}])

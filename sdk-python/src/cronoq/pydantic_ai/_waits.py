@@ -85,9 +85,13 @@ class _SentDecision(BaseModel, extra="allow"):
         for given in (self.args, self.override_args, self.overrideArgs, self.arguments):
             if isinstance(given, dict):
                 return given
-        if keys := [key for key, value in (self.model_extra or {}).items() if type(value) is dict]:
+        keys = [key for key, value in (self.model_extra or {}).items() if type(value) is dict]
+        if self.overrideArgs:
+            keys.append("overrideArgs")
+        if keys:
             _logger.warning(
-                "an approval has no `args`, so the call keeps its arguments; ignored: %.200r", keys
+                "an approval has no object `args`, so its call is not changed; ignored: %.200r",
+                keys,
             )
         return None
 
