@@ -195,12 +195,12 @@ async def test_unknown_things_are_not_found(web: httpx.AsyncClient) -> None:
 
 async def test_trace_of_the_request_is_the_task_s(edge: Edge, web: httpx.AsyncClient) -> None:
     """The request's trace context goes with the task; one that is none is left out."""
-    for trace in (TRACE, "nonsense"):
+    later = f"01{TRACE[2:]}-more"
+    for trace in (TRACE, later, "nonsense", f"{TRACE}-more"):
         await web.post("/v1/tasks", json={}, headers={"traceparent": trace})
-    worker = await edge.worker(slots=2)
-    first, second = await worker.leases(2)
-    assert dict(first.trace_context) == {"traceparent": TRACE}
-    assert dict(second.trace_context) == {}
+    worker = await edge.worker(slots=4)
+    found = [dict(lease.trace_context) for lease in await worker.leases(4)]
+    assert found == [{"traceparent": TRACE}, {"traceparent": later}, {}, {}]
 
 
 @pytest.mark.parametrize("atomic", [True, False])

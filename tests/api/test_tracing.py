@@ -143,6 +143,14 @@ def test_the_specified_compressions_are_accepted(monkeypatch, name, value) -> No
     Tracing.to_collector("http://127.0.0.1:1", "1").close()
 
 
+def test_a_malformed_header_is_not_quoted(monkeypatch, caplog) -> None:
+    """It may hold a token."""
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer hush")
+    Tracing.to_collector("http://127.0.0.1:1", "1").close()
+    assert "name=value" in caplog.text
+    assert "hush" not in caplog.text
+
+
 def test_the_environment_can_turn_the_exporter_off(monkeypatch) -> None:
     """As with other services that share the variable."""
     monkeypatch.setenv("OTEL_TRACES_EXPORTER", "none")

@@ -10,6 +10,7 @@ Span attributes are ids and names of the configuration: no payload, key, tag or 
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Sequence
@@ -58,6 +59,9 @@ class Tracing:
         for name, value in list(os.environ.items()):
             if name.startswith("OTEL_") and not value.strip():
                 del os.environ[name]  # the specification takes it for unset; the library fails
+        logging.getLogger("opentelemetry.util.re").addFilter(_without_headers)
+        # It would warn of a malformed `tracestate` for each task, and drops that in any case.
+        logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
         is_insecure = endpoint.startswith("http://")
         try:
             if os.environ.get("OTEL_TRACES_EXPORTER", "").strip().lower() == "none":
@@ -136,6 +140,13 @@ class Tracing:
         context = self._propagator.extract(dict(pairs), Context())
         found = trace.get_current_span(context).get_span_context()
         return context if found.is_valid and found.trace_flags.sampled else None
+
+
+def _without_headers(record: logging.LogRecord) -> bool:
+    """The library's warning quotes a malformed header, which often holds a token."""
+    record.msg = "a header in an OTEL_ variable is ignored: write it as name=value, URL-encoded"
+    record.args = ()
+    return True
 
 
 def _compression() -> grpc.Compression | None:

@@ -54,7 +54,10 @@ _PARAMETER: Final = r"""[\w.*-]+=(?:[\w!#$%&'*+./:=^`|~-]+|"(?:[ !#-\[\]-~]|\\[ 
 _MEDIA: Final = re.compile(rf"[\w.+-]+/[\w.+-]+(?:[ \t]*;(?:[ \t]*{_PARAMETER})?)*", re.ASCII)
 """One media type. A comma must be quoted, or a browser would take what follows it as the type."""
 
-_TRACE_PARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
+_TRACE_PARENT: Final = re.compile(
+    r"(?!00-.{53})[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
+    r"(?:-[!-~]{0,128})?"  # only versions after 00 may add fields
+)
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 """A structured-field string, the standard form of `Idempotency-Key`."""
 
