@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from typing import Literal
 
 import grpc
@@ -14,7 +15,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from scripted_server import ScriptedServer, make_lease
 
-from cronoq import Client, Retryable, Snooze, Step, TaskSpec, Worker
+from cronoq import Client, Permanent, Retryable, Snooze, Step, TaskSpec, Worker
 from cronoq._proto import tasks_pb2, workers_pb2
 from cronoq.errors import InvalidRequestError
 from cronoq.otel import current_trace_context, submitting, tracing
@@ -248,5 +249,67 @@ async def test_a_span_does_not_quote_a_value_that_cannot_be_decoded(tracer, span
             await attempt.step(Step("card", as_type=Literal["valid"]), str)
 
     assert "4711" in (await run_handler(handler, journal={"card": "4711"})).failure
+    (span,) = spans.get_finished_spans()
+    assert (span.status.description, span.events) == ("PayloadError", ())
+
+
+async def test_a_span_does_not_quote_such_a_value_in_a_group(tracer, spans):
+    """Its traceback shows the members."""
+
+    async def handler(attempt):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(read(attempt))
+
+    async def read(attempt):
+        await attempt.step(Step("card", as_type=Literal["valid"]), str)
+
+    await run_handler(handler, journal={"card": "4711"}, interceptors=[tracing(tracer)])
+    (span,) = spans.get_finished_spans()
+    assert (span.status.description, span.events) == ("PayloadError", ())
+
+
+@dataclasses.dataclass(frozen=True)
+class Declined(Permanent):
+    """Refuses the assignment of its traceback."""
+
+    amount: int
+
+
+class Unprintable(Permanent):
+    """Has no text."""
+
+    def __str__(self):
+        raise ValueError
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize(
+    "make", [lambda: Declined(5), lambda: Unprintable("no"), lambda: SystemExit(3)]
+)
+async def test_tracing_does_not_change_a_failure(tracer, spans, make, in_step):
+    """A permanent one would be retried."""
+
+    async def fail():
+        raise make()
+
+    async def handler(attempt):
+        await (attempt.step("pay", fail) if in_step else fail())
+
+    plain = await run_handler(handler)
+    traced = await run_handler(handler, interceptors=[tracing(tracer)] * 2)
+    assert (traced.failure, traced.is_permanent) == (plain.failure, plain.is_permanent)
+    found = spans.get_finished_spans()
+    assert {span.status.status_code for span in found} == {trace.StatusCode.ERROR}
+    assert not [span for span in found if "Frozen" in span.status.description]
+
+
+async def test_an_attempt_whose_payload_cannot_be_decoded_has_a_span(tracer, spans):
+    """An interceptor that catches the error does not make it succeed."""
+
+    async def handler(amount: int):
+        return amount
+
+    interceptors = [lambda _: contextlib.suppress(Exception), tracing(tracer)]
+    assert (await run_handler(handler, "4711", interceptors=interceptors)).is_permanent
     (span,) = spans.get_finished_spans()
     assert (span.status.description, span.events) == ("PayloadError", ())

@@ -20,13 +20,14 @@ from opentelemetry.propagate import extract, inject
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, Tracer
 from opentelemetry.util.types import AttributeValue
 
+from ._frozen_errors import KeepingErrors
 from ._version import __version__
 from .attempt import Attempt, Interceptor
 from .errors import CronoqError, PayloadError
 from .options import OnSubmit, Submission
 from .outcomes import Snooze
 from .steps._execution import AROUND_STEP
-from .steps._meaning import meaning_of
+from .steps._meaning import involves, meaning_of
 
 __all__ = ["current_trace_context", "submitting", "tracing"]
 
@@ -110,7 +111,8 @@ def tracing(tracer: Tracer | None = None) -> Interceptor:
     used = tracer or trace.get_tracer("cronoq", __version__)
 
     def around_step(name: str) -> contextlib.AbstractContextManager[Span]:
-        return _current(used.start_span("cronoq.step", attributes={"cronoq.step": name}))
+        span = used.start_span("cronoq.step", attributes={"cronoq.step": name})
+        return KeepingErrors(_current(span))
 
     @contextlib.contextmanager
     def around(attempt: Attempt) -> Iterator[None]:
@@ -153,16 +155,21 @@ def _current(span: Span) -> Iterator[Span]:
     ):
         try:
             yield span
-        except (Exception, asyncio.CancelledError) as error:
+        except (Exception, asyncio.CancelledError, SystemExit, KeyboardInterrupt) as error:
             _record(span, error)
             raise
 
 
 def _record(span: Span, error: BaseException) -> None:
-    if isinstance(error, PayloadError) or isinstance(error.__cause__, PayloadError):
+    if involves(error, PayloadError):
         span.set_status(Status(StatusCode.ERROR, "PayloadError"))  # Its text quotes values.
     elif not isinstance(meaning_of(error), Snooze):
-        message, stack = _valid(str(error)), _valid("".join(traceback.format_exception(error)))
+        try:
+            message = _valid(str(error))
+        except Exception:  # noqa: BLE001 - the text of an exception is made by its own code
+            span.set_status(Status(StatusCode.ERROR, type(error).__name__))
+            return
+        stack = _valid("".join(traceback.format_exception(error)))
         span.record_exception(error, {"exception.message": message, "exception.stacktrace": stack})
         span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {message}"))
 

@@ -21,6 +21,7 @@ from typing import Any
 from asgiref.sync import SyncToAsync  # type: ignore[import-not-found,unused-ignore]
 
 from cronoq import Attempt, Cancel, Permanent, Reject, Snooze
+from cronoq._frozen_errors import KeepingErrors
 from cronoq._safe_logger import SafeLogger
 from cronoq.steps._meaning import meaning_of
 from cronoq.transport._connection import post
@@ -66,7 +67,7 @@ def call_task(attempt: Attempt, task: Any, /, *args: Any, **kwargs: Any) -> Any:
 
     watching = _watching_signal if isinstance(attempt._host, ChildHost) else _watching_hook
     try:
-        with watching(attempt, stop), executor:
+        with KeepingErrors(watching(attempt, stop)), executor:
             return dataclasses.replace(task, func=cancellable).call(*args, **kwargs)
     except BaseException as error:
         # WP-42: libraries turn the cancellation into exceptions of their own.

@@ -63,6 +63,11 @@ def results_from(error: BaseException, origin: BaseException) -> bool:
     return any(one is origin for one in _related(error, contexts=True))
 
 
+def involves(error: BaseException, kind: type[BaseException]) -> bool:
+    """Whether an exception of a class may be among those that an error's traceback shows."""
+    return any(isinstance(one, kind) for one in _related(error, contexts=True))
+
+
 def mark_permanent(error: BaseException) -> None:
     """Makes an error fail its task if nobody catches it. It keeps its type and its cause."""
     vars(error)[_MARK] = Permanent(describe(error))

@@ -23,6 +23,7 @@ from cronoq._codec.hints import inner_hints
 from cronoq._codec.payload import Codec, is_strict
 from cronoq._codec.text_bytes import refuse_or_warn
 from cronoq._codec.unapplied import function_name, unapplied_in_parameters
+from cronoq._frozen_errors import KeepingErrors
 from cronoq._proto import admin_pb2
 from cronoq._safe_logger import SafeLogger
 from cronoq._signal_exit import is_signal_exit
@@ -106,6 +107,18 @@ class Handler:
             arguments[at] = default
         return arguments
 
+    def _unreadable(self, failed: Failed, attempt: Attempt, run: RunningAttempt) -> Outcome:
+        """Shows the interceptors an attempt whose payload cannot be read; they cannot save it."""
+        token = CURRENT.set(attempt)
+        try:
+            with contextlib.suppress(PayloadError), _around(self._interceptors, attempt):
+                raise PayloadError(failed.message)
+        except Exception:
+            logger.exception("an interceptor failed")
+        finally:
+            CURRENT.reset(token)
+        return _explained(failed, run)
+
     def _completed(self, task_id: int, value: Any) -> Outcome:
         try:
             output, content_type = self._codec.encode(value)
@@ -136,7 +149,7 @@ class Handler:
         """
         arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
-            return _explained(arguments, run)
+            return self._unreadable(arguments, attempt, run)
         # What an interceptor that takes in an exception leaves behind.
         value: Any = None
         token, run.is_in_async_handler = CURRENT.set(attempt), True
@@ -174,7 +187,7 @@ class Handler:
         """Runs a sync handler to its end, on the calling thread; `call` calls the function."""
         arguments = self._readable(attempt, run)
         if isinstance(arguments, Failed):
-            return _explained(arguments, run)
+            return self._unreadable(arguments, attempt, run)
         value: Any = None
         token = CURRENT.set(attempt)
         try:
@@ -311,12 +324,11 @@ class Handlers:
         return [] if self._default is not None else sorted(self._by_kind)
 
 
-@contextlib.contextmanager
-def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> typing.Iterator[None]:
+def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> contextlib.ExitStack:
     with contextlib.ExitStack() as stack:
         for interceptor in interceptors:
-            stack.enter_context(interceptor(attempt))
-        yield
+            stack.enter_context(KeepingErrors(interceptor(attempt)))
+        return stack.pop_all()
 
 
 def is_async(function: AnyHandler) -> bool:
