@@ -320,6 +320,23 @@ async def test_rates_leave_out_the_time_before_the_recording(file_store):
                 assert backlog.submitted_per_s == pytest.approx(2)
 
 
+async def test_a_peak_before_an_empty_moment_does_not_count_after_a_restart(file_store):
+    """The moment lies between two higher samples of one minute."""
+    clock = clock_at()
+    async with scene(file_store, clock) as now:
+        await now.client.submit_many([TaskSpec("slow")] * 100)
+        await now.recorder.write()
+        clock.stand_still(SECOND)
+        await now.edge.tasks.Bulk(tasks_pb2.BulkRequest(action=tasks_pb2.BULK_ACTION_CANCEL))
+        await now.recorder.write()
+        clock.stand_still(SECOND)
+        await now.client.submit_many([TaskSpec("slow")] * 7)
+    await clock.advance(seconds=69)
+    async with scene(file_store, clock) as now:
+        await now.client.submit_many([TaskSpec("slow")] * 7)
+        assert [one.growth_per_s for one in await now.client.backlogs()] == [pytest.approx(0.2)]
+
+
 async def test_a_backlog_that_is_gone_does_not_hide_the_next():
     """The pool is empty for a moment only, between two higher samples of one minute."""
     clock = clock_at()

@@ -63,10 +63,11 @@ class Sample(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False)
 
 
 class Level(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The highest and the last sample of a pool."""
+    """The highest and the last sample of a pool, and when it was last empty, if it was."""
 
     peak: Sample
     last: Sample
+    empty_at: int = 0
 
 
 class Figures(msgspec.Struct, array_like=True):
@@ -97,7 +98,9 @@ class Figures(msgspec.Struct, array_like=True):
         """Adds samples of one pool."""
         known = self.levels.get(pool, level)
         last = level.last if level.last.at >= known.last.at else known.last
-        self.levels[pool] = Level(max(known.peak, level.peak), last)
+        self.levels[pool] = Level(
+            max(known.peak, level.peak), last, max(known.empty_at, level.empty_at)
+        )
 
     def note_recording(self, since: int) -> None:
         """Notes the wall instant at which a leader began to record."""

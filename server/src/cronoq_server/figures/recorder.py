@@ -69,8 +69,6 @@ class Recorder:
         self._samples: dict[str, Sample] = {}
         self._sampled_minute: int | None = None
         self._pending: dict[str, tuple[int, int]] = {}  # the last minute and count, by pool
-        self.last_empty: dict[str, Sample] = {}
-        """Each pool's latest sample without ready tasks, which a minute's level may not keep."""
         self.first_minutes: Final = {_minute(self.wall) + n * MINUTE: Figures() for n in (-1, 0, 1)}
         """What this leadership alone has counted in the minutes around its start."""
         self._is_paused = False
@@ -147,10 +145,9 @@ class Recorder:
             new = Sample(pool.by_status[Status.READY], wall)
             old = self._samples.get(pool.name, new)
             self._samples[pool.name] = new
-            if not new.ready:
-                self.last_empty[pool.name] = new
             for one in (old, new) if old.ready or new.ready else ():
-                self.archive.figures[_minute(one.at)].level(pool.name, Level(one, one))
+                level = Level(one, one, 0 if one.ready else one.at)
+                self.archive.figures[_minute(one.at)].level(pool.name, level)
 
     @property
     def has_sampled_minute(self) -> bool:

@@ -193,12 +193,11 @@ class FigureCalls:
                     totals[pool].add(counts)
             for pool, level in figures.levels.items():
                 samples[pool] += (level.peak, level.last)
+                if 0 < level.empty_at <= wall:
+                    samples[pool].append(Sample(0, level.empty_at))
 
         window = Window(minute - LOOKS_BACK_S, minute + MINUTE)
         await _read(recorder, Figures, window, take, MINUTE)
-        for name, empty in recorder.last_empty.items():
-            if window.since * SECOND <= empty.at <= wall:
-                samples[name].append(empty)
         # Time before the recording, as under a leader of 0.5, need not have been idle.
         seconds = max(1.0, (wall - max(rates_since * SECOND, min(recording_starts))) / SECOND)
         response = figures_pb2.ListBacklogsResponse()
