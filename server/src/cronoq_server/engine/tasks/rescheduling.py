@@ -180,8 +180,8 @@ def _blocked_by(state: State, task: Task) -> str:
 
 
 def _waits_for(state: State, task: Task) -> str:
-    lacks = ", ".join(waiting_for(state, task)) or "another task"
-    return f"waits for {lacks}; only its priority can be changed"
+    lacks = ", ".join(waiting_for(state, task)) or "for another task"
+    return f"is waiting ({lacks}); only its priority can be changed"
 
 
 def _apply(unit: UnitOfWork, task: Task, change: Rescheduling, *, dry_run: bool) -> bool:
