@@ -153,6 +153,7 @@ def test_an_interval_is_bounded_and_keeps_its_totals():
         ([500], "unknown", None),
         ([900, 0, 100], "growing", None),
         ([0, 600, 600, 600], "steady", None),
+        ([600, 600, 600, 300], "draining", 60),
         ([900, 100, 200, 300], "growing", None),
         ([900, 0, 400, 200], "draining", 60),
         ([900, 600, 600, 600], "draining", 360),

@@ -86,7 +86,7 @@ def _growth(now: Sample, past: Sequence[Sample]) -> float | None:
     emptied_at = max((one.at for one in past if not one.ready), default=0)
     samples = [one for one in (*past, now) if one.at >= emptied_at]
     base = min(samples, key=lambda one: (one.at, one.ready))
-    while now.at - (peak := _peak(samples)).at >= PEAK_AGE_MIN:
+    while now.at - (peak := _peak(samples, now)).at >= PEAK_AGE_MIN:
         base = peak
         later = (one for one in samples if one.at > peak.at)
         low = min(later, key=lambda one: (one.ready, -one.at), default=now)
@@ -103,9 +103,11 @@ def _growth(now: Sample, past: Sequence[Sample]) -> float | None:
     return _rate(base, now)
 
 
-def _peak(samples: Sequence[Sample]) -> Sample:
-    """The latest of the highest samples or, if the backlog stood still at it, the first."""
+def _peak(samples: Sequence[Sample], now: Sample) -> Sample:
+    """The latest of the highest samples. A recent one is as old as the backlog has stood at it."""
     peak = max(samples)
+    if now.at - peak.at >= PEAK_AGE_MIN:
+        return peak
     for one in sorted(samples, key=lambda one: (one.at, one.ready), reverse=True):
         if one.at < peak.at:
             if one.ready != peak.ready:
