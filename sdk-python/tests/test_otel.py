@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import sys
 from typing import Literal
 
 import grpc
@@ -17,7 +18,7 @@ from scripted_server import ScriptedServer, make_lease
 
 from cronoq import Client, Permanent, Retryable, Snooze, Step, TaskSpec, Worker
 from cronoq._proto import tasks_pb2, workers_pb2
-from cronoq.errors import InvalidRequestError
+from cronoq.errors import InvalidRequestError, PayloadError
 from cronoq.otel import current_trace_context, submitting, tracing
 from cronoq.testing import run_handler
 
@@ -268,7 +269,7 @@ async def test_a_span_does_not_quote_such_a_value_in_a_group(tracer, spans):
     assert (span.status.description, span.events) == ("PayloadError", ())
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Declined(Permanent):
     """Refuses the assignment of its traceback."""
 
@@ -313,3 +314,34 @@ async def test_an_attempt_whose_payload_cannot_be_decoded_has_a_span(tracer, spa
     assert (await run_handler(handler, "4711", interceptors=interceptors)).is_permanent
     (span,) = spans.get_finished_spans()
     assert (span.status.description, span.events) == ("PayloadError", ())
+
+
+async def test_an_interceptor_that_exits_for_such_a_payload_ends_only_the_attempt():
+    """Otherwise the task would end one worker after another."""
+
+    async def handler(amount: int):
+        return amount
+
+    outcome = await run_handler(handler, "4711", interceptors=[lambda _: sys.exit(3)])
+    assert outcome.is_permanent
+
+
+@pytest.mark.parametrize(
+    ("error", "description"), [(Snooze(5), None), (OSError("down"), "OSError: down")]
+)
+async def test_an_error_that_replaces_a_payload_error_counts_as_itself(
+    tracer, spans, error, description
+):
+    """Neither is recorded with the value."""
+
+    async def handler():
+        try:
+            raise PayloadError("4711")
+        except PayloadError:
+            if description:
+                raise error from None
+            raise error  # noqa: B904
+
+    await run_handler(handler, interceptors=[tracing(tracer)])
+    (span,) = spans.get_finished_spans()
+    assert span.status.description == description

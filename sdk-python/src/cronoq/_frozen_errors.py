@@ -32,13 +32,13 @@ class KeepingErrors(Generic[T]):
     ) -> bool | None:
         try:
             return self._inner.__exit__(kind, error, trace)
-        except AttributeError as raised:
+        except (AttributeError, TypeError) as raised:  # the latter with slots, in older Pythons
             if error is None or raised.__context__ is not error or not _is_assignment(raised):
                 raise
             return False
 
 
-def _is_assignment(error: AttributeError) -> bool:
+def _is_assignment(error: Exception) -> bool:
     """Whether a `__setattr__` that contextlib has called raised it."""
     return any(
         caller.f_globals is vars(contextlib) and called.f_code.co_name == "__setattr__"

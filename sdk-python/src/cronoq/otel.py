@@ -161,9 +161,11 @@ def _current(span: Span) -> Iterator[Span]:
 
 
 def _record(span: Span, error: BaseException) -> None:
+    if isinstance(meaning_of(error), Snooze):
+        return
     if involves(error, PayloadError):
         span.set_status(Status(StatusCode.ERROR, "PayloadError"))  # Its text quotes values.
-    elif not isinstance(meaning_of(error), Snooze):
+    else:
         try:
             message = _valid(str(error))
         except Exception:  # noqa: BLE001 - the text of an exception is made by its own code

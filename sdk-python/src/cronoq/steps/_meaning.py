@@ -64,8 +64,9 @@ def results_from(error: BaseException, origin: BaseException) -> bool:
 
 
 def involves(error: BaseException, kind: type[BaseException]) -> bool:
-    """Whether an exception of a class may be among those that an error's traceback shows."""
-    return any(isinstance(one, kind) for one in _related(error, contexts=True))
+    """Whether an exception of a class is among those that an error's traceback shows."""
+    shown = _related(error, contexts=True, suppressed=False)
+    return any(isinstance(one, kind) for one in shown)
 
 
 def mark_permanent(error: BaseException) -> None:
@@ -74,7 +75,11 @@ def mark_permanent(error: BaseException) -> None:
 
 
 def _related(
-    error: BaseException, *, until: tuple[type, ...] = (), contexts: bool = False
+    error: BaseException,
+    *,
+    until: tuple[type, ...] = (),
+    contexts: bool = False,
+    suppressed: bool = True,
 ) -> Iterator[BaseException]:
     """An exception, the members of its groups and its causes, each once."""
     pending, seen = [error], set()
@@ -86,7 +91,8 @@ def _related(
         yield current
         if isinstance(current, until):
             continue
-        if contexts and current.__context__ is not None:
+        has_context = contexts and (suppressed or not current.__suppress_context__)
+        if has_context and current.__context__ is not None:
             pending.append(current.__context__)
         if current.__cause__ is not None:
             pending.append(current.__cause__)

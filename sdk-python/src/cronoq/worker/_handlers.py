@@ -113,7 +113,9 @@ class Handler:
         try:
             with contextlib.suppress(PayloadError), _around(self._interceptors, attempt):
                 raise PayloadError(failed.message)
-        except Exception:
+        except BaseException as error:
+            if _must_propagate(error):
+                raise
             logger.exception("an interceptor failed")
         finally:
             CURRENT.reset(token)
