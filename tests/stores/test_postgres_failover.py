@@ -302,6 +302,30 @@ async def test_a_replica_that_lacks_the_upgrade_is_migrated_and_reuses_no_id(
     assert (fork.is_doubtful, fork.lost_tasks) == ((True, 0) if is_restarted else (False, 3))
 
 
+async def test_a_loss_is_counted_although_an_older_server_has_led_since(
+    made: Databases, place: PostgresPlace
+) -> None:
+    """It took over on the promoted replica without a fork, and issued a higher id."""
+    store = quick(place, url_of(made.address.port))
+    term = await lead(store)
+    await submit(store, term, range(2))
+    replica = await made.replica()
+    await until(replica, f"position = 2 FROM {quoted(place.settings.schema)}.cronoq_leader")
+    await made.fall_behind(replica)
+    lost = await submit(store, term, range(2, 5))
+    await made.promote(replica)
+    await until_fenced(term)
+    await ask(
+        replica,
+        f"UPDATE {quoted(place.settings.schema)}.cronoq_leader SET epoch = epoch + 1, "
+        "since = since + 1, high_water = high_water + (1::bigint << 48)",
+    )
+
+    await lead(store)
+    (fork,) = store.forks
+    assert (fork.lost_tasks, fork.lost_id) == (3, lost[-1])
+
+
 async def test_a_synchronous_promotion_raises_no_alarm_and_keeps_cursors(
     made: Databases, place: PostgresPlace
 ) -> None:

@@ -286,19 +286,23 @@ class Witness:
         ]
         for index, fork in enumerate(known):
             if fork.position not in self._settled:
-                terms = [term for term, past in lost if past is fork]
+                terms = [
+                    (term, await _kept_id(db, term, fork)) for term, past in lost if past is fork
+                ]
                 amended[index] = self._testimony(fork, terms, known)
                 if amended[index] != fork:
                     await _merge_fork(db, amended[index])
         return tuple(amended)
 
-    def _testimony(self, fork: Fork, lost: list[SeenTerm], known: tuple[Fork, ...]) -> Fork:
-        """A fork, with what this server knows about it."""
+    def _testimony(
+        self, fork: Fork, lost: list[tuple[SeenTerm, int]], known: tuple[Fork, ...]
+    ) -> Fork:
+        """A fork, with what this server knows about it: lost terms, each with its `_kept_id`."""
         commits = tasks = highest = 0
-        for term in lost:
+        for term, last_kept in lost:
             # Two copies can reach the same history by different forks.
             is_apart = term.has_lost_fork(known)
-            kept, kept_id = (term.fork, 0) if is_apart else (fork.kept_position, fork.kept_id)
+            kept, kept_id = (term.fork, 0) if is_apart else (fork.kept_position, last_kept)
             is_comparable = history_of(term.position) == history_of(kept)
             commits = max(commits, term.position - kept if is_comparable else 0, 1)
             if (count := term.top - max(kept_id, term.first_id - 1)) > 0:
@@ -371,6 +375,17 @@ class Witness:
                 level = logging.ERROR if is_certain else logging.WARNING
                 extra = {"action": action, "tasks": fork.lost_tasks}
                 log.log(level, "%s", fork.dated_loss, extra=extra)
+
+
+async def _kept_id(db: Connection, term: SeenTerm, fork: Fork) -> int:
+    """Up to which id a fork has kept a lost term's tasks.
+
+    A server of 0.5 takes over without a fork, and its higher ids then hide the gap.
+    """
+    if term.epoch >= fork.kept_epoch or not 0 < term.top < fork.kept_id:
+        return fork.kept_id
+    ask = "SELECT max(id) FROM cronoq_tasks WHERE id BETWEEN $1 AND $2"
+    return unsigned(await db.fetchval(ask, signed(term.first_id), signed(term.top)) or 0)
 
 
 def _cause(
