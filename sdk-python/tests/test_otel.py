@@ -332,7 +332,7 @@ async def test_an_interceptor_that_exits_for_such_a_payload_ends_only_the_attemp
 async def test_an_error_that_replaces_a_payload_error_counts_as_itself(
     tracer, spans, error, description
 ):
-    """Neither is recorded with the value."""
+    """A snooze is no error, and `from None` keeps the value out of the traceback."""
 
     async def handler():
         try:

@@ -129,8 +129,8 @@ class Fork(msgspec.Struct, frozen=True):
             return doubt if self.is_doubtful else ""
         text = f"{self.cause}, and lacks at least {self.lost_commits} acknowledged commits"
         if self.lost_tasks and self.lost_id <= self.kept_id:
-            text += f": about {self.lost_tasks} tasks are lost, with ids up to {self.lost_id}"
-            text += " and perhaps a few more"
+            text += f": about {self.lost_tasks} tasks are lost or were removed, with ids up to"
+            text += f" {self.lost_id} and perhaps a few more"
         elif self.lost_tasks:  # only the former leader saw the last id, and it may be gone
             text += (
                 f": about {self.lost_tasks} tasks are lost, all with an id above {self.kept_id} "
