@@ -440,6 +440,47 @@ async def test_renewal_with_a_key_form_that_grpc_refuses_waits(place, caplog, ke
     assert "keeping the current certificate" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("key", "extension", "action"),
+    [
+        ("ec -pkeyopt ec_paramgen_curve:P-256", "keyUsage=keyAgreement", "certificate_refused"),
+        ("rsa:2048", "extendedKeyUsage=clientAuth", "certificate_refused"),
+        (
+            f"rsa:2048 -pkeyopt rsa_keygen_pubexp:{2**40 + 1}",
+            "keyUsage=digitalSignature",
+            "certificate_refused",
+        ),
+        ("rsa:2048", "keyUsage=keyEncipherment", "certificate_not_portable"),
+        ("rsa:2048", "extendedKeyUsage=clientAuth,serverAuth", ""),
+    ],
+)
+async def test_the_usages_of_a_renewal_count(place, caplog, key, extension, action) -> None:
+    """It is deferred if no client accepts it, or if gRPC would keep its old files in silence."""
+    certificates = Certificates(config.parse(place.tls(client_ca=False)).server.tls)
+    expiry = certificates.expires_at
+    command = f"req -x509 -newkey {key} -nodes -subj /CN=a -keyout server-key.pem -out server.pem"
+    words = [*command.split(), "-addext", extension]
+    process = await asyncio.create_subprocess_exec("openssl", *words, cwd=place.folder)
+    assert await process.wait() == 0
+    await certificates.refresh()
+    warnings = [one.action for one in caplog.records if one.levelno == logging.WARNING]
+    assert warnings == ([action] if action else [])
+    assert (certificates.expires_at == expiry) == (action == "certificate_refused")
+
+
+def test_a_revocation_list_is_not_ignored_in_silence(place, caplog) -> None:
+    """Neither port reads it."""
+    now = datetime.now(UTC)
+    builder = x509.CertificateRevocationListBuilder().issuer_name(
+        x509.Name.from_rfc4514_string("CN=a")
+    )
+    builder = builder.last_update(now).next_update(now + timedelta(days=1))
+    revoked = builder.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
+    place.ca.write_bytes(place.ca.read_bytes() + revoked.public_bytes(serialization.Encoding.PEM))
+    Certificates(config.parse(place.tls(client_ca=True) + CERTS).server.tls)
+    assert [one.action for one in caplog.records] == ["revocations_ignored"]
+
+
 async def test_the_dates_of_the_whole_chain_count(place) -> None:
     """For the expiry, for a renewal that comes early, and for the order of CAs."""
 

@@ -30,6 +30,9 @@ _PORTABLE_KEYS = frozenset({"rsa", "secp256r1", "secp384r1"})
 _LOADABLE_KEYS = _PORTABLE_KEYS | {"secp521r1", "ed25519"}
 """What it loads as a server. Given another key, it keeps its old certificate and client CA."""
 
+_EXPONENT_BITS_MAX = 33
+"""Of the RSA keys that it loads."""
+
 _NAMED_CURVE = bytes.fromhex("06072a8648ce3d0201 06")
 """`id-ecPublicKey` in DER, followed by the tag of an OID instead of explicit parameters."""
 
@@ -79,12 +82,13 @@ class Certificates:
         self._context.current = server_context(*self._material)
         self._deferred_until = math.inf
         self._version = 0
-        _warn_of_key(config, self._material)
+        _warn_of_certificate(config, self._material)
+        _warn_of_revocations(config, self._material)
 
     def replace(self, config: TlsConfig) -> None:
         """Reads the files again; new connections are made with what is in them now.
 
-        While the current certificate works, one is deferred that is early or gRPC cannot load.
+        While the current certificate works, one is deferred that is early or unusable.
 
         Raises:
             OSError: One can't be read; all stays as it was.
@@ -98,7 +102,9 @@ class Certificates:
             context = server_context(*material)
             _log_refusal(f"{config.cert} {cause}")
         elif found.certificate != self._material.certificate:
-            _warn_of_key(config, found)
+            _warn_of_certificate(config, found)
+        if found.client_ca != self._material.client_ca:
+            _warn_of_revocations(config, found)
         self._context.current, self._deferred_until = context, until
         self._config, self._material, self._seen = config, material, found
         self._version += 1
@@ -168,8 +174,18 @@ def _log_refusal(cause: str) -> None:
     )
 
 
-def _warn_of_key(config: TlsConfig, material: Material) -> None:
-    if _key_type(_chain(material)[0]) not in _PORTABLE_KEYS:
+def _warn_of_revocations(config: TlsConfig, material: Material) -> None:
+    if b"-----BEGIN X509 CRL-----" in (material.client_ca or b""):
+        text = "the revocation list in %s is ignored; remove a revoked name from [[auth.certs]]"
+        log.warning(text, config.client_ca, extra={"action": "revocations_ignored"})
+
+
+def _warn_of_certificate(config: TlsConfig, material: Material) -> None:
+    leaf = _chain(material)[0]
+    if lacking := _lacking_usage(leaf):
+        text = "%s lacks the usage %s, so some or all clients refuse it"
+        log.warning(text, config.cert, lacking, extra={"action": "certificate_not_portable"})
+    elif _key_type(leaf) not in _PORTABLE_KEYS:
         text = (
             "%s has a key that Python clients refuse, and that some versions of grpcio serve to "
             f"no gRPC client: {_KEY_ADVICE}"
@@ -189,10 +205,35 @@ def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float
     if current[0].not_valid_before_utc.timestamp() <= now < expiry:  # it may not need the others
         if _key_type(current[0]) in _LOADABLE_KEYS and _key_type(new[0]) not in _LOADABLE_KEYS:
             return expiry, f"has a key that gRPC cannot load: {_KEY_ADVICE}"
+        if (lacking := _unusable_without(new[0])) and not _unusable_without(current[0]):
+            return expiry, f"lacks the usage {lacking}"
         start = max(one.not_valid_before_utc for one in new)
         if now < start.timestamp():
             return min(start.timestamp(), expiry), f"is not valid before {start}"
     return math.inf, ""
+
+
+def _unusable_without(certificate: Certificate) -> str:
+    """The lacking usage, if no client accepts a certificate or gRPC cannot load it without."""
+    lacking = _lacking_usage(certificate)
+    return "" if lacking == "digitalSignature" and _key_type(certificate) == "rsa" else lacking
+
+
+def _lacking_usage(certificate: Certificate) -> str:
+    """What a server needs, and an extension of the certificate rules out; empty if nothing."""
+    from cryptography import x509
+    from cryptography.x509.oid import ExtendedKeyUsageOID
+
+    try:
+        values = [extension.value for extension in certificate.extensions]
+    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return ""  # OpenSSL is more lenient, and has loaded it
+    serving = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
+    if any(isinstance(one, x509.ExtendedKeyUsage) and serving.isdisjoint(one) for one in values):
+        return "serverAuth"
+    if any(isinstance(one, x509.KeyUsage) and not one.digital_signature for one in values):
+        return "digitalSignature"
+    return ""
 
 
 def _works_until(chain: list[Certificate]) -> float:
@@ -202,7 +243,7 @@ def _works_until(chain: list[Certificate]) -> float:
 
 def _key_type(certificate: Certificate) -> str:
     """The type as gRPC sees it; `cryptography`'s keys hide RSA-PSS and explicit curves."""
-    from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
     from cryptography.x509.oid import PublicKeyAlgorithmOID
 
     key = certificate.public_key()
@@ -210,6 +251,8 @@ def _key_type(certificate: Certificate) -> str:
         return key.curve.name if _NAMED_CURVE in certificate.tbs_certificate_bytes else "other"
     if isinstance(key, ed25519.Ed25519PublicKey):
         return "ed25519"
+    if isinstance(key, rsa.RSAPublicKey) and key.public_numbers().e >> _EXPONENT_BITS_MAX:
+        return "other"
     is_rsa = certificate.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5
     return "rsa" if is_rsa else "other"
 
