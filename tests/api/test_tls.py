@@ -451,7 +451,9 @@ async def test_renewal_with_a_key_form_that_grpc_refuses_waits(place, caplog, ke
             "certificate_refused",
         ),
         ("rsa:2048", "keyUsage=keyEncipherment", "certificate_not_portable"),
+        ("rsa:2048", "extendedKeyUsage=anyExtendedKeyUsage", "certificate_refused"),
         ("rsa:2048", "extendedKeyUsage=clientAuth,serverAuth", ""),
+        ("rsa:2048", "tlsfeature=18", ""),
     ],
 )
 async def test_the_usages_of_a_renewal_count(place, caplog, key, extension, action) -> None:

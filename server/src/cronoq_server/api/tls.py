@@ -214,7 +214,7 @@ def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float
 
 
 def _unusable_without(certificate: Certificate) -> str:
-    """The lacking usage, if no client accepts a certificate or gRPC cannot load it without."""
+    """The lacking usage, unless only gRPC's clients insist on it."""
     lacking = _lacking_usage(certificate)
     return "" if lacking == "digitalSignature" and _key_type(certificate) == "rsa" else lacking
 
@@ -226,10 +226,10 @@ def _lacking_usage(certificate: Certificate) -> str:
 
     try:
         values = [extension.value for extension in certificate.extensions]
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except Exception:  # noqa: BLE001 - even a KeyError, for an unknown TLS feature
         return ""  # OpenSSL is more lenient, and has loaded it
-    serving = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
-    if any(isinstance(one, x509.ExtendedKeyUsage) and serving.isdisjoint(one) for one in values):
+    serving = ExtendedKeyUsageOID.SERVER_AUTH
+    if any(isinstance(one, x509.ExtendedKeyUsage) and serving not in one for one in values):
         return "serverAuth"
     if any(isinstance(one, x509.KeyUsage) and not one.digital_signature for one in values):
         return "digitalSignature"
