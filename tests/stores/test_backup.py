@@ -10,6 +10,7 @@ from contextlib import closing
 
 import pytest
 
+from cronoq_server import backup
 from cronoq_server.cli import main
 from cronoq_server.stores.sqlite.file import SqliteSettings, connect
 
@@ -156,3 +157,42 @@ def test_a_dry_run_leaves_a_backup_as_it_is(folder, capsys):
     assert main(["cancel", "--all", "--dry-run", "--store", f"sqlite:{copy}"]) == 1
     assert "is a backup" in capsys.readouterr().err
     assert copy.read_bytes() == before
+
+
+def test_a_backup_through_a_hard_link_warns(folder, caplog):
+    """The write-ahead log may lie beside the other name."""
+    os.link(folder.parent / "queue.db", folder.parent / "other.db")
+    assert back_up(folder) == 0
+    assert "another hard link" in caplog.text
+
+
+def test_a_full_disk_is_not_blamed_on_the_source(folder, monkeypatch, capsys):
+    """An operator might delete a sound file."""
+    copy = backup._copy_file
+
+    def copy_until_full(source, target):
+        if not source.name.endswith("-figures"):
+            return copy(source, target)
+        error = sqlite3.OperationalError("disk I/O error")
+        error.sqlite_errorcode = sqlite3.SQLITE_IOERR_WRITE
+        raise error
+
+    monkeypatch.setattr(backup, "_copy_file", copy_until_full)
+    assert back_up(folder) == 1
+    assert "room for the backup" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", [["raise-epoch"], ["cancel", "--all"], ["backup", "copy.db"]])
+@pytest.mark.parametrize("content", ["foreign", "empty", "only a log"])
+def test_a_file_that_is_no_store_is_left_as_it_is(tmp_path, monkeypatch, command, content):
+    """As after a mistyped path, or a copy that failed."""
+    monkeypatch.chdir(tmp_path)
+    (file := tmp_path / "queue.db").touch()
+    if content == "foreign":
+        with closing(sqlite3.connect(file)) as db:
+            db.execute("CREATE TABLE users (name)")
+    elif content == "only a log":
+        (tmp_path / "queue.db-wal").write_bytes(b"commits")
+    before = {one: one.read_bytes() for one in tmp_path.iterdir()}
+    assert main([*command, "--store", f"sqlite:{file}"]) == 1
+    assert {one: one.read_bytes() for one in tmp_path.iterdir()} == before

@@ -18,7 +18,12 @@ from cronoq_server.figures.sqlite import file_of
 from cronoq_server.stores import StoreSettings
 from cronoq_server.stores.base import Unavailable, Unusable
 from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
-from cronoq_server.stores.sqlite.file import check_length, journal_paths, schema_version
+from cronoq_server.stores.sqlite.file import (
+    check_length,
+    journal_paths,
+    schema_version,
+    warn_of_aliases,
+)
 from cronoq_server.stores.sqlite.forks import mark_as_backup
 from cronoq_server.stores.sqlite.offline import open_existing
 
@@ -42,6 +47,7 @@ def back_up(store: StoreSettings, target: Path) -> list[Path]:
     source = Path(store.sqlite.path)
     if not source.is_file():
         raise Unusable(f"{source}: there is no such store")
+    warn_of_aliases(source)
     folder = os.path.realpath(target.parent)  # `tempfile` collapses `..` without following links
     try:
         with tempfile.TemporaryDirectory(".partial", f"{target.name}.", folder) as name:
@@ -114,8 +120,7 @@ def _copy_logs(source: Path, target: Path) -> bool:
             except (*SQLITE_ERRORS, Unusable) as error:
                 # A renamed volume can seem damaged, since its writer no longer sees this reader.
                 if os.path.lexists(source / name):
-                    advice = "if it is damaged, you may delete it, and lose the logs in it"
-                    raise Unavailable(f"{source / name}: {error}; {advice}") from error
+                    raise _not_copied(source / name, error, "the logs") from error
         copied = names
         names = {name for name in _volume_names(source) if int(Path(name).stem) <= newest}
     _sync_directory(target)
@@ -141,8 +146,16 @@ def _copy_figures(source: Path, target: Path) -> bool:
     try:
         _copy_file(source, target)
     except SQLITE_ERRORS as error:
-        raise Unavailable(f"{source}: {error}; if it is damaged, you may delete it") from error
+        raise _not_copied(source, error, "the figures") from error
     return True
+
+
+def _not_copied(source: Path, error: Exception, content: str) -> Unavailable:
+    """SQLite does not say which of the two files an I/O error concerns."""
+    advice = f"if it is damaged, you may delete it, and lose {content} in it"
+    if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL):
+        advice = "check both disks, and the room for the backup"
+    return Unavailable(f"{source}: {error}; {advice}")
 
 
 def _copy_file(source: Path, target: Path) -> None:

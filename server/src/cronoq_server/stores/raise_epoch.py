@@ -55,6 +55,7 @@ from cronoq_server.stores.sqlite.file import SqliteSettings, connect
 from cronoq_server.stores.sqlite.store import read_lease
 from cronoq_server.stores.sqlite.thread import transaction
 from cronoq_server.stores.stopped import LED, abandoned_lease, check_upgrade
+from cronoq_server.stores.stored_format import stored_format
 
 _ABSENT: Final = "no initialized cronoq store was found: restore the backup first"
 _READ: Final = "SELECT epoch, position, high_water FROM cronoq_leader"
@@ -83,9 +84,11 @@ async def raise_store(settings: StoreSettings, above: int = 0) -> tuple[Marks, M
 
 
 async def _raise_file(settings: SqliteSettings, above: int) -> tuple[Marks, Marks]:
-    if not await asyncio.to_thread(Path(settings.path).exists):
+    store = StoreSettings("sqlite", sqlite=settings)
+    # Connecting would create the tables, also in another application's database.
+    if not await asyncio.to_thread(Path(settings.path).exists) or not await stored_format(store):
         raise Unusable(f"{settings.path}: {_ABSENT}")
-    await check_upgrade(StoreSettings("sqlite", sqlite=settings))
+    await check_upgrade(store)
     try:
         db = connect(settings)
         try:
