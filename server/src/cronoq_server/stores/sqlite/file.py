@@ -295,8 +295,8 @@ def warn_of_aliases(path: Path, mounts: Path = _MOUNTS) -> None:
     with suppress(OSError):
         if real.stat().st_nlink > 1:
             log.warning(
-                "%s has another hard link, and opening it by that name can lose acknowledged "
-                "tasks: remove that link, or make it a symbolic one",
+                "%s has another hard link; a backup or server that uses any name but the leader's "
+                "can lose acknowledged tasks: make the other names symbolic links",
                 real,
                 extra=extra,
             )
