@@ -90,9 +90,15 @@ async fn only_the_failure_that_ends_a_task_is_an_error() {
         let levels: Vec<_> = failures.filter_map(|line| line.split_whitespace().next()).collect();
         assert_eq!(levels, ["WARN", "ERROR"], "{output:?}");
         assert!(printed.lines().all(|line| line.len() < 40_000), "a huge message is cut");
+        let mut own = printed.lines().filter(|line| line.contains("cronoq-worker"));
+        assert!(own.all(|line| !line.contains("why=")), "the heartbeats must not wait for them");
         return;
     }
-    tracing_subscriber::fmt().without_time().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt()
+        .without_time()
+        .with_thread_names(true)
+        .with_writer(std::io::stderr)
+        .init();
     let server = start_server().await;
     let endpoint = server.endpoint().to_owned();
     let mut worker =

@@ -85,6 +85,8 @@ where
             #[cfg(feature = "otel")]
             let context = opentelemetry::Context::current();
             let in_slot = super::leftovers::IN_SLOT.try_with(Arc::clone);
+            // An interceptor may drop this future, as at a timeout, which does not end the thread.
+            let abandoned = attempt.run.cancelled.clone().drop_guard();
             let running = BLOCKING_POOL.as_ref()?.spawn_blocking(move || {
                 let _entered = runtime.enter();
                 let _default = span.with_subscriber(|(_, it)| tracing::dispatcher::set_default(it));
@@ -100,7 +102,9 @@ where
                 drop(in_slot);
                 ended
             });
-            match running.await {
+            let ended = running.await;
+            abandoned.disarm();
+            match ended {
                 Ok(ended) => ended.map_err(Into::into),
                 Err(error) => match error.try_into_panic() {
                     Ok(thrown) => std::panic::resume_unwind(thrown),
@@ -123,6 +127,10 @@ impl Next {
 
 /// Called around every handler: for traces, metrics, checks. What it returns is how the attempt
 /// ends; `Ok` without having run the rest is an error of its own.
+///
+/// A blocking handler cannot be dropped. If an interceptor stops waiting for one, its attempt is
+/// cancelled, and it runs on outside the worker's slots until it notices. A task's `timeout` keeps
+/// the slot.
 ///
 /// A closure `|attempt, next| async move { next.run().await }` is one.
 pub trait Interceptor: Send + Sync + 'static {

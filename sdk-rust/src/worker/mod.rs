@@ -411,11 +411,15 @@ impl Worker {
     }
 
     /// Waits until a started worker has ended: normally after a stop, or with [`ErrorKind::GaveUp`]
-    /// when a server returns a non-retryable error.
+    /// when a server returns a non-retryable error. A panic on the worker's thread, as of a
+    /// subscriber that cannot write, is [`ErrorKind::Internal`].
     pub async fn ended(&self) -> Result<()> {
         let running = self.latest()?;
         let state = running.until(|state| state.is_over || state.failure.is_some()).await;
-        match state.and_then(|state| state.failure) {
+        let Some(state) = state else {
+            return Err(Error::new(ErrorKind::Internal, "the worker's thread has panicked"));
+        };
+        match state.failure {
             Some(failure) => {
                 self.stop().await;
                 Err(failure)

@@ -457,8 +457,8 @@ impl WorkerRun {
     /// Reports all that has ended, together (WP-20).
     fn on_ended(&mut self, ended: Vec<Ended>) {
         self.slots.release(&ended);
-        for (run, outcome) in &ended {
-            log_end(run, outcome);
+        for line in ended.iter().filter_map(|(run, outcome)| end_line(run, outcome)) {
+            self.hook(line);
         }
         self.session.report(ended, self.now());
     }
@@ -479,7 +479,8 @@ impl WorkerRun {
     fn told_to_stop(&self, runs: Vec<Arc<RunningAttempt>>) {
         for run in self.slots.give_back_stopped(runs) {
             let reason = run.stop_reason();
-            tracing::info!(task = run.message.task_id, reason, "handler told to stop");
+            let (task, why) = (run.message.task_id, reason.clone());
+            self.hook(move || tracing::info!(task, reason = why, "handler told to stop"));
             if let Some(hook) = self.options.on_abort.clone() {
                 let attempt = Attempt { run, host: Arc::clone(&self.slots.host) };
                 self.hook(move || hook(&attempt, &reason));
@@ -508,28 +509,35 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
     }
 }
 
-fn log_end(run: &RunningAttempt, outcome: &Outcome) {
+/// The log line of an attempt's end, if it has one. It is written like a hook, since a subscriber may
+/// block, as while a handler holds the lock of stdout, and would hold up the heartbeats.
+fn end_line(run: &RunningAttempt, outcome: &Outcome) -> Option<Hook> {
     let task = run.message.task_id;
     match outcome {
         Outcome::Failed { message, is_permanent, .. }
             if run.stop().is_none() && outcome.snooze().is_none() =>
         {
-            let message = clean_message(message);
-            let (why, kind) = (Tracked::new(&message), &run.message.kind);
-            // Error trackers look at errors, so those are the failures that end a task.
-            let severity = if *is_permanent || run.is_last(None) {
-                tracing::error!(task, kind, %why, permanent = is_permanent, "task failed");
-                Severity::Error
-            } else {
-                tracing::warn!(task, kind, %why, permanent = is_permanent, "handler failed");
-                Severity::Warning
-            };
-            why.print_if_unread(severity, format_args!("handler of task {task} failed: {message}"));
+            let (message, kind) = (clean_message(message).to_string(), run.message.kind.clone());
+            let (permanent, is_last) = (*is_permanent, run.is_last(None));
+            Some(Box::new(move || {
+                let why = Tracked::new(&message);
+                // Error trackers look at errors, so those are the failures that end a task.
+                let severity = if permanent || is_last {
+                    tracing::error!(task, kind, %why, permanent, "task failed");
+                    Severity::Error
+                } else {
+                    tracing::warn!(task, kind, %why, permanent, "handler failed");
+                    Severity::Warning
+                };
+                let line = format_args!("handler of task {task} failed: {message}");
+                why.print_if_unread(severity, line);
+            }))
         }
         Outcome::Cancelled { reason } => {
-            tracing::info!(task, reason = &*clean_message(reason), "handler cancels its task");
+            let reason = clean_message(reason).to_string();
+            Some(Box::new(move || tracing::info!(task, reason, "handler cancels its task")))
         }
-        _ => {}
+        _ => None,
     }
 }
 
