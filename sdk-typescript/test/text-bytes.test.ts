@@ -118,3 +118,18 @@ it("converts no field for a union's member that has another tag or lacks a field
   const { payload, contentType } = codec.encode(values);
   assert.deepEqual(codec.decode(payload, contentType, z.array(schema)), values);
 });
+
+it("reads an image or nothing with a schema of bytes, and with no other", () => {
+  const codec = new JsonCodec();
+  const bytes = z.instanceof(Uint8Array);
+  for (const [payload, contentType] of [
+    [Uint8Array.of(255, 216), "image/jpeg"],
+    [Uint8Array.of(), ""],
+  ] as const) {
+    assert.deepEqual([...(codec.decode(payload, contentType, bytes) as Uint8Array)], [...payload]);
+  }
+  assert.equal(codec.decode(Uint8Array.of(), "", bytes.optional()), undefined);
+  for (const other of [z.unknown(), z.object({})]) {
+    assert.throws(() => codec.decode(Uint8Array.of(1), "image/jpeg", other), PayloadError);
+  }
+});

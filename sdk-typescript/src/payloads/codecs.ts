@@ -390,11 +390,35 @@ function decodeAs(
   if (wanted === BYTES) {
     return payload;
   }
-  const value = restoreFloats(valueOf(payload, contentType, ownType), contentType);
-  if (wanted === undefined) {
-    return value;
+  try {
+    const value = restoreFloats(valueOf(payload, contentType, ownType), contentType);
+    if (wanted === undefined) {
+      return value;
+    }
+    return accepted(
+      runSync(inAnyForm(value, contentType), (form) => tryParse(wanted, form))?.value,
+    );
+  } catch (error) {
+    if (wanted !== undefined && isOnlyBytes(payload, contentType, wanted)) {
+      return copyOf(payload);
+    }
+    throw error;
   }
-  return accepted(runSync(inAnyForm(value, contentType), (form) => tryParse(wanted, form))?.value);
+}
+
+/**
+ * Whether a schema of bytes, such as a generated one, stands for `BYTES`: it has no other way to read
+ * an image, or the empty answer of a webhook.
+ */
+function isOnlyBytes(payload: Uint8Array, contentType: string, wanted: Parser<unknown>): boolean {
+  const [media = ""] = contentType.split(";", 1);
+  const plain = plainMedia(media);
+  const isRead = plain.startsWith("text/") || [BYTES_TYPE, JSON_TYPE, MSGPACK_TYPE].includes(plain);
+  const takes = (value: unknown): boolean => {
+    const result = tryParse(wanted, value);
+    return result.issues === undefined && result.value === value;
+  };
+  return (contentType === "" ? payload.length === 0 : !isRead) && takes(payload) && !takes({});
 }
 
 function valueOf(payload: Uint8Array, contentType: string, ownType: string): unknown {
