@@ -193,6 +193,16 @@ async def test_unknown_things_are_not_found(web: httpx.AsyncClient) -> None:
     assert refused(answer)[:2] == (400, "resource_unknown")
 
 
+@pytest.mark.parametrize("empty", ["", '""'])
+async def test_an_empty_key_header_is_no_key(web: httpx.AsyncClient, empty: str) -> None:
+    """As from a script whose variable is not set: its tasks are no duplicates of each other."""
+    answers = [
+        await web.post("/v1/tasks", json=body, headers={"idempotency-key": empty})
+        for body in ({}, {}, {"key": "k"}, {"key": "k"})
+    ]
+    assert [answer.status_code for answer in answers] == [201, 201, 201, 200]
+
+
 async def test_trace_of_the_request_is_the_task_s(edge: Edge, web: httpx.AsyncClient) -> None:
     """The request's trace context goes with the task; one that is none is left out."""
     later = f"01{TRACE[2:]}-more"

@@ -58,7 +58,7 @@ _TRACE_PARENT: Final = re.compile(
     r"(?!00-.{53})[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
     r"(?:-[!-~]{0,128})?"  # only versions after 00 may add fields
 )
-_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 """A structured-field string, the standard form of `Idempotency-Key`."""
 
 _PAGE_MARGIN: Final = 4096
@@ -521,9 +521,9 @@ def _idempotency_key(call: HttpCall, given: str, field: str) -> str:
         key = header  # `fetch` and Python's `http.client` send Latin-1
     if quoted := _QUOTED.fullmatch(key):
         key = re.sub(r"\\(.)", r"\1", quoted[1])
-    if given and given != key:
+    if given and key and given != key:
         raise validators.conflict(field, "another key in the header Idempotency-Key")
-    return key
+    return key or given
 
 
 def _add_headers(message: task_pb2.TaskSpec, call: HttpCall) -> None:
