@@ -90,8 +90,8 @@ async fn only_the_failure_that_ends_a_task_is_an_error() {
         let levels: Vec<_> = failures.filter_map(|line| line.split_whitespace().next()).collect();
         assert_eq!(levels, ["WARN", "ERROR"], "{output:?}");
         assert!(printed.lines().all(|line| line.len() < 40_000), "a huge message is cut");
-        let mut own = printed.lines().filter(|line| line.contains("cronoq-worker"));
-        assert!(own.all(|line| !line.contains("why=")), "the heartbeats must not wait for them");
+        let mut failures = printed.lines().filter(|line| line.contains("why=busy"));
+        assert!(failures.all(|line| line.contains("cronoq-log")), "nothing may wait for them");
         return;
     }
     tracing_subscriber::fmt()
@@ -274,4 +274,40 @@ async fn a_blocking_loop_of_refused_calls_is_warned_of_once() {
         let outcome = cronoq::testing::run_handler_blocking(handler, FakeAttempt::default()).await;
         assert_eq!(outcome.unwrap().failure.as_deref(), Some("busy"));
     }
+}
+
+#[tokio::test]
+async fn a_blocking_handler_that_an_interceptor_leaves_running_is_warned_of() {
+    const CHILD: &str = "LOGGING_TEST_LEFT_RUNNING";
+    if std::env::var_os(CHILD).is_none() {
+        let name = "a_blocking_handler_that_an_interceptor_leaves_running_is_warned_of";
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", name]).env(CHILD, "1").output().unwrap();
+        let warnings = String::from_utf8_lossy(&output.stderr).matches("outside the slots").count();
+        assert!(output.status.success() && warnings == 1, "{output:?}");
+        return;
+    }
+    let impatient = async |attempt: Attempt, next: cronoq::Next| {
+        let limit = if attempt.kind() == "hang" { Duration::ZERO } else { Duration::from_secs(60) };
+        let ended = tokio::time::timeout(limit, next.run()).await;
+        ended.unwrap_or_else(|_| Err(HandlerError::permanent("too slow")))
+    };
+    let server = start_server().await;
+    let endpoint = server.endpoint().to_owned();
+    let mut options = WorkerOptions { endpoint: endpoint.clone(), ..Default::default() };
+    options.interceptors.push(std::sync::Arc::new(impatient));
+    let mut worker = Worker::new(options).unwrap();
+    let handler = |attempt: Attempt, (): ()| {
+        while attempt.kind() == "hang" {
+            std::thread::park();
+        }
+        Ok::<_, HandlerError>(())
+    };
+    worker.default_handler_blocking(handler).unwrap().start().unwrap();
+    let client = Client::new(ClientOptions { endpoint, ..Default::default() }).unwrap();
+    for kind in ["quick", "hang"] {
+        let task = client.submit_task(TaskSpec::of(kind)).await.unwrap();
+        client.wait_within(&task, Duration::from_secs(60)).await.unwrap();
+    }
+    worker.stop().await;
 }

@@ -24,8 +24,10 @@ use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::{Ending, HandlerError, text_of};
 use crate::journal::entries::Entries;
 use crate::kinds::KindSpec;
+use crate::outage::{Severity, announce};
 use crate::payload::{self, Encoded};
 use crate::proto;
+use crate::worker::leftovers::IN_SLOT;
 
 /// A handler's result: an encoded value, a value that cannot be encoded, or another end.
 type Ended = Result<Result<Encoded>, HandlerError>;
@@ -84,9 +86,7 @@ where
             let (runtime, span) = (Handle::current(), tracing::Span::current());
             #[cfg(feature = "otel")]
             let context = opentelemetry::Context::current();
-            let in_slot = super::leftovers::IN_SLOT.try_with(Arc::clone);
-            // An interceptor may drop this future, as at a timeout, which does not end the thread.
-            let abandoned = attempt.run.cancelled.clone().drop_guard();
+            let in_slot = IN_SLOT.try_with(Arc::clone);
             let running = BLOCKING_POOL.as_ref()?.spawn_blocking(move || {
                 let _entered = runtime.enter();
                 let _default = span.with_subscriber(|(_, it)| tracing::dispatcher::set_default(it));
@@ -102,9 +102,7 @@ where
                 drop(in_slot);
                 ended
             });
-            let ended = running.await;
-            abandoned.disarm();
-            match ended {
+            match running.await {
                 Ok(ended) => ended.map_err(Into::into),
                 Err(error) => match error.try_into_panic() {
                     Ok(thrown) => std::panic::resume_unwind(thrown),
@@ -128,9 +126,8 @@ impl Next {
 /// Called around every handler: for traces, metrics, checks. What it returns is how the attempt
 /// ends; `Ok` without having run the rest is an error of its own.
 ///
-/// A blocking handler cannot be dropped. If an interceptor stops waiting for one, its attempt is
-/// cancelled, and it runs on outside the worker's slots until it notices. A task's `timeout` keeps
-/// the slot.
+/// A blocking handler cannot be dropped. If an interceptor stops waiting for one, it runs on outside
+/// the worker's slots, with a warning. Use the task's `timeout`, which cancels it and keeps its slot.
 ///
 /// A closure `|attempt, next| async move { next.run().await }` is one.
 pub trait Interceptor: Send + Sync + 'static {
@@ -290,7 +287,13 @@ async fn intercepted(
         let (interceptor, attempt, inner) = (Arc::clone(interceptor), attempt.clone(), next);
         next = Next(Box::new(move || interceptor.around(attempt, inner)));
     }
-    next.run().await?;
+    let ended = next.run().await;
+    if IN_SLOT.try_with(|in_slot| Arc::strong_count(in_slot) > 1).unwrap_or(false) {
+        let text = "an interceptor has left its blocking handler running, outside the slots";
+        let task = attempt.task_id();
+        announce(Severity::Warning, format_args!("task {task}: {text}; use the task's timeout"));
+    }
+    ended?;
     let made = made.lock().unwrap_or_else(PoisonError::into_inner).take();
     made.ok_or_else(|| HandlerError::retryable("an interceptor did not run the handler"))
 }

@@ -14,6 +14,7 @@ mod schedules;
 pub(crate) mod session;
 mod shutdown;
 mod silence;
+mod task_log;
 
 use std::fmt;
 use std::future::Future;

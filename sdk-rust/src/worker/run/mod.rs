@@ -35,6 +35,7 @@ use crate::worker::options::WorkerOptions;
 use crate::worker::reconnect::{Decision, Event, FATAL_CODES, ReconnectPolicy, ReconnectSettings};
 use crate::worker::run::slots::{Ended, Slots};
 use crate::worker::session::{IDLE_BEAT_MS, PROTOCOL_VERSION, Session};
+use crate::worker::task_log::TaskLog;
 
 mod drain;
 mod slots;
@@ -107,6 +108,7 @@ pub(crate) struct WorkerRun {
     target: Option<(Endpoint, bool)>,
     /// The same for a session that may be open; see `say_goodbye`.
     unclosed: Option<(Endpoint, bool)>,
+    task_log: TaskLog,
     leftovers: Leftovers,
     /// When they are counted again.
     leftovers_at: Moment,
@@ -160,6 +162,7 @@ impl WorkerRun {
             connection: WorkerConnection::new(connect, epoch, fetcher),
             target: None,
             unclosed: None,
+            task_log: TaskLog::start(),
             leftovers: Leftovers::default(),
             leftovers_at: Moment::MAX,
             session,
@@ -231,7 +234,8 @@ impl WorkerRun {
         // The program may end once the worker has stopped, so the last hooks are waited for.
         let (last, called) = oneshot::channel::<()>();
         let _ = self.hooks.send(Box::new(move || drop(last)));
-        let _ = tokio::time::timeout(HOOKS_GRACE, called).await;
+        let written = self.task_log.flushed();
+        let _ = tokio::time::timeout(HOOKS_GRACE, async { tokio::join!(called, written) }).await;
         self.state.send_modify(|state| state.is_over = true);
     }
 
@@ -458,7 +462,7 @@ impl WorkerRun {
     fn on_ended(&mut self, ended: Vec<Ended>) {
         self.slots.release(&ended);
         for line in ended.iter().filter_map(|(run, outcome)| end_line(run, outcome)) {
-            self.hook(line);
+            self.task_log.write(line);
         }
         self.session.report(ended, self.now());
     }
@@ -480,7 +484,7 @@ impl WorkerRun {
         for run in self.slots.give_back_stopped(runs) {
             let reason = run.stop_reason();
             let (task, why) = (run.message.task_id, reason.clone());
-            self.hook(move || tracing::info!(task, reason = why, "handler told to stop"));
+            self.task_log.write(move || tracing::info!(task, reason = why, "handler told to stop"));
             if let Some(hook) = self.options.on_abort.clone() {
                 let attempt = Attempt { run, host: Arc::clone(&self.slots.host) };
                 self.hook(move || hook(&attempt, &reason));
@@ -509,8 +513,7 @@ fn register_of(options: &WorkerOptions, handlers: &Handlers) -> proto::Register 
     }
 }
 
-/// The log line of an attempt's end, if it has one. It is written like a hook, since a subscriber may
-/// block, as while a handler holds the lock of stdout, and would hold up the heartbeats.
+/// The log line of an attempt's end, if it has one.
 fn end_line(run: &RunningAttempt, outcome: &Outcome) -> Option<Hook> {
     let task = run.message.task_id;
     match outcome {

@@ -910,39 +910,6 @@ async fn a_leftover_handler_keeps_its_slot() {
     stopped(&worker, second).await;
 }
 
-#[tokio::test]
-async fn a_blocking_handler_that_an_interceptor_abandons_is_cancelled() {
-    let mut server = ScriptedServer::start().await;
-    let began = Arc::new(Notify::new());
-    let has_begun = Arc::clone(&began);
-    let impatient = move |_: Attempt, next: Next| {
-        let has_begun = Arc::clone(&has_begun);
-        async move {
-            tokio::select! {
-                ended = next.run() => ended,
-                () = has_begun.notified() => Err(HandlerError::retryable("too slow")),
-            }
-        }
-    };
-    let interceptors: Vec<Arc<dyn Interceptor>> = vec![Arc::new(impatient)];
-    let mut worker = Worker::new(WorkerOptions { interceptors, ..options(&server) }).unwrap();
-    let (sender, mut notices) = mpsc::unbounded_channel();
-    let handler = move |attempt: Attempt, (): ()| {
-        began.notify_one();
-        Handle::current().block_on(attempt.cancelled());
-        sender.send(()).unwrap();
-        Ok::<_, HandlerError>(())
-    };
-    worker.handler_blocking("echo", handler).unwrap().start().unwrap();
-    let mut stream = server.stream().await;
-    stream.accept();
-    stream.lease([lease_of(1)]);
-    let report = stream.reports(1).await.remove(0);
-    assert!(matches!(report, Report::Fail(fail) if fail.message == "too slow"));
-    soon(notices.recv()).await.unwrap();
-    stopped(&worker, stream).await;
-}
-
 /// A supervisor restarts a process only if it fails.
 #[tokio::test]
 async fn a_thread_that_ends_without_a_stop_is_an_error() {
