@@ -283,10 +283,13 @@ async fn a_blocking_handler_that_an_interceptor_leaves_running_is_warned_of() {
         let name = "a_blocking_handler_that_an_interceptor_leaves_running_is_warned_of";
         let mut child = Command::new(std::env::current_exe().unwrap());
         let output = child.args(["--exact", name]).env(CHILD, "1").output().unwrap();
-        let warnings = String::from_utf8_lossy(&output.stderr).matches("outside the slots").count();
-        assert!(output.status.success() && warnings == 1, "{output:?}");
+        let printed = String::from_utf8_lossy(&output.stderr);
+        let warnings = printed.lines().filter(|line| line.contains("outside the slots"));
+        let are_apart: Vec<_> = warnings.map(|line| line.contains("cronoq-log")).collect();
+        assert!(output.status.success() && are_apart == [true], "{output:?}");
         return;
     }
+    tracing_subscriber::fmt().with_thread_names(true).with_writer(std::io::stderr).init();
     let impatient = async |attempt: Attempt, next: cronoq::Next| {
         let limit = if attempt.kind() == "hang" { Duration::ZERO } else { Duration::from_secs(60) };
         let ended = tokio::time::timeout(limit, next.run()).await;

@@ -54,6 +54,8 @@ pub(crate) struct RunningAttempt {
     pub(crate) handler_waker: AtomicWaker,
     /// The handler has a thread, so it cannot be dropped.
     pub(crate) is_blocking: AtomicBool,
+    /// That thread still ran when the interceptors returned.
+    pub(crate) outlives_interceptor: AtomicBool,
     /// Set by the handler of a `Task`, so that a restart sends its type as a submit does.
     pub(crate) payload_of: OnceLock<PayloadOf>,
     is_prefetched: AtomicBool,
@@ -89,6 +91,7 @@ impl RunningAttempt {
             journal_batch: OnceLock::new(),
             handler_waker: AtomicWaker::new(),
             is_blocking: false.into(),
+            outlives_interceptor: false.into(),
             payload_of: OnceLock::new(),
             is_prefetched: false.into(),
             has_logged: false.into(),

@@ -24,7 +24,6 @@ use crate::errors::{Error, ErrorKind, Result};
 use crate::handler_error::{Ending, HandlerError, text_of};
 use crate::journal::entries::Entries;
 use crate::kinds::KindSpec;
-use crate::outage::{Severity, announce};
 use crate::payload::{self, Encoded};
 use crate::proto;
 use crate::worker::leftovers::IN_SLOT;
@@ -289,9 +288,7 @@ async fn intercepted(
     }
     let ended = next.run().await;
     if IN_SLOT.try_with(|in_slot| Arc::strong_count(in_slot) > 1).unwrap_or(false) {
-        let text = "an interceptor has left its blocking handler running, outside the slots";
-        let task = attempt.task_id();
-        announce(Severity::Warning, format_args!("task {task}: {text}; use the task's timeout"));
+        attempt.run.outlives_interceptor.store(true, Ordering::Relaxed);
     }
     ended?;
     let made = made.lock().unwrap_or_else(PoisonError::into_inner).take();

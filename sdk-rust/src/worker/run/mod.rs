@@ -6,6 +6,7 @@
 //! killed while it computes, so its slot is taken until it has really ended.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -461,8 +462,14 @@ impl WorkerRun {
     /// Reports all that has ended, together (WP-20).
     fn on_ended(&mut self, ended: Vec<Ended>) {
         self.slots.release(&ended);
-        for line in ended.iter().filter_map(|(run, outcome)| end_line(run, outcome)) {
-            self.task_log.write(line);
+        for (run, outcome) in &ended {
+            if let Some(line) = end_line(run, outcome) {
+                self.task_log.write(line);
+            }
+            if run.outlives_interceptor.load(Ordering::Relaxed) {
+                let task = run.message.task_id;
+                self.task_log.write(move || warn_of_left_handler(task));
+            }
         }
         self.session.report(ended, self.now());
     }
@@ -542,6 +549,11 @@ fn end_line(run: &RunningAttempt, outcome: &Outcome) -> Option<Hook> {
         }
         _ => None,
     }
+}
+
+fn warn_of_left_handler(task: u64) {
+    let text = "an interceptor has left its blocking handler running, outside the slots";
+    announce(Severity::Warning, format_args!("task {task}: {text}; use the task's timeout"));
 }
 
 async fn call_hooks(mut hooks: mpsc::UnboundedReceiver<Hook>) {

@@ -76,7 +76,9 @@ def _decoded(encoded: str) -> bytes:
     try:
         return base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError) as error:
-        raise validators.invalid("payload_base64", "is not base64 with padding, on one line") from error
+        raise validators.invalid(
+            "payload_base64", "is not base64 with padding, on one line"
+        ) from error
 
 
 def write(content: bytes, content_type: str) -> Form:
