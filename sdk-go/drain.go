@@ -45,8 +45,18 @@ func (w *workerRun) stop(ctx context.Context, drain time.Duration) {
 	select {
 	case <-w.stopped:
 	case <-ctx.Done():
-		w.shorten(0)
+		w.endDrain()
 		<-w.stopped
+	}
+}
+
+// endDrain is shorten(0), except that handlers which were asked to stop keep their grace.
+func (w *workerRun) endDrain() {
+	w.mu.Lock()
+	defer w.changed()
+	defer w.mu.Unlock()
+	if !w.hasCancelled {
+		w.shortenLocked(0)
 	}
 }
 
@@ -54,6 +64,10 @@ func (w *workerRun) shorten(drain time.Duration) {
 	w.mu.Lock()
 	defer w.changed()
 	defer w.mu.Unlock()
+	w.shortenLocked(drain)
+}
+
+func (w *workerRun) shortenLocked(drain time.Duration) {
 	endsAt := monotonic() + drain
 	if !w.isStopping || endsAt < w.drainEndsAt {
 		w.connection.limitDelays(endsAt)
@@ -149,7 +163,9 @@ func (w *workerRun) isIdle() bool {
 // cancelRest is WP-42: handlers are asked to stop, and what does not end is reported without them.
 func (w *workerRun) cancelRest() {
 	w.stopAttempts(w.session.stopAttempts(stopStopped))
-	w.setDrainEnd(func(instant) instant { return monotonic() + stopGrace })
+	w.mu.Lock()
+	w.drainEndsAt, w.hasCancelled = monotonic()+stopGrace, true
+	w.mu.Unlock()
 	w.untilDrained(w.isIdle)
 	rest := w.session.openAttempts()
 	if len(rest) == 0 {

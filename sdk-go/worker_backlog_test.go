@@ -138,6 +138,23 @@ func TestPrefetch_DropsAnAbortedLeaseWithoutItsHandler(t *testing.T) {
 	})
 }
 
+func TestStop_KeepsTheGraceIfItsContextEndsWithTheDrain(t *testing.T) {
+	withPrefetcher(t, 8, func(p *prefetcher) {
+		p.connection.take(leaseOf(1))
+		p.expect("start 1")
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second+time.Millisecond)
+		defer cancel()
+		go p.stop(ctx, time.Second)
+		time.Sleep(time.Second + stopGrace/2) // On the bubble's clock.
+		p.expect("abort 1")
+		p.finish()
+		<-p.stopped
+		if got := fmt.Sprint(p.report.Finished, p.report.StillRunning); got != "[101] []" {
+			t.Errorf("got %s", got)
+		}
+	})
+}
+
 func TestPrefetch_GivesEverythingBackAtADrain(t *testing.T) {
 	withPrefetcher(t, 8, func(p *prefetcher) {
 		p.connection.take(leaseOf(1, 2, 3))

@@ -55,6 +55,7 @@ type workerRun struct {
 	unknown       []uint64
 	changes       chan struct{} // Closed and made anew with every change.
 	isStopping    bool
+	hasCancelled  bool // The handlers that outlasted the drain.
 	drainEndsAt   instant
 	failure       error
 }
