@@ -181,6 +181,24 @@ def test_the_buffers_of_a_burst_are_returned(env: dict[str, str], is_returned: b
     assert (kept_mib < 50) == is_returned
 
 
+THREADS = """
+import threading
+from cronoq_server.process_memory import fit_address_space
+fit_address_space()
+barrier = threading.Barrier(13)
+for _ in range(12):
+    threading.Thread(target=barrier.wait, daemon=True).start()
+barrier.wait()
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="sets glibc's default")
+def test_a_raised_stack_limit_does_not_use_up_the_address_space() -> None:
+    """A dozen stacks of 64 MiB would not fit."""
+    limited = 'ulimit -s 65536; ulimit -v 600000 && exec "$@"'
+    subprocess.run(["bash", "-c", limited, "-", sys.executable, "-c", THREADS], check=True)
+
+
 SMALL_BUFFERS = """
 import itertools, pathlib, sys
 from cronoq_server.process_memory import CAPS_VALID_S, MIB, MemoryGauge

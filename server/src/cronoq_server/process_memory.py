@@ -19,7 +19,8 @@ MIB: Final = 1024 * 1024
 RESERVED_BYTES: Final = 128 * MIB
 """What a server takes without any task: the interpreter, gRPC and the store's connections."""
 
-STACKS_BYTES: Final = 96 * MIB
+STACK_BYTES: Final = 8 * MIB
+STACKS_BYTES: Final = 12 * STACK_BYTES
 """Resource limits also count what is only mapped, such as the stacks of a dozen threads."""
 
 LIBRARIES_BYTES: Final = 64 * MIB
@@ -185,6 +186,21 @@ def fit_address_space() -> None:
     kinds = resource.RLIMIT_AS, resource.RLIMIT_DATA
     if any(resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in kinds):
         _mallopt(M_ARENA_MAX, 1)
+        if resource.getrlimit(resource.RLIMIT_STACK)[0] > STACK_BYTES:
+            _set_default_stack(STACK_BYTES)
+
+
+def _set_default_stack(size: int) -> None:
+    """Sizes the stacks of all new threads, gRPC's too; glibc would take `ulimit -s` for that."""
+    with suppress(ImportError, OSError, AttributeError):  # as below, or another C library
+        import ctypes
+
+        libc = ctypes.CDLL(None)
+        attributes = (ctypes.c_long * 32)()  # more than any platform's `pthread_attr_t`
+        if libc.pthread_attr_init(attributes) == 0:
+            if libc.pthread_attr_setstacksize(attributes, ctypes.c_size_t(size)) == 0:
+                libc.pthread_setattr_default_np(attributes)
+            libc.pthread_attr_destroy(attributes)
 
 
 def _mallopt(option: int, value: int) -> None:
