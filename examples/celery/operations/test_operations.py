@@ -143,7 +143,7 @@ def test_a_frozen_worker_does_not_answer_a_ping(site):
     time.sleep(6)  # shorter than the server's keepalive
     assert site.app.control.ping(timeout=2) == []
     worker.send_signal(signal.SIGCONT)
-    assert site.app.control.ping(timeout=TIMEOUT, limit=1)
+    eventually(lambda: site.app.control.ping(timeout=5, limit=1))  # Redis may drop one
 
 
 @pytest.mark.long
