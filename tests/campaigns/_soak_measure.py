@@ -10,7 +10,6 @@ import msgspec
 import psutil
 
 from tests.bench.environment import quantile
-from tests.processes import resident_bytes
 
 WARM_UP = 0.25
 """Share of a run after which a process has what it needs."""
@@ -74,12 +73,18 @@ class Growth(msgspec.Struct, frozen=True):
 
 
 def look(pid: int, at_s: float) -> Sample | None:
-    """Samples a process; None if it has exited."""
+    """Samples a process; None if it has exited.
+
+    Pages of files, such as its code, are left out: the kernel drops and reloads them at will, which
+    can both hide a leak and look like one.
+    """
     try:
-        resident, files = resident_bytes(pid), psutil.Process(pid).num_fds()
+        process = psutil.Process(pid)
+        memory, files = process.memory_info(), process.num_fds()
     except psutil.NoSuchProcess:
         return None
-    return Sample(round(at_s, 1), round(resident / 2**20, 2), files, pid)
+    anonymous = memory.rss - getattr(memory, "shared", 0)  # only Linux tells them apart
+    return Sample(round(at_s, 1), round(anonymous / 2**20, 2), files, pid)
 
 
 def growth(samples: Sequence[Sample]) -> Growth:
