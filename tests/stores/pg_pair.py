@@ -116,7 +116,9 @@ class Databases:
 
     async def promote(self, replica: Cluster) -> None:
         """Makes a replica the primary, and moves the address to it."""
-        assert await ask(replica, "SELECT pg_promote()")
+        # A statement that waits holds a snapshot, which the replay may cancel it for.
+        assert await ask(replica, "SELECT pg_promote(wait => false)")
+        await until(replica, "NOT pg_is_in_recovery()")
         self.primary = replica
         self.route_to(replica)
 
