@@ -269,6 +269,23 @@ def test_a_directory_ends_the_start(tmp_path: Path) -> None:
         connect(SqliteSettings(str(tmp_path)))
 
 
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_an_empty_file_beside_a_log_ends_the_start(tmp_path: Path, is_linked: bool) -> None:
+    """A copy that failed leaves one. The log, which SQLite would delete, has the last commits."""
+    source, copy, link = (tmp_path / name for name in ("source.db", "copy.db", "link.db"))
+    link.symlink_to(copy)
+    settings = SqliteSettings(str(link if is_linked else copy))
+    with closing(connect(SqliteSettings(str(source)))) as db:
+        db.execute("CREATE TABLE late AS SELECT 7")
+        shutil.copy(f"{source}-wal", f"{copy}-wal")
+        copy.touch()
+        with pytest.raises(Unusable, match=r"empty beside copy\.db-wal"):
+            connect(settings)
+        shutil.copy(source, copy)
+    with closing(connect(settings)) as db:
+        assert db.execute("SELECT * FROM late").fetchall() == [(7,)]
+
+
 def test_an_old_sqlite_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The message names the oldest that works."""
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))

@@ -200,6 +200,18 @@ def orphan_marker_of(path: Path) -> Path:
     return Path(f"{os.path.realpath(path)}-orphaned")
 
 
+def refuse_emptied_file(path: Path) -> None:
+    """Raises `Unusable` if SQLite would take the file for a new database, and delete its log."""
+    wal, shm = journal_paths(path)
+    with suppress(OSError):
+        # In this order, since a new database gets its first page before its log does.
+        if wal.stat().st_size and not path.stat().st_size:
+            raise Unusable(
+                f"{path} is empty beside {wal.name}: copy it again, or stop its servers, move "
+                f"{wal.name} and {shm.name} away, and restore a backup or start empty"
+            )
+
+
 def refuse_orphaned_log(path: Path) -> None:
     """Raises `Unusable` if the log may be another database's, which would corrupt this one."""
     marker, (wal, shm) = orphan_marker_of(path), journal_paths(path)
@@ -236,6 +248,7 @@ def _prepare_file(path: Path) -> None:
     try:
         _create(real)
         _check_access(real)
+        refuse_emptied_file(real)
     except (FileNotFoundError, NotADirectoryError) as error:
         raise Unusable(f"{real.parent}: no such directory") from error
     except OSError as error:  # too many open files or a full disk may pass
