@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
+import grpc
 import pytest
 from opentelemetry.sdk.trace import SpanProcessor
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -149,6 +151,42 @@ def test_a_malformed_header_is_not_quoted(monkeypatch, caplog) -> None:
     Tracing.to_collector("http://127.0.0.1:1", "1").close()
     assert "name=value" in caplog.text
     assert "hush" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["OTLP", "OTLP_TRACES"])
+@pytest.mark.parametrize(
+    "illegal", ["Authorization%3A%20Basic%20hush==", "a=hush%0Ab", "a=hush%C3%A9"]
+)
+@pytest.mark.parametrize("legal", ["", "X-Key=a%2Cb%25=,x-plain=Bearer a%20b,"])
+def test_a_header_that_grpc_refuses_is_dropped(
+    monkeypatch, caplog, capfd, name, illegal, legal
+) -> None:
+    """The spans arrive with the other headers, and no log has the token."""
+    received = []
+
+    def export(_request, context):
+        received.append({k: v for k, v in context.invocation_metadata() if k.startswith("x-")})
+        return b""
+
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "x-overridden=1")
+    monkeypatch.setenv(f"OTEL_EXPORTER_{name}_HEADERS", legal + illegal)
+    service = grpc.method_handlers_generic_handler(
+        "opentelemetry.proto.collector.trace.v1.TraceService",
+        {"Export": grpc.unary_unary_rpc_method_handler(export)},
+    )
+    with ThreadPoolExecutor(1) as threads:
+        collector = grpc.server(threads, [service])
+        port = collector.add_insecure_port("127.0.0.1:0")
+        collector.start()
+        try:
+            tracing = Tracing.to_collector(f"http://127.0.0.1:{port}", "1")
+            tracing._tracer.start_span("any").end()
+            tracing.close(60)
+        finally:
+            collector.stop(None).wait()
+    assert received == [{"x-key": "a,b%=", "x-plain": "Bearer a%20b"} if legal else {}]
+    assert "name=value" in caplog.text
+    assert "hush" not in caplog.text + capfd.readouterr().err
 
 
 def test_the_environment_can_turn_the_exporter_off(monkeypatch) -> None:

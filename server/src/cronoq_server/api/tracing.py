@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import threading
 from collections.abc import Sequence
+from urllib.parse import quote
 
 import grpc
 from opentelemetry import trace
@@ -25,10 +27,17 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from opentelemetry.util.re import parse_env_headers
 
 from cronoq_server.config import ConfigError, Problem
 from cronoq_server.engine import Admitted, Dispatch, Instant, Now, Pairs, TaskSpec
 from cronoq_server.runtime.driver import Driver
+from cronoq_server.safe_logger import SafeLogger
+
+log = SafeLogger(__name__)
+
+_HEADER_IGNORED = "a header in an OTEL_ variable is ignored: write it as name=value, URL-encoded"
+_HEADER_NAME = re.compile(r"[0-9a-z_.-]+")
 
 
 class Tracing:
@@ -66,6 +75,7 @@ class Tracing:
         try:
             if os.environ.get("OTEL_TRACES_EXPORTER", "").strip().lower() == "none":
                 return cls(SpanProcessor(), version)
+            _drop_illegal_headers()
             exporter = OTLPSpanExporter(endpoint, insecure=is_insecure, compression=_compression())
             return cls(BatchSpanProcessor(exporter), version)
         except (InvalidCompressionValueException, ValueError) as error:
@@ -144,9 +154,26 @@ class Tracing:
 
 def _without_headers(record: logging.LogRecord) -> bool:
     """The library's warning quotes a malformed header, which often holds a token."""
-    record.msg = "a header in an OTEL_ variable is ignored: write it as name=value, URL-encoded"
+    record.msg = _HEADER_IGNORED
     record.args = ()
     return True
+
+
+def _drop_illegal_headers() -> None:
+    """With one that the library decodes but gRPC refuses, each export would fail and log it."""
+    names = ("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS")
+    variable = next(filter(os.environ.get, names), None)
+    if variable is None:
+        return
+    kept = []
+    for name, value in parse_env_headers(os.environ[variable], liberal=True).items():
+        is_text = value.isascii() and value.isprintable()
+        if _HEADER_NAME.fullmatch(name) and (is_text or name.endswith("-bin")):
+            kept.append(f"{name}={quote(value)}")
+        else:
+            log.warning(_HEADER_IGNORED)
+    # The library reads the variable again, and would pass over an empty one to the next.
+    os.environ[variable] = ",".join(kept) or ","
 
 
 def _compression() -> grpc.Compression | None:
