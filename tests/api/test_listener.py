@@ -159,6 +159,22 @@ async def test_a_health_watch_reports_the_end_of_leadership(listener: Listener, 
         assert await watch.code() == grpc.StatusCode.OK
 
 
+@pytest.mark.parametrize("leads", [False, True])
+async def test_the_health_list_agrees_with_the_checks(listener: Listener, leads) -> None:
+    """Older releases of the library lack the call, and gRPC says so by itself."""
+    await (listener.lead() if leads else listener.stand_by())
+    async with grpc.aio.insecure_channel(str(listener.address)) as channel:
+        call = channel.unary_unary("/grpc.health.v1.Health/List")(b"")
+        if not hasattr(health_pb2, "HealthListResponse"):
+            assert await call.code() == grpc.StatusCode.UNIMPLEMENTED
+            return
+        statuses = health_pb2.HealthListResponse.FromString(await call).statuses
+        assert (statuses[""].status == health_pb2.HealthCheckResponse.SERVING) == leads
+        check = health_pb2_grpc.HealthStub(channel).Check
+        for name, listed in statuses.items():
+            assert await check(health_pb2.HealthCheckRequest(service=name)) == listed
+
+
 async def test_roles_change_on_one_port(listener: Listener) -> None:
     """The port is served through every change of role, and says which role it is."""
     for role, status in (

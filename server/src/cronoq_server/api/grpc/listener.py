@@ -281,6 +281,13 @@ class Checks(health.aio.HealthServicer):  # type: ignore[misc]  # it has no type
         answer: health_pb2.HealthCheckResponse = await super().Check(request, context)
         return answer
 
+    async def List(  # noqa: N802 - gRPC's name
+        self, _request: object, _context: grpc.aio.ServicerContext[Any, Any]
+    ) -> object:
+        """The library routes this call only in releases that have its messages."""
+        statuses = {name: {"status": status} for name, status in self._server_status.items()}
+        return health_pb2.HealthListResponse(statuses=statuses)
+
 
 class StandbyHandler(grpc.GenericRpcHandler):
     """Answers every call but health checks with `not_leader`, before anything is read."""
