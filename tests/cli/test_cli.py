@@ -94,6 +94,26 @@ async def terminal(capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Terminal
         yield Terminal(edge, capsys)
 
 
+async def test_a_hidden_payload_is_not_shown_as_an_empty_text(capsys) -> None:
+    """The same line shows the payload to a credential that may read it."""
+    tokens = """
+        [[auth.tokens]]
+        token = "token-of-the-client"
+        role = "client"
+        [[auth.tokens]]
+        token = "token-of-the-viewer"
+        role = "viewer"
+        hide_contents = true
+    """
+    async with serving(tokens) as edge:
+        me = Terminal(edge, capsys)
+        client, viewer = ("--token", "token-of-the-client"), ("--token", "token-of-the-viewer")
+        made = await me.ask(*client, "submit", "greet", '"Ann"')
+        assert 'payload  "Ann"' in await me.type(*client, "get", made["id"], "--detail")
+        hidden = await me.type(*viewer, "get", made["id"], "--detail")
+        assert "payload  empty, or hidden" in hidden
+
+
 async def test_a_task_is_submitted_looked_at_and_waited_for(terminal: Terminal) -> None:
     """What was said on the command line is what the server has."""
     made = await terminal.ask(

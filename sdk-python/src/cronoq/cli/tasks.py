@@ -265,7 +265,10 @@ def _options(spec: TaskSpec) -> dict[str, object]:
 
 def _detail(output: Output, known: TaskDetail, repaired: dict[int, str]) -> None:
     _about(output, known.task, _outlook(known))
-    output.say(f"payload  {dumped(known.spec.payload, known.spec.content_type)}")
+    if known.spec.payload:
+        output.say(f"payload  {dumped(known.spec.payload, known.spec.content_type)}")
+    else:  # the response does not say which
+        output.say("payload  empty, or hidden from this credential")
     if options := _options(known.spec):
         output.say(f"options  {dumped(options)}")
     for one in known.attempts:
