@@ -41,7 +41,9 @@ func (r *DrainReport) add(task uint64, how outcome) {
 
 // stop drains (WP-40); the end of the context ends the drain. It returns when all is over.
 func (w *workerRun) stop(ctx context.Context, drain time.Duration) {
-	w.shorten(drain)
+	if !w.stopping() { // A short drain timeout must not cut the graces that follow the first drain.
+		w.shorten(drain)
+	}
 	select {
 	case <-w.stopped:
 	case <-ctx.Done():

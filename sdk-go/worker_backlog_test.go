@@ -155,6 +155,22 @@ func TestStop_KeepsTheGraceIfItsContextEndsWithTheDrain(t *testing.T) {
 	})
 }
 
+func TestStop_KeepsTheGraceIfRepeated(t *testing.T) {
+	withPrefetcher(t, 8, func(p *prefetcher) {
+		p.connection.take(leaseOf(1))
+		p.expect("start 1")
+		go p.stop(context.Background(), 0)
+		p.expect("abort 1")
+		go p.stop(context.Background(), 0)
+		p.expect("")
+		p.finish()
+		<-p.stopped
+		if got := fmt.Sprint(p.report.Finished, p.report.StillRunning); got != "[101] []" {
+			t.Errorf("got %s", got)
+		}
+	})
+}
+
 func TestPrefetch_GivesEverythingBackAtADrain(t *testing.T) {
 	withPrefetcher(t, 8, func(p *prefetcher) {
 		p.connection.take(leaseOf(1, 2, 3))
