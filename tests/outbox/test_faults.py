@@ -23,6 +23,7 @@ from tests.api.webhooks.receiver import receiving
 from tests.api.webhooks.servers import pool
 from tests.outbox.rig import eventually, relaying, task_keys
 from tests.stores.pg import Cluster
+from tests.stores.pg_pair import promote
 from tests.stores.pgbouncer import pgbouncer
 
 
@@ -119,7 +120,7 @@ async def test_a_failover_is_logged(shop, cluster, folder, caplog, monkeypatch):
             await shop.submit()
             await shop.drained()
             assert "has failed over" not in caplog.text
-            await (await shop.connect("cronoq", replica.port)).execute("SELECT pg_promote()")
+            await promote(replica)
             await eventually(lambda: "has failed over" in caplog.text)
     finally:
         replica.stop()
@@ -137,8 +138,8 @@ async def test_replica_is_relayed_once_promoted(shop, cluster, folder, caplog):
         async with relaying(shop.outbox(replica.port)) as (_, client):
             await eventually(lambda: "replica" in caplog.text)
             assert await task_keys(client) == []
+            await promote(replica)
             shop.admin = await shop.connect("cronoq", replica.port)
-            await shop.admin.execute("SELECT pg_promote()")
             keys.append(await shop.submit(on=shop.admin))
             await shop.drained()
             assert await task_keys(client) == keys

@@ -35,6 +35,12 @@ async def until(cluster: Cluster, condition: str) -> None:
         await asyncio.sleep(POLL_S)
 
 
+async def promote(replica: Cluster) -> None:
+    """A statement that waited would hold a snapshot, which the replay may cancel it for."""
+    assert await ask(replica, "SELECT pg_promote(wait => false)")
+    await until(replica, "NOT pg_is_in_recovery()")
+
+
 def url_of(*ports: int) -> str:
     """A URL that lists these loopback ports."""
     return f"postgresql://cronoq@{','.join(f'127.0.0.1:{port}' for port in ports)}/postgres"
@@ -116,9 +122,7 @@ class Databases:
 
     async def promote(self, replica: Cluster) -> None:
         """Makes a replica the primary, and moves the address to it."""
-        # A statement that waits holds a snapshot, which the replay may cancel it for.
-        assert await ask(replica, "SELECT pg_promote(wait => false)")
-        await until(replica, "NOT pg_is_in_recovery()")
+        await promote(replica)
         self.primary = replica
         self.route_to(replica)
 
