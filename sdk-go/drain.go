@@ -41,14 +41,22 @@ func (r *DrainReport) add(task uint64, how outcome) {
 
 // stop drains (WP-40); the end of the context ends the drain. It returns when all is over.
 func (w *workerRun) stop(ctx context.Context, drain time.Duration) {
-	if !w.stopping() { // A short drain timeout must not cut the graces that follow the first drain.
-		w.shorten(drain)
-	}
+	w.beginDrain(drain)
 	select {
 	case <-w.stopped:
 	case <-ctx.Done():
 		w.endDrain()
 		<-w.stopped
+	}
+}
+
+// beginDrain leaves a stop that has begun alone, since a short timeout would cut its graces.
+func (w *workerRun) beginDrain(drain time.Duration) {
+	w.mu.Lock()
+	defer w.changed()
+	defer w.mu.Unlock()
+	if !w.isStopping {
+		w.shortenLocked(drain)
 	}
 }
 

@@ -91,7 +91,7 @@ func (w *Worker) declareSchedules(run *workerRun) {
 	run.mu.Lock()
 	run.failure = or[error](run.failure, made)
 	run.mu.Unlock()
-	run.shorten(w.options.DrainTimeout)
+	run.beginDrain(w.options.DrainTimeout)
 	run.changed()
 }
 

@@ -155,7 +155,7 @@ def test_a_malformed_header_is_not_quoted(monkeypatch, caplog) -> None:
 
 @pytest.mark.parametrize("name", ["OTLP", "OTLP_TRACES"])
 @pytest.mark.parametrize(
-    "illegal", ["Authorization%3A%20Basic%20hush==", "a=hush%0Ab", "a=hush%C3%A9"]
+    "illegal", ["Authorization%3A%20Basic%20hush==", "a=hush%0Ab", "a=hush%C3%A9", "x-a-bin=hush"]
 )
 @pytest.mark.parametrize("legal", ["", "X-Key=a%2Cb%25=,x-plain=Bearer a%20b,"])
 def test_a_header_that_grpc_refuses_is_dropped(
@@ -185,7 +185,7 @@ def test_a_header_that_grpc_refuses_is_dropped(
         finally:
             collector.stop(None).wait()
     assert received == [{"x-key": "a,b%=", "x-plain": "Bearer a%20b"} if legal else {}]
-    assert "name=value" in caplog.text
+    assert "is ignored" in caplog.text
     assert "hush" not in caplog.text + capfd.readouterr().err
 
 

@@ -269,8 +269,9 @@ def test_a_directory_ends_the_start(tmp_path: Path) -> None:
         connect(SqliteSettings(str(tmp_path)))
 
 
+@pytest.mark.parametrize("head", [b"", b"S"])
 @pytest.mark.parametrize("is_linked", [False, True])
-def test_an_empty_file_beside_a_log_ends_the_start(tmp_path: Path, is_linked: bool) -> None:
+def test_an_empty_file_beside_a_log_ends_the_start(tmp_path: Path, is_linked, head) -> None:
     """A copy that failed leaves one. The log, which SQLite would delete, has the last commits."""
     source, copy, link = (tmp_path / name for name in ("source.db", "copy.db", "link.db"))
     link.symlink_to(copy)
@@ -278,7 +279,7 @@ def test_an_empty_file_beside_a_log_ends_the_start(tmp_path: Path, is_linked: bo
     with closing(connect(SqliteSettings(str(source)))) as db:
         db.execute("CREATE TABLE late AS SELECT 7")
         shutil.copy(f"{source}-wal", f"{copy}-wal")
-        copy.touch()
+        copy.write_bytes(head)
         with pytest.raises(Unusable, match=r"empty beside copy\.db-wal"):
             connect(settings)
         shutil.copy(source, copy)

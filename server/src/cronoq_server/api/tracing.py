@@ -167,8 +167,9 @@ def _drop_illegal_headers() -> None:
         return
     kept = []
     for name, value in parse_env_headers(os.environ[variable], liberal=True).items():
-        is_text = value.isascii() and value.isprintable()
-        if _HEADER_NAME.fullmatch(name) and (is_text or name.endswith("-bin")):
+        if name.endswith("-bin"):  # gRPC wants bytes, and the library passes text
+            log.warning("a header in an OTEL_ variable is ignored: -bin headers are not supported")
+        elif _HEADER_NAME.fullmatch(name) and value.isascii() and value.isprintable():
             kept.append(f"{name}={quote(value)}")
         else:
             log.warning(_HEADER_IGNORED)

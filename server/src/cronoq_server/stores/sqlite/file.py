@@ -205,7 +205,7 @@ def refuse_emptied_file(path: Path) -> None:
     wal, shm = journal_paths(path)
     with suppress(OSError):
         # In this order, since a new database gets its first page before its log does.
-        if wal.stat().st_size and not path.stat().st_size:
+        if wal.stat().st_size and path.stat().st_size <= 1:  # SQLite takes one byte for none
             raise Unusable(
                 f"{path} is empty beside {wal.name}: copy it again, or stop its servers, move "
                 f"{wal.name} and {shm.name} away, and restore a backup or start empty"
