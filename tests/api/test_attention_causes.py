@@ -72,6 +72,16 @@ def test_a_pause_does_not_hide_a_broken_chain():
     assert found == ["schedule_paused", "schedule_skipped"]
 
 
+def test_a_pause_does_not_hide_a_skip():
+    """Their titles differ, so that the end of one alert does not read as that of the other."""
+    schedule = admin_pb2.RecurringInfo(name="s", next_unix_ns=9, paused=True, skipped_unix_ns=5)
+    paused, skipped = conditions.of_schedule(schedule, 0, 600 * SECOND)
+    assert (paused.condition, paused.title) == ("schedule_paused", "Schedule s is paused")
+    assert (skipped.condition, skipped.title) == ("schedule_skipped", "Schedule s did not run")
+    assert skipped.since_unix_ns == 5
+    assert list(conditions.of_schedule(schedule, 6, 600 * SECOND)) == [paused]
+
+
 async def test_a_stopped_schedule_needs_attention_until_it_is_put(edge):
     """However long ago it stopped; and it did not stop before its occurrence ended."""
 

@@ -266,8 +266,12 @@ def names_schedule(alert: OpenAlert) -> bool:
 
 def unnamed(alert: OpenAlert) -> OpenAlert:
     """The alert of a schedule, without its name."""
-    is_undeclared = alert.condition == Condition.SCHEDULE_UNDECLARED
-    problem = "is no longer declared" if is_undeclared else "did not run"
+    problems: dict[str, str] = {
+        Condition.SCHEDULE_PAUSED: "is paused",
+        Condition.SCHEDULE_QUARANTINED: "is quarantined",
+        Condition.SCHEDULE_UNDECLARED: "is no longer declared",
+    }
+    problem = problems.get(alert.condition, "did not run")
     title = f"A schedule of pool {alert.pool} {problem}"
     return msgspec.structs.replace(alert, title=title, name="")
 

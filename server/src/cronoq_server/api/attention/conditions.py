@@ -339,17 +339,27 @@ def of_resources(
 
 def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> Iterator[Item]:
     """A schedule that should have run, has left the code, or skipped a run after `since`."""
-    title, facts = f"Schedule {one.name} did not run", {"name": one.name, "pool": one.pool}
+    facts = {"name": one.name, "pool": one.pool}
     if one.quarantined:
-        detail = f"It is quarantined: {one.skip_reason}."
+        title, detail = f"Schedule {one.name} is quarantined", f"Reason: {one.skip_reason}."
         yield _critical(Condition.SCHEDULE_QUARANTINED, title, detail, **facts)
-    elif one.paused and one.HasField("next_unix_ns") and one.next_unix_ns < now:
-        at = one.next_unix_ns
-        detail = f"It is paused, and was due {_ago(at, now)}."
-        yield _warning(Condition.SCHEDULE_PAUSED, title, detail, since_unix_ns=at, **facts)
-        if one.chain_broken:  # its repair begins with a pause
-            yield _of_broken_chain(one)
-    elif one.HasField("next_unix_ns") and now - one.next_unix_ns >= LONG_WAIT_S * SECOND:
+    else:
+        if one.paused and one.HasField("next_unix_ns") and one.next_unix_ns < now:
+            at = one.next_unix_ns
+            title, detail = f"Schedule {one.name} is paused", f"It was due {_ago(at, now)}."
+            yield _warning(Condition.SCHEDULE_PAUSED, title, detail, since_unix_ns=at, **facts)
+        yield from _of_skips(one, since, now)
+    if one.undeclared:
+        title = f"Schedule {one.name} is no longer declared"
+        detail = "It still fires. Remove it, or put it with a client to keep it."
+        yield _warning(Condition.SCHEDULE_UNDECLARED, title, detail, **facts)
+
+
+def _of_skips(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> Iterator[Item]:
+    """Also of a paused schedule: a repair begins with a pause, which must not clear the alert."""
+    title, facts = f"Schedule {one.name} did not run", {"name": one.name, "pool": one.pool}
+    is_running = one.HasField("next_unix_ns") and not one.paused
+    if is_running and now - one.next_unix_ns >= LONG_WAIT_S * SECOND:
         at = one.next_unix_ns
         detail = f"It was due {_ago(at, now)}. Schedules wait while the server's memory is full."
         if one.skipped_unix_ns == at:
@@ -361,10 +371,6 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
         at = one.skipped_unix_ns
         detail = f"Skipped {_ago(at, now)}: {one.skip_reason}."
         yield _warning(Condition.SCHEDULE_SKIPPED, title, detail, since_unix_ns=at, **facts)
-    if one.undeclared:
-        title = f"Schedule {one.name} is no longer declared"
-        detail = "It still fires. Remove it, or put it with a client to keep it."
-        yield _warning(Condition.SCHEDULE_UNDECLARED, title, detail, **facts)
 
 
 def _of_broken_chain(one: admin_pb2.RecurringInfo) -> Item:
