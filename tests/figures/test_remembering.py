@@ -92,9 +92,11 @@ async def test_the_redrive_of_a_lost_error_is_not_credited_to_another(file_store
         await now.fail("broken")
         for task_id in lost:
             await now.client.redrive(task_id)
+        await now.run(2)
         await now.recorder.write()
         (group,) = (await now.client.errors(since=THREE, before=THREE + 60 * MINUTE)).groups
-        assert (group.failed, group.redriven) == (1, 0 if later_s else 1)
+        credited = 0 if later_s else 1
+        assert (group.failed, group.redriven, group.recovered) == (1, credited, credited)
 
 
 @pytest.mark.parametrize("store", ["memory", "sqlite", "postgres"], indirect=True)

@@ -261,7 +261,8 @@ class Errors(msgspec.Struct, array_like=True):
             for tenant, hits in tenants.items():
                 own = known.get(tenant) or Hits()
                 hits.redriven = max(0, min(hits.redriven, own.failed - own.redriven))
-                hits.recovered = hits.recovered if own.first_at else 0
+                unrecovered = max(own.attempts, own.failed) - own.recovered
+                hits.recovered = max(0, min(hits.recovered, unrecovered))
 
     def examples(self) -> Iterator[tuple[int, bytes]]:
         """All examples, with their marks."""
