@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"context"
+	"os"
 	"sync/atomic"
 	"time"
 )
@@ -47,6 +48,22 @@ func (w *workerRun) stop(ctx context.Context, drain time.Duration) {
 	case <-ctx.Done():
 		w.endDrain()
 		<-w.stopped
+	}
+}
+
+// drainAtSignals begins the drain at the first signal, and ends it at any further one.
+func (w *workerRun) drainAtSignals(ctx context.Context, signals <-chan os.Signal, drain time.Duration) {
+	for isFirst := true; ; isFirst = false {
+		select {
+		case <-signals:
+			if isFirst {
+				w.beginDrain(drain)
+			} else {
+				w.shorten(0)
+			}
+		case <-ctx.Done():
+			return
+		}
 	}
 }
 

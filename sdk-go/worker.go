@@ -222,16 +222,7 @@ func (w *Worker) RunForever() error {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	go func() {
-		for drain := w.options.DrainTimeout; ; drain = 0 { // The second signal.
-			select {
-			case <-signals:
-				present.shorten(drain)
-			case <-ctx.Done():
-				return
-			}
-		}
-	}()
+	go present.drainAtSignals(ctx, signals, w.options.DrainTimeout)
 	return w.runPresent(ctx, present)
 }
 

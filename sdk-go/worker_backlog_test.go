@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"os"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -162,6 +163,12 @@ func TestStop_KeepsTheGraceIfRepeated(t *testing.T) {
 		go p.stop(context.Background(), 0)
 		p.expect("abort 1")
 		go p.stop(context.Background(), 0)
+		p.expect("")
+		ctx, cancel := context.WithCancel(context.Background())
+		defer cancel()
+		signals := make(chan os.Signal)
+		go p.drainAtSignals(ctx, signals, 0)
+		signals <- os.Interrupt
 		p.expect("")
 		p.finish()
 		<-p.stopped
