@@ -4,7 +4,7 @@ import pytest
 
 from cronoq import Client, Overlap, ScheduleSpec, TaskSpec
 from cronoq_server._proto import admin_pb2
-from cronoq_server.api.attention import conditions, survey
+from cronoq_server.api.attention import alerts, conditions, survey
 from cronoq_server.engine import SECOND
 from tests.api.conftest import serving
 from tests.api.test_insight import miss
@@ -80,6 +80,23 @@ def test_a_pause_does_not_hide_a_skip():
     assert (skipped.condition, skipped.title) == ("schedule_skipped", "Schedule s did not run")
     assert skipped.since_unix_ns == 5
     assert list(conditions.of_schedule(schedule, 6, 600 * SECOND)) == [paused]
+
+
+@pytest.mark.parametrize(
+    ("state", "problem"),
+    [
+        ({"paused": True, "next_unix_ns": 1}, "is paused"),
+        ({"quarantined": True}, "is quarantined"),
+        ({"undeclared": True}, "is no longer declared"),
+        ({"skipped_unix_ns": 1}, "did not run"),
+    ],
+)
+def test_an_erased_schedule_keeps_its_problem(state, problem):
+    """Only its name leaves the title."""
+    schedule = admin_pb2.RecurringInfo(name="ann", pool="p", **state)
+    (item,) = conditions.of_schedule(schedule, 0, SECOND)
+    assert item.title == f"Schedule ann {problem}"
+    assert alerts.unnamed(alerts._alert_of(item, {})).title == f"A schedule of pool p {problem}"
 
 
 async def test_a_stopped_schedule_needs_attention_until_it_is_put(edge):
