@@ -182,7 +182,7 @@ def test_a_task_recovers_from_an_end_without_an_attempt(status, fails_later):
     """Only its last error counts."""
     tally, task = Tally(), SimpleNamespace(id=1, spec=spec(), history=(), put_back=1)
     tally.is_on = True
-    tally.redriven(task, SimpleNamespace(status=status, message="not run", at=1), 2)
+    tally.redriven(task, SimpleNamespace(status=status, message="not run", at=1, history=()), 2)
     if fails_later:
         tally.attempt_ended(task, Outcome.FAILED, "broken", 3)
         task.history = (PastAttempt(1, "w", 2, 3, Outcome.FAILED, "broken"),)

@@ -99,6 +99,24 @@ async def test_the_redrive_of_a_lost_error_is_not_credited_to_another(file_store
         assert (group.failed, group.redriven, group.recovered) == (1, credited, credited)
 
 
+async def test_an_unstarted_task_and_an_attempt_with_its_error_both_recover(file_store):
+    """The limit for errors that a crash has lost must not take the two for one task."""
+    async with scene(file_store) as now:
+        missed = await now.client.submit("charge", expires_in=1)
+        await now.clock.advance(seconds=2)
+        (group,) = (await now.client.errors(since=THREE)).groups
+        await now.client.submit("charge")
+        await now.run(1, message=group.signature, retry_after_s=1)
+        await now.recorder.write()
+        await now.clock.advance(seconds=2)
+        await now.run(1)
+        await now.client.redrive(missed.id)
+        await now.run(1)
+        await now.recorder.write()
+        (group,) = (await now.client.errors(since=THREE)).groups
+        assert (group.attempts, group.failed, group.recovered) == (1, 1, 2)
+
+
 @pytest.mark.parametrize("store", ["memory", "sqlite", "postgres"], indirect=True)
 async def test_a_repaired_incident_is_remembered_and_compared(store, capsys):
     """First partly unwritten, then from the rows of an earlier leader."""

@@ -130,6 +130,9 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
     Beyond `OTHERS_MAX`, and up to twice that, a task is added if it lacks a mark that all others
     have: after the orders 1 to 100 of one customer, that is the first of another. Of the remaining
     tasks, `rest` has only the marks that they share; it is None if there are no such tasks.
+
+    `unstarted` are those of `failed` whose error is no attempt's. Each can recover, as can each of
+    `attempts`.
     """
 
     attempts: int = 0
@@ -142,11 +145,13 @@ class Hits(msgspec.Struct, array_like=True, gc=False):
     marks: dict[int, bytes] = {}
     others: list[bytes] = []
     rest: bytes | None = None
+    unstarted: int = 0
 
     def add(self, other: Hits, examples_max: int = EXAMPLES_MAX) -> None:
         """Adds other hits."""
         self.attempts += other.attempts
         self.failed += other.failed
+        self.unstarted += other.unstarted
         self.redriven += other.redriven
         self.recovered += other.recovered
         self.first_at = min(self.first_at or other.first_at, other.first_at or self.first_at)
@@ -261,7 +266,7 @@ class Errors(msgspec.Struct, array_like=True):
             for tenant, hits in tenants.items():
                 own = known.get(tenant) or Hits()
                 hits.redriven = max(0, min(hits.redriven, own.failed - own.redriven))
-                unrecovered = max(own.attempts, own.failed) - own.recovered
+                unrecovered = own.attempts + own.unstarted - own.recovered
                 hits.recovered = max(0, min(hits.recovered, unrecovered))
 
     def examples(self) -> Iterator[tuple[int, bytes]]:

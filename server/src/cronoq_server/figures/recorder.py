@@ -267,6 +267,8 @@ def _hits(note: ErrorNote) -> Hits:
         return Hits(redriven=1)
     if note.fate is Fate.RECOVERED:
         return Hits(recovered=1)
-    is_end = note.fate is Fate.TASK_FAILED
+    is_end = note.fate is not Fate.ATTEMPT_FAILED
     marks = {note.task_id: note.marks} if note.marks else {}
-    return Hits(int(not is_end), int(is_end), 0, 0, note.at, note.at, [note.task_id], marks)
+    hits = Hits(int(not is_end), int(is_end), 0, 0, note.at, note.at, [note.task_id], marks)
+    hits.unstarted = int(note.fate is Fate.FAILED_UNSTARTED)
+    return hits

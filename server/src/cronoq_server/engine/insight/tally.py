@@ -33,6 +33,11 @@ def last_error(history: Sequence[PastAttempt]) -> PastAttempt | None:
     return next(errors, None)
 
 
+def is_unstarted(status: int, history: Sequence[PastAttempt]) -> bool:
+    """Whether no attempt has a failed task's error, so that its recovery counts at its end."""
+    return status in (Status.MISSED, Status.SHED) or last_error(history) is None
+
+
 class Fate(IntEnum):
     """What an error note reports."""
 
@@ -40,6 +45,7 @@ class Fate(IntEnum):
     TASK_FAILED = 1
     REDRIVEN = 2
     RECOVERED = 3
+    FAILED_UNSTARTED = 4
 
 
 class ErrorNote(msgspec.Struct, frozen=True, gc=False):
@@ -150,7 +156,9 @@ class Tally:
                 self.repaired.append(task.id)
         if status in FAILURES:
             for task in tasks:
-                self._error(Fate.TASK_FAILED, task, message, wall)
+                unstarted = is_unstarted(status, task.history)
+                fate = Fate.FAILED_UNSTARTED if unstarted else Fate.TASK_FAILED
+                self._error(fate, task, message, wall)
 
     def redriven(self, task: Task, end: StatusChanged, wall: Instant) -> None:
         """Notes that a task lives again after this end."""
@@ -158,9 +166,8 @@ class Tally:
             self._at(wall)[task.spec.pool, task.spec.kind].redriven += 1
             if end.status in FAILURES:
                 self._error(Fate.REDRIVEN, task, end.message, end.at)
-            failed_start = end.status == Status.FAILED and not last_error(end.history)
-            if failed_start or end.status in (Status.MISSED, Status.SHED):
-                self._unstarted[task.id] = end.at, end.message
+                if is_unstarted(end.status, end.history):
+                    self._unstarted[task.id] = end.at, end.message
 
     def _at(self, wall: Instant) -> _ByKind:
         minute = wall // _MINUTE * 60
