@@ -71,6 +71,17 @@ async def test_a_damaged_volume_is_dropped_and_named(volumes, tmp_path, caplog, 
     assert "7.db" in caplog.text
 
 
+async def test_an_emptied_volume_is_dropped_and_named(volumes, tmp_path, caplog):
+    """A failed copy leaves one, which SQLite would take for a new volume without a word."""
+    logs = tmp_path / "q.db-logs"
+    shutil.copy(logs / "1.db-wal", logs / "7.db-wal")
+    (logs / "7.db").touch()
+    assert list(await volumes.sizes()) == [1]
+    assert await volumes.query([1], "SELECT * FROM {table}") == [OLD]
+    assert [vars(record)["action"] for record in caplog.records] == ["feed_volume_damaged"]
+    assert not list(logs.glob("7.*"))
+
+
 async def test_a_volume_whose_schema_is_no_text_is_dropped(volumes, tmp_path):
     """The driver fails to decode SQLite's message."""
     await volumes.insert(7, [NEW])

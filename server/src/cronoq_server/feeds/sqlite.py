@@ -20,7 +20,7 @@ from cronoq_server.feeds.archive import COLUMNS, Row, stored_id
 from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.base import Unavailable
 from cronoq_server.stores.sqlite.damage import SQLITE_ERRORS
-from cronoq_server.stores.sqlite.file import journal_paths
+from cronoq_server.stores.sqlite.file import is_emptied, journal_paths
 from cronoq_server.stores.sqlite.guard import inode_of
 from cronoq_server.stores.sqlite.scratch import provide_scratch
 from cronoq_server.stores.sqlite.vacuum import vacuum
@@ -70,8 +70,8 @@ def volume_files(directory: Path) -> list[Path]:
     return [file for file in files if file.suffix == ".db" and file.stem.isdecimal()]
 
 
-class _Mistyped(sqlite3.DatabaseError):
-    """A stored value has not its column's type, which SQLite itself accepts."""
+class _Damaged(sqlite3.DatabaseError):
+    """Damage that SQLite itself accepts: a value of the wrong type, or an emptied file."""
 
 
 def _code_of(error: BaseException) -> int:
@@ -80,7 +80,7 @@ def _code_of(error: BaseException) -> int:
 
 def _shows_damage(error: BaseException) -> bool:
     # The first is raised where SQLite's message quotes a damaged schema.
-    if isinstance(error.__cause__ or error, (UnicodeDecodeError, _Mistyped)):
+    if isinstance(error.__cause__ or error, (UnicodeDecodeError, _Damaged)):
         return True
     return _code_of(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
@@ -90,6 +90,8 @@ def _is_damaged(file: Path, *, checks_rows: bool) -> bool:
 
     This process must have no connection to the file, since closing it drops their locks.
     """
+    if is_emptied(file):
+        return True
     with file.open("rb") as opened:
         header = opened.read(48)
     # SQLite takes higher ones, of the file for writing and of the schema, for a future format.
@@ -120,7 +122,7 @@ def _checked_rows(cursor: sqlite3.Cursor) -> list[Any]:
     types = [_TYPES.get(column[0], int) for column in cursor.description or ()]
     rows = cursor.fetchall()
     if any(list(map(type, row)) != types for row in rows):
-        raise _Mistyped("a stored value has the wrong type")
+        raise _Damaged("a stored value has the wrong type")
     return rows
 
 
@@ -344,6 +346,8 @@ class SqliteVolumes:
         if volume not in self._connections:
             self._directory.mkdir(mode=0o700, exist_ok=True)
             file = self._directory / f"{volume}.db"
+            if is_emptied(file):
+                raise _Damaged(f"{file.name} is empty beside its write-ahead log")
             if not file.exists():  # The directory may be a link to one that others can read.
                 file.touch(mode=0o600)
             connection = _connect(file)

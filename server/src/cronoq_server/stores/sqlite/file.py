@@ -200,16 +200,24 @@ def orphan_marker_of(path: Path) -> Path:
     return Path(f"{os.path.realpath(path)}-orphaned")
 
 
-def refuse_emptied_file(path: Path) -> None:
-    """Raises `Unusable` if SQLite would take the file for a new database, and delete its log."""
-    wal, shm = journal_paths(path)
-    with suppress(OSError):
+def is_emptied(path: Path) -> bool:
+    """Whether SQLite would take the file for a new database, and delete its log."""
+    wal, _ = journal_paths(path)
+    try:
         # In this order, since a new database gets its first page before its log does.
-        if wal.stat().st_size and path.stat().st_size <= 1:  # SQLite takes one byte for none
-            raise Unusable(
-                f"{path} is empty beside {wal.name}: copy it again, or stop its servers, move "
-                f"{wal.name} and {shm.name} away, and restore a backup or start empty"
-            )
+        return wal.stat().st_size > 0 and path.stat().st_size <= 1  # SQLite takes one byte for none
+    except OSError:
+        return False
+
+
+def refuse_emptied_file(path: Path) -> None:
+    """Raises `Unusable` if the file `is_emptied`."""
+    if is_emptied(path):
+        wal, shm = journal_paths(path)
+        raise Unusable(
+            f"{path} is empty beside {wal.name}: copy it again, or stop its servers, move "
+            f"{wal.name} and {shm.name} away, and restore a backup or start empty"
+        )
 
 
 def refuse_orphaned_log(path: Path) -> None:
