@@ -356,7 +356,7 @@ def of_schedule(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> I
 
 
 def _of_skips(one: admin_pb2.RecurringInfo, since: Instant, now: Instant) -> Iterator[Item]:
-    """Also of a paused schedule: a repair begins with a pause, which must not clear the alert."""
+    """A recorded skip outlasts a pause, with which its repair begins; being overdue does not."""
     title, facts = f"Schedule {one.name} did not run", {"name": one.name, "pool": one.pool}
     is_running = one.HasField("next_unix_ns") and not one.paused
     if is_running and now - one.next_unix_ns >= LONG_WAIT_S * SECOND:
