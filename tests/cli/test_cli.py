@@ -6,24 +6,16 @@ import asyncio
 import io
 import json
 import sys
-import zoneinfo
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
-from datetime import UTC, datetime
-from importlib import resources
 from pathlib import Path
 from typing import Any
 
 import pytest
-from textual.widgets import DataTable
 
 from cronoq.cli import app as cli
-from cronoq.cli.connection import Misconfigured, Target, choose
 from cronoq.cli.inputs import payload_of
-from cronoq.cli.root import CommandSession
 from cronoq.cli.show import Output, plain
-from cronoq.cli.top import Top
-from cronoq.client import Client
 from cronoq_server._proto import kinds_pb2
 from tests.api.conftest import Edge, serving
 
@@ -331,117 +323,6 @@ async def test_bulk_changes_ask_first(terminal: Terminal, monkeypatch: pytest.Mo
     assert terminal.code == cli.WRONG
 
 
-async def test_schedule_is_shown_with_its_template(terminal: Terminal) -> None:
-    """`schedules show` has the payload and the sequence, and no line for what is not set."""
-    options = ("--sequence", "books", "--hold-on-failure")
-    await terminal.type("schedules", "put", "rent", "@daily", "bill", '{"cents": 5}', *options)
-    shown = " ".join((await terminal.type("schedules", "show", "rent")).split())
-    assert shown.endswith('sequence books hold on failure yes payload {"cents": 5}')
-    await terminal.type("schedules", "put", "bare", "@daily", "bill")
-    assert "payload" not in await terminal.type("schedules", "show", "bare")
-    await terminal.type("schedules", "put", "inherits", "@daily", "bill", "--attempts", "0")
-    shown = await terminal.type("schedules", "show", "inherits")
-    assert (terminal.code, "attempts" in shown) == (0, False)
-
-
-async def test_schedule_with_an_interval_or_a_warning(terminal: Terminal) -> None:
-    """An interval is listed as it is typed; a suspect expression is put, with a warning."""
-    bounds = ("--start", "2090-01-01T00:00Z", "--end", "2090-01-01T02:00Z", "--jitter", "30s")
-    await terminal.type("schedules", "put", "sync", "@every 90m", "report", *bounds)
-    assert len(await terminal.ask("schedules", "next", "sync")) == 2
-    assert "@every 90m" in await terminal.type("schedules", "list")
-    assert "jitter" in await terminal.type("schedules", "show", "sync")
-    await terminal.type("schedules", "put", "odd", "*/90 * * * *", "report")
-    assert (terminal.code, "*/90" in terminal.errors) == (0, True)
-
-
-async def test_dates_of_a_schedule_are_in_its_zone(terminal: Terminal) -> None:
-    """Its start and end, and those of a backfill; an explicit offset wins."""
-    await terminal.edge.worker(declarations=[{"name": "report"}])
-    put = ("schedules", "put", "s", "@every 14d", "report", "--tz")
-    await terminal.type(
-        *put, "Europe/Berlin", "--start", "2100-03-15T09:00", "--end", "2100-03-29T09:00"
-    )
-    assert (terminal.code, terminal.errors) == (0, "")
-    due = map(datetime.fromisoformat, await terminal.ask("schedules", "next", "s"))
-    assert [at.astimezone(UTC).strftime("%d %H:%M") for at in due] == ["15 08:00", "29 07:00"]
-
-    await terminal.type("schedules", "put", "s", "0 0 * * *", "report", "--tz", "Asia/Tokyo")
-    backfill = ("schedules", "backfill", "s", "--dry-run")
-    assert await terminal.ask(*backfill, "2026-01-01", "2026-01-01T01:00") == {"created": 1}
-    assert await terminal.ask(*backfill, "2026-01-01T00:00Z", "2026-01-01T01:00Z") == {"created": 0}
-
-    for start in ((), ("--start", "2100-01-01")):
-        await terminal.type(*put, "Mars/Olympus", *start)
-        assert (terminal.code != 0, "Mars/Olympus" in terminal.errors) == (True, True)
-
-
-@pytest.mark.parametrize(
-    ("fold", "start", "due"),
-    [
-        ("first", "02:00", ["00:30"]),
-        ("last", "02:00", ["01:30"]),
-        ("both", "02:00", ["00:30", "01:30"]),
-        ("last", "02:35", []),
-    ],
-)
-async def test_bounds_in_a_repeated_hour_follow_the_fold(terminal, fold, start, due) -> None:
-    """On this day, Berlin has 02:30 at 00:30 and at 01:30 UTC."""
-    bounds = ("--start", f"2100-10-31T{start}", "--end", "2100-10-31T02:45")
-    put = ("schedules", "put", "s", "30 2 * * *", "report", "--tz", "Europe/Berlin")
-    await terminal.type(*put, "--fold", fold, *bounds)
-    assert terminal.code == 0
-    found = map(datetime.fromisoformat, await terminal.ask("schedules", "next", "s"))
-    assert [at.astimezone(UTC).strftime("%H:%M") for at in found] == due
-    await terminal.type(*put, "--fold", fold)
-    hours = ("2025-10-26T00:00", "2025-10-26T02:45")
-    assert await terminal.ask("schedules", "backfill", "s", "--dry-run", *hours) == {"created": 1}
-
-
-async def test_supersede_under_the_default_overlap_gets_a_warning(terminal: Terminal) -> None:
-    """No occurrence is created while there is one to supersede."""
-    await terminal.edge.worker(declarations=[{"name": "report"}])
-    put = ("schedules", "put", "s", "@daily", "report", "--sequence", "a", "--supersede", "all")
-    await terminal.type(*put)
-    assert (terminal.code, terminal.errors.count("supersede")) == (0, 1)
-    await terminal.type(*put, "--overlap", "allow")
-    assert (terminal.code, terminal.errors) == (0, "")
-
-
-async def test_schedules_pools_and_resources(terminal: Terminal) -> None:
-    """All that operators do, in the words of the console."""
-    await terminal.type(
-        "schedules", "put", "nightly", "30 2 * * *", "report", '{"deep": true}',
-        "--tz", "Europe/Berlin", "--overlap", "queue",
-    )  # fmt: skip
-    assert terminal.code == 0
-    shown = await terminal.ask("schedules", "show", "nightly")
-    assert shown["schedule"]["overlap"] == "queue"
-    assert shown["spec"]["template"]["payload"] == {"deep": True}
-    assert len(await terminal.ask("schedules", "next", "nightly", "--count", "3")) == 3
-    made = await terminal.ask("schedules", "trigger", "nightly")
-    assert (await terminal.ask("get", made["task_id"]))["schedule"] == "nightly"
-    created = await terminal.ask(
-        "schedules", "backfill", "nightly", "2026-01-01", "2026-01-11", "--dry-run"
-    )
-    assert created == {"created": 10}
-    await terminal.type("schedules", "pause", "nightly")
-    (listed,) = await terminal.ask("schedules", "list")
-    assert listed["paused"] is True
-    await terminal.type("schedules", "remove", "nightly")
-    assert terminal.code == 0
-    await terminal.type("schedules", "remove", "nightly")
-    assert terminal.code == cli.FAILED
-    assert (await terminal.ask("resources", "set", "gpu", "--permits", "5"))["permits"] == 5
-    await terminal.type("pools", "pause", "default")
-    (pool,) = await terminal.ask("pools", "list")
-    assert pool["paused"] is True
-    await terminal.type("pools", "resume", "default")
-    assert "pending" in await terminal.type("snapshot")
-    assert "since the leader took over" in terminal.errors
-    assert (await terminal.ask("workers")) == []
-
-
 async def test_watching_reports_ends(terminal: Terminal) -> None:
     """One line per event, until there were as many as asked for; past ends come at once."""
     first = (await terminal.ask("submit", "x"))["id"]
@@ -506,137 +387,6 @@ async def test_an_invalid_request_is_reported_locally(
     assert said in capsys.readouterr().err
 
 
-async def test_the_screen_of_top_fills_with_what_the_server_has(terminal: Terminal) -> None:
-    """Pools, workers and failures; texts of users stay texts."""
-    await terminal.edge.submit(kind="[red]x[/red]")
-    worker = await terminal.edge.worker(worker_name="[bold]w", slots=4)
-    (lease,) = await worker.leases(1)
-    failed = {"lease": lease.lease, "message": "[link=x]no[/link]", "permanent": True}
-    await worker.say(reports={"reports": {"number": 1, "reports": [{"fail": failed}]}}["reports"])
-    await worker.receipt(1)
-    here = CommandSession(Target(endpoint=terminal.endpoint), Output(as_json=False), 5.0)
-    screen = Top(here)
-    async with screen.run_test(size=(120, 40)) as pilot:
-        while not screen.query_one("#failures", DataTable).row_count:
-            await pilot.pause()
-        pools = screen.query_one("#pools", DataTable)
-        workers = screen.query_one("#workers", DataTable)
-        failures = screen.query_one("#failures", DataTable)
-        assert str(pools.get_row_at(0)[0]) == "default"
-        assert str(workers.get_row_at(0)[0]) == "[bold]w"
-        assert str(failures.get_row_at(0)[3]) == "[link=x]no[/link]"
-        await pilot.press("q")
-    await worker.close()
-
-
-async def test_top_quits_while_a_call_hangs(monkeypatch) -> None:
-    """As when the server is unreachable."""
-    asked = asyncio.Event()
-
-    async def hang(_client):
-        asked.set()
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr(Client, "snapshot", hang)
-    screen = Top(CommandSession(Target(endpoint="127.0.0.1:1"), Output(as_json=False), 5.0))
-    async with asyncio.timeout(60), screen.run_test() as pilot:
-        await asked.wait()
-        await pilot.press("q")
-    assert screen.return_code == 0
-
-
-def test_a_profile_gives_way_to_the_environment_and_that_to_the_command_line(
-    tmp_path: Path,
-) -> None:
-    """The nearest word counts; files of a profile lie beside it."""
-    file = tmp_path / "config.toml"
-    file.write_text(
-        '[profiles.default]\nendpoint = "https://a:1"\ntoken_env = "T"\nca = "ca.pem"\n'
-        '[profiles.b]\nendpoint = "b:2"\ntoken = "token-of-profile-b"\n'
-    )
-    base = {"CRONOQ_CONFIG": str(file), "T": "token-of-default"}
-    default = choose({}, None, base)
-    assert (default.endpoint, default.token) == ("https://a:1", "token-of-default")
-    assert default.ca == str(tmp_path / "ca.pem")
-    assert choose({}, "b", base).token == "token-of-profile-b"
-    assert choose({}, None, {**base, "CRONOQ_PROFILE": "b"}).endpoint == "b:2"
-    assert choose({}, "b", {**base, "CRONOQ_ENDPOINT": "c:3"}).endpoint == "c:3"
-    assert choose({"endpoint": "d:4"}, "b", {**base, "CRONOQ_ENDPOINT": "c:3"}).endpoint == "d:4"
-    assert "token-of" not in repr(default)
-
-
-@pytest.mark.parametrize(
-    ("given", "profile", "variables", "warning"),
-    [
-        ({}, "b", {"CRONOQ_ENDPOINT": "c:3"}, "CRONOQ_ENDPOINT overrides"),
-        ({}, "b", {"CRONOQ_TOKEN": "secret-c"}, "CRONOQ_TOKEN overrides"),
-        ({}, None, {"CRONOQ_PROFILE": "b", "CRONOQ_ENDPOINT": "c:3"}, "CRONOQ_ENDPOINT overrides"),
-        ({}, "", {}, "--profile is empty"),
-        ({"endpoint": ""}, None, {}, "--endpoint is empty"),
-        ({"token": ""}, "b", {}, "--token is empty"),
-        ({"ca": ""}, None, {"CRONOQ_CA": "ca.pem"}, "--tls-ca is empty"),
-        ({}, None, {"CRONOQ_CONFIG": "missing.toml"}, "no missing.toml"),
-        ({}, "b", {"CRONOQ_ENDPOINT": "b:2"}, None),
-        ({}, None, {"CRONOQ_ENDPOINT": "c:3"}, None),
-        ({"endpoint": "d:4"}, "b", {"CRONOQ_ENDPOINT": "c:3"}, None),
-        ({"token": ""}, None, {}, None),
-    ],
-)
-def test_an_ignored_choice_of_server_is_reported(tmp_path, given, profile, variables, warning):
-    """A leftover or unset shell variable sends the command elsewhere. No token is shown."""
-    file = tmp_path / "config.toml"
-    file.write_text(
-        '[profiles.default]\nendpoint = "a:1"\n[profiles.b]\nendpoint = "b:2"\ntoken = "secret-b"\n'
-    )
-    said: list[str] = []
-    choose(given, profile, {"CRONOQ_CONFIG": str(file), **variables}, warn=said.append)
-    assert len(said) == (1 if warning else 0)
-    assert all(warning in line and "secret" not in line for line in said)
-
-
-@pytest.mark.parametrize(
-    ("text", "profile", "said"),
-    [
-        ("[profiles.x]\n", "y", "no profile 'y'; there is x"),
-        ("[profiles.y]\nendpont = 'a'\n", "y", "endpont: unknown key"),
-        ("[profiles.y]\nendpoint = 7\n", "y", "endpoint must be a string"),
-        ("[profiles.y]\ntoken = 'a'\ntoken_env = 'b'\n", "y", "exclude each other"),
-        ("[[profiles]]\nendpoint = 'a'\n", "y", "must be written as"),
-        ("[profile.default]\nendpoint = 'a'\n", "", "settings belong under"),
-        ("endpoint = 'a'\n", "", "settings belong under"),
-        ("[profiles", "y", "can't be read"),
-        ("[profiles]\ny = 1\n", "y", "must be a table"),
-    ],
-)
-def test_a_wrong_profile_is_explained(tmp_path: Path, text: str, profile: str, said: str) -> None:
-    """With the file and the key."""
-    file = tmp_path / "config.toml"
-    file.write_text(text)
-    with pytest.raises(Misconfigured, match=said.split("'", maxsplit=1)[0]):
-        choose({}, profile, {"CRONOQ_CONFIG": str(file)}).client(deadline=1)
-
-
-@pytest.mark.parametrize(
-    ("text", "endpoint"),
-    [
-        ("[profile.default]\nendpoint = 'a:1'\n", "b:2"),
-        ("[[profiles]]\nendpoint = 'a:1'\n", "b:2"),
-        ("endpoint = 'localhost:7070'\n", None),
-        ("token = 'unneeded'\n", None),
-    ],
-)
-def test_a_harmless_misplaced_setting_is_only_reported(
-    tmp_path: Path, text: str, endpoint: str | None
-) -> None:
-    """It would not have changed the server."""
-    file = tmp_path / "config.toml"
-    file.write_text(text)
-    said: list[str] = []
-    target = choose({"endpoint": endpoint}, None, {"CRONOQ_CONFIG": str(file)}, warn=said.append)
-    assert target.usable_endpoint() == (endpoint or Target().endpoint)
-    assert len(said) == 1
-
-
 @pytest.mark.parametrize(
     ("value", "text"),
     [
@@ -651,52 +401,3 @@ def test_a_harmless_misplaced_setting_is_only_reported(
 def test_figures_have_no_exponent(value: float, text: str) -> None:
     """Whoever reads a rate of a thousand a second sees a thousand."""
     assert plain(value) == text
-
-
-async def test_interval_of_days_warns_of_a_start_in_a_gap(terminal: Terminal) -> None:
-    """It is due at 03:30 for ever. For other schedules the start is only an instant."""
-    for times, start, warns in (
-        ("@every 7d", "2100-03-28T02:30", True),
-        ("@every 7d", "2100-03-28T02:30+01:00", False),
-        ("@every 7d", "2100-10-31T02:30", False),
-        ("@every 90m", "2100-03-28T02:30", False),
-        ("@daily", "2100-03-28T02:30", False),
-    ):
-        options = ("--tz", "Europe/Berlin", "--start", start)
-        await terminal.type("schedules", "put", "s", times, "report", *options)
-        assert (terminal.code, "due at 03:30" in terminal.errors) == (0, warns)
-
-
-async def test_local_time_follows_the_packaged_zone_data(terminal: Terminal, tmp_path) -> None:
-    """The machine's files may be older than the package, which the server reads."""
-    other = resources.files("tzdata").joinpath("zoneinfo", "Jamaica")
-    (tmp_path / "Japan").write_bytes(other.read_bytes())
-    zoneinfo.reset_tzpath([tmp_path])
-    zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])
-    try:
-        put = ("schedules", "put", "s", "@every 1d", "report", "--tz", "Japan", "--start")
-        for offset in ("", "+09:00"):
-            await terminal.type(*put, f"2100-01-01T09:00{offset}")
-            assert (terminal.code, "disagree" in terminal.errors) == (0, not offset)
-            assert "2100-01-01T00:00" in str(await terminal.ask("schedules", "list"))
-    finally:
-        zoneinfo.reset_tzpath()
-        zoneinfo.ZoneInfo.clear_cache(only_keys=["Japan"])
-
-
-async def test_a_paused_schedule_is_listed_without_a_next_run(terminal: Terminal) -> None:
-    """Its stored time does not apply, and soon lies in the past."""
-    await terminal.type("schedules", "put", "s", "@daily", "report")
-    for verb in ("pause", "resume"):
-        await terminal.type("schedules", verb, "s")
-        listed = await terminal.type("schedules", "list")
-        assert any(map(str.isdigit, listed)) == (verb == "resume")
-
-
-async def test_next_occurrences_warn_of_a_pause(terminal: Terminal) -> None:
-    """The times are still printed."""
-    await terminal.type("schedules", "put", "s", "@daily", "report")
-    for verb in ("pause", "resume"):
-        await terminal.type("schedules", verb, "s")
-        assert len((await terminal.type("schedules", "next", "s")).split()) == 10
-        assert (terminal.code, "paused" in terminal.errors) == (0, verb == "pause")

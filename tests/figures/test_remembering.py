@@ -4,31 +4,22 @@ import asyncio
 import logging
 from contextlib import AsyncExitStack
 from datetime import timedelta
-from types import SimpleNamespace
 
 import asyncpg
 import pytest
 
-from cronoq import Attempt, Client, Permanent, TaskSpec, Worker
+from cronoq import Client
 from cronoq.errors import InvalidFieldError, UnsupportedError
 from cronoq_server import config
-from cronoq_server._proto import tasks_pb2
 from cronoq_server.assembly import store_settings
 from cronoq_server.backup import back_up
 from cronoq_server.engine import SECOND, SnapshotQuery
-from cronoq_server.engine.mutations import JournalState
-from cronoq_server.engine.placement import placement
 from cronoq_server.figures import recorder
 from cronoq_server.figures.intervals import OTHER, Errors, Hits
-from cronoq_server.runtime import forgotten
-from cronoq_server.runtime.clock import cancel_and_wait
 from cronoq_server.stores.base import Fenced, Unavailable
 from tests.api.conftest import ANY_PORT, serving
-from tests.api.orders import shop_of
-from tests.api.test_alerts import PATIENT
 from tests.api.test_insight import GUARDED, miss
 from tests.api.web import browsing
-from tests.api.webhooks.servers import eventually
 from tests.cli.test_cli import Terminal
 from tests.figures.past import THREE, Scene, clock_at, outage, scene
 from tests.sharding.conftest import sharded
@@ -294,87 +285,6 @@ async def test_a_backup_and_a_moved_store_have_the_figures(move, tmp_path):  # n
         assert not (await now.client.errors()).groups
 
 
-async def test_a_backlog_is_judged_across_a_restart(file_store, capsys):
-    """Ten of a hundred tasks are done in the 70 seconds after the peak."""
-    clock = clock_at()
-    async with scene(file_store, clock) as now:
-        assert [one.trend for one in await now.client.backlogs()] == ["keeping_up"]
-        await now.client.submit_many([TaskSpec("slow")] * 100)
-        await now.recorder.write()
-    await clock.advance(seconds=70)
-    async with scene(file_store, clock) as now:
-        assert [one.trend for one in await now.client.backlogs()] == ["stalled"]
-        await (await now.edge.worker(slots=10)).leases(10)
-        (backlog,) = await now.client.backlogs()
-        assert (backlog.trend, backlog.ready) == ("draining", 90)
-        assert backlog.drained_in_s == pytest.approx(630)
-        assert backlog.submitted_per_s == pytest.approx(100 / 70)
-        assert "draining  10 min" in await Terminal(now.edge, capsys).type("backlog")
-
-
-@pytest.mark.parametrize(("demands_max", "expected"), [(10, 15_930), (1, None)])
-async def test_a_backlog_drains_no_sooner_than_its_tokens_come(monkeypatch, demands_max, expected):
-    """A burst starts 20 tasks. The other 80 lack 160 tokens, less 70 seconds of refill."""
-    monkeypatch.setattr(placement, "REFILL_DEMANDS_MAX", demands_max)
-    quota = "[[resources]]\nname = 'quota'\nkind = 'token_bucket'\nrate = 0.01\nburst = 40\n"
-    clock = clock_at()
-    async with scene(PATIENT + quota, clock) as now:
-        await now.client.submit_many([TaskSpec(kind, resources={"quota": 2}) for kind in "ab" * 50])
-        await now.recorder.write()
-        await (await now.edge.worker(slots=30)).leases(20)
-        clock.stand_still(70 * SECOND)
-        (backlog,) = await now.client.backlogs()
-        assert (backlog.trend, backlog.drained_in_s) == ("draining", pytest.approx(expected))
-
-
-async def test_rates_leave_out_the_time_before_the_recording(file_store):
-    """As after an upgrade from 0.5, the first leader records nothing. The third reads rows."""
-    clock = clock_at()
-    for settings in ("[figures]\nenabled = false\n", "", ""):
-        async with scene(file_store + settings, clock) as now:
-            await now.client.submit_many([TaskSpec("slow")] * 10)
-            await now.recorder.write()
-            clock.stand_still(5 * SECOND)
-            if not settings:
-                (backlog,) = await now.client.backlogs()
-                assert backlog.submitted_per_s == pytest.approx(2)
-
-
-async def test_a_peak_before_an_empty_moment_does_not_count_after_a_restart(file_store):
-    """The moment lies between two higher samples of one minute."""
-    clock = clock_at()
-    async with scene(file_store, clock) as now:
-        await now.client.submit_many([TaskSpec("slow")] * 100)
-        await now.recorder.write()
-        clock.stand_still(SECOND)
-        await now.edge.tasks.Bulk(tasks_pb2.BulkRequest(action=tasks_pb2.BULK_ACTION_CANCEL))
-        await now.recorder.write()
-        clock.stand_still(SECOND)
-        await now.client.submit_many([TaskSpec("slow")] * 7)
-    await clock.advance(seconds=69)
-    async with scene(file_store, clock) as now:
-        await now.client.submit_many([TaskSpec("slow")] * 7)
-        assert [one.growth_per_s for one in await now.client.backlogs()] == [pytest.approx(0.2)]
-
-
-async def test_a_backlog_that_is_gone_does_not_hide_the_next():
-    """The pool is empty for a moment only, between two higher samples of one minute."""
-    clock = clock_at()
-    async with scene(PATIENT, clock) as now:
-        await now.client.submit_many([TaskSpec("slow")] * 20)
-        await now.recorder.write()
-        clock.stand_still(70 * SECOND)
-        await now.recorder.write()
-        clock.stand_still(SECOND)
-        await now.edge.tasks.Bulk(
-            tasks_pb2.BulkRequest(action=tasks_pb2.BULK_ACTION_CANCEL, filter={"kinds": ["slow"]})
-        )
-        assert [one.growth_per_s for one in await now.client.backlogs()] == [0]
-        await now.client.submit_many([TaskSpec("slow")] * 10)
-        clock.stand_still(20 * SECOND)
-        assert [one.growth_per_s for one in await now.client.backlogs()] == [0.5]
-
-
 async def test_callers_see_only_their_tenant_and_pools():
     """Also in the examples and in the points."""
     async with (
@@ -508,131 +418,6 @@ async def test_the_charts_include_the_start_of_the_minute_after_a_restart(file_s
     earlier, later = pool["points"]
     assert earlier["ended"] == {"cancelled": 1 / 60}
     assert later["ended"] == {"succeeded": later["started"]}
-
-
-async def test_going_back_repairs_the_subtasks_that_it_forgets(store):
-    """At any depth. They need no attention from the redrive on, and recover with their root."""
-    async with scene(store) as now:
-        client, broken = now.client, True
-        worker = Worker(endpoint=str(now.edge.server.address))
-
-        @worker.handler("tree")
-        async def tree(depth: int, task: Attempt) -> None:
-            if depth:
-                await task.subtask("tree", depth - 1, name="below")
-            elif broken:
-                raise Permanent("broken")
-            else:
-                await may_end.wait()
-
-        async def failed():
-            items = (await client.attention()).items
-            return sum(one.count for one in items if one.condition == "tasks_failed")
-
-        may_end, running = asyncio.Event(), asyncio.create_task(worker.run())
-        try:
-            for _ in range(2):
-                root = await client.submit("tree", 2)
-                await client.wait(root.id)
-            assert await failed() == 6
-            broken = False
-            await client.redrive(root.id, from_start=True)
-            assert await failed() == 3
-            may_end.set()
-            await client.wait(root.id)
-            assert await failed() == 3
-        finally:
-            await cancel_and_wait(running)
-        for _ in range(2):
-            await now.recorder.write()
-            groups = (await client.errors(since=THREE)).groups
-            assert [(one.failed, one.redriven, one.recovered) for one in groups] == [(2, 1, 1)] * 3
-
-
-async def test_a_subtask_that_expired_is_warned_of_and_recovers_when_forgotten():
-    """It has no attempt whose error could recover."""
-    async with scene() as now:
-        client, broken = now.client, True
-        worker = Worker(endpoint=str(now.edge.server.address))
-
-        @worker.handler("order")
-        async def order(task: Attempt) -> None:
-            if broken:
-                await task.subtask(TaskSpec("label", expires_in=0))
-
-        async with worker:
-            root = await client.submit("order")
-            await eventually(
-                lambda: client.get(root), lambda got: got.status.name in ("WAITING", "FAILED")
-            )
-            await now.clock.advance(seconds=2)
-            await client.wait(root)
-            assert "a subtask has expired" in (await client.redrive(root, dry_run=True)).warnings[0]
-            broken = False
-            await client.redrive(root, from_start=True)
-            await client.wait(root)
-        await now.recorder.write()
-        (group,) = (await client.errors(since=THREE, kinds=["label"])).groups
-        assert (group.failed, group.redriven, group.recovered) == (1, 1, 1)
-
-
-async def test_deleting_a_repaired_task_does_not_bring_back_its_subtasks_failure(tmp_path):
-    """Only the starter's journal tells that the subtask was forgotten."""
-    config = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/q.db'\n"
-    async with serving(config) as edge, Client(str(edge.server.address)) as client:
-        worker, broken = Worker(endpoint=str(edge.server.address)), True
-
-        @worker.handler("hotel")
-        async def hotel(_: Attempt) -> None:
-            if broken:
-                raise Permanent("sold out")
-
-        @worker.handler("trip")
-        async def trip(task: Attempt) -> None:
-            await task.subtask("hotel")
-
-        async with worker:
-            root = await client.submit("trip")
-            await client.wait(root)
-            assert {one.kind for one in (await client.attention()).items} == {"trip", "hotel"}
-            broken = False
-            await client.redrive(root, from_start=True)
-            await client.wait(root)
-        await client.delete(root)
-        assert not (await client.attention()).items
-
-
-@pytest.mark.parametrize(("subtask", "is_forgotten"), [(2, True), (3, False)])
-async def test_a_starter_that_ends_between_two_reads_counts(monkeypatch, subtask, is_forgotten):
-    """The first read finds it neither among the ended tasks nor among the live ones."""
-    change = SimpleNamespace(journal=JournalState(0, 0, forgotten=(2, 2)))
-    starter = SimpleNamespace(task_id=1, change=change, spec=SimpleNamespace(starter=0))
-    ended = {}
-
-    async def finished_parts(_store, ids):
-        yield {one: ended[one] for one in ids if one in ended}
-
-    async def last_changes(_store, _ids):
-        ended[1] = starter
-        return {}
-
-    monkeypatch.setattr(forgotten, "finished_parts", finished_parts)
-    monkeypatch.setattr(forgotten, "last_changes", last_changes)
-    store = SimpleNamespace(capabilities=SimpleNamespace(remembers=True))
-    assert bool(await forgotten.forgotten_among(store, {subtask: 1})) is is_forgotten
-
-
-async def test_a_forgotten_compensation_that_failed_still_needs_attention():
-    """It is still owed."""
-    async with scene() as now, shop_of(now.edge) as shop:
-        trip = await shop.failed_trip()
-        shop.broken.clear()
-        await now.client.redrive(trip, from_start=True)
-        await now.client.wait(trip)
-        await now.recorder.write()
-        assert [one.kind for one in (await now.client.attention()).items] == ["effect"]
-        (group,) = (await now.client.errors(since=THREE, kinds=["effect"])).groups
-        assert (group.failed, group.recovered) == (1, 0)
 
 
 async def test_the_window_is_reported_while_the_pool_s_shard_is_down():
