@@ -9,7 +9,6 @@ from cronoq_server.engine.placement import placement
 from tests.api.test_alerts import PATIENT
 from tests.cli.test_cli import Terminal
 from tests.figures.past import clock_at, scene
-from tests.figures.test_remembering import MINUTE
 
 
 async def test_a_backlog_is_judged_across_a_restart(file_store, capsys):

@@ -13,7 +13,6 @@ from tests.api.conftest import serving
 from tests.api.orders import shop_of
 from tests.api.webhooks.servers import eventually
 from tests.figures.past import THREE, scene
-from tests.figures.test_remembering import MINUTE
 
 
 async def test_going_back_repairs_the_subtasks_that_it_forgets(store):
