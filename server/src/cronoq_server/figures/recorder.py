@@ -26,7 +26,7 @@ from cronoq_server.engine import (
     Status,
 )
 from cronoq_server.engine.insight.signature import signature
-from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, last_error
+from cronoq_server.engine.insight.tally import FAILURES, ErrorNote, Fate, is_unstarted, last_error
 from cronoq_server.figures.archive import MINUTE, Archive, Missing, Window
 from cronoq_server.figures.intervals import Counts, Figures, Group, Hits, Level, Sample, Series
 from cronoq_server.figures.owners import Customer
@@ -196,7 +196,7 @@ class Recorder:
                 continue
             errors = [(end.at, end.message, Hits(redriven=1))]
             past = last_error(end.history)
-            if past is None or end.status in (Status.MISSED, Status.SHED):
+            if past is None or is_unstarted(end.status, end.history):
                 errors.append((end.at, end.message, Hits(recovered=1)))
             else:
                 errors.append((past.ended_at, past.message, Hits(recovered=1)))
