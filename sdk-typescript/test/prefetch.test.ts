@@ -1,6 +1,8 @@
 /** Tests a prefetching worker of one slot against a scripted server, on a clock that tests move. */
 
 import assert from "node:assert/strict";
+import { subscribe } from "node:diagnostics_channel";
+import type { Socket } from "node:net";
 import { afterEach, beforeEach, describe, it } from "node:test";
 
 import type { Report } from "../src/gen/cronoq/v1/workers.js";
@@ -23,6 +25,15 @@ performance.now = () => now;
 beforeEach(() => {
   now = 0;
 });
+
+/** The newest connection of a worker. */
+let socket: Socket;
+subscribe("net.client.socket", (message) => {
+  ({ socket } = message as { socket: Socket });
+});
+
+/** Several times the server's flow-control window, and less than gRPC's buffer for retries. */
+const LARGE_BYTES = 500_000;
 
 function describeReport({ report }: Report): string {
   assert.ok(report !== undefined && "lease" in report.value);
@@ -57,6 +68,10 @@ describe("a prefetching worker", () => {
     });
     worker.handler("brief", () => {
       now += 0.4;
+    });
+    worker.handler("large", () => {
+      events.push(`start after ${Math.floor(socket.bytesWritten / LARGE_BYTES)} results`);
+      return "x".repeat(LARGE_BYTES);
     });
     worker.start();
     stream = await server.stream();
@@ -134,6 +149,16 @@ describe("a prefetching worker", () => {
     for (const number of [1, 2, 3]) {
       await expectReports(`complete ${number}`);
     }
+  });
+
+  it("sends all of a large report before it starts a lease with a timeout", async () => {
+    accept(8);
+    stream.lease(...[1, 2, 3].map((number) => makeLease(number, { kind: "large", timeoutS: 9 })));
+    await expectReports("complete 1", "complete 2", "complete 3");
+    assert.deepEqual(
+      events,
+      [0, 1, 2].map((count) => `start after ${count} results`),
+    );
   });
 
   it("drops an aborted lease without its handler", async () => {

@@ -130,6 +130,8 @@ export class Dialer {
       "grpc.max_receive_message_length": UNLIMITED,
       "grpc.max_reconnect_backoff_ms": Math.max(1, Math.round(backoff.maximumMs)),
       "grpc.max_send_message_length": UNLIMITED,
+      // With this buffer, a write is confirmed before it is sent, even if retries are off.
+      "grpc.per_rpc_retry_buffer_size": 0,
       "grpc.service_config": pickAnyConfig(),
       "grpc.service_config_disable_resolution": 1,
       "grpc.use_local_subchannel_pool": 1,
