@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -162,7 +163,8 @@ func (c *connection) Invoke(
 	var trailer metadata.MD
 	var isSent atomic.Bool
 	ctx = context.WithValue(ctx, sendTracker{}, &isSent)
-	options = append(options, grpc.Trailer(&trailer))
+	// Only gRPC's transparent retry shows that a stream was unprocessed, and it needs the request.
+	options = append(options, grpc.Trailer(&trailer), grpc.MaxRetryRPCBufferSize(math.MaxInt32))
 	err = on.conn.Invoke(ctx, method, request, answer, options...)
 	if err == nil {
 		c.outage.connected(c.address)

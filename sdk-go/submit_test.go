@@ -206,14 +206,17 @@ func TestClient_RefusesPEMContents(t *testing.T) {
 func TestCall_IsUnsentOnlyIfItsStreamWasUnprocessed(t *testing.T) {
 	goAway := "\x00\x00\x08\x07" + strings.Repeat("\x00", 13)
 	for words, isUnsent := range map[string]bool{"": false, goAway: true} {
-		listener := must(new(net.ListenConfig).Listen(within(t), "tcp", "127.0.0.1:0"))
-		go lastWords(listener, words)
-		client := must(NewClient(ClientOptions{Endpoint: listener.Addr().String()}))
-		_, err := pb.NewTasksClient(client.caller.channel).SubmitMany(within(t), &pb.SubmitManyRequest{})
-		if callError(err).NotExecuted != isUnsent {
-			t.Errorf("after %q: got %v", words, err)
+		for _, size := range []int{0, 1 << 20} { // gRPC keeps 256 KiB for a retry by default.
+			listener := must(new(net.ListenConfig).Listen(within(t), "tcp", "127.0.0.1:0"))
+			go lastWords(listener, words)
+			client := must(NewClient(ClientOptions{Endpoint: listener.Addr().String()}))
+			request := &pb.SubmitManyRequest{Tasks: []*pb.TaskSpec{{Payload: make([]byte, size)}}}
+			_, err := pb.NewTasksClient(client.caller.channel).SubmitMany(within(t), request)
+			if callError(err).NotExecuted != isUnsent {
+				t.Errorf("%d bytes, after %q: got %v", size, words, err)
+			}
+			_ = client.Close()
 		}
-		_ = client.Close()
 	}
 }
 
