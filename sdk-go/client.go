@@ -286,7 +286,7 @@ func (c *Client) Wait(ctx context.Context, target TaskRef) (TaskResult, error) {
 	id := target.ID
 	if target.Key != "" {
 		// Shared streams answer by id.
-		task, err := c.idOf(ctx, target)
+		task, err := c.idOf(c.caller.asShared(ctx), target)
 		if err != nil {
 			return TaskResult{}, err
 		}

@@ -580,7 +580,8 @@ func (c *poolBatcher) submitAlone(waiting *member, task *pb.TaskSpec) bool {
 	waiting.queueFull, waiting.hasOwnCall = nil, true
 	c.mu.Unlock()
 	request := &pb.SubmitRequest{Task: task, KindDefaults: waiting.kindDefaults}
-	answer, err := call(waiting.ctx, c.caller, "submit", c.caller.submitOne, request, waiting.isKeyed)
+	ctx := c.caller.asShared(waiting.ctx)
+	answer, err := call(ctx, c.caller, "submit", c.caller.submitOne, request, waiting.isKeyed)
 	c.settle(waiting, answer.GetId(), answer.GetDuplicate(), err)
 	return err == nil
 }

@@ -27,6 +27,16 @@ func (c *caller) lifeAs(credential string) context.Context {
 	return metadata.AppendToOutgoingContext(c.life, "authorization", credential)
 }
 
+// asShared returns a context with the metadata of a shared request, for a submit or wait that needs
+// a call of its own. Otherwise a header that gRPC refuses would fail a submit only at a full pool.
+func (c *caller) asShared(ctx context.Context) context.Context {
+	kept := metadata.MD{}
+	if credential := c.credentialOf(ctx); credential != "" {
+		kept.Set("authorization", credential)
+	}
+	return metadata.NewOutgoingContext(ctx, kept)
+}
+
 // borrowedWaits has the waits of each credential that is in use.
 type borrowedWaits struct {
 	mu           sync.Mutex

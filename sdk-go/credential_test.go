@@ -8,6 +8,7 @@ import (
 	"sync"
 	"testing"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 
 	pb "github.com/cronoq/cronoq/sdk-go/internal/cronoqpb"
@@ -53,6 +54,43 @@ func TestClient_SharesNoCallBetweenCredentials(t *testing.T) {
 	calls.Wait()
 	if kept := len(client.borrowed.byCredential); kept > 0 {
 		t.Errorf("the waits of %d credentials are kept", kept)
+	}
+}
+
+// A submit to a full pool and a wait by key make calls of their own.
+func TestClient_SendsOnlyTheCredentialWithSubmitsAndWaits(t *testing.T) {
+	check := func(ctx context.Context) {
+		got, _ := metadata.FromIncomingContext(ctx)
+		if !slices.Equal(got["authorization"], []string{"Bearer a"}) || got["user"] != nil {
+			t.Errorf("got %v", got)
+		}
+	}
+	full := refusedOutcome(refusalStatus(t, codes.ResourceExhausted, "QUEUE_FULL", "full", nil))
+	tasks := &scriptedTasks{
+		submitMany: func(ctx context.Context, _ *pb.SubmitManyRequest) (*pb.SubmitManyResponse, error) {
+			check(ctx)
+			return &pb.SubmitManyResponse{Outcomes: []*pb.SubmitOutcome{full}}, nil
+		},
+		submit: func(ctx context.Context, _ *pb.SubmitRequest) (*pb.SubmitResponse, error) {
+			check(ctx)
+			return &pb.SubmitResponse{Id: 1}, nil
+		},
+		get: func(ctx context.Context, _ *pb.GetRequest) (*pb.TaskInfo, error) {
+			check(ctx)
+			return &pb.TaskInfo{Id: 1}, nil
+		},
+		waitMany: func(_ *pb.WaitManyRequest, send func(*pb.TaskResults) error, ctx context.Context) error {
+			check(ctx)
+			return send(&pb.TaskResults{Results: []*pb.TaskResult{{Id: 1}}})
+		},
+	}
+	client := newTestClient(t, tasks, ClientOptions{})
+	ctx := metadata.AppendToOutgoingContext(within(t), "authorization", "Bearer a", "user", "Jörg")
+	if _, err := client.Submit(ctx, TaskSpec{}); err != nil {
+		t.Error(err)
+	}
+	if _, err := client.Wait(ctx, ByKey("k")); err != nil {
+		t.Error(err)
 	}
 }
 
