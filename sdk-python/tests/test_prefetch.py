@@ -106,6 +106,21 @@ def test_reports_linger_while_many_leases_wait(cause: str) -> None:
     assert [report.complete.lease for report in message.reports.reports[:3]] == [1, 2, 3]
 
 
+def test_reports_leave_before_a_lease_with_a_timeout_starts() -> None:
+    """They start that timeout, and its handler may block the loop that ends a linger (WP-101)."""
+    peer = Peer()
+    peer.lease(1)
+    timed = make_lease(2)
+    timed.timeout_s = 0.5
+    peer.session.receive(workers_pb2.ServerMessage(leases={"leases": [timed]}), 0.0)
+    peer.lease(*range(3, 101))
+    assert peer.session.report([(peer.session.take_waiting(1, 0.0)[0], Completed(b"", ""))], 0.0)
+    assert peer.written == []
+    assert peer.take(1) == [2]
+    (message,) = peer.written
+    assert [report.complete.lease for report in message.reports.reports] == [1]
+
+
 def test_only_fewer_slots_give_back() -> None:
     """The server reads the new number first, so that it sends nothing in their place (WP-103)."""
     peer = Peer()

@@ -452,7 +452,14 @@ class WorkerSession:
             if now >= self._waiting.due_at:
                 self._give_back(NO_SLOT)
                 return []
-            return self._waiting.take(count) if accepts is None or accepts(first) else []
+            if accepts is not None and not accepts(first):
+                return []
+            runs = self._waiting.take(count)
+            # The held reports start these timeouts, and a handler may block the linger's timer.
+            if self._held and any(run.message.HasField("timeout_s") for run in runs):
+                self._linger_until = 0.0
+                self._flush_unless_ahead(now)
+            return runs
 
     def unstarted(self, reason: str) -> Nacked:
         """Returns the outcome of a lease that the worker will not start."""
