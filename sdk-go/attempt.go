@@ -136,8 +136,8 @@ func (a *Attempt) Progress(data []byte, fraction *float64) error {
 }
 
 // Output decodes the output of a parent, by its id, into what into points to. It waits out a broken
-// connection for the lease's TTL, and at least 20 s. It fails with ErrOutputUnavailable if the output is
-// no longer kept.
+// connection for the lease's TTL, and at least 20 s, unless ctx ends. It fails with ErrOutputUnavailable
+// if the output is no longer kept.
 func (a *Attempt) Output(ctx context.Context, parent uint64, into any) error {
 	answer, err := a.host.fetchOutput(ctx, a.run, parent)
 	if err != nil {
