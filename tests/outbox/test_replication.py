@@ -7,8 +7,9 @@ import grpc
 import pytest
 
 from cronoq import TaskUnknownError
+from cronoq.errors import NotTerminalError
 from cronoq_server._proto import task_pb2, tasks_pb2
-from cronoq_server.outbox import registry
+from cronoq_server.outbox import registry, relay
 from cronoq_server.outbox.database import Database
 from cronoq_server.outbox.errors import OutboxError
 from cronoq_server.stores.postgres import session
@@ -84,10 +85,31 @@ async def test_a_repeated_change_waits_for_the_standby(shop, change):
         assert await change(database) == 0
 
 
-async def test_a_repeated_cancel_waits_for_the_standby(shop, hold):
+async def test_a_task_stays_until_the_standby_has_lost_its_row(shop, monkeypatch):
+    """An interrupted deletion is visible on the primary, but a failover brings the row back."""
+    monkeypatch.setattr(relay, "COUNT_EVERY_S", 0)
+    key = await shop.submit()
+    async with relaying(shop.outbox()) as (_, client):
+        await eventually(lambda: shop.admin.fetchval(f"SELECT 1 {WAITING}"))
+        await client.cancel(key)
+        with pytest.raises(NotTerminalError):
+            await interrupted(shop, client.delete(key))
+        await shop.drained()
+        with closing(Database(shop.url("relay"), 60)) as database:
+            for read in (database.waiting_keys(10), database.write_times([key])):
+                with pytest.raises(OutboxError):
+                    await interrupted(shop, read)
+
+
+async def test_a_repeated_cancel_waits_for_the_standby(shop, hold, monkeypatch):
     """It would otherwise call the key unknown, and the task would run after a failover."""
     hold(0)
+    monkeypatch.setattr(relay, "COUNT_EVERY_S", 3600)
+    await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
     async with relaying(POOLS + shop.outbox()) as (edge, client):
+        # The relay's first count would wait too.
+        await eventually(lambda: not edge.server.api.outboxes.running["shop"].relay.may_remain(""))
+        await shop.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
         await client.submit("job", pool="small")
         key = await shop.submit(pool="small")
         await eventually(lambda: edge.server.api.outboxes.running["shop"].find([key]))

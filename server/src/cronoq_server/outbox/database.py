@@ -482,23 +482,24 @@ class Database:
         return await self._run(read)
 
     async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
-        """Key and `written_at` of all waiting rows with these keys; no crash brings others back."""
+        """Key and `written_at` of all waiting rows with these keys; no others can return."""
         query = f"SELECT key, {_WRITTEN_AT} FROM cronoq_outbox.tasks WHERE key = ANY($1::text[])"
-        return [
-            (key, at) for key, at in await self._fetch_flushed(query, await self._storable(keys))
-        ]
+        records = await self._fetch_confirmed(query, await self._storable(keys))
+        return [(key, at) for key, at in records]
 
     async def waiting_keys(self, limit: int) -> set[str] | None:
-        """The keys of all waiting rows, or None above the limit; no crash brings others back."""
+        """The keys of all waiting rows, or None above the limit; no others can return."""
         query = "SELECT key FROM cronoq_outbox.tasks ORDER BY key LIMIT $1"
-        records = await self._fetch_flushed(query, limit + 1)
+        records = await self._fetch_confirmed(query, limit + 1)
         return None if len(records) > limit else {key for (key,) in records}
 
-    async def _fetch_flushed(self, query: str, argument: object) -> list[Any]:
+    async def _fetch_confirmed(self, query: str, argument: object) -> list[Any]:
+        """Neither a crash nor a synchronous standby's promotion undoes the deletions it sees."""
+
         async def read(connection: Connection) -> list[Any]:
             await connection.execute(_BEGIN_INDEXED)
             records = await connection.fetch(query, argument)
-            await self._wal.flush(connection)
+            await self._confirm(connection)
             return list(records)
 
         return await self._run(read)
