@@ -126,7 +126,9 @@ async def test_concurrent_checks_share_a_query(shop, monkeypatch):
         outbox = await eventually(lambda: edge.server.api.outboxes.running.get("shop"))
         queries, query = [], outbox.database.write_times
         monkeypatch.setattr(
-            outbox.database, "write_times", lambda keys: queries.append(set(keys)) or query(keys)
+            outbox.database,
+            "write_times",
+            lambda keys, **options: queries.append(set(keys)) or query(keys, **options),
         )
         await asyncio.gather(*(outbox.write_times({key}) for key in "abc"))
         assert queries == [{"a"}, {"b", "c"}]

@@ -96,9 +96,37 @@ async def test_a_task_stays_until_the_standby_has_lost_its_row(shop, monkeypatch
             await interrupted(shop, client.delete(key))
         await shop.drained()
         with closing(Database(shop.url("relay"), 60)) as database:
-            for read in (database.waiting_keys(10), database.write_times([key])):
+            for before in (None, {key}):
                 with pytest.raises(OutboxError):
-                    await interrupted(shop, read)
+                    await interrupted(shop, database.waiting_keys(10, before))
+
+
+async def test_reads_that_find_no_new_deletion_go_on_without_the_standby(shop, monkeypatch):
+    """They would otherwise hold up the look-ups of waiting rows."""
+    monkeypatch.setattr(relay, "COUNT_EVERY_S", 0)
+    await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
+    old = await shop.submit()
+    async with relaying(shop.outbox()) as (edge, client):
+        outbox = edge.server.api.outboxes.running["shop"]
+        await eventually(lambda: not outbox.relay.may_remain(old))
+        await client.cancel(old)
+        await shop.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
+        outbox.database.close()
+        deletion = asyncio.ensure_future(client.delete(old))
+        await eventually(lambda: deletion.done() or shop.admin.fetchval(f"SELECT 1 {WAITING}"))
+        assert deletion.done()
+        await deletion
+    new = await shop.submit()
+    with closing(Database(shop.url("relay"), 60)) as database:
+        assert await database.waiting_keys(10, {new}) == {new}
+
+
+async def test_confirming_needs_no_function_that_changes_settings(shop):
+    """A hardened database withholds it."""
+    await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
+    await shop.admin.execute("REVOKE EXECUTE ON FUNCTION set_config FROM PUBLIC")
+    with closing(Database(shop.url("relay"), 60)) as database:
+        assert await database.waiting_keys(10, None) == set()
 
 
 async def test_a_repeated_cancel_waits_for_the_standby(shop, hold, monkeypatch):

@@ -184,9 +184,9 @@ async def test_a_refusal_does_not_read_the_whole_backlog(shop, monkeypatch):
     """Each of these rows takes a batch, so that would be quadratic."""
     reads, waiting_keys = [], Database.waiting_keys
 
-    async def counted(database, limit):
+    async def counted(database, limit, before):
         reads.append(limit)
-        return await waiting_keys(database, limit)
+        return await waiting_keys(database, limit, before)
 
     monkeypatch.setattr(Database, "waiting_keys", counted)
     monkeypatch.setattr(relay, "COUNT_EVERY_S", 3600)

@@ -481,26 +481,38 @@ class Database:
 
         return await self._run(read)
 
-    async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
-        """Key and `written_at` of all waiting rows with these keys; no others can return."""
+    async def write_times(
+        self, keys: Collection[str], *, awaits_standby: bool = False
+    ) -> list[tuple[str, int]]:
+        """Key and `written_at` of all waiting rows with these keys; no crash brings others back.
+
+        With `awaits_standby`, neither does the promotion of a synchronous standby.
+        """
         query = f"SELECT key, {_WRITTEN_AT} FROM cronoq_outbox.tasks WHERE key = ANY($1::text[])"
-        records = await self._fetch_confirmed(query, await self._storable(keys))
-        return [(key, at) for key, at in records]
+        storable = await self._storable(keys)
 
-    async def waiting_keys(self, limit: int) -> set[str] | None:
-        """The keys of all waiting rows, or None above the limit; no others can return."""
-        query = "SELECT key FROM cronoq_outbox.tasks ORDER BY key LIMIT $1"
-        records = await self._fetch_confirmed(query, limit + 1)
-        return None if len(records) > limit else {key for (key,) in records}
-
-    async def _fetch_confirmed(self, query: str, argument: object) -> list[Any]:
-        """Neither a crash nor a synchronous standby's promotion undoes the deletions it sees."""
-
-        async def read(connection: Connection) -> list[Any]:
+        async def read(connection: Connection) -> list[tuple[str, int]]:
             await connection.execute(_BEGIN_INDEXED)
-            records = await connection.fetch(query, argument)
-            await self._confirm(connection)
-            return list(records)
+            records = await connection.fetch(query, storable)
+            await (self._confirm if awaits_standby else self._wal.flush)(connection)
+            return [(key, at) for key, at in records]
+
+        return await self._run(read)
+
+    async def waiting_keys(self, limit: int, before: set[str] | None) -> set[str] | None:
+        """The keys of all waiting rows, or None above the limit; no crash brings others back.
+
+        If any of `before` (None = unknown) are gone, a synchronous standby confirms that first.
+        """
+        query = "SELECT key FROM cronoq_outbox.tasks ORDER BY key LIMIT $1"
+
+        async def read(connection: Connection) -> set[str] | None:
+            await connection.execute(_BEGIN_INDEXED)
+            records = await connection.fetch(query, limit + 1)
+            keys = None if len(records) > limit else {key for (key,) in records}
+            has_fewer = keys is not None and (before is None or not before <= keys)
+            await (self._confirm if has_fewer else self._wal.flush)(connection)
+            return keys
 
         return await self._run(read)
 

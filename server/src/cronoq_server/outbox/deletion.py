@@ -53,7 +53,9 @@ async def _kept_by(outbox: Outbox, specs: Mapping[int, TaskSpec]) -> set[int]:
     with suppress(OutboxError, TimeoutError):
         async with asyncio.timeout(CHECK_WITHIN_S):
             while True:
-                rows = await outbox.write_times({specs[one].key for one in asked})
+                # A standby has already confirmed the deletion of the rows that the relay forgot.
+                keys = {specs[one].key for one in asked}
+                rows = await outbox.write_times(keys, awaits_standby=bool(kept))
                 left = {(key, prefix) for key, at in rows for prefix in ("", row_prefix(key, at))}
                 # The current batch may hold a row that a former leader has deleted since.
                 async with outbox.relay.batch_lock:

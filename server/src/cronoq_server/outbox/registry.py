@@ -24,6 +24,7 @@ log = SafeLogger(__name__)
 @dataclass(slots=True)
 class _SharedQuery:
     keys: set[str] = field(default_factory=set)
+    awaits_standby: bool = False
     rows: list[tuple[str, int]] | None = None
 
 
@@ -82,15 +83,20 @@ class Outbox:
             found.setdefault(entry.key, []).append(entry)
         return found
 
-    async def write_times(self, keys: Collection[str]) -> list[tuple[str, int]]:
+    async def write_times(
+        self, keys: Collection[str], *, awaits_standby: bool = False
+    ) -> list[tuple[str, int]]:
         """See `Database.write_times`. Concurrent calls share a query that begins after them."""
         query = self._next_times
         query.keys.update(keys)
+        query.awaits_standby |= awaits_standby
         async with self._times_lock:
             if query is self._next_times:
                 self._next_times = _SharedQuery()
             if query.rows is None:
-                query.rows = await self.database.write_times(query.keys)
+                query.rows = await self.database.write_times(
+                    query.keys, awaits_standby=query.awaits_standby
+                )
         return [(key, at) for key, at in query.rows if key in keys]
 
     def stop(self) -> set[asyncio.Task[Any]]:

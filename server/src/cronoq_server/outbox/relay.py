@@ -226,7 +226,7 @@ class Relay:
         if now >= self._count_at:
             self.refused = await self._database.count_refused(COUNT_MAX)
             if self._remaining is None or self._remaining:
-                self._remaining = await self._database.waiting_keys(KEYS_READ_MAX)
+                self._remaining = await self._database.waiting_keys(KEYS_READ_MAX, self._remaining)
             self._count_at = now + COUNT_EVERY_S
         # Rows that were kept would only be admitted again, as fast as the leader can.
         return has_more and not self._database.is_store_behind

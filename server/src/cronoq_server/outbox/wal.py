@@ -30,9 +30,7 @@ SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL synchronous_commit = loca
 """
 # Waits for a standby if the session's other commits do. `commit` depends on a warning.
 _COMMIT_REPLICATED: Final = """
-SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL client_min_messages = warning;
-SELECT set_config('synchronous_commit', 'local', true)
-WHERE current_setting('synchronous_commit') = 'off'; COMMIT
+SAVEPOINT flush; {write}; ROLLBACK TO flush; SET LOCAL client_min_messages = warning; COMMIT
 """
 
 
@@ -49,6 +47,11 @@ class Flusher:
         transaction that has written flushes the WAL.
         """
         begin = "" if connection.is_in_transaction() else "BEGIN;"
+        if awaits_standby:
+            if begin:  # A pooler keeps a session only within a transaction.
+                await connection.execute(begin)
+                begin = ""
+            awaits_standby = await connection.fetchval("SHOW synchronous_commit") != "off"
         ending = _COMMIT_REPLICATED if awaits_standby else _COMMIT_FLUSHED
         while True:
             write = self._wal_writes[0]
