@@ -9,6 +9,7 @@ import pytest
 from cronoq import TaskUnknownError
 from cronoq.errors import NotTerminalError
 from cronoq_server._proto import task_pb2, tasks_pb2
+from cronoq_server.outbox import database as queries
 from cronoq_server.outbox import registry, relay
 from cronoq_server.outbox.database import Database
 from cronoq_server.outbox.errors import OutboxError
@@ -40,6 +41,7 @@ async def shop(primary, monkeypatch):
     """An outbox whose relay waits for the standby."""
     monkeypatch.setattr(session, "CANCEL_WITHIN_S", 60)
     monkeypatch.setattr(registry, "LOOKUP_TIMEOUT_S", 60)
+    monkeypatch.setattr(queries, "CONFIRM_WITHIN_S", 60)
     async with Shop(primary) as made:
         await made.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
         yield made
@@ -95,10 +97,16 @@ async def test_a_task_stays_until_the_standby_has_lost_its_row(shop, monkeypatch
         with pytest.raises(NotTerminalError):
             await interrupted(shop, client.delete(key))
         await shop.drained()
-        with closing(Database(shop.url("relay"), 60)) as database:
-            for before in (None, {key}):
-                with pytest.raises(OutboxError):
-                    await interrupted(shop, database.waiting_keys(10, before))
+
+
+@pytest.mark.parametrize("before", [None, {"gone"}])
+async def test_a_count_without_the_standby_forgets_no_key(shop, monkeypatch, before):
+    """It does not fail either, which would take the outbox down."""
+    with closing(Database(shop.url("relay"), 60)) as database:
+        assert await interrupted(shop, database.waiting_keys(10, before)) == before
+        monkeypatch.setattr(queries, "CONFIRM_WITHIN_S", 0.05)
+        assert await database.waiting_keys(10, before) == before
+        assert await database.count_refused() == 0
 
 
 async def test_reads_that_find_no_new_deletion_go_on_without_the_standby(shop, monkeypatch):
@@ -135,9 +143,13 @@ async def test_a_repeated_cancel_waits_for_the_standby(shop, hold, monkeypatch):
     monkeypatch.setattr(relay, "COUNT_EVERY_S", 3600)
     await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
     async with relaying(POOLS + shop.outbox()) as (edge, client):
-        # The relay's first count would wait too.
-        await eventually(lambda: not edge.server.api.outboxes.running["shop"].relay.may_remain(""))
+        # The relay's first count and a leader's first cancel would wait too.
+        outbox = edge.server.api.outboxes.running["shop"]
+        await eventually(lambda: not outbox.relay.may_remain(""))
+        with pytest.raises(TaskUnknownError):
+            await client.cancel("other")
         await shop.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
+        outbox.database.close()
         await client.submit("job", pool="small")
         key = await shop.submit(pool="small")
         await eventually(lambda: edge.server.api.outboxes.running["shop"].find([key]))
@@ -150,3 +162,16 @@ async def test_a_repeated_cancel_waits_for_the_standby(shop, hold, monkeypatch):
         await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
         with pytest.raises(TaskUnknownError):
             await client.cancel(key)
+
+
+async def test_a_new_leader_waits_for_the_standby_before_it_calls_a_key_unknown(shop, monkeypatch):
+    """Its predecessor may have deleted the row, and failed to confirm that."""
+    monkeypatch.setattr(relay, "COUNT_EVERY_S", 3600)
+    await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
+    async with relaying(shop.outbox()) as (edge, _):
+        await eventually(lambda: not edge.server.api.outboxes.running["shop"].relay.may_remain(""))
+        await shop.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
+        request = tasks_pb2.CancelRequest(task=task_pb2.TaskRef(key="withdrawn"))
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
+            await interrupted(shop, edge.tasks.Cancel(request))
+        assert raised.value.code() == grpc.StatusCode.UNAVAILABLE

@@ -64,6 +64,8 @@ RENEW_AFTER_S: Final = 10.0
 """A connection is replaced at this age, so that it does not stay on a former primary."""
 STORE_FOLLOWS_S: Final = 30.0
 """Rows are kept this long for a store that may follow to a new primary. Their keys last longer."""
+CONFIRM_WITHIN_S: Final = 2.0
+"""How long the relay's count of its rows waits for a synchronous standby."""
 BATCH_BYTES: Final = 4 << 20
 """A batch ends with the row that exceeds this."""
 NAMES_AT_ONCE: Final = 1000
@@ -320,6 +322,7 @@ class Database:
         self._is_read_committed = True
         self._wal = Flusher()
         self._unconfirmed: set[str] = set()  # keys that may be withdrawn on the primary alone
+        self._has_confirmed = False
         self._route = Route()
         self._survey: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
@@ -502,7 +505,7 @@ class Database:
     async def waiting_keys(self, limit: int, before: set[str] | None) -> set[str] | None:
         """The keys of all waiting rows, or None above the limit; no crash brings others back.
 
-        If any of `before` (None = unknown) are gone, a synchronous standby confirms that first.
+        It keeps those of `before` (None = unknown) until a synchronous standby confirms their end.
         """
         query = "SELECT key FROM cronoq_outbox.tasks ORDER BY key LIMIT $1"
 
@@ -510,9 +513,12 @@ class Database:
             await connection.execute(_BEGIN_INDEXED)
             records = await connection.fetch(query, limit + 1)
             keys = None if len(records) > limit else {key for (key,) in records}
-            has_fewer = keys is not None and (before is None or not before <= keys)
-            await (self._confirm if has_fewer else self._wal.flush)(connection)
-            return keys
+            await self._wal.flush(connection)
+            if keys is None or (before is not None and before <= keys):
+                return keys
+            if await self._confirms_soon(connection):
+                return keys
+            return None if before is None else before | keys
 
         return await self._run(read)
 
@@ -529,9 +535,12 @@ class Database:
             raise Undeletable
         return count > 0
 
-    async def confirm_withdrawal(self, key: str) -> None:
-        """Waits until whatever a failed `withdraw` of this key has done is replicated."""
-        if key in self._unconfirmed:
+    async def confirm_withdrawal(self, key: str, *, is_up: bool) -> None:
+        """Waits until whatever a failed `withdraw` of this key has done is replicated.
+
+        That may have been a former leader's, so the first call waits too, if the outbox is up.
+        """
+        if key in self._unconfirmed or (is_up and not self._has_confirmed):
             await self._run(self._confirm)
 
     async def waiting(self, pools: Sequence[str] | None = None) -> tuple[int, Duration]:
@@ -715,6 +724,18 @@ class Database:
         """
         await self._wal.flush(connection, awaits_standby=True)
         self._unconfirmed.clear()
+        self._has_confirmed = True
+
+    async def _confirms_soon(self, connection: Connection) -> bool:
+        """Like `_confirm`, but an absent standby is no error, and the connection stays usable."""
+        try:
+            async with _time_limit(connection, CONFIRM_WITHIN_S):
+                await self._confirm(connection)
+        except (TimeoutError, OutboxError):
+            if connection.is_in_transaction():
+                await connection.execute("ROLLBACK")
+            return False
+        return True
 
     @asynccontextmanager
     async def _read_committed(self, connection: Connection) -> AsyncIterator[None]:

@@ -107,7 +107,7 @@ class OutboxTaskCalls:
         """A repeated cancel must not call a key unknown whose row a failover would bring back."""
         for name, outbox in list(self._lookup.outboxes.running.items()):
             try:
-                await outbox.database.confirm_withdrawal(key)
+                await outbox.database.confirm_withdrawal(key, is_up=not outbox.relay.error)
             except OutboxError as error:
                 raise Refused(unreachable(name)) from error
 
