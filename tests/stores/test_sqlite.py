@@ -186,3 +186,14 @@ async def test_a_journal_may_be_longer_than_the_longest_string(place: Any) -> No
     with closing(connect(place.settings)) as db:
         db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 100_000)
         assert reads.journal(db, 1) == entries
+
+
+async def test_the_specs_of_ended_tasks_may_be_longer_than_the_longest_string(place: Any) -> None:
+    """Small and large ones come back whole, in order."""
+    tags = [(("note", "é" * size),) for size in (1, 8_000, 8_200, 40_000, 2, 40_001)]
+    tasks = [inserted(number, tags=own) for number, own in enumerate(tags, 1)]
+    await written(place, *tasks, *map(changed, range(1, len(tags) + 1)))
+    with closing(connect(place.settings)) as db:
+        db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 250_000)
+        found, _ = reads.ends_before(db, (1 << 62, 0))
+    assert [task.spec.tags for task in reversed(found)] == tags

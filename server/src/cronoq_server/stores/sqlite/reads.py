@@ -105,10 +105,13 @@ _JOURNAL = (
 """One statement, and so one snapshot. As JSON, large entries could exceed SQLite's 10^9 bytes."""
 _AS_JSON = (
     "SELECT json_group_array(json_array(id, created_at, CAST(key AS TEXT), CAST(pool AS TEXT), "
-    "CAST(kind AS TEXT), CAST(tenant AS TEXT), hex(spec), position, at, status, "
+    "CAST(kind AS TEXT), CAST(tenant AS TEXT), "
+    # Unlike a test of its length, this evaluates the spec's costly expression only once.
+    f"hex(substr(CAST(spec AS BLOB), 1, {_HEX_MAX + 1})), position, at, status, "
     f"CASE WHEN length(change) > {_HEX_MAX} THEN NULL ELSE hex(change) END, "
     "CAST(priority AS TEXT), is_record))"
 )
+_IS_LARGE = f"length(change) > {_HEX_MAX} OR length(CAST(spec AS BLOB)) > {_HEX_MAX}"
 
 
 class _Slim(msgspec.Struct, array_like=True, gc=False):
@@ -142,8 +145,11 @@ def _ended(
     except msgspec.DecodeError:  # a numeric column holds a string
         return _row_by_row(db, select, values)
     large: dict[int, StoredTask] = {}
+    for row in rows:
+        if len(row.spec) > 2 * _HEX_MAX:
+            row.change = None  # Its spec was cut off.
     if any(row.change is None for row in rows):
-        only_large = f"SELECT * FROM ({select}) WHERE length(change) > {_HEX_MAX}"
+        only_large = f"SELECT * FROM ({select}) WHERE {_IS_LARGE}"
         large = {signed(task.task_id): task for task in _row_by_row(db, only_large, values)}
     return [
         large[row.id]
