@@ -143,13 +143,10 @@ async def test_a_repeated_cancel_waits_for_the_standby(shop, hold, monkeypatch):
     monkeypatch.setattr(relay, "COUNT_EVERY_S", 3600)
     await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
     async with relaying(POOLS + shop.outbox()) as (edge, client):
-        # The relay's first count and a leader's first cancel would wait too.
-        outbox = edge.server.api.outboxes.running["shop"]
-        await eventually(lambda: not outbox.relay.may_remain(""))
-        with pytest.raises(TaskUnknownError):
-            await client.cancel("other")
+        await eventually(lambda: edge.server.api.outboxes.running["shop"].relay.has_confirmed)
         await shop.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
-        outbox.database.close()
+        with pytest.raises(TaskUnknownError):  # Other keys do not wait.
+            await client.cancel("other")
         await client.submit("job", pool="small")
         key = await shop.submit(pool="small")
         await eventually(lambda: edge.server.api.outboxes.running["shop"].find([key]))
@@ -167,10 +164,8 @@ async def test_a_repeated_cancel_waits_for_the_standby(shop, hold, monkeypatch):
 async def test_a_new_leader_waits_for_the_standby_before_it_calls_a_key_unknown(shop, monkeypatch):
     """Its predecessor may have deleted the row, and failed to confirm that."""
     monkeypatch.setattr(relay, "COUNT_EVERY_S", 3600)
-    await shop.admin.execute("ALTER ROLE relay RESET synchronous_commit")
     async with relaying(shop.outbox()) as (edge, _):
-        await eventually(lambda: not edge.server.api.outboxes.running["shop"].relay.may_remain(""))
-        await shop.admin.execute("ALTER ROLE relay SET synchronous_commit = on")
+        await eventually(lambda: shop.admin.fetchval(f"SELECT 1 {WAITING}"))
         request = tasks_pb2.CancelRequest(task=task_pb2.TaskRef(key="withdrawn"))
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await interrupted(shop, edge.tasks.Cancel(request))

@@ -322,7 +322,7 @@ class Database:
         self._is_read_committed = True
         self._wal = Flusher()
         self._unconfirmed: set[str] = set()  # keys that may be withdrawn on the primary alone
-        self._has_confirmed = False
+        self.has_confirmed = False  # that a standby has the commits of former leaders
         self._route = Route()
         self._survey: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
@@ -535,12 +535,12 @@ class Database:
             raise Undeletable
         return count > 0
 
-    async def confirm_withdrawal(self, key: str, *, is_up: bool) -> None:
+    async def confirm_withdrawal(self, key: str, *, doubts_all: bool) -> None:
         """Waits until whatever a failed `withdraw` of this key has done is replicated.
 
-        That may have been a former leader's, so the first call waits too, if the outbox is up.
+        With `doubts_all`, that may have been a former leader's, so the first call waits too.
         """
-        if key in self._unconfirmed or (is_up and not self._has_confirmed):
+        if key in self._unconfirmed or (doubts_all and not self.has_confirmed):
             await self._run(self._confirm)
 
     async def waiting(self, pools: Sequence[str] | None = None) -> tuple[int, Duration]:
@@ -724,7 +724,7 @@ class Database:
         """
         await self._wal.flush(connection, awaits_standby=True)
         self._unconfirmed.clear()
-        self._has_confirmed = True
+        self.has_confirmed = True
 
     async def _confirms_soon(self, connection: Connection) -> bool:
         """Like `_confirm`, but an absent standby is no error, and the connection stays usable."""

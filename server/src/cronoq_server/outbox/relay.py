@@ -174,6 +174,11 @@ class Relay:
         """Whether a task's row may be left: it waited at the last count, or was submitted since."""
         return self._remaining is None or key in self._remaining
 
+    @property
+    def has_confirmed(self) -> bool:
+        """Whether a synchronous standby is known to have the changes of former leaders."""
+        return self._database.has_confirmed
+
     def wait_reasons(self) -> dict[str, str]:
         """By key, why one row of each pool had to wait; the row may have gone since."""
         return dict(queue.last_wait for queue in self._queues.values() if queue.last_wait)

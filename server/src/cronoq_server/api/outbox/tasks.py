@@ -106,8 +106,9 @@ class OutboxTaskCalls:
     async def _confirm_withdrawal(self, key: str) -> None:
         """A repeated cancel must not call a key unknown whose row a failover would bring back."""
         for name, outbox in list(self._lookup.outboxes.running.items()):
+            doubts_all = not (outbox.relay.error or outbox.relay.has_confirmed)
             try:
-                await outbox.database.confirm_withdrawal(key, is_up=not outbox.relay.error)
+                await outbox.database.confirm_withdrawal(key, doubts_all=doubts_all)
             except OutboxError as error:
                 raise Refused(unreachable(name)) from error
 
