@@ -357,6 +357,24 @@ async def test_rows_leave_a_segment_that_cannot_be_dropped(pg):
     assert (await segments(pg.place), await pg.stored()) == ([0, 2], {2})
 
 
+async def test_commits_go_on_if_the_database_refuses_a_drop(pg, caplog):
+    """A user's view depends on the segment. Its rows leave, and it follows the view."""
+    await pg.write(*pg.submitted(range(1, 201)), *pg.retried([1, 2]))
+    await pg.write(*pg.ended(range(3, 201)), inserted(201))
+    user, schema = await asyncpg.connect(pg.place.settings.url), quoted(pg.place.settings.schema)
+    try:
+        await user.execute(f"CREATE VIEW {schema}.mine AS SELECT id FROM {schema}.cronoq_tasks_1")
+        await pg.prune(23)
+        await pg.prune(24)
+        assert (await segments(pg.place), await pg.stored()) == ([0, 1, 2], {1, 2})
+        await user.execute(f"DROP VIEW {schema}.mine")
+    finally:
+        await user.close()
+    await pg.prune(25)
+    assert await segments(pg.place) == [0, 2]
+    assert [getattr(line, "action", "") for line in caplog.records].count("partition_kept") == 1
+
+
 async def test_a_lookup_finds_an_end_that_has_just_moved(pg):
     """A reader may know the old locations and see the new rows."""
     await pg.write(*pg.submitted(range(1, 201)), *pg.ended(range(2, 201)))

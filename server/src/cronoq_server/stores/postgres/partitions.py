@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import lru_cache
 
 import asyncpg
 
+from cronoq_server.safe_logger import SafeLogger
 from cronoq_server.stores.codec import signed
 from cronoq_server.stores.pages import FAILURE
 from cronoq_server.stores.postgres.ledger import STRAGGLERS
 from cronoq_server.stores.postgres.session import Connection, lock_key, transaction
+
+log = SafeLogger(__name__)
 
 _PRIMARY_KEYS = {
     "cronoq_tasks": "id",
@@ -58,7 +62,7 @@ async def begin_segment(db: Connection, segment: int, first_id: int) -> None:
 
 
 async def drop_segment(db: Connection, segment: int) -> bool:
-    """Drops a segment; False if it is being read, so that it is retried later."""
+    """Drops a segment; False if it is being read or the database refuses, so that it is retried."""
     tables = ", ".join(f"{parent}_{segment}" for parent in (*_PRIMARY_KEYS, "cronoq_keys"))
     await db.execute("SAVEPOINT dropping; SET LOCAL lock_timeout = '100ms'")
     try:
@@ -70,7 +74,23 @@ async def drop_segment(db: Connection, segment: int) -> bool:
     except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
         await db.execute("ROLLBACK TO SAVEPOINT dropping")
         return False
+    except (asyncpg.OperatorInterventionError, asyncpg.PostgresConnectionError):
+        raise
+    except asyncpg.PostgresError as error:  # A view depends on it, or an event trigger objects.
+        await db.execute("ROLLBACK TO SAVEPOINT dropping")
+        _warn_once(segment, str(error))
+        return False
     return True
+
+
+@lru_cache(maxsize=16)
+def _warn_once(segment: int, cause: str) -> None:
+    log.warning(
+        "the partitions numbered %d cannot be dropped, so expired tasks are deleted row by row: %s",
+        segment,
+        cause,
+        extra={"action": "partition_kept"},
+    )
 
 
 async def unindexed(db: Connection) -> list[int]:
