@@ -21,6 +21,7 @@ from cronoq import (
 )
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import (
+    ClosedError,
     OutputUnavailableError,
     PayloadError,
     TaskUnknownError,
@@ -38,6 +39,36 @@ async def test_concurrent_waits_share_a_stream(
     assert await asyncio.gather(*waits) == [1, 2, 3, 3]
     (request,) = server.requests("WaitMany")
     assert sorted(request.ids) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_a_wait_outlives_the_cancellation_of_all_other_tasks(
+    client: Client, results: Results, is_open: bool
+) -> None:
+    """As at a shutdown, before or after its stream has been opened."""
+    wait = asyncio.create_task(client.wait(1))
+    others = asyncio.all_tasks()
+    while not (streams := asyncio.all_tasks() - others):
+        await asyncio.sleep(0)
+    if is_open:
+        await results.asked.acquire()
+    for task in streams:
+        task.cancel()
+    await results.asked.acquire()
+    await results.end(result(1))
+    assert (await wait).id == 1
+
+
+async def test_a_client_that_is_closed_before_its_first_call_makes_none(
+    server: ScriptedServer,
+) -> None:
+    """A watch would otherwise connect, and outlive the client."""
+    client = Client(server.endpoint)
+    await client.close()
+    with pytest.raises(ClosedError):
+        await anext(aiter(client.watch()))
+    with pytest.raises(ClosedError):
+        await anext(aiter(client.list()))
 
 
 async def test_few_streams_serve_any_number_of_waits(

@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from cronoq._context import ATTEMPT
@@ -139,6 +140,7 @@ class SharedWaits:
         self._knows_many = True
         self._knows_handover = True
         self._is_checking_clock = False
+        self._is_closed = False
         self._singles = asyncio.Semaphore(SINGLE_MAX)
         self._running: set[asyncio.Task[None]] = set()
         self._handlers = StalledHandlers(caller, self._spawn)
@@ -260,7 +262,20 @@ class SharedWaits:
         stream = _Stream(set(targets), self._joins, pin_span)
         self._streams.add(stream)
         stream.task = self._spawn(self._follow(stream))
+        stream.task.add_done_callback(partial(self._note_stream_end, stream))
         return stream
+
+    def _note_stream_end(self, stream: _Stream, task: asyncio.Task[None]) -> None:
+        self._streams.discard(stream)  # A task that is cancelled before its start runs no code.
+        if not stream.is_replaced:
+            self._resend_if_cancelled(stream.targets, task)
+
+    def _resend_if_cancelled(self, targets: Iterable[int], task: asyncio.Task[None]) -> None:
+        """A shutdown handler may cancel all tasks but the one that waits."""
+        if task.cancelled() and not self._is_closed:
+            self._fresh.update(self._waiting.keys() & targets)
+            if self._fresh and self._timer is None:
+                self._timer = self._loop.call_soon(self._open_fresh)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.Task(work, loop=self._loop)  # An eager task would run before it is set up.
@@ -383,7 +398,8 @@ class SharedWaits:
 
     def _wait_singly(self, targets: Iterable[int]) -> None:
         for target in targets:
-            self._spawn(self._wait_single(target))
+            task = self._spawn(self._wait_single(target))
+            task.add_done_callback(partial(self._resend_if_cancelled, (target,)))
 
     async def _wait_single(self, target: int) -> None:
         """Waits for one task on a server that has no shared waits."""
@@ -410,6 +426,7 @@ class SharedWaits:
 
     async def close(self) -> None:
         """Cancels everything in flight; waiting callers get `ClosedError`."""
+        self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
         for task in tuple(self._running):

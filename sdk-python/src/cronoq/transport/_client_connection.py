@@ -163,10 +163,10 @@ class Connection:
 
     def close(self) -> None:
         """Ends all calls and connections of this process."""
-        if self._pid != os.getpid():
+        self._is_closed = True
+        if self._pid != os.getpid():  # It has made no call yet.
             return
         with self._lock:
-            self._is_closed = True
             channels = [*self._retired]
             if self._channel is not None:
                 channels.append(self._channel)
