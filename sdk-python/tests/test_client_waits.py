@@ -48,12 +48,12 @@ async def test_a_wait_outlives_the_cancellation_of_all_other_tasks(
     """As at a shutdown, before or after its stream has been opened."""
     wait = asyncio.create_task(client.wait(1))
     others = asyncio.all_tasks()
-    while not (streams := asyncio.all_tasks() - others):
+    for _ in range(2):  # One turn begins the wait, and the next creates its stream's task.
         await asyncio.sleep(0)
+    (stream,) = asyncio.all_tasks() - others
     if is_open:
         await results.asked.acquire()
-    for task in streams:
-        task.cancel()
+    stream.cancel()
     await results.asked.acquire()
     await results.end(result(1))
     assert (await wait).id == 1
