@@ -1,12 +1,14 @@
 /** Checks that a call ends when its caller gives up. */
 
 import assert from "node:assert/strict";
-import { getEventListeners } from "node:events";
+import { getEventListeners, once } from "node:events";
+import { createServer } from "node:http2";
+import type { AddressInfo } from "node:net";
 import { it, mock, type TestContext } from "node:test";
 
-import { Client, DeadlineError, defineTask, QueueFullError } from "../src/index.js";
+import { Client, DeadlineError, defineTask, CronoqError, QueueFullError } from "../src/index.js";
 import { addAbortCallback, removeAbortCallback } from "../src/util/abort.js";
-import { ScriptedServer, soon } from "./scripted-server.js";
+import { ScriptedServer, soon, until } from "./scripted-server.js";
 
 async function clientOf(context: TestContext): Promise<Client> {
   const server = await new ScriptedServer().start();
@@ -64,4 +66,52 @@ it("does not report an abort's reason as a task's refusal", async (context) => {
   const call = client.submitMany([{ kind: "k" }], { signal: controller.signal });
   controller.abort(new QueueFullError("of another call"));
   await assert.rejects(call, QueueFullError);
+});
+
+for (const call of ["batch", "watch"]) {
+  it(`ends the stream of a ${call} that is aborted in the tick of its start`, async (context) => {
+    let open = 0;
+    const server = createServer().on("stream", (stream, headers) => {
+      stream.on("error", () => undefined).resume();
+      if (headers[":path"]?.endsWith("/Get") === true) {
+        stream.respond({ "grpc-status": "5" }, { endStream: true });
+      } else {
+        open += 1;
+        stream.on("close", () => (open -= 1));
+      }
+    });
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    const client = new Client({ endpoint: `127.0.0.1:${(server.address() as AddressInfo).port}` });
+    context.after(() => {
+      client.close();
+      server.close();
+    });
+    await assert.rejects(client.get(1n), CronoqError);
+    const controller = new AbortController();
+    const started =
+      call === "batch"
+        ? client.submitBatch([{ kind: "k" }], { signal: controller.signal })
+        : client.watch({ signal: AbortSignal.abort() }).next();
+    controller.abort();
+    await assert.rejects(started, { name: "AbortError" });
+    await assert.rejects(client.get(1n), CronoqError); // The server has seen what came before.
+    await until(() => open === 0);
+  });
+}
+
+it("notices an abort at any moment of an asynchronous schema", async (context) => {
+  const client = await clientOf(context);
+  const validate = (value: unknown) => Promise.resolve({ value });
+  const checked = defineTask("checked", {
+    payload: { "~standard": { version: 1, vendor: "test", validate } },
+  });
+  for (let ticks = 0; ticks < 12; ticks++) {
+    const controller = new AbortController();
+    const call = client.submit(checked, 1, { signal: controller.signal });
+    for (let tick = 0; tick < ticks; tick++) {
+      await Promise.resolve();
+    }
+    controller.abort();
+    await assert.rejects(call, { name: "AbortError" });
+  }
 });

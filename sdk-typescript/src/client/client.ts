@@ -254,6 +254,9 @@ export class Client extends KindCalls implements AsyncDisposable {
       this.#submits.forget(member, signal.reason);
     };
     addAbortCallback(signal, onAbort);
+    if (signal.aborted) {
+      onAbort(); // It came while the task was being queued.
+    }
     try {
       return await member.promise;
     } finally {

@@ -209,6 +209,14 @@ function isRefusedAsServerName(host: string): boolean {
   return isIP(host) !== 0 && Number.parseInt(process.versions.node, 10) >= 25;
 }
 
+/** grpc-js still sends a call that is cancelled in the tick of its start; only a later cancel ends it. */
+function cancel(call: { cancel(): void }): void {
+  call.cancel();
+  setImmediate(() => {
+    call.cancel();
+  });
+}
+
 /** Calls over one connection. */
 export class Channel {
   readonly #client: Client;
@@ -306,7 +314,7 @@ export class Channel {
       });
       const onAbort = (): void => {
         reject(signal?.reason as Error);
-        call.cancel();
+        cancel(call);
       };
       addAbortCallback(signal, onAbort);
     });
@@ -330,7 +338,7 @@ export class Channel {
     call.on("error", () => undefined);
     return {
       cancel: () => {
-        call.cancel();
+        cancel(call);
       },
       [Symbol.asyncIterator]: () => this.#read(call, bounds.signal),
     };
@@ -345,7 +353,7 @@ export class Channel {
       initial = received;
     });
     const onAbort = (): void => {
-      call.cancel();
+      cancel(call);
     };
     addAbortCallback(signal, onAbort);
     this.#open.add(call);
@@ -368,7 +376,7 @@ export class Channel {
     } finally {
       this.#open.delete(call);
       removeAbortCallback(signal, onAbort);
-      call.cancel();
+      cancel(call);
     }
   }
 
@@ -395,7 +403,7 @@ export class Channel {
     if (reason !== undefined) {
       this.#closedBy = reason;
       for (const call of [...this.#open]) {
-        call.cancel();
+        cancel(call);
       }
     }
     if (reason !== undefined || this.isIdle) {
