@@ -109,6 +109,13 @@ async def test_a_probe_without_a_route_asks_for_a_service(second: dict[bytes, by
         assert peer.answers is (second is NO_CALL)
 
 
+async def test_a_probe_that_is_answered_without_a_message_finds_no_leader() -> None:
+    """A proxy may stub the health route; `grpc.aio` then returns None."""
+    async with peer_behind_proxy(NO_CALL | {b"grpc-status": b"0"}) as peer:
+        await peer.probe()
+        assert not peer.answers
+
+
 async def test_a_leader_is_found_behind_a_balancer_that_knows_no_roles() -> None:
     """One probe is enough, wherever the balancer begins."""
     async with AsyncExitStack() as stack:

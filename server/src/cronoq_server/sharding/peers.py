@@ -159,6 +159,11 @@ def _parsed(answer: Message | None) -> Message:
     return answer
 
 
+async def _health_status(call: Any) -> int:
+    answer: Any = _parsed(await call)
+    return int(answer.status)
+
+
 class Peer:
     """The servers of one other shard.
 
@@ -293,7 +298,7 @@ class Peer:
         try:
             left = await self._await_connection(began, self.timeout_s)
             call = _check_health(self._channel, left)
-            answer = await call
+            status = await _health_status(call)
             metadata = {str(key): str(value) for key, value in await call.trailing_metadata()}
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -308,7 +313,7 @@ class Peer:
             if second is not None:
                 second.cancel()
                 await asyncio.wait([second])
-        if answer.status != health_pb2.HealthCheckResponse.SERVING:
+        if status != health_pb2.HealthCheckResponse.SERVING:
             self.stands_by = True
             return None
         reached = metadata.get(SHARD_KEY, self.shard.name)  # older servers don't say
@@ -337,7 +342,7 @@ class Peer:
                 return False
             try:
                 call = _check_health(channel, max(0.0, ends_at - loop.time()))
-                if (await call).status == health_pb2.HealthCheckResponse.SERVING:
+                if await _health_status(call) == health_pb2.HealthCheckResponse.SERVING:
                     found = {str(key): str(value) for key, value in await call.trailing_metadata()}
                     return _leader_in(found) == self.leader
             except grpc.aio.AioRpcError:
