@@ -247,7 +247,8 @@ export class Client extends KindCalls implements AsyncDisposable {
   }
 
   async #settled(member: Member, signal: AbortSignal | undefined): Promise<Admitted> {
-    if (signal === undefined) {
+    // JavaScript callers may pass null.
+    if (!signal) {
       return await member.promise;
     }
     const onAbort = (): void => {
