@@ -171,13 +171,13 @@ screenshots *args:
     @python -m tools.screenshots "$@"
 
 # Regenerate the lock files from the pyproject files (--upgrade: to the newest versions)
-lock *args: && (lock-frameworks "newest" "3.12" "--extra cli --extra pydantic-ai --constraint requirements/dev.txt" args) (lock-frameworks "oldest" "3.11" "--extra cli" args)
-    uv pip compile --quiet --system-certs --universal --python-version 3.11 --generate-hashes \
+lock *args: && (lock-frameworks "newest" "--extra cli --extra pydantic-ai --constraint requirements/dev.txt" args) (lock-frameworks "oldest" "--extra cli" args)
+    uv pip compile --quiet --system-certs --universal --python-version 3.15 --generate-hashes \
       --no-header --no-emit-index-url --no-emit-find-links --output-file requirements/dev.txt \
       --group pyproject.toml:dev --extra cli --extra otel --extra pydantic "$@" server/pyproject.toml sdk-python/pyproject.toml
 
 [private]
-lock-frameworks age python *args:
-    uv pip compile --quiet --system-certs --universal --python-version {{python}} --generate-hashes \
+lock-frameworks age *args:
+    uv pip compile --quiet --system-certs --universal --python-version 3.15 --generate-hashes \
       --no-header --no-emit-index-url --no-emit-find-links --no-annotate \
       --output-file requirements/frameworks-{{age}}.txt --group pyproject.toml:frameworks-{{age}} {{args}} sdk-python/pyproject.toml

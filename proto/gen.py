@@ -61,8 +61,8 @@ warns under protobuf 6.30 and 6.31. tests/integrations runs the SDK with its low
 NOT_GENERATED = ("__pycache__",)
 
 GO_PLUGINS = {
-    "google.golang.org/protobuf/cmd/protoc-gen-go": "v1.36.11",
-    "google.golang.org/grpc/cmd/protoc-gen-go-grpc": "v1.6.1",
+    "google.golang.org/protobuf/cmd/protoc-gen-go": "v1.36.12",
+    "google.golang.org/grpc/cmd/protoc-gen-go-grpc": "v1.6.2",
 }
 RUST_PLUGINS = {"protoc-gen-prost": "0.5.0", "protoc-gen-tonic": "0.5.0"}
 
@@ -75,7 +75,7 @@ INSTALL_HINTS = {
     "micromamba": "install it (https://mamba.readthedocs.io), or protoc with gRPC's plugins "
     "(`apt-get install protobuf-compiler-grpc libprotobuf-dev`, `brew install grpc`)",
     "mvn": "install Maven and a JDK (https://maven.apache.org)",
-    "npm": "install Node.js 20 or newer with npm (https://nodejs.org)",
+    "npm": "install Node.js 26 or newer with npm (https://nodejs.org)",
 }
 
 
@@ -360,25 +360,13 @@ def need(program: str) -> str:
     return found
 
 
-def _generator_python() -> str:
-    """A Python that the pinned grpcio-tools has wheels for; compiling it takes very long."""
-    versions = ("3.14", "3.13", "3.12", "3.11")
-    if f"{sys.version_info.major}.{sys.version_info.minor}" in versions:
-        return sys.executable
-    finder = PROTO.parent / "tools" / "find-python"
-    found = subprocess.check_output([finder, *versions], text=True).strip()
-    if not Path(found).name.endswith(versions):
-        raise ToolError("the protobuf generator needs a Python from 3.11 to 3.14: install one")
-    return found
-
-
 def python_tools() -> Path:
     """Installs or finds the interpreter whose packages generate the Python code."""
     pins = (PROTO / "requirements.txt").read_text()
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
 
     def install(root: Path) -> None:
-        run([_generator_python(), "-m", "venv", root])
+        run([sys.executable, "-m", "venv", root])
         pip: Command = [root / "bin" / "python", "-m", "pip", "install", "--quiet"]
         run([*pip, "--disable-pip-version-check", "-r", PROTO / "requirements.txt"])
 

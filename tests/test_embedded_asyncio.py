@@ -2,7 +2,6 @@
 
 import asyncio
 import contextvars
-import sys
 import traceback
 from pathlib import Path
 
@@ -26,7 +25,6 @@ async def test_a_handler_does_not_inherit_the_context_of_the_previous_one() -> N
         assert {await scheduler.result(task) for task in tasks} == {"program"}
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
 async def test_eager_handlers_do_not_nest() -> None:
     """Otherwise a large batch would exceed the recursion limit."""
 

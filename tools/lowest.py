@@ -41,8 +41,6 @@ DEFAULT_TESTS = (
     "tests/outbox",
     "tests/stores/test_postgres.py",
     "sdk-python/tests",
-    # msgspec 0.20 has no schema for `Literal["all", None]`, so such a kind is declared untyped.
-    "--deselect=sdk-python/tests/test_codegen.py::test_null_is_sent_where_the_schema",
 )
 
 
@@ -58,9 +56,8 @@ def main(arguments: Sequence[str]) -> int:
     python = str(VENV / "bin/python")
     env = os.environ | {"PATH": f"{VENV / 'bin'}{os.pathsep}{os.environ['PATH']}"}
     install = ("uv", "pip", "install", "--quiet", "--system-certs", "--python", python)
-    oldest = subprocess.check_output([ROOT / "tools/find-python", "3.11"], text=True).strip()
     for command in (
-        (oldest, "-m", "venv", "--clear", "--without-pip", str(VENV)),
+        (sys.executable, "-m", "venv", "--clear", "--without-pip", str(VENV)),
         (*install, "--resolution", "lowest-direct", *PACKAGES, *locked_tools()),
         # Old libraries call what their own, newer dependencies have deprecated since.
         (python, "-m", "pytest", "-W", "ignore::DeprecationWarning", *(arguments or DEFAULT_TESTS)),

@@ -717,8 +717,18 @@ def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
 
 @pytest.mark.parametrize(
     "how",
-    ["plain", "nested", "shield", "awaited", "queue", "anyio", "suppressed", "no-step", "no-result"]
-    + ["eager"] * (sys.version_info >= (3, 12)),
+    [
+        "plain",
+        "nested",
+        "shield",
+        "awaited",
+        "queue",
+        "anyio",
+        "suppressed",
+        "no-step",
+        "no-result",
+        "eager",
+    ],
 )
 def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
     """It ignores a cancelled member, and the step would be recorded without that one's work."""

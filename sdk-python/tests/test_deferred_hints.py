@@ -1,6 +1,5 @@
 """The return hint of a step whose other hints only a type checker can evaluate."""
 
-import sys
 from decimal import Decimal
 
 import pytest
@@ -9,10 +8,9 @@ from cronoq._codec.hints import NO_HINT, return_type
 
 
 def define(signature: str):
-    """A function with deferred annotations, in the way that this Python has them."""
-    header = "" if sys.version_info >= (3, 14) else "from __future__ import annotations\n"
+    """A function with deferred annotations."""
     scope = {"Decimal": Decimal}
-    exec(f"{header}def step{signature}: ...", scope)
+    exec(f"def step{signature}: ...", scope)
     return scope["step"]
 
 

@@ -439,7 +439,6 @@ def test_only_a_child_that_goes_on_resets_the_channels():
     assert output == ("" if is_spared else "reset ") + "subprocess reset "
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
 async def test_waits_are_handed_over_under_an_eager_task_factory(cronoq_server, monkeypatch):
     """A stream that opened before it knew what it replaces would wait out the handover."""
     monkeypatch.setattr("cronoq.client._waits.HANDOVER_S", 600)

@@ -6,7 +6,6 @@ import enum
 import functools
 import inspect
 import json
-import sys
 from collections import ChainMap
 from dataclasses import dataclass
 from datetime import datetime
@@ -226,7 +225,6 @@ def test_a_kind_accepts_a_handler_whose_signature_is_not_its_own():
     Kind[int, int]("scale").handle(Worker(), injected)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
 def test_registering_does_not_evaluate_annotations():
     """Their types may be defined further down."""
     module = {"__name__": __name__}

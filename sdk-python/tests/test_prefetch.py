@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import sys
 import threading
 from typing import Any
 
@@ -223,9 +222,7 @@ async def test_a_coroutine_hands_its_slot_on_at_once(
         ending = asyncio.create_task(stream.end_of_worker())
         ending.add_done_callback(lambda _: stream.end())
     assert sorted(report.complete.lease for report in reports) == [1, 2, 3]
-    # Before Python 3.12, a task cannot start within the turn that creates it.
-    is_eager = sys.version_info >= (3, 12)
-    assert (happened.index((3, "starts")) < happened.index((2, "ends"))) == is_eager
+    assert happened.index((3, "starts")) < happened.index((2, "ends"))
 
 
 async def test_a_fetched_journal_that_replays_without_waiting_frees_its_slot(

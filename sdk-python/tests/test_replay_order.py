@@ -765,13 +765,11 @@ async def test_the_test_driver_lets_no_slow_step_overtake_a_branch_in_a_race(for
     assert (await run_task(handler)).value() == "quick"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="a task does not show its context")
 def test_under_uvloop_a_woken_task_runs_between_the_results_of_one_branch():
     """That loop does not show what is ready to run."""
     pytest.importorskip("uvloop").run(test_a_woken_task_runs_between_the_results_of_one_branch())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="a task does not show its context")
 def test_under_uvloop_a_deeply_nested_winner_stays_alone():
     """It takes more turns to arrive than a fixed pause has."""
 

@@ -562,7 +562,7 @@ async def test_a_step_that_is_held_for_a_replay_uses_up_no_timeout(around):
 
 @pytest.mark.parametrize("begins_late", [False, True])
 async def test_a_held_step_does_not_use_up_a_wait_in_its_sibling(begins_late):
-    """That wait uses no `asyncio.timeout`, like `wait_for` in Python 3.11."""
+    """That wait uses no `asyncio.timeout`."""
 
     async def handler(task: Attempt) -> None:
         held, gate = asyncio.Event(), asyncio.Future()

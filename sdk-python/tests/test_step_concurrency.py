@@ -509,7 +509,6 @@ async def test_a_step_that_fails_after_its_timeout_keeps_its_delay_and_code():
     assert (outcome.retry_after_s, outcome.failure_info.code) == (4, "busy")
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="a task does not show its context")
 @pytest.mark.parametrize("slow", ["branch", "around the group"])
 async def test_a_failure_that_cleanup_holds_up_in_a_nested_group_cuts_off_no_step(slow):
     """The step begins long after the failed branch has ended."""

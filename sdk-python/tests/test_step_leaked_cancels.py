@@ -1,7 +1,4 @@
-"""A step's timeout and retries in a task that `Task.cancelling` still shows as cancelled.
-
-Before Python 3.13, a task group whose error is caught leaves its task so.
-"""
+"""A step's timeout and retries in a task that `Task.cancelling` still shows as cancelled."""
 
 import asyncio
 import contextlib

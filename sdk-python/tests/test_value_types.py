@@ -3,7 +3,6 @@
 import dataclasses
 import enum
 import re
-import sys
 from collections import Counter
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -256,7 +255,6 @@ class Stocks(list[Stock]):
 
 
 @each_codec
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="pydantic refuses typing.TypedDict")
 def test_a_subclass_keeps_the_fields_of_its_items_apart(codec):
     """They may be sent in another order than they are declared in."""
     sent = [{"sold": {"a": 1, "b": 2}, "bought": {"c": 3}, "total": pydantic.RootModel[int](0)}]

@@ -20,7 +20,7 @@ BENCHES = {
     "steps": "steps, wake-ups and a restart with many sleepers, beside DBOS and Temporal",
     "store": "a store alone",
     "sustained": "the last tenth of two million tasks against the first",
-    "versions": "other versions of Python, or other commits",
+    "versions": "other commits",
     "webhooks": "the delivery rate of a pool whose worker is a URL",
 }
 

@@ -316,22 +316,6 @@ def _sustained() -> str | None:
     return _dated(_table([("store", "tasks", "last tenth against the first"), *rows]), *results)
 
 
-def _pythons() -> str | None:
-    if not (RESULTS / "pythons.json").exists():
-        return None
-    result = _load("pythons")
-    rows = [
-        (row["variant"], *(f"{row[name]:.2f}" for name in ("rate", "server_cpu")))
-        for row in result["rows"]
-    ]
-    head = (
-        "Python",
-        f"relative rate on {NAMES[result['store']]}",
-        "relative CPU time of the server",
-    )
-    return _dated(_table([head, *rows]), result)
-
-
 Tables = Mapping[str, Callable[[], str | None]]
 PAGES: dict[Path, Tables] = {
     PAGE: {
@@ -339,7 +323,6 @@ PAGES: dict[Path, Tables] = {
         "e2e": _e2e,
         **{f"peers-{row}": partial(_peers, row) for row in ROWS},
         "sustained": _sustained,
-        "pythons": _pythons,
         "celery": _celery,
         "celery-children": _celery_children,
         "steps": _steps,

@@ -1,23 +1,21 @@
-"""Compares cronoq on other versions of Python, or at other commits, with this checkout.
+"""Compares cronoq at other commits with this checkout.
 
-    ./justw bench versions --pythons 3.11 3.12
     ./justw bench versions --commits ccfe025a --prefetch 0
 
 Server, client and worker all change together. The tasks and the load are those of `./justw bench
 peers`, on new stores. The variants take turns in many short rounds, in alternating order, so that
 changes of the machine's speed affect them alike. A ratio is the median over the rounds, against
-this checkout on this Python; `error` is about its standard error.
+this checkout; `error` is about its standard error.
 """
 
 from __future__ import annotations
 
 import contextlib
-import platform
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tests.bench.environment import command_line, describe, print_result, save
+from tests.bench.environment import command_line, describe, print_result
 from tests.bench.peers import installing, registry
 from tests.bench.peers.measuring import new_folder, running
 from tests.bench.peers.registry import ROWS, STORES, Row, System
@@ -58,31 +56,23 @@ def compare(rounds: Sequence[Figures], base: Sequence[Figures]) -> Figures:
 
 def main(arguments: Sequence[str]) -> int:
     """Runs the benchmark and prints what it found."""
-    parser = command_line("versions", __doc__, is_published=True)
-    others = parser.add_mutually_exclusive_group(required=True)
-    others.add_argument("--pythons", nargs="+", default=[], metavar="VERSION")
-    others.add_argument("--commits", nargs="+", default=[], metavar="COMMIT")
+    parser = command_line("versions", __doc__)
+    parser.add_argument("--commits", nargs="+", required=True, metavar="COMMIT")
     parser.add_argument("--store", choices=STORES, default="sqlite")
     parser.add_argument("--tasks", type=int, default=20_000, help="in one round")
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--handlers", type=int, default=ROWS["main"].handlers)
     parser.add_argument("--prefetch", type=int, default=registry.PREFETCH)
     given = parser.parse_args(arguments)
-    if given.save and given.commits:
-        parser.error("--save: the manual has no table of commits")
     store, prefetch = given.store, given.prefetch
-    own = ".".join(platform.python_version_tuple()[:2]) if given.pythons else "this checkout"
+    own = "this checkout"
     variants = {own: registry.cronoq(store, prefetch)}
-    for version in given.pythons:
-        variants[version] = registry.cronoq(store, prefetch, python=installing.interpreter(version))
     for commit in given.commits:
         variants[commit] = registry.cronoq(store, prefetch, checkout=installing.checkout(commit))
     result = describe("versions") | {"store": store, "handlers": given.handlers}
     found = _rounds(variants, Row(given.handlers), given.tasks, given.rounds)
     rows = [{"variant": name, **compare(rounds, found[own])} for name, rounds in found.items()]
     result |= {"prefetch": prefetch, "tasks": given.tasks, "rounds": given.rounds, "rows": rows}
-    if given.save:
-        save(result, "pythons")
     table = [tuple(rows[0]), *(tuple(map(str, row.values())) for row in rows)]
     print_result(result, table, as_json=given.json)
     return 0

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,8 +15,6 @@ from tests.outbox.rig import eventually
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("CRONOQ_CACHE") or Path.home() / ".cache/cronoq")
 UV = (Path(sys.executable).parent / "uv", "--quiet", "--system-certs", "--cache-dir", CACHE / "uv")
-FIND_PYTHON = ROOT / "tools/find-python"
-FALLBACK_PYTHON = "3.14"
 PATIENCE_S = 400  # ends a hung process; a busy machine can take two minutes for a sound one
 
 
@@ -51,26 +48,12 @@ async def page_with(web, path, text=""):
     return await eventually(served)
 
 
-def _newest_python():
-    """Django 6 needs 3.12. If there is none, conda-forge or uv provides one."""
-    found = run(FIND_PYTHON)
-    if int(run(found, "-c", "import sys; print(sys.version_info.minor)")) >= 12:
-        return found
-    if not shutil.which("micromamba"):
-        return FALLBACK_PYTHON
-    prefix = CACHE / f"python-{FALLBACK_PYTHON}"
-    if not (prefix / "bin/python").exists():
-        run("micromamba", "create", "-yp", prefix, "-c", "conda-forge", f"python={FALLBACK_PYTHON}")
-    return prefix / "bin/python"
-
-
 @functools.cache
 def python_with(frameworks):
     """The interpreter of an environment with the `newest` or `oldest` frameworks."""
     venv = ROOT / f"build/frameworks-{frameworks}"
     python = venv / "bin/python"
     if not python.exists():
-        base = _newest_python() if frameworks == "newest" else run(FIND_PYTHON, "3.11")
-        run(*UV, "venv", "--clear", "--no-project", "--python", base, venv)
+        run(*UV, "venv", "--clear", "--no-project", "--python", sys.executable, venv)
     run(*UV, "pip", "sync", "--python", python, ROOT / f"requirements/frameworks-{frameworks}.txt")
     return python

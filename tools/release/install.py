@@ -69,7 +69,7 @@ def check(place: Path, repo: Path, dist: Path, names: Sequence[str], *, isolated
         names: Keys of `SECTIONS`.
         isolated: Whether Python dependencies are installed afresh, instead of borrowed from here.
     """
-    # The form that the pages give: the pip of Python 3.11 refuses a URL without a host.
+    # The form that the pages give.
     url = repo.as_uri().replace("file://", "file://localhost", 1)
     env = {"REPO": url, "DIST": str(dist), **BUILD_SETTINGS}
     sdks = {"go": _go, "npm": _npm, "crate": _crate}

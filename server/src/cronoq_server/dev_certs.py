@@ -76,7 +76,7 @@ def _begun(
         .serial_number(x509.random_serial_number())
         .not_valid_before(min(now, now + valid_for) - CLOCK_SLACK)
         .not_valid_after(now + valid_for)
-        # Strict verifiers, such as Python's since 3.13, demand key identifiers.
+        # Strict verifiers, such as Python's, demand key identifiers.
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 

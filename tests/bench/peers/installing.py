@@ -104,28 +104,6 @@ def temporal() -> None:
         _run(["micromamba", "create", "-qyp", prefix, "-c", "conda-forge", "temporalio-cli"], HERE)
 
 
-def interpreter(version: str) -> Path:
-    """Another version of Python with the project's dependencies.
-
-    It comes from conda-forge, as the newest does, so that both were built with the same options.
-    """
-    prefix, requirements = CACHE / f"python-{version}", ROOT / "requirements" / "dev.txt"
-    program = prefix / "bin" / "python"
-
-    def install() -> None:
-        if not program.exists():
-            shutil.rmtree(prefix)
-            _run(
-                ["micromamba", "create", "-qyp", prefix, "-c", "conda-forge", f"python={version}"],
-                HERE,
-            )
-        uv = Path(sys.executable).with_name("uv")
-        _run([uv, "pip", "install", "--system-certs", "-p", program, "-r", requirements], HERE)
-
-    _once(prefix, [requirements], install)
-    return program
-
-
 def checkout(commit: str) -> Path:
     """The sources of the server and the Python SDK at a commit."""
     folder = CACHE / "checkout" / commit.replace("/", "-")

@@ -58,20 +58,18 @@ class System:
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
-def cronoq(
-    store: str, prefetch: int = 0, python: str | Path = sys.executable, checkout: Path = ROOT
-) -> System:
-    """Returns cronoq, with server, client and worker from one checkout and on one interpreter."""
+def cronoq(store: str, prefetch: int = 0, checkout: Path = ROOT) -> System:
+    """Returns cronoq, with server, client and worker from one checkout."""
     sources = os.pathsep.join(str(checkout / part / "src") for part in ("server", "sdk-python"))
     return System(
         name=f"cronoq-{store}" + ("-prefetch" if prefetch else ""),
         title=f"cronoq, {STORES[store]}" + (", prefetch" if prefetch else ""),
         store=store,
-        program=(python, ADAPTERS / "ours.py"),
+        program=(sys.executable, ADAPTERS / "ours.py"),
         settings=f"`prefetch={prefetch}`" if prefetch else "",
         options="priority, key, tag",
         keeps="task and output",
-        server=(python, "-m", "cronoq_server"),
+        server=(sys.executable, "-m", "cronoq_server"),
         env={"PYTHONPATH": sources, "PEER_PREFETCH": str(prefetch)},
     )
 

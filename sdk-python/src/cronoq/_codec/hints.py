@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import annotationlib
 import contextlib
 import datetime
 import decimal
 import functools
 import inspect
-import sys
 import types
 import typing
 import uuid
@@ -49,7 +49,7 @@ def return_type(function: Callable[..., Any]) -> Any:
         function = type(function).__call__
     try:
         hint = function.__annotations__.get("return", NO_HINT)
-    except (NameError, TypeError):  # Since Python 3.14, that evaluates the parameters' hints too.
+    except (NameError, TypeError):  # That evaluates the parameters' hints too.
         hint = _annotations(function).get("return", NO_HINT)
     except AttributeError:  # A builtin, or a hint in a submodule that is not imported.
         try:
@@ -70,13 +70,7 @@ def return_type(function: Callable[..., Any]) -> Any:
 
 def _annotations(function: Callable[..., Any]) -> dict[str, Any]:
     """A function's annotations, with forward references for those that cannot be evaluated."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        written = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
-    else:
-        written = inspect.get_annotations(function)
-    return written
+    return annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
 
 
 def _resolve(hint: Any, function: Callable[..., Any]) -> Any:

@@ -7,7 +7,7 @@ import warnings
 from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
 from . import tasks_pb2 as cronoq_dot_v1_dot_tasks__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -27,7 +27,7 @@ if _version_not_supported:
     )
 
 
-class TasksStub(object):
+class TasksStub:
     """Submits, queries, awaits and cancels tasks. Responses show only durable state. Deprecated calls
     come last, and are still served.
     """
@@ -170,7 +170,7 @@ class TasksStub(object):
                 _registered_method=True)
 
 
-class TasksServicer(object):
+class TasksServicer:
     """Submits, queries, awaits and cancels tasks. Responses show only durable state. Deprecated calls
     come last, and are still served.
     """
@@ -509,7 +509,7 @@ def add_TasksServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Tasks(object):
+class Tasks:
     """Submits, queries, awaits and cancels tasks. Responses show only durable state. Deprecated calls
     come last, and are still served.
     """

@@ -7,7 +7,7 @@ import warnings
 from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
 from . import testing_pb2 as cronoq_dot_v1_dot_testing__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -27,7 +27,7 @@ if _version_not_supported:
     )
 
 
-class TestingStub(object):
+class TestingStub:
     """Controls the test clock.
     """
 
@@ -54,7 +54,7 @@ class TestingStub(object):
                 _registered_method=True)
 
 
-class TestingServicer(object):
+class TestingServicer:
     """Controls the test clock.
     """
 
@@ -106,7 +106,7 @@ def add_TestingServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Testing(object):
+class Testing:
     """Controls the test clock.
     """
 

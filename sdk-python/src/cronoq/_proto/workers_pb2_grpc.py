@@ -7,7 +7,7 @@ import warnings
 from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
 from . import workers_pb2 as cronoq_dot_v1_dot_workers__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -27,7 +27,7 @@ if _version_not_supported:
     )
 
 
-class WorkersStub(object):
+class WorkersStub:
     """Calls for workers.
     """
 
@@ -54,7 +54,7 @@ class WorkersStub(object):
                 _registered_method=True)
 
 
-class WorkersServicer(object):
+class WorkersServicer:
     """Calls for workers.
     """
 
@@ -106,7 +106,7 @@ def add_WorkersServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Workers(object):
+class Workers:
     """Calls for workers.
     """
 

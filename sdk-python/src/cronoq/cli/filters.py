@@ -43,9 +43,7 @@ def _last_occurrence(of: time, now: datetime) -> datetime:
     today = datetime.combine(now.astimezone().date(), of)
     found = []
     for local in (today, today - timedelta(days=1), today - timedelta(days=2)):
-        # Before Python 3.12, `astimezone` swaps the two readings of a skipped time.
-        stamps = (local.replace(fold=fold).timestamp() for fold in (0, 1))
-        first, second = (datetime.fromtimestamp(one, UTC).astimezone() for one in stamps)
+        first, second = (local.replace(fold=fold).astimezone() for fold in (0, 1))
         # The second is later in a repeated hour. In a skipped one it is earlier, and means nothing.
         found += [first, max(first, second)]
     return max(one for one in found if one <= now)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
@@ -67,8 +66,6 @@ _LEAVES = frozenset(
     | {date, datetime, Decimal, UUID}
 )
 _DEPTH_MAX, _WIDTH_MAX = 8, 100
-# There, the values of `vars(instance)` may count as referents of the instance alone.
-_HIDES_ATTRIBUTES = sys.version_info[:2] == (3, 13)
 
 
 class EncodedSignal(msgspec.Struct):
@@ -91,8 +88,6 @@ def have_plain_payloads(specs: Sequence[object]) -> bool:
         if not classes <= _LEAVES | _CONTAINERS or sum(map(len, containers)) > width_max:
             return False
         level = gc.get_referents(*containers)
-        if _HIDES_ATTRIBUTES:
-            level += [value for one in containers if type(one) is dict for value in one.values()]
     return False
 
 

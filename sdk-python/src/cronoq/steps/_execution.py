@@ -51,7 +51,6 @@ from ._journal import (
     Key,
     is_name,
 )
-from ._leaked_cancels import without_leaks
 from ._meaning import describe, longest_delay_s, meaning_of, message_of, reason_of
 from ._options import INFER, Step
 from ._result_warnings import has_typed_dict, warn_of_lost_class, warn_of_lost_keys, warn_of_sets
@@ -409,16 +408,10 @@ class StepExecution:
             # A thread learns of the timeout from `is_cancelled`, and its late value counts.
             return await asyncio.wrap_future(start_in_thread(run, call))
         if running.timeout_s is None:
-            return await (awaitable if self._policy is None else without_leaks(awaitable))
+            return await awaitable
         try:
-            try:
-                async with asyncio.timeout(running.timeout_s) as limit:
-                    return await without_leaks(awaitable)
-            except asyncio.CancelledError as error:
-                # Before Python 3.11.3, a timeout takes past cancellations for new ones.
-                if limit.expired() and running.past_cancels and not running.is_task_cancelled:
-                    raise TimeoutError from error
-                raise
+            async with asyncio.timeout(running.timeout_s) as limit:
+                return await awaitable
         except Exception as error:
             if limit.expired():
                 if isinstance(error.__context__, asyncio.CancelledError):

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import contextvars
 import functools
-import sys
 import threading
 import time
 import weakref
@@ -260,7 +259,7 @@ class RunningSteps:
         count_down(PROPAGATION_TURNS)
         if parent is None or token not in self._propagating or task.cancelled():
             return
-        if sys.version_info >= (3, 12) and task.exception() is not None:
+        if task.exception() is not None:
             parent.get_context().run(self._note_receiver, parent)
 
 

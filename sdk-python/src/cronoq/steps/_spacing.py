@@ -45,8 +45,6 @@ TIMEOUT_SHARE = 0.1
 CHARGE_MAX_S = 0.1
 """The most that one turn costs, so that a single stall does not use up the budget."""
 
-_TASKS_SHOW_CONTEXT = hasattr(asyncio.Task, "get_context")  # Since Python 3.12.
-
 
 class Spacing:
     """The pause after a result, for the current attempt and event loop.
@@ -61,7 +59,7 @@ class Spacing:
         self.turns = 0
         self._attempt = id(ATTEMPT.get())  # A reference would make a cycle.
         self._task_id = getattr(ATTEMPT.get(), "task_id", 0)
-        self._may_search_tasks = _TASKS_SHOW_CONTEXT
+        self._may_search_tasks = True
         self._busy_turn = 0
         self._was_spent = False
         self._own_context = contextvars.Context()

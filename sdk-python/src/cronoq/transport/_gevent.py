@@ -111,7 +111,7 @@ def _swap(state: _State) -> _State:
 class _LoopSwitcher:
     """Shows a background loop as running only within its own greenlet.
 
-    asyncio keeps the running loop per native thread, and since 3.14 the current task too. Other
+    asyncio keeps the running loop per native thread, and the current task too. Other
     greenlets would see ours: a second client could not start, and libraries that refuse to block
     inside a loop would raise.
     """

@@ -149,8 +149,7 @@ def _spare_channels() -> None:
 def _warn_of_subprocesses() -> None:
     SafeLogger("cronoq").warning(
         "a subprocess was started with preexec_fn or under uvloop, where gRPC's fork handlers "
-        "delay it by a second, or before grpcio 1.82 may hang it; set %s=0 unless forked children "
-        "use cronoq",
+        "delay it by a second; set %s=0 unless forked children use cronoq",
         _FORK_SUPPORT,
     )
 

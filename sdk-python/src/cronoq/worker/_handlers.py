@@ -7,6 +7,7 @@ other one the payload, decoded into the type that its hint names.
 
 from __future__ import annotations
 
+import annotationlib
 import asyncio
 import concurrent.futures
 import contextlib
@@ -408,14 +409,11 @@ def _outer_hints(function: AnyHandler) -> dict[str, Any]:
 
 def signature_of(function: AnyHandler, *, follow_wrapped: bool = True) -> inspect.Signature:
     """Returns a signature, even if its annotations name types that are not defined yet."""
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        options["annotation_format"] = annotationlib.Format.FORWARDREF
     if follow_wrapped:
         function = _with_plain_partials(function)
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+    return inspect.signature(
+        function, follow_wrapped=follow_wrapped, annotation_format=annotationlib.Format.FORWARDREF
+    )
 
 
 def bound_keywords(function: AnyHandler) -> frozenset[str]:

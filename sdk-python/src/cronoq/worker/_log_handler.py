@@ -106,7 +106,7 @@ class LogHandler(logging.Handler):
         if type(self).emit is not LogHandler.emit:
             return super().handle(record)  # A subclass may rely on the lock.
         # Without the handler's lock: a finalizer may log on a thread that holds the feeds' lock.
-        kept: Any = self.filter(record)  # Since Python 3.12, it may be another record.
+        kept: Any = self.filter(record)  # It may be another record.
         if kept:
             self.emit(kept if isinstance(kept, logging.LogRecord) else record)
         return bool(kept)

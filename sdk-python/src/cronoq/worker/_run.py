@@ -16,7 +16,6 @@ import contextvars
 import functools
 import os
 import random
-import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -82,7 +81,7 @@ def warn_of(text: str, tasks: Sequence[int]) -> None:
 
 def _task_starter(loop: asyncio.AbstractEventLoop) -> Callable[..., asyncio.Task[None]]:
     """Eager tasks save a turn of the loop each; a program's own task factory goes first."""
-    if sys.version_info >= (3, 12) and loop.get_task_factory() is None:
+    if loop.get_task_factory() is None:
         return functools.partial(asyncio.Task, loop=loop, eager_start=True)
     return loop.create_task
 

@@ -10,7 +10,7 @@ from . import figures_pb2 as cronoq_dot_v1_dot_figures__pb2
 from . import kinds_pb2 as cronoq_dot_v1_dot_kinds__pb2
 from . import task_pb2 as cronoq_dot_v1_dot_task__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -30,7 +30,7 @@ if _version_not_supported:
     )
 
 
-class AdminStub(object):
+class AdminStub:
     """Inspects and manages pools, workers, schedules and resources. Deprecated calls come last, and are
     still served.
     """
@@ -233,7 +233,7 @@ class AdminStub(object):
                 _registered_method=True)
 
 
-class AdminServicer(object):
+class AdminServicer:
     """Inspects and manages pools, workers, schedules and resources. Deprecated calls come last, and are
     still served.
     """
@@ -710,7 +710,7 @@ def add_AdminServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Admin(object):
+class Admin:
     """Inspects and manages pools, workers, schedules and resources. Deprecated calls come last, and are
     still served.
     """

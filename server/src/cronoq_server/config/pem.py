@@ -15,7 +15,6 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-# No possessive group: early releases of Python 3.11, such as Debian 12's, match those wrongly.
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-[^-]+)*)-----END \1-----")
 _BREAKS = re.compile(rb"\s|\\[nr]")
 _LINE = 64
@@ -126,7 +125,7 @@ def client_context(ca: bytes | None = None, *, for_proxy: bool = False) -> ssl.S
     else:
         with _as_file(ca) as ca_file:
             context = ssl.create_default_context(cafile=ca_file)
-    # Python 3.13 and later refuse the CA that a plain `openssl req -x509` makes.
+    # Python refuses the CA that a plain `openssl req -x509` makes.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # earlier ones trust only roots
     return context

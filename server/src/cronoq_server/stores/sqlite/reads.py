@@ -417,7 +417,7 @@ class _Statement(Statement):
         return f":v{len(self.values)}"
 
     def named(self) -> dict[str, Any]:
-        """The values by name; Python 3.12.3 takes `?1` for a name, and warns of a sequence."""
+        """The bound values by name."""
         return {f"v{number}": value for number, value in enumerate(self.values, 1)}
 
     def among(self, column: str, values: Sequence[Any]) -> str:
