@@ -17,7 +17,7 @@ async def create(text: str):
 async def show(key: str):
     try:
         task = await app.client.get(key)
-    except (TaskUnknownError, InvalidRequestError):
+    except TaskUnknownError, InvalidRequestError:
         raise HTTPException(404) from None
     if task.kind != count_words.kind:
         raise HTTPException(404)

@@ -17,7 +17,7 @@ def create():
 def show(key):
     try:
         task = app.blocking.client.get(key)
-    except (TaskUnknownError, InvalidRequestError):
+    except TaskUnknownError, InvalidRequestError:
         abort(404)
     if task.kind != count_words.kind:
         abort(404)

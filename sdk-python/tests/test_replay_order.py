@@ -580,7 +580,7 @@ async def run_writing_branches(plans, text=str):
                 attempt.log(text(f"{name}{index}"))
                 await attempt.emit(text(f"{name}{index}"))
 
-        await asyncio.gather(*map(branch, "abc", plans))
+        await asyncio.gather(*map(branch, "abc", plans, strict=False))
 
     return await run_task(handler)
 

@@ -44,7 +44,7 @@ class Raw:
                 head = await self._reader.readexactly(9)
                 content = await self._reader.readexactly(int.from_bytes(head[:3]))
                 yield head[3], head[4], content
-        except (asyncio.IncompleteReadError, ConnectionResetError):
+        except asyncio.IncompleteReadError, ConnectionResetError:
             return
 
     async def first(self, kind: int) -> bytes:

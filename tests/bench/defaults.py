@@ -81,7 +81,11 @@ def relative_costs(spent: dict[str, list[float]], count: int) -> list[dict[str, 
             "server_us": round(statistics.mean(timed) / count * 1e6, 1),
             "percent": round(100 * sum(timed) / sum(base), 1),
             "error": round(
-                100 * statistics.pstdev(map(sub, timed, base)) * rounds**0.5 / sum(base), 1
+                100
+                * statistics.pstdev(map(sub, timed, base, strict=False))
+                * rounds**0.5
+                / sum(base),
+                1,
             ),
         }
         for variant, (_, *timed) in spent.items()

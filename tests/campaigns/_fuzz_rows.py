@@ -89,7 +89,7 @@ async def attack_outbox(
                     else:
                         await db.execute(INSERT, POOL, key, text)
                     keys.append(key)
-                except (asyncpg.DataError, asyncpg.ProgramLimitExceededError):
+                except asyncpg.DataError, asyncpg.ProgramLimitExceededError:
                     findings.ends["error in the transaction"] += 1
             if fault := await _fault_of_valid_row(db):
                 findings.faults.append(f"a valid row behind row {first} of seed {seed} {fault}")

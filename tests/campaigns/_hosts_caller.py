@@ -134,7 +134,7 @@ class Caller:
             found = await self.call("Get", tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key)))
         except Missing:
             self.record.note("get", key, call, returned=now(), missing=True)
-        except (Unknown, NotDone):
+        except Unknown, NotDone:
             return ""
         else:
             status = STATUSES[found.status]
@@ -174,7 +174,7 @@ class Caller:
         request = tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key))
         try:
             detail = await self.call("Describe", request)
-        except (Unknown, NotDone):
+        except Unknown, NotDone:
             return False
         except Missing:
             self.record.note("get", key, call, returned=now(), missing=True)

@@ -151,7 +151,7 @@ def _send(host: str, port: int, content: bytes) -> str:
             line.sendall(content)
             line.shutdown(socket.SHUT_WR)
             answer = line.recv(4096)
-        except (ConnectionError, BrokenPipeError):
+        except ConnectionError, BrokenPipeError:
             return "hung up"
     words = answer.split(b" ", 2)
     return words[1].decode("latin-1") if len(words) == 3 else "hung up"

@@ -269,7 +269,7 @@ class Run:
             outcome = await self._client.redrive(task_id)
         except errors.NotRedrivableError:
             self._counts["subtask redrives refused"] += 1
-        except (errors.UnavailableError, errors.NotTerminalError):
+        except errors.UnavailableError, errors.NotTerminalError:
             pass  # the leader was killed, or a redrive of its order came first
         else:
             self._counts["subtasks redriven"] += outcome.redriven

@@ -197,7 +197,7 @@ async def called(
             await call
     except grpc.aio.AioRpcError as error:
         return error.code(), error.details() or ""
-    except (TimeoutError, asyncio.InvalidStateError):
+    except TimeoutError, asyncio.InvalidStateError:
         call.cancel()
         return grpc.StatusCode.OK, "goes on"
     return await call.code(), await call.details() or ""

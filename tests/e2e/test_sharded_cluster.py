@@ -69,7 +69,7 @@ async def answers(client: Client, pool: str) -> None:
     while True:
         try:
             await client.submit("greet", "?", pool=pool, call_deadline=2.0)
-        except (DeadlineError, UnavailableError):
+        except DeadlineError, UnavailableError:
             continue
         return
 

@@ -991,7 +991,7 @@ def test_a_reloaded_slot_limit_applies_to_connected_workers(
     world.add(*(spec() for _ in range(30)))
     held = [len(world.out[session]) for session in sessions]
     world.step(Reconfigured(replace(world.settings, max_slots_per_worker=limit)))
-    expected = held if sum(held) == most else list(map(max, held, granted))
+    expected = held if sum(held) == most else list(map(max, held, granted, strict=False))
     assert [len(world.out[session]) for session in sessions] == expected
     for session in sessions:
         world.complete(session, *world.out[session])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import ANY
 
 import msgspec
@@ -46,10 +46,7 @@ def redrive_of(world: World, target: TaskRef, scope: frozenset[str] | None = Non
     return _looked_up(world, Redrive(world.call(), target, scope))
 
 
-E = TypeVar("E", Redrive, Delete)
-
-
-def _looked_up(world: World, event: E) -> E:
+def _looked_up[E: (Redrive, Delete)](world: World, event: E) -> E:
     ids, keys = world.engine.wants(event)
     return msgspec.structs.replace(event, found=world.ledger.find(ids, keys))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 from cronoq_server.engine.engine import Engine
 from cronoq_server.engine.events import Get
@@ -17,8 +16,6 @@ from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from cronoq_server.testing.builders import engine_settings, submit
 from cronoq_server.testing.faults import FaultyStore, ManualClock, settle
 from tests.runtime.rig import FixedRandom
-
-T = TypeVar("T")
 
 TERM = TermSettings(poll=SECOND // 2, keepalive=SECOND, trust=5 * SECOND)
 QUIET = PruneSettings(interval=10_000 * SECOND)
@@ -104,7 +101,7 @@ def _engine(leadership: Leadership) -> Engine:
     return Engine(settings, FixedRandom())
 
 
-async def eventually(clock: ManualClock, work: Awaitable[T]) -> T:
+async def eventually[T](clock: ManualClock, work: Awaitable[T]) -> T:
     """Moves the clock until a piece of work is done."""
     task = asyncio.ensure_future(work)
     while not task.done():

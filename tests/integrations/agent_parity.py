@@ -282,7 +282,7 @@ async def spare_that_fails_for_good(world):
     agent = world.agent(down, capabilities=[ModelFallback(spare)], models={"spare": spare})
     try:
         return (await agent.run("go")).output
-    except (Permanent, StepFailedError):
+    except Permanent, StepFailedError:
         if world.is_durable:
             await current_attempt().sleep("later", 1)
         return "caught"

@@ -221,7 +221,7 @@ async def real(
         await rig.stop()
 
 
-async def done(work: Awaitable[T]) -> T:
+async def done[T](work: Awaitable[T]) -> T:
     """What this returns, if that needs no time to pass."""
     future = asyncio.ensure_future(work)
     await settle()

@@ -18,7 +18,7 @@ from cronoq_server.runtime.refusals import Refused
 async def test_a_defect_in_one_watch_reaches_the_reader() -> None:
     """Not only refusals: whatever ends a stream ends the whole."""
 
-    async def broken() -> AsyncGenerator[StatusEvents, None]:
+    async def broken() -> AsyncGenerator[StatusEvents]:
         yield StatusEvents(cursor=b"a")
         raise ZeroDivisionError
 
@@ -34,7 +34,7 @@ async def test_a_watch_without_a_shard_ends_when_that_one_is_back() -> None:
     """What was told before it stays told; the reader hears why, and begins anew."""
     back: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
 
-    async def reported() -> AsyncGenerator[StatusEvents, None]:
+    async def reported() -> AsyncGenerator[StatusEvents]:
         yield StatusEvents(cursor=b"a")
         await asyncio.Event().wait()
 
@@ -91,10 +91,10 @@ def test_an_older_cursor_that_lacks_a_shard_is_unknown() -> None:
 async def test_a_defect_in_one_wait_reaches_the_reader() -> None:
     """What the others had to tell before it is told."""
 
-    async def reported() -> AsyncGenerator[Results, None]:
+    async def reported() -> AsyncGenerator[Results]:
         yield Results(0, [])
 
-    async def broken() -> AsyncGenerator[Results, None]:
+    async def broken() -> AsyncGenerator[Results]:
         yield Results(0, [])
         raise ZeroDivisionError
 

@@ -232,7 +232,7 @@ class Callers:
                 continue
             try:
                 await self._on(process, self._wait_once(driver, left, patience))
-            except (Lost, Refused):
+            except Lost, Refused:
                 await self.world.sleep(int(SECOND * (0.1 + self.world.rng.random())))
                 continue
             if patience is not None:

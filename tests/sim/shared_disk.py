@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from cronoq_server.engine.model import MILLISECOND, SECOND, Duration, Instant
 from cronoq_server.engine.mutations import (
@@ -32,9 +32,6 @@ from cronoq_server.stores.base import (
 )
 from cronoq_server.stores.memory import MemoryDisk, MemoryStore
 from tests.sim.virtual_time import Machine, Timeline
-
-T = TypeVar("T")
-
 
 CALM: Duration = 20 * MILLISECOND
 """Longest time that a request takes when all is well."""
@@ -61,7 +58,7 @@ class StoreFaults:
         self.slowest = CALM
 
 
-def at_once(work: Coroutine[Any, Any, T]) -> T:
+def at_once[T](work: Coroutine[Any, Any, T]) -> T:
     """The result of a coroutine that waits for nothing."""
     try:
         work.send(None)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -19,7 +18,6 @@ from cronoq_server.testing.builders import batch, changed, inserted, output
 from cronoq_server.testing.store_suite import lead
 from tests.stores.test_sqlite import SqlitePlace
 
-T = TypeVar("T")
 FAILED = range(1, 301)
 SUCCEEDED = range(301, 311)
 PART_BYTES = 200_000
@@ -58,7 +56,7 @@ async def store(
     await sqlite.close()
 
 
-async def with_peak(work: Awaitable[T]) -> tuple[T, int]:
+async def with_peak[T](work: Awaitable[T]) -> tuple[T, int]:
     """A result, and the most bytes that were allocated for it at a time."""
     tracemalloc.start()
     try:

@@ -92,7 +92,7 @@ def same_content(first: bytes, second: bytes) -> bool:
 def _json(pattern: Any, observed: Any, place: str) -> str:
     try:
         value = json.loads(observed)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return _difference(place, "JSON", observed)
     return mismatch(pattern, value, place)
 

@@ -37,7 +37,7 @@ class CancelledRead:
     args: tuple[Any, ...]
 
 
-async def or_cancelled(work: Awaitable[T]) -> T | CancelledRead:
+async def or_cancelled[T](work: Awaitable[T]) -> T | CancelledRead:
     """Returns a cancellation instead of raising it."""
     try:
         return await work
@@ -88,10 +88,8 @@ class _Paused:
     The owner's traceback, or an attribute, would keep its stream open for any length of time.
     """
 
-    def __init__(
-        self, generator: AsyncGenerator[Any, None], owner: asyncio.Task[Any] | None
-    ) -> None:
-        self._generator: AsyncGenerator[Any, None] | None = generator
+    def __init__(self, generator: AsyncGenerator[Any], owner: asyncio.Task[Any] | None) -> None:
+        self._generator: AsyncGenerator[Any] | None = generator
         self._loop = asyncio.get_running_loop()
         self._owner: asyncio.Task[Any] | None = None
         if owner is not None and not owner.done() and owner.get_loop() is self._loop:
@@ -104,7 +102,7 @@ class _Paused:
         if owner.cancelled() or owner.get_stack(limit=1):
             self.close()
 
-    def resume(self) -> AsyncGenerator[Any, None] | None:
+    def resume(self) -> AsyncGenerator[Any] | None:
         """Gives the generator back, unless it was closed."""
         if self._owner is not None:
             self._owner.remove_done_callback(self._owner_ended)
@@ -121,7 +119,7 @@ class _Paused:
                 generator.aclose().send(None)
 
 
-class GuardedGenerator(AsyncGenerator[T, None]):
+class GuardedGenerator(AsyncGenerator[T]):
     """Raises `CancelledError` for each `CancelledRead` of a generator.
 
     If a cancellation has closed the generator instead, the next read raises `ClosedError`.
@@ -131,7 +129,7 @@ class GuardedGenerator(AsyncGenerator[T, None]):
     def __init__(
         self, generator: AsyncIterator[T | CancelledRead], *, is_endless: bool = False
     ) -> None:
-        self._generator = cast("AsyncGenerator[T | CancelledRead, None]", generator)
+        self._generator = cast("AsyncGenerator[T | CancelledRead]", generator)
         self._is_endless = is_endless
         self._is_cancelled = False
         self._paused: _Paused | None = None

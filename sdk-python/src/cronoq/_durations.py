@@ -24,7 +24,7 @@ def checked_seconds(name: str, value: Seconds, *, minimum: float = -math.inf) ->
     """Returns a duration as seconds, at most `FOREVER_S`; raises ValueError that names it."""
     try:
         length = seconds(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         length = math.nan
     if math.isnan(length):
         raise ValueError(f"{name}: expected seconds or a timedelta, got {value!r}")

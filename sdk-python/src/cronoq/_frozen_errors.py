@@ -10,12 +10,9 @@ import contextlib
 import traceback
 from itertools import pairwise
 from types import TracebackType
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class KeepingErrors(Generic[T]):
+class KeepingErrors[T]:
     """Wraps a context manager."""
 
     def __init__(self, inner: contextlib.AbstractContextManager[T]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, TypeVar
+from typing import Any
 
 from ._durations import checked_seconds
 from .failures import FailureInfo, make_failure
@@ -94,9 +94,6 @@ class Permanent(Exception):
         self.message = message
 
 
-_Failure = TypeVar("_Failure", bound=Retryable | Permanent)
-
-
 def _give_failure(error: Retryable | Permanent, message: str, code: str, details: Any) -> str:
     """Returns the message to report. Subclasses may have a `code` or `details` of their own."""
     if code == "" and details is None:
@@ -110,7 +107,9 @@ def failure_of(error: object) -> FailureInfo | None:
     return error._failure_info if isinstance(error, Permanent | Retryable) else None
 
 
-def with_failure(error: _Failure, failure: FailureInfo | None) -> _Failure:
+def with_failure[Failure: Retryable | Permanent](
+    error: Failure, failure: FailureInfo | None
+) -> Failure:
     """Gives an exception a code and details that are encoded already."""
     error._failure_info = failure
     return error

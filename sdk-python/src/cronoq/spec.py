@@ -249,7 +249,7 @@ class TaskSpec(msgspec.Struct, frozen=True):
             msgspec.structs.force_setattr(self, name, repeatable(getattr(self, name)))
 
 
-class TaskCall(TaskSpec, Generic[R_co], frozen=True):
+class TaskCall(TaskSpec, Generic[R_co], frozen=True):  # noqa: UP046 - declared covariant
     """The spec of a call of a task function, with the type of its result."""
 
     returns: Any = Any

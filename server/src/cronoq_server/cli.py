@@ -265,7 +265,7 @@ def _is_output_stalled() -> bool:
     """Whether a write would block the event loop, which holds the leadership by now."""
     try:
         return not select.select([], [sys.stdout], [], ANNOUNCE_WAIT_S)[1]
-    except (OSError, ValueError, TypeError):  # it has no descriptor, or this is Windows
+    except OSError, ValueError, TypeError:  # it has no descriptor, or this is Windows
         return False
 
 

@@ -167,7 +167,7 @@ class Running:
 
         self._load(lambda: last - self._submitted, on_progress)
         end_part()
-        return map(Sample.since, samples[1:], samples)
+        return map(Sample.since, samples[1:], samples, strict=False)
 
     def starts_ms(self, count: int) -> list[float]:
         """Submits one task at a time; returns how long each took to start, in ascending order."""

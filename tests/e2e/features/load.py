@@ -17,7 +17,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import asyncpg
 import httpx
@@ -29,8 +29,6 @@ from tests.e2e.features.handlers import OPEN, Handlers, Job
 from tests.e2e.features.history import History
 from tests.e2e.features.webhook import WEBHOOK_POOL, echoing
 from tests.relay import Relay
-
-T = TypeVar("T")
 
 KIB = 1024
 BACKLOG = 80
@@ -83,7 +81,7 @@ class Settings(msgspec.Struct, frozen=True):
     ca: str = ""
 
 
-async def patiently(call: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+async def patiently[T](call: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Repeats an idempotent call until a server answers it."""
     while True:
         with contextlib.suppress(*TRANSIENT):

@@ -97,7 +97,7 @@ def _parse_if_long(payload: bytes) -> Any:
 
     try:  # Not msgspec, since pydantic also reads NaN.
         plain = json.loads(payload.decode(), parse_float=number, parse_constant=msgspec.Raw)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return plain if has_long else None
 
@@ -112,7 +112,7 @@ def _may_have_long(payload: bytes) -> bool:
         msgspec.json.Decoder(float_hook=texts.append).decode(payload)
         sent = ",".join(texts)
         shortest = msgspec.json.encode(msgspec.json.decode(f"[{sent}]")).decode()[1:-1]
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return True
     return sent != shortest and not all(map(_fits_float, set(texts) - set(shortest.split(","))))
 

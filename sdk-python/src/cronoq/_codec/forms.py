@@ -145,7 +145,7 @@ def listed_bytes(value: Any) -> bytes | None:
         value = value.get("data")
     try:
         return bytes(value) if isinstance(value, list) else None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

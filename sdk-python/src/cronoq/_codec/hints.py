@@ -49,12 +49,12 @@ def return_type(function: Callable[..., Any]) -> Any:
         function = type(function).__call__
     try:
         hint = function.__annotations__.get("return", NO_HINT)
-    except (NameError, TypeError):  # That evaluates the parameters' hints too.
+    except NameError, TypeError:  # That evaluates the parameters' hints too.
         hint = _annotations(function).get("return", NO_HINT)
     except AttributeError:  # A builtin, or a hint in a submodule that is not imported.
         try:
             return _resolve(_annotations(function)["return"], function)
-        except (AttributeError, KeyError, NameError, TypeError):
+        except AttributeError, KeyError, NameError, TypeError:
             return NO_HINT
     if hint is NO_HINT or hint is Any or type(hint) is type:
         return hint

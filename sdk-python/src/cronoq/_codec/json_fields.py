@@ -37,7 +37,7 @@ def has_parsed_string(model: Any, dumped: Any, read: Callable[[str], Any]) -> bo
     """
     try:
         quoted = model.model_dump(mode="json", round_trip=True, warnings=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     if not (paths := list(_unquoted(dumped, quoted, ()))):
         return False

@@ -102,7 +102,7 @@ def may_have_bytes(value: Any, packed: bytes | None) -> bool:
     """Rules out most values faster than `leaves_of` would; `packed` saves packing it again."""
     try:
         packed = packed or _pack(value)
-    except (TypeError, OverflowError):  # It has a model, or another value that needs a conversion.
+    except TypeError, OverflowError:  # It has a model, or another value that needs a conversion.
         return True
     # MessagePack's markers of binary, which numbers and text may have by chance.
     return (0xC4 in packed or 0xC5 in packed or 0xC6 in packed) and not is_plain(value)

@@ -148,7 +148,7 @@ def differs(value: Any, other: Any) -> bool:
     """Compares models by their fields."""
     try:
         return bool(_fields(value) != _fields(other))
-    except (TypeError, ValueError):  # An array compares its items.
+    except TypeError, ValueError:  # An array compares its items.
         return True
 
 
@@ -264,7 +264,7 @@ def _has_data(model: Any, name: str) -> bool:
     if info.default_factory is None:
         try:
             return bool(value != info.default)
-        except (TypeError, ValueError):  # An array compares its items.
+        except TypeError, ValueError:  # An array compares its items.
             return True
     is_empty = isinstance(value, (Mapping, *_COLLECTIONS)) and not value
     return not is_empty or name in getattr(model, "model_fields_set", ())
@@ -286,7 +286,7 @@ def _check_keys(value: Mapping[Any, Any], dumped: dict[str, Any]) -> None:
 
     try:
         texts = [text for key in value for text in to_jsonable_python({key: None})]
-    except (TypeError, ValueError):  # Only the model's serializer can write them.
+    except TypeError, ValueError:  # Only the model's serializer can write them.
         return
     merge_without_loss(
         pair for pair in zip(texts, value.values(), strict=True) if pair[0] in dumped
@@ -329,11 +329,11 @@ def _restore_instants(value: Any, dumped: Any) -> Any:
     if isinstance(value, TIMES):
         return _restore_instant(value, dumped)
     if isinstance(dumped, list) and isinstance(value, _COLLECTIONS) and len(value) == len(dumped):
-        return list(map(_restore_instants, value, dumped))
+        return list(map(_restore_instants, value, dumped, strict=False))
     if not isinstance(dumped, dict):
         return dumped
     if isinstance(value, Mapping) and len(value) == len(dumped):
-        return dict(map(_restore_instants, value.items(), map(list, dumped.items())))
+        return dict(map(_restore_instants, value.items(), map(list, dumped.items()), strict=False))
     return {
         key: _restore_instants(_field_value(value, key), part) if _has_offset(part) else part
         for key, part in dumped.items()

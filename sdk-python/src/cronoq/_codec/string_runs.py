@@ -74,7 +74,7 @@ def untyped(payload: bytes, *, is_json: bool) -> Any:
     """The value in a payload; None if only a type can read it, as when a key is a record."""
     try:
         return (_read_json if is_json else msgspec.msgpack.decode)(payload)
-    except (msgspec.DecodeError, ValueError, TypeError):
+    except msgspec.DecodeError, ValueError, TypeError:
         return None
 
 

@@ -273,7 +273,9 @@ def _aligned(rows: list[list[str]]) -> list[str]:
     for count, group in itertools.groupby(rows, len):
         block = list(group)
         widths = [max(len(row[column]) for row in block) for column in range(count)]
-        lines += ["\t" + " ".join(map(str.ljust, row, widths)).rstrip() for row in block]
+        lines += [
+            "\t" + " ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in block
+        ]
     return lines
 
 

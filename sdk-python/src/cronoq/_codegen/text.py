@@ -10,9 +10,7 @@ import unicodedata
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from typing import TypeVar
 
-_Key = TypeVar("_Key")
 _WORD = re.compile(r"[A-Z]+[0-9]*(?![a-z])|[A-Z]?[a-z]+[0-9]*|[0-9]+")
 _ESCAPES = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
@@ -131,16 +129,16 @@ def unreserved(name: str, reserved: Container[str], suffix: str) -> str:
     return name + suffix if name in reserved else name
 
 
-def _uncontested(
-    choices: Mapping[_Key, Iterator[str]], reserved: Container[str]
-) -> dict[_Key, str]:
+def _uncontested[Key](
+    choices: Mapping[Key, Iterator[str]], reserved: Container[str]
+) -> dict[Key, str]:
     """Gives each key the first of its choices that no other key has tried.
 
     A contested name goes to nobody, since it may have been either's before the other was added.
     If it changed hands, callers would still compile, and send another field, value or kind.
     """
-    names: dict[_Key, str] = {}
-    tried_by: defaultdict[str, set[_Key]] = defaultdict(set)
+    names: dict[Key, str] = {}
+    tried_by: defaultdict[str, set[Key]] = defaultdict(set)
     unnamed = list(choices)
     while unnamed:
         for key in unnamed:

@@ -61,7 +61,7 @@ class Writer(ABC):
                 self._scope.take(name)
         for of in sorted(declared, key=lambda of: of.rank):
             self._assigned[of] = self._take_name(of)
-        return self._file(list(map(self._kind, names, definitions)))
+        return self._file(list(map(self._kind, names, definitions, strict=False)))
 
     def _type(self, of: Type) -> str:
         """The expression for a type, which is raw JSON if the language cannot express it."""

@@ -436,7 +436,7 @@ class App:
         if self._capacity:
             try:
                 declared = await self._declare_capacity(self.client, keep_existing=True)
-            except (UnavailableError, DeadlineError):
+            except UnavailableError, DeadlineError:
                 raise
             except CronoqError as error:
                 declared = Declared(warnings=(f"not declared: {error}",))
@@ -453,7 +453,7 @@ class App:
         for spec in specs:
             try:
                 await self._declare_or_defer(spec, pools, reachable)
-            except (UnavailableError, DeadlineError):
+            except UnavailableError, DeadlineError:
                 raise
             except CronoqError as error:  # Workers that start late run without this one alone.
                 if refusal is not None:
@@ -478,7 +478,7 @@ class App:
         """The pools that can still be reached; None unless a shard is known to be down."""
         try:
             found = await self.client.pools()
-        except (UnavailableError, DeadlineError):
+        except UnavailableError, DeadlineError:
             raise
         except CronoqError:  # Saving a schedule does not depend on this call.
             return None

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 from cronoq import blocking as _blocking
 from cronoq.client import Client, TaskHandle
 from cronoq.options import Seconds
 
-R = TypeVar("R")
 T = TypeVar("T")
 
 
-class AppHandle(TaskHandle, Generic[R]):
+class AppHandle[R](TaskHandle):
     """A submitted call; its result has the type that the function says it returns."""
 
     __slots__ = ("_returns",)
@@ -36,7 +35,7 @@ class AppHandle(TaskHandle, Generic[R]):
         return await self._client.result(self.id, wanted, timeout=timeout)
 
 
-class BlockingHandle(_blocking.TaskHandle, Generic[R]):
+class BlockingHandle[R](_blocking.TaskHandle):
     """A submitted call, for programs without an event loop."""
 
     def __init__(self, handle: _blocking.TaskHandle, returns: Any) -> None:

@@ -6,7 +6,7 @@ import copy
 import typing
 from collections.abc import Awaitable, Callable
 from itertools import zip_longest
-from typing import Any, Generic, Protocol, Self, TypeVar, Unpack
+from typing import Any, Protocol, Self, Unpack
 
 from cronoq import blocking
 from cronoq._codec.schemas import schema_of
@@ -23,9 +23,6 @@ from ._blocking import BlockingApp
 from ._handles import AppHandle, BlockingHandle
 from ._merging import merged_options
 
-In = TypeVar("In")
-Out = TypeVar("Out")
-
 
 class HasClient(Protocol):
     """An `App`."""
@@ -35,7 +32,7 @@ class HasClient(Protocol):
         """Its client."""
 
 
-class Kind(Generic[In, Out]):
+class Kind[In, Out]:
     """A kind of task with the types of its payload and result, usually run by another language.
 
         FULFIL = Kind[Order, Receipt]("fulfil", pool="shop")
@@ -175,7 +172,7 @@ def _takes_one_argument(function: Callable[..., Any]) -> bool:
         return True
     try:
         signature = signature_of(function, follow_wrapped=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return callable(function)  # Some builtins have no signature.
     try:
         signature.bind(None)

@@ -43,7 +43,7 @@ class ReuseCheck:
         for key, items in contents.items():
             other, before = self._last.get(key, (kind, items))
             self._last[key] = kind, items
-            if len(before) != len(items) or not all(map(operator.is_, before, items)):
+            if len(before) != len(items) or not all(map(operator.is_, before, items, strict=False)):
                 logger.warning(
                     "the schedules or options of %r and %r share a %s that changed between their "
                     "declarations, so both get its last contents; give each its own copy",

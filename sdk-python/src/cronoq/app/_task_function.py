@@ -64,7 +64,7 @@ class Submitter(Protocol):
         """Submits a call."""
 
 
-class TaskFunction(Generic[P, T]):
+class TaskFunction(Generic[P, T]):  # noqa: UP046 - declared covariant
     """A function that can be submitted as a task, or called directly.
 
     Attributes:

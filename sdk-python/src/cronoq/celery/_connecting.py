@@ -59,7 +59,7 @@ def check_if_explicit(connection: Any) -> None:
     broker = read_broker(connection.hostname, connection.transport_options)
     try:
         _look_up_a_task(broker, connection.connect_timeout or broker.options.timeout)
-    except (TaskUnknownError, PermissionDeniedError, ShardUnavailableError):
+    except TaskUnknownError, PermissionDeniedError, ShardUnavailableError:
         pass  # A leader has recognised the token.
     except CronoqError as error:
         raise exceptions.ConnectionError(f"cronoq at {broker.endpoint}: {error}") from error
@@ -73,7 +73,7 @@ def _look_up_a_task(broker: Broker, timeout_s: float) -> None:
     try:
         request = tasks_pb2.GetRequest(task=task_pb2.TaskRef(key=key))
         channel.blocking_unary(_calls.GET, request, timeout_s)
-    except (NotLeaderError, StoppingError):  # The client knows how to find the leader.
+    except NotLeaderError, StoppingError:  # The client knows how to find the leader.
         broker.client.get(key, call_deadline=timeout_s)
     finally:
         channel.close()

@@ -47,7 +47,7 @@ def record_end(app: Any, client: Client, task_id: int) -> None:
     assert since is not None
     try:
         request = read_request(read_message(detail.spec.payload, app), app)
-    except (PayloadError, ContentDisallowed, DecodeError):
+    except PayloadError, ContentDisallowed, DecodeError:
         is_open = stored_state(app.backend, celery_id, since) is None
         if is_open and not _is_id_taken_over(client, task, since):
             app.backend.mark_as_failure(celery_id, _error_of(task), state=_state_of(task))

@@ -69,9 +69,9 @@ class Handover:
         try:
             try:
                 client.schedule(self.name, call_deadline=LOOKUP_S)
-            except (UnavailableError, DeadlineError, KeyAmbiguousError):
+            except UnavailableError, DeadlineError, KeyAmbiguousError:
                 return any(info.name == self.name for info in client.schedules())
-        except (ScheduleUnknownError, PermissionDeniedError):
+        except ScheduleUnknownError, PermissionDeniedError:
             return False
         return True
 

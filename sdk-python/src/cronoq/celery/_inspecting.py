@@ -168,7 +168,7 @@ class _Nodes:
                 message = read_message(self._broker.client.detail(task.id).spec.payload, self._app)
                 try:
                     info = read_request(message, self._app, node).info(safe=safe)
-                except (ContentDisallowed, DecodeError):  # The caller lacks the serializer.
+                except ContentDisallowed, DecodeError:  # The caller lacks the serializer.
                     info = _info_without_body(message, node)
                 if task.status is TaskStatus.RUNNING and task.started_at is not None:
                     info |= {"time_start": task.started_at.timestamp(), "acknowledged": True}

@@ -134,9 +134,9 @@ def is_key_taken(client: Client, key: str) -> bool:
         client.get(key, call_deadline=LOOKUP_S)
     except KeyAmbiguousError:  # Several shards have it.
         return True
-    except (TaskUnknownError, PermissionDeniedError):
+    except TaskUnknownError, PermissionDeniedError:
         return False
-    except (UnavailableError, DeadlineError):
+    except UnavailableError, DeadlineError:
         if (attempt := CURRENT.get()) is not None:
             client.get(attempt.task_id)  # Its own shard must be one of them.
         return any(client.list(TaskFilter(keys=[key])))

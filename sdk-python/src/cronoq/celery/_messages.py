@@ -37,7 +37,7 @@ def priority_number(priority: Any) -> int | None:
     """Reads a priority as kombu's Redis transport does: "5" is 5, and "high" is the default, 0."""
     try:
         return None if priority is None else int(priority)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         warn_once(f"the priority {priority!r} is ignored, since it is not a number")
         return 0
 
@@ -130,7 +130,7 @@ def task_of(message: dict[str, Any], pool: str, max_priority: int | None) -> Pub
 def _expiry_unix_s(expires: Any) -> float | None:
     try:
         return maybe_make_aware(maybe_iso8601(expires)).timestamp() if expires else None
-    except (AttributeError, TypeError, ValueError, OverflowError):  # The worker reports it.
+    except AttributeError, TypeError, ValueError, OverflowError:  # The worker reports it.
         return None
 
 

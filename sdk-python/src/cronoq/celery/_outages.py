@@ -10,7 +10,6 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from cronoq import Attempt
 from cronoq._safe_logger import SafeLogger
@@ -26,7 +25,6 @@ from cronoq.worker.processes._host import ChildHost
 
 logger = SafeLogger("cronoq.celery")
 
-T = TypeVar("T")
 
 # Not a full queue: if every running task waited for room, nothing would make any.
 OUTAGES = (UnavailableError, DeadlineError, RateLimitedError, TooManyRequestsError)
@@ -55,7 +53,7 @@ def calling_attempt() -> Attempt | None:
     return CURRENT.get() or _CHILD_ATTEMPTS.get(os.getpid())
 
 
-def while_leased(call: Callable[[], T]) -> T:
+def while_leased[T](call: Callable[[], T]) -> T:
     """Makes an idempotent call; inside an attempt, until the server answers.
 
     Raises:

@@ -150,7 +150,7 @@ class _InJournal:
     def close(self, last_attempt: int) -> Outcome | None:
         try:
             return self._close(last_attempt)
-        except (PermissionDeniedError, TaskUnknownError, UnsupportedError):
+        except PermissionDeniedError, TaskUnknownError, UnsupportedError:
             return None  # A claim is refused too, and warns.
 
     def _close(self, last_attempt: int) -> Outcome | None:
@@ -187,7 +187,7 @@ class _InJournal:
     def refusal(self) -> str:
         try:
             entries = self._detail().entries
-        except (PermissionDeniedError, TaskUnknownError, UnsupportedError):
+        except PermissionDeniedError, TaskUnknownError, UnsupportedError:
             return ""  # A note is refused too, and warns.
         notes = [each.content for each in entries if each.name == f"{_REFUSED}:0"]
         return (notes[-1] or b"").decode() if notes else ""

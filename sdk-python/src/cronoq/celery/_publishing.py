@@ -96,7 +96,7 @@ def submit(client: Client, message: Publish) -> None:
             if not handle.duplicate:
                 return
             holder = while_leased(lambda: client.get(handle.id))
-        except (KeyInUseError, TaskUnknownError):  # The holder is in a pool of another token.
+        except KeyInUseError, TaskUnknownError:  # The holder is in a pool of another token.
             pass
         else:
             if holder.tags.get(NONCE_TAG) == nonce or _is_same_publish(client, holder):

@@ -332,7 +332,7 @@ def _record(
     detail = client.detail(task.id)
     try:
         request = read_request(read_message(detail.spec.payload, app), app)
-    except (ContentDisallowed, DecodeError):  # This process may lack the worker's serializers.
+    except ContentDisallowed, DecodeError:  # This process may lack the worker's serializers.
         app.backend.mark_as_revoked(task_id, "revoked")
         return
     if settle(request, detail.task, detail.task.attempt, is_revoked=True):

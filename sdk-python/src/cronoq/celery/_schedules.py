@@ -53,7 +53,7 @@ def _call_digest(entry: Any) -> str:
     call = [entry.args or [], entry.kwargs or {}, entry.options or {}]
     try:
         text = json.dumps(call, sort_keys=True, default=lambda value: type(value).__name__)
-    except (TypeError, ValueError):  # such as keys that have no order
+    except TypeError, ValueError:  # such as keys that have no order
         text = ""
     return hashlib.sha256(text.encode()).hexdigest()[:8]
 
@@ -76,7 +76,7 @@ def _is_zone_name(zone: str) -> bool:
     """The text of a fixed offset or of dateutil's zones, such as `UTC+08:00`, is none."""
     try:
         ZoneInfo(zone)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return False
     return True
 
@@ -113,7 +113,7 @@ class Beat:
         for name, fields in app.conf.beat_schedule.items():
             try:
                 scheduler.update_from_dict({name: dict(fields)})
-            except (TypeError, AttributeError):
+            except TypeError, AttributeError:
                 # Other schedulers have further fields, such as `enabled`, or text as a schedule.
                 self._foreign.append(name)
         self._entries: dict[str, Any] = scheduler.schedule

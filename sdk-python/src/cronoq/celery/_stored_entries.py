@@ -95,7 +95,7 @@ def _in_django(_app: Any, name: str | None) -> Iterator[_Row]:
             try:
                 arguments = json.loads(row.args or "[]"), json.loads(row.kwargs or "{}")
                 fields = _fields(row.task, row.schedule, *arguments)
-            except (ValueError, TypeError, AttributeError):  # One invalid row hides no other.
+            except ValueError, TypeError, AttributeError:  # One invalid row hides no other.
                 fields = dict.fromkeys(("task", "times", "arguments"))
             yield row.name, hindrance, fields
     finally:

@@ -172,7 +172,7 @@ async def refusal_of_protocol_8(client: Client, *pools: str) -> UnsupportedError
 async def _is_compensating(client: Client, task: str) -> bool:
     try:
         return (await client.get(target(task))).compensating
-    except (NotFoundError, PermissionDeniedError):
+    except NotFoundError, PermissionDeniedError:
         return False  # The cancel decides: it can release the tree of a deleted task.
 
 
@@ -270,7 +270,7 @@ async def repairs(client: Client, entries: Iterable[JournalEntry]) -> dict[int, 
                 repaired[task_id] = _REPAIRED
             else:
                 del repaired[task_id]
-        except (NotFoundError, PermissionDeniedError):
+        except NotFoundError, PermissionDeniedError:
             continue
         except CronoqError:
             break  # The entries must still be shown.

@@ -35,7 +35,7 @@ def moment(text: str, option: str) -> datetime:
             hour, minute, second = [*map(int, text.split(":")), 0][:3]
             return _last_occurrence(time(hour, minute, second), now)
         return typed_instant(text, option)
-    except (ValueError, OverflowError, typer.BadParameter):
+    except ValueError, OverflowError, typer.BadParameter:
         raise typer.BadParameter(f"{option}: must be {MOMENTS}, not {text!r}") from None
 
 

@@ -241,7 +241,7 @@ def instant(
         return found.replace(tzinfo=UTC)
     try:
         local = found.replace(tzinfo=ZoneInfo(tz))
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise typer.BadParameter(
             f"{option}: this machine does not know the time zone {tz!r}; check its name, "
             "install the package tzdata, or add an offset such as +01:00"
@@ -250,7 +250,7 @@ def instant(
     try:
         with resources.files("tzdata").joinpath("zoneinfo", tz).open("rb") as compiled:
             packaged = found.replace(tzinfo=ZoneInfo.from_file(compiled, tz))
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return local
     if warn is not None and packaged.utcoffset() != local.utcoffset():
         warn(
@@ -285,7 +285,7 @@ def typed_instant(text: str, option: str) -> datetime:
     found = instant(text, option)
     try:
         local = found.astimezone()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return found  # a date such as 0001-01-01 stands for no bound
     if local.utcoffset() and _from_iso(text).tzinfo is None:
         print(

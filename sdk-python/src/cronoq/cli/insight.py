@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 from msgspec.structs import replace
@@ -20,12 +20,11 @@ from .filters import with_filter
 from .root import FAILED, CommandSession, app, session
 from .show import Output, duration
 
-T = TypeVar("T")
 TENANTS_NAMED = 3
 TENANTS_MAX = 1000
 
 
-def _show(
+def _show[T](
     output: Output, found: Gathered[T], head: Sequence[str], row: Callable[[T], Sequence[Any]]
 ) -> None:
     if output.as_json:

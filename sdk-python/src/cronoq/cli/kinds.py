@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import typer
@@ -30,7 +30,6 @@ from .sources import load_source
 kinds = typer.Typer(help="Kinds: list, pause and declare them, and generate typed definitions.")
 app.add_typer(kinds, name="kinds")
 
-K = TypeVar("K", KindInfo, KindSchemas)
 
 Name = Annotated[str, typer.Argument(help="The kind.")]
 ItsPool = Annotated[str, typer.Option(help="Its pool, unless it is the default.")]
@@ -165,7 +164,7 @@ def declare(
     sys.path.insert(0, os.getcwd())
     try:
         found = load_source(name, here.target, {}, "WARNING")
-    except (Misconfigured, CronoqError):
+    except Misconfigured, CronoqError:
         raise
     except Exception as error:
         traceback.print_exc()
@@ -312,7 +311,9 @@ def _read_export(source: Path) -> list[KindSchemas]:
     return found
 
 
-def _selected(found: list[K], pool: str, names: list[str] | None) -> list[K]:
+def _selected[K: (KindInfo, KindSchemas)](
+    found: list[K], pool: str, names: list[str] | None
+) -> list[K]:
     kept = [one for one in found if pool in ("", one.pool) and (not names or one.name in names)]
     if missing := sorted(set(names or ()) - {one.name for one in kept}):
         raise Misconfigured(f"--kind: not declared: {', '.join(missing)}")

@@ -338,7 +338,7 @@ def content(raw: bytes, content_type: str = "") -> Any:
         return text
     try:
         return _READER.decode(raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return text
 
 

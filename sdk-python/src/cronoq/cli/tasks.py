@@ -487,5 +487,5 @@ def watch(
 
     try:
         here.run(work)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         raise typer.Exit(0) from None

@@ -128,7 +128,7 @@ def _load(context: typer.Context, name: str, options: RunOptions, log_level: str
     load = functools.partial(load_source, name, target, flags, log_level)
     try:
         source = load()
-    except (Misconfigured, CronoqError):
+    except Misconfigured, CronoqError:
         raise
     except Exception as error:
         traceback.print_exc()

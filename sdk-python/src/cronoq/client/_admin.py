@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -65,9 +65,6 @@ SAVING_CALLS: tuple[tuple[Method[Any], float], ...] = (
 TENANTS_MAX = 1000
 LOAD_ENTRIES_MAX = 1000
 
-S = TypeVar("S", bound=msgspec.Struct)
-Page = TypeVar("Page", admin_pb2.ListWorkersResponse, admin_pb2.ListRecurringResponse)
-
 
 def refused_rows(name: str, keys: Sequence[str] | None) -> admin_pb2.RefusedRowsRequest:
     return admin_pb2.RefusedRowsRequest(name=name, keys=one_or_many(keys or ()), all=keys is None)
@@ -78,7 +75,7 @@ def read_outbox(message: admin_pb2.OutboxInfo) -> OutboxInfo:
     return msgspec.structs.replace(copied(OutboxInfo, message), refused_rows=rows)
 
 
-def copied(kind: type[S], message: Any) -> S:
+def copied[S: msgspec.Struct](kind: type[S], message: Any) -> S:
     """A value whose fields are the message's, name by name."""
     return kind(**{name: getattr(message, name) for name in kind.__struct_fields__})
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import timezone
 from itertools import chain
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -28,7 +28,6 @@ TEMPLATES_KEPT = 1024
 TASK_ROOM = 48  # Bytes of tags, lengths and numbers of one task, at most.
 ENTRY_ROOM = 24  # The same for one entry of a map.
 
-Rows = TypeVar("Rows", tasks_pb2.SubmitManyRequest, tasks_pb2.SubmitBatchRequest)
 
 _OWN = ("kind", "priority", "tenant", "tags", "resources", "trace_context", "delay", "sequence")
 _WITHOUT_OWN: dict[str, Any] = {name: getattr(TaskSpec(), name) for name in (*_OWN, "key")}
@@ -134,7 +133,7 @@ class SpecEncoder:
             labels = tuple(spec.labels.items()) if spec.labels else None
             shared = (_read_shared(astuple(spec)), media, delay, labels)
             template = None if spec.deps else self._known.get(shared)
-        except (TypeError, ValueError, AttributeError, OverflowError):
+        except TypeError, ValueError, AttributeError, OverflowError:
             # An enum, say, or a mistake. Filling a message converts the one and names the other.
             message = self._message(spec, media)
             key, message.key = message.key, ""
@@ -261,7 +260,9 @@ def as_columns(
     return request
 
 
-def as_rows(tasks: Sequence[EncodedTask], request: Rows) -> Rows:
+def as_rows[Rows: (tasks_pb2.SubmitManyRequest, tasks_pb2.SubmitBatchRequest)](
+    tasks: Sequence[EncodedTask], request: Rows
+) -> Rows:
     """Adds a message per task to the request, and returns it."""
     add = request.tasks.add
     for task in tasks:

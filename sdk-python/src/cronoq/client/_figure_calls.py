@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,8 +29,6 @@ from ._operations import Operations
 LIST_ERRORS = Method("Admin", "ListErrors", figures_pb2.ListErrorsResponse)
 GET_FIGURES = Method("Admin", "GetFigures", figures_pb2.GetFiguresResponse)
 LIST_BACKLOGS = Method("Admin", "ListBacklogs", figures_pb2.ListBacklogsResponse)
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 class FigureCalls(Operations):
@@ -94,7 +92,7 @@ def _selection(
     return {"pools": one_or_many(pools), "kinds": one_or_many(kinds), **window}
 
 
-def _read(shape: type[S], message: Any, **special: Any) -> S:
+def _read[S: msgspec.Struct](shape: type[S], message: Any, **special: Any) -> S:
     """A struct with the message's fields of the same names, except for the special ones."""
     plain = [name for name in shape.__struct_fields__ if name not in special]
     return shape(**{name: getattr(message, name) for name in plain}, **special)

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Itera
 from functools import partial
 from itertools import chain
 from types import GeneratorType
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from cronoq.errors import ClosedError
 from cronoq.transport._gevent import call_under, main_hub, run_loop
@@ -72,7 +72,7 @@ def _refuse_log_deadlock(loop_thread: threading.Thread | None) -> None:
         )
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """A coroutine that runs on the loop while another thread waits for it.
 
     Unlike with a concurrent future, the loop never needs a lock that the waiting thread may hold.
@@ -250,7 +250,7 @@ class LoopThread:
         thread.join()
 
 
-class _Items(Generator[T, None, None]):
+class _Items(Generator[T]):
     """A blocking iterator that continues after an interrupt, which would finish a generator."""
 
     def __init__(self, thread: LoopThread, items: AsyncIterator[T]) -> None:
@@ -303,7 +303,7 @@ class _Items(Generator[T, None, None]):
     __del__ = close
 
 
-class _Reader(Generic[T]):
+class _Reader[T]:
     """The loop's side of `_Items`. It keeps what arrives for a caller that was interrupted."""
 
     def __init__(self, items: AsyncIterator[T]) -> None:
@@ -327,7 +327,7 @@ class _Reader(Generic[T]):
                 await close()
 
 
-def read_here(items: Iterable[T]) -> Iterable[T]:
+def read_here[T](items: Iterable[T]) -> Iterable[T]:
     """Reads a lazy argument on the calling thread; a single value stays as it is."""
     is_single = isinstance(items, str | bytes) or not isinstance(items, Iterable)
     return items if is_single else list(items)
@@ -372,7 +372,7 @@ async def _cancel_others() -> None:
     await asyncio.gather(*others, return_exceptions=True)
 
 
-async def _next(items: AsyncIterator[T]) -> tuple[T] | None:
+async def _next[T](items: AsyncIterator[T]) -> tuple[T] | None:
     try:
         return (await anext(items),)
     except StopAsyncIteration:

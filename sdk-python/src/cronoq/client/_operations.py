@@ -74,12 +74,12 @@ class Operations:
         length = self._deadline if deadline is None else checked_seconds("call_deadline", deadline)
         return asyncio.get_running_loop().time() + length
 
-    async def _all_pages(
+    async def _all_pages[Page: (admin_pb2.ListWorkersResponse, admin_pb2.ListRecurringResponse)](
         self,
-        method: Method[_admin.Page],
-        unpaged: Method[_admin.Page],
+        method: Method[Page],
+        unpaged: Method[Page],
         call_deadline: Seconds | None,
-    ) -> _admin.Page:
+    ) -> Page:
         """Merges the pages of a listing; the deadline applies to each."""
         call, ends_at = self._caller.call, self._ends_at(call_deadline)
         try:

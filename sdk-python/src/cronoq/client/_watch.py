@@ -84,7 +84,7 @@ async def watch_events(
 
 async def _read_batches(
     caller: Caller, watch: _Watch, timeout_s: float
-) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
+) -> AsyncGenerator[StatusEvent | CancelledRead]:
     stream = caller.connection.channel().stream(WATCH_BATCHES, watch.request(), None)
     messages = stream.messages(timeout_s)
     try:
@@ -111,7 +111,7 @@ async def _read_batches(
 
 async def _read_singles(
     caller: Caller, watch: _Watch
-) -> AsyncGenerator[StatusEvent | CancelledRead, None]:
+) -> AsyncGenerator[StatusEvent | CancelledRead]:
     stream: Any = caller.connection.channel().stream(WATCH, watch.request(), None)
     messages = stream.messages()
     try:

@@ -57,7 +57,7 @@ def _make_interruptible(connection: Any, **_signal: object) -> None:
         connection.execute_wrappers.insert(0, _cancelling)  # `execute_wrapper` removes the last.
 
 
-def _cancelling(execute: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
+def _cancelling[T](execute: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
     """PostgreSQL goes on with an interrupted statement, which keeps its locks and can commit."""
     raw = context["connection"].connection
     if hasattr(raw, "cancel") and not hasattr(raw, "pgconn"):  # psycopg2 waits in libpq.

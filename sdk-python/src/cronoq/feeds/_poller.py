@@ -84,7 +84,7 @@ class Poller:
         request = tasks_pb2.PollLiveRequest(task_ids=ids, attempts=attempts, afters=afters)
         try:
             answer = await self._caller.connection.channel().unary(POLL_LIVE, request, TIMEOUT_S)
-        except (CronoqError, OSError):
+        except CronoqError, OSError:
             answer = tasks_pb2.PollLiveResponse(declined=range(len(waiting)))
         for index in answer.declined:
             if not futures[index].done():

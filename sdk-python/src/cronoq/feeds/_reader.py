@@ -150,7 +150,7 @@ async def _parts(
     poller: Poller | None = None,
     *,
     follow: bool,
-) -> AsyncGenerator[Part | CancelledRead, None]:
+) -> AsyncGenerator[Part | CancelledRead]:
     """Each part that has entries, and perhaps an empty one at the end."""
     end: tuple[int, int] | None = None
     with closing(Requests()) as requests:

@@ -52,7 +52,7 @@ class Actions:
         """Notes an action, with the arguments that `dump` returns as JSON values."""
         try:
             self.made.append([method, *dump()])
-        except (TypeError, ValueError, _values.NotRecordableError):
+        except TypeError, ValueError, _values.NotRecordableError:
             self.lost.add(method)
 
     def added_to(self, outcome: dict[str, Any]) -> dict[str, Any]:

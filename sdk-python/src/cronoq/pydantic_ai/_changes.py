@@ -458,7 +458,7 @@ def _is_renewed(was: Snapshot, now: Snapshot) -> bool:
     if was.value is now.value or was.text != now.text or not was.is_data:
         return False
     if isinstance(was.value, tuple | frozenset):
-        return any(map(_is_renewed, was.items, now.items))
+        return any(map(_is_renewed, was.items, now.items, strict=False))
     if isinstance(was.value, (*SCALARS, *_foreign.LOCKS)):
         return False
     # A library's value, such as a URL, is immutable if it is hashed by its contents.

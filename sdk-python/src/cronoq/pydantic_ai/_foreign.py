@@ -44,7 +44,7 @@ _CLIENT_METHODS = (
 )
 # What an ORM keeps beside a row's fields belongs to a connection.
 _ORM_MODULES = ("django.db.", "sqlalchemy.")
-_FRAMES = {types.GeneratorType: "gi_frame", types.AsyncGeneratorType: "ag_frame"}
+_FRAMES: dict[type, str] = {types.GeneratorType: "gi_frame", types.AsyncGeneratorType: "ag_frame"}
 CODE = (type, types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType)
 
 _logger = SafeLogger("cronoq")
@@ -90,7 +90,8 @@ def contents_of(value: Any) -> Contents | None:
         return _shown(value)
     if isinstance(reduced, str):
         return Contents([reduced])
-    make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    make, arguments, *optional = reduced
+    state, items, pairs = (*optional, None, None, None)[:3]
     is_made_empty = make is copyreg.__newobj__ and len(arguments) == 1  # type: ignore[attr-defined]
     names = _attributes(value, state)
     if names is not None and (names or is_made_empty) and items is None and pairs is None:

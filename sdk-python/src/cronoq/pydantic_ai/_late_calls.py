@@ -229,7 +229,7 @@ def _is_of_function(ctx: RunContext[Any], part: ToolReturnPart) -> bool:
 def _is_small_json(content: Any) -> bool:
     try:
         text = json.dumps(content, ensure_ascii=False, allow_nan=False).encode()
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return False
     return len(text) <= _CONTENT_MAX and repr(json.loads(text)) == repr(content)
 

@@ -37,7 +37,7 @@ def reorder(deps: Any, target: Any, moved: list[str]) -> bool:
     try:
         for key in (keys[one] for one in moved if one in keys):
             target[key] = target.pop(key)
-    except (AttributeError, TypeError):  # It is frozen.
+    except AttributeError, TypeError:  # It is frozen.
         return False
     return True
 

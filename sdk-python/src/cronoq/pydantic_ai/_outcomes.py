@@ -192,5 +192,5 @@ def _dump_output(result: Any, hint: Any, output: Any, before: Any) -> dict[str, 
 def _copy_of(output: Any) -> Any:
     try:
         return copy.deepcopy(output)
-    except (TypeError, copy.Error):
+    except TypeError, copy.Error:
         return output

@@ -113,7 +113,7 @@ class Identities:
                     is_held = id(other.value) in self.earlier
                     if is_held or one.text != other.text or self.is_exchanged(one, other):
                         return False
-        except (ValueError, _foreign.IncomparableError):
+        except ValueError, _foreign.IncomparableError:
             return False
         return True
 

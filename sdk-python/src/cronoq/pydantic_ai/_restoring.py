@@ -51,7 +51,7 @@ def put(deps: Any, change: Change, value: Any) -> bool:
             _refill(find(deps, path), value)
         else:
             _set(find(deps, path[:-1]), path[-1], value)
-    except (AttributeError, IndexError, TypeError, ValueError):  # It is frozen, or a tuple.
+    except AttributeError, IndexError, TypeError, ValueError:  # It is frozen, or a tuple.
         return False
     return True
 
@@ -108,7 +108,7 @@ def _make(deps: Any, change: Change, start: Snapshot, owner: Any, present: Any) 
             _rows.load(owner, path[-1], value)
         elif value is not present:
             _set(owner, path[-1], value)
-    except (AttributeError, IndexError, TypeError, ValueError):  # It is frozen, or a tuple.
+    except AttributeError, IndexError, TypeError, ValueError:  # It is frozen, or a tuple.
         return False
     return True
 
@@ -164,7 +164,7 @@ def _with_members(old: Snapshot, copy: Snapshot, members: dict[Any, Any]) -> Any
         if (member := members.get(key, ABSENT)) is not old.at([key]).value:
             try:
                 _set(old.value, key, member)
-            except (AttributeError, ValueError):  # It is frozen.
+            except AttributeError, ValueError:  # It is frozen.
                 if member is ABSENT:
                     object.__delattr__(old.value, key)
                 else:
@@ -206,7 +206,7 @@ def _share(deps: Any, shared: list[list[Any]], holder: Any, base: tuple[Any, ...
 
     try:
         return bool(linked(whole if holder is deps else snapshot_in(deps, holder), base) is holder)
-    except (AttributeError, LookupError, TypeError):
+    except AttributeError, LookupError, TypeError:
         return False
 
 

@@ -116,7 +116,7 @@ def _may_derive(value: Any) -> bool:
 def _recorded_or(value: Any, dumped: Any) -> Any:
     try:
         recorded = _values.load(dumped)
-    except (LookupError, ValueError):  # A deploy has changed its class.
+    except LookupError, ValueError:  # A deploy has changed its class.
         return value
     return recorded if type(recorded) is type(value) and recorded != value else value
 

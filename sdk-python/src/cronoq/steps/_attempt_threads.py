@@ -14,15 +14,13 @@ import os
 import types
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from cronoq import _forks
 
 from ._lease import FIRST_USE, LeaseState
 from ._running_steps import INSIDE, RunningStep, Wake, waker
 from ._threads import HandlerThreads
-
-T = TypeVar("T")
 
 # As many as asyncio's default executor has.
 THREADS_MAX = min(32, (os.cpu_count() or 1) + 4)
@@ -41,7 +39,7 @@ def thread_call_of(value: object) -> functools.partial[Any] | None:
     return functools.partial(given["func"], *given["args"], **given["kwargs"])
 
 
-def start_in_thread(run: LeaseState, call: Callable[[], T]) -> concurrent.futures.Future[T]:
+def start_in_thread[T](run: LeaseState, call: Callable[[], T]) -> concurrent.futures.Future[T]:
     """Starts a call in a copy of the current context; needs a running loop."""
     loop = asyncio.get_running_loop()
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
@@ -68,7 +66,7 @@ def track_thread(run: LeaseState, future: concurrent.futures.Future[Any]) -> Non
     future.add_done_callback(run.threads.pop)
 
 
-def fulfil(future: concurrent.futures.Future[T], call: Callable[[], T]) -> None:
+def fulfil[T](future: concurrent.futures.Future[T], call: Callable[[], T]) -> None:
     """Makes a call for its future, unless that is cancelled."""
     if future.set_running_or_notify_cancel():
         try:

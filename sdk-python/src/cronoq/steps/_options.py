@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import math
 from types import UnionType
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 from cronoq._proto import task_pb2
 from cronoq.options import Seconds, seconds
 from cronoq.spec import RetryPolicy
 from cronoq.transport._convert import fill_retry
-
-T = TypeVar("T")
 
 
 class _Infer:
@@ -30,7 +28,7 @@ class Inferred:
     """For type checkers: the result of a `Step` without `as_type` is that of its function."""
 
 
-class Step(Generic[T]):
+class Step[T]:
     """Stands for the name in `Attempt.step`, which passes its own keywords to the function."""
 
     __slots__ = ("as_type", "name", "policy", "timeout_s")

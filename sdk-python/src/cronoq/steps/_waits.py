@@ -32,7 +32,7 @@ T_co = TypeVar("T_co", covariant=True)
 WaitError = ReceiveTimeoutError | SubtaskFailedError
 
 
-class Wait(Generic[T_co]):
+class Wait(Generic[T_co]):  # noqa: UP046 - declared covariant
     """A sleep, receive or subtask. Must be awaited, or passed to a call such as `all`."""
 
     __slots__ = ("_as_type", "_calls_before", "_journal", "_message", "_uses", "_won")
@@ -105,7 +105,7 @@ class Wait(Generic[T_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Winner(Generic[T_co]):
+class Winner(Generic[T_co]):  # noqa: UP046 - declared covariant
     """The wait that ended a `first`.
 
     Attributes:

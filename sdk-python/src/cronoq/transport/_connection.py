@@ -24,7 +24,7 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from cronoq._cancelled_reads import CancelledRead
 from cronoq._proto import needs
@@ -72,7 +72,6 @@ CONNECTIONS_MAX = 5
 # Time for gRPC to close a connection on which it has retried a check in vain, seconds.
 CLOSING_S = 0.05
 
-Request = TypeVar("Request")
 Response = TypeVar("Response")
 Metadata = Sequence[tuple[str, str | bytes]]
 
@@ -88,7 +87,7 @@ CallObserver = Callable[[str, Any, BaseException | None], None]
 """Is given the method name, the request and the error, if any, of each try of a unary call."""
 
 
-class Method(Generic[Response]):
+class Method[Response]:
     """One method of a service: its path and what it answers."""
 
     __slots__ = ("name", "path", "response")
@@ -322,7 +321,7 @@ class Channel:
         try:
             check: Any = self._channel.unary_unary(_HEALTH_CHECK)
             answer, call = check.with_call(b"", timeout=timeout)
-        except (grpc.RpcError, ValueError):
+        except grpc.RpcError, ValueError:
             return None
         # Only the leader of a shard names its epoch, for its peers.
         return "cronoq-epoch" in dict(call.trailing_metadata()) if answer == _SERVING else None
@@ -502,7 +501,7 @@ def post(loop: asyncio.AbstractEventLoop, act: Callable[..., object], *arguments
     return True
 
 
-class ServerStream(Generic[Response]):
+class ServerStream[Response]:
     """Messages of one stream, read by a thread of its own, handed to one loop.
 
     Its call may be a task that opens the call, which goes on while nobody reads.
@@ -573,7 +572,7 @@ class ServerStream(Generic[Response]):
 
     async def messages(
         self, silence_timeout_s: float | None = None, *, is_resumable: bool = True
-    ) -> AsyncGenerator[Response | CancelledRead, None]:
+    ) -> AsyncGenerator[Response | CancelledRead]:
         """Yields the messages; raises TimeoutError if the wait for one outlasts the timeout."""
         ends_at: float | None = None
         while True:

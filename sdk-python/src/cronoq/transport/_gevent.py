@@ -9,9 +9,7 @@ import socket
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeAlias, TypeVar
-
-T = TypeVar("T")
+from typing import Any, TypeAlias
 
 _State: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
 _IDLE: _State = (None, None)
@@ -54,7 +52,7 @@ def main_hub() -> Any:
     return hub if getattr(hub, "main_hub", False) else None
 
 
-def call_under(hub: Any, function: Callable[[], T]) -> T:
+def call_under[T](hub: Any, function: Callable[[], T]) -> T:
     """Calls it in a greenlet of `hub`, if given: that of a pool's thread stops between jobs."""
     if hub is None or hub is main_hub():
         return function()

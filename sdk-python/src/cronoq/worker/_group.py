@@ -10,7 +10,7 @@ import inspect
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from cronoq import _default_logging
 from cronoq._cancel_scopes import ignoring_repeated_cancellation
@@ -37,7 +37,6 @@ from .processes._template import Template
 
 logger = SafeLogger("cronoq.worker")
 
-T = TypeVar("T")
 
 EMPTY_POLL_S = 0.25
 NOT_EMPTY_LOG_S = 30.0
@@ -91,7 +90,7 @@ class WorkerSource(Protocol):
         """Saves the program's schedules."""
 
 
-async def until_available(prepare: Callable[[], Awaitable[T]]) -> T:
+async def until_available[T](prepare: Callable[[], Awaitable[T]]) -> T:
     """Repeats a worker's preparation while no server answers, as the worker itself would."""
     while True:
         try:
@@ -344,7 +343,7 @@ class WorkerGroup:
             try:
                 if await _has_tasks(client, worker, self._log_wait):
                     return False
-            except (UnavailableError, DeadlineError):
+            except UnavailableError, DeadlineError:
                 return False
         return True
 

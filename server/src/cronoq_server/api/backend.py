@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic
+from typing import Any
 
 from cronoq_server.api.access.auth import Operation, require_pools
 from cronoq_server.api.call_context import caller
@@ -25,7 +25,7 @@ from cronoq_server.api.services.scrubbing import ScrubCalls
 from cronoq_server.api.services.submits import Admission
 from cronoq_server.api.services.tasks import TaskCalls
 from cronoq_server.api.shards.client import ShardClient
-from cronoq_server.api.shards.remote import Method, Request, Response, Result
+from cronoq_server.api.shards.remote import Method
 from cronoq_server.sharding import OnWork
 
 
@@ -38,7 +38,7 @@ class Rpc:
 
 
 @dataclass(eq=False)
-class Routed(Rpc, Generic[Request, Result]):
+class Routed[Request, Result](Rpc):
     """A method that takes one request.
 
     Attributes:
@@ -50,11 +50,11 @@ class Routed(Rpc, Generic[Request, Result]):
     route: Callable[[ShardClient, Method[Request, Result], Request], Result]
 
 
-class Call(Routed[Request, Awaitable[Response]]):
+class Call[Request, Response](Routed[Request, Awaitable[Response]]):
     """A method with one response."""
 
 
-class Stream(Routed[Request, Messages[Response]]):
+class Stream[Request, Response](Routed[Request, Messages[Response]]):
     """A method with a stream of responses."""
 
 
@@ -75,7 +75,9 @@ class Backend:
     shards: ShardClient | None
     functions: dict[Rpc, Callable[[Any], Any]] = field(default_factory=dict)
 
-    def __getitem__(self, call: Routed[Request, Result]) -> Callable[[Request], Result]:
+    def __getitem__[Request, Result](
+        self, call: Routed[Request, Result]
+    ) -> Callable[[Request], Result]:
         if call not in self.functions:
             function = call.handler(self)
             if self.shards is not None:

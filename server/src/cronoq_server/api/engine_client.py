@@ -250,7 +250,7 @@ class EngineClient:
         *,
         outputs: bool,
         handover: Handover | None = None,
-    ) -> AsyncGenerator[Results, None]:
+    ) -> AsyncGenerator[Results]:
         """The results of tasks as they come, until all have come or the time is over."""
         driver = self.leader()
         until = driver.clock.now().mono + timeout

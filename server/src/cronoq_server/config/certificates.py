@@ -92,7 +92,7 @@ def _has_issued(issuer: Certificate, certificate: Certificate) -> bool:
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature:
         return False
-    except (TypeError, ValueError, UnsupportedAlgorithm):  # another name, or an unknown algorithm
+    except TypeError, ValueError, UnsupportedAlgorithm:  # another name, or an unknown algorithm
         return certificate.issuer == issuer.subject
     return True
 
@@ -147,7 +147,7 @@ def _public_key(file: str) -> bytes:
         key = serialization.load_pem_private_key(content, password=None)
     except TypeError:
         raise ValueError(f"{file} holds a key that needs a password") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ValueError(f"{file} holds no private key in PEM") from None
     form = serialization.PublicFormat.SubjectPublicKeyInfo
     return key.public_key().public_bytes(serialization.Encoding.DER, form)
@@ -161,5 +161,5 @@ def _public_bytes(certificate: Certificate) -> bytes | None:
     form = serialization.PublicFormat.SubjectPublicKeyInfo
     try:
         return certificate.public_key().public_bytes(serialization.Encoding.DER, form)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return None

@@ -88,7 +88,7 @@ def overriding_variables(document: dict[str, Any], environment: Mapping[str, str
             written: Any = document
             for part in parts:
                 written = written[int(part) if isinstance(written, list) else part]
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             continue
         readings: list[object] = [text]
         with suppress(ValueError):

@@ -68,7 +68,7 @@ def _validity_of(block: bytes) -> tuple[datetime, datetime] | None:
         with warnings.catch_warnings(action="ignore"):  # Some public CAs have the serial 0.
             found = x509.load_pem_x509_certificate(block)
         return found.not_valid_before_utc, found.not_valid_after_utc
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return None
 
 

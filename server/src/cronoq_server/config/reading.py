@@ -9,7 +9,7 @@ import select
 from collections.abc import Mapping
 from dataclasses import MISSING, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from cronoq_server.config import toml_text
 from cronoq_server.config.contradictions import contradictions
@@ -18,8 +18,6 @@ from cronoq_server.config.lines import line_for, lines_of
 from cronoq_server.config.rules import Rule, kind_of
 from cronoq_server.config.sections import Config
 from cronoq_server.config.values import ConfigError, Problem
-
-T = TypeVar("T")
 
 _PIPE_WAIT_MS = 1000
 """How long a reload waits for a pipe's writer; the server answers nothing meanwhile."""
@@ -143,7 +141,7 @@ def _placed(
     return problem._replace(place=f"{source}:{line}") if line else problem
 
 
-def _table(cls: type[T], table: object, path: str, problems: list[Problem]) -> T | None:
+def _table[T](cls: type[T], table: object, path: str, problems: list[Problem]) -> T | None:
     """Reads one table; None if a value that must be there is not, with the reason noted."""
     if not isinstance(table, Mapping):
         problems.append(Problem(path, f"must be a table, not {kind_of(table)}"))
@@ -216,7 +214,7 @@ def _plain(value: object) -> object:
     return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
 
 
-def _tables(
+def _tables[T](
     cls: type[T], given: object, path: str, problems: list[Problem]
 ) -> tuple[T, ...] | None:
     if not isinstance(given, list):

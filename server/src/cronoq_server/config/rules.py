@@ -183,7 +183,7 @@ def request_url(value: object) -> str:
         parsed = httpx.URL(text)
         parsed.host.encode("idna")
         is_valid = urlsplit(text).port != 0
-    except (httpx.InvalidURL, ValueError):
+    except httpx.InvalidURL, ValueError:
         is_valid = False
     if not is_valid:
         raise ValueError("must have a valid host and port")

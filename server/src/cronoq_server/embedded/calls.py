@@ -113,7 +113,7 @@ class Calls:
         request = admin_pb2.RemoveRecurringRequest(name=name)
         return bool((await self._backend[calls.REMOVE_RECURRING](request)).removed)
 
-    async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent, None]:
+    async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent]:
         """Streams status changes."""
         # `EngineClient.watch` is a generator, which a loop's shutdown may close before this one.
         async with aclosing(await self._engine.leader().watchers.open(wanted)) as stream:

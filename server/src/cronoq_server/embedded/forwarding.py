@@ -279,7 +279,7 @@ class Forwarder:
         except TimeoutError:
             raise Refused(Refusal(ErrorReason.WAIT_TIMEOUT, "the task has not ended yet")) from None
 
-    async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent, None]:
+    async def watch(self, wanted: WatchFilter) -> AsyncGenerator[StatusEvent]:
         """See `Calls.watch`; it ends with an error when the leader changes."""
         began = time.monotonic()
         while not self._replica.leading and await self._connect() is None:
@@ -347,9 +347,7 @@ class Forwarder:
             log.warning("%s; retrying", text)
         await asyncio.sleep(RETRY_S)
 
-    async def _remote(
-        self, name: str, *arguments: Any, suffix: str = ""
-    ) -> AsyncGenerator[Any, None]:
+    async def _remote(self, name: str, *arguments: Any, suffix: str = "") -> AsyncGenerator[Any]:
         channel = await self._connect()
         if channel is None:
             raise Refused(_NO_LEADER)

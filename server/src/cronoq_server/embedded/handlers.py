@@ -114,5 +114,5 @@ def _hint(function: Function, parameter: inspect.Parameter) -> Any:
     holder = types.SimpleNamespace(__annotations__={"value": parameter.annotation})
     try:
         return typing.get_type_hints(holder, names)["value"]
-    except (NameError, AttributeError, SyntaxError, TypeError):
+    except NameError, AttributeError, SyntaxError, TypeError:
         return Any

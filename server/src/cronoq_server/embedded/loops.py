@@ -6,14 +6,11 @@ import asyncio
 import functools
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from cronoq._embedding import GuardedGenerator
 from cronoq_server.embedded.errors import scheduler_error
 from cronoq_server.engine import ErrorReason
-
-Call = TypeVar("Call", bound=Callable[..., Coroutine[Any, Any, Any]])
-Stream = TypeVar("Stream", bound=Callable[..., AsyncGenerator[Any, None]])
 
 
 class _Owner(Protocol):
@@ -62,7 +59,7 @@ async def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any
         raise scheduler_error(ErrorReason.STORE_UNAVAILABLE, text) from None
 
 
-def on_own_loop(method: Call) -> Call:
+def on_own_loop[Call: Callable[..., Coroutine[Any, Any, Any]]](method: Call) -> Call:
     """Lets any event loop await a method of the scheduler."""
 
     @functools.wraps(method)
@@ -72,10 +69,10 @@ def on_own_loop(method: Call) -> Call:
     return cast(Call, call)
 
 
-def stream_on_own_loop(method: Stream) -> Stream:
+def stream_on_own_loop[Stream: Callable[..., AsyncGenerator[Any]]](method: Stream) -> Stream:
     """Lets any event loop iterate over a method of the scheduler, which must not yield None."""
 
-    async def stream(self: _Owner, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self: _Owner, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
         items = method(self, *args, **kwargs)
 
         async def take() -> Any:
@@ -94,7 +91,7 @@ def stream_on_own_loop(method: Stream) -> Stream:
             await _moved(self, close())
 
     @functools.wraps(method)
-    def guarded(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    def guarded(*args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
         return GuardedGenerator(stream(*args, **kwargs), is_endless=method.__name__ == "watch")
 
     return cast(Stream, guarded)

@@ -464,7 +464,7 @@ class Scheduler:
         target = reference_of(target)
         try:
             left = math.inf if timeout is None else seconds(timeout)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             left = math.nan
         if math.isnan(left):
             raise InvalidArgument(f"timeout: must be seconds or a timedelta, not {timeout!r}")
@@ -666,7 +666,7 @@ class Scheduler:
     @stream_on_own_loop
     async def list(
         self, wanted: TaskFilter | cronoq.TaskFilter | None = None, *, starter: int = 0
-    ) -> AsyncGenerator[TaskView, None]:
+    ) -> AsyncGenerator[TaskView]:
         """Yields all tasks that match a filter, in id order; with `starter`, only its subtasks."""
         checked, after = filter_of(wanted, starter), 0
         while True:
@@ -682,7 +682,7 @@ class Scheduler:
     async def watch(
         self,
         wanted: WatchFilter = WatchFilter(),  # noqa: B008 - it is frozen
-    ) -> AsyncGenerator[StatusEvent, None]:
+    ) -> AsyncGenerator[StatusEvent]:
         """Yields status changes as they become durable.
 
         Named tasks that have already ended are reported at once.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, tzinfo
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -25,8 +25,6 @@ from cronoq_server.engine import (
     TaskRef,
     TaskView,
 )
-
-HasStatus = TypeVar("HasStatus", Result, StatusEvent, TaskView)
 
 _DECODED: Final = ("application/json", "application/msgpack")
 
@@ -134,7 +132,7 @@ def overlap_of(overlap: str | cronoq.Overlap) -> int:
         return (
             cronoq.Overlap[overlap.upper()] if isinstance(overlap, str) else cronoq.Overlap(overlap)
         )
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         known = ", ".join(member.name.lower() for member in cronoq.Overlap)
         raise InvalidArgument(f"overlap: must be one of {known}, not {overlap!r}") from None
 
@@ -167,6 +165,6 @@ def held_sequence_of(view: HoldView) -> HeldSequence:
     )
 
 
-def with_status(value: HasStatus) -> HasStatus:
+def with_status[HasStatus: (Result, StatusEvent, TaskView)](value: HasStatus) -> HasStatus:
     """The value with its status as an enum member; stores return plain numbers."""
     return msgspec.structs.replace(value, status=Status(value.status))

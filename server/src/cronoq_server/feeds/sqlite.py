@@ -65,7 +65,7 @@ def volume_files(directory: Path) -> list[Path]:
     """
     try:
         files = list(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [file for file in files if file.suffix == ".db" and file.stem.isdecimal()]
 

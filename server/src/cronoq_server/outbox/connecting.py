@@ -105,7 +105,7 @@ async def may_hide_rows(connection: Connection) -> bool:
     commands = dict.fromkeys(("tasks", "refused"), ("SELECT", "DELETE"))
     try:
         tables = await secured_tables(connection, "cronoq_outbox", commands, is_trusted=False)
-    except (asyncpg.PostgresError, UnicodeDecodeError):  # a condition must not stop the relay
+    except asyncpg.PostgresError, UnicodeDecodeError:  # a condition must not stop the relay
         if connection.is_closed():
             raise
         return True

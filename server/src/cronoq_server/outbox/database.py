@@ -731,7 +731,7 @@ class Database:
         try:
             async with _time_limit(connection, CONFIRM_WITHIN_S):
                 await self._confirm(connection)
-        except (TimeoutError, OutboxError):
+        except TimeoutError, OutboxError:
             if connection.is_in_transaction():
                 await connection.execute("ROLLBACK")
             return False
@@ -800,12 +800,12 @@ async def _time_limit(connection: Connection, timeout_s: float) -> AsyncIterator
     try:
         async with asyncio.timeout(timeout_s):
             yield
-    except (TimeoutError, asyncio.CancelledError):
+    except TimeoutError, asyncio.CancelledError:
         await stop_statement(connection)
         raise
 
 
-async def _past_unreadable_rows(
+async def _past_unreadable_rows[T](
     connection: Connection, work: Callable[[Connection], Awaitable[T]]
 ) -> T:
     """Runs an operation; if it meets a row that has no UTF-8 form, refuses all such rows first."""

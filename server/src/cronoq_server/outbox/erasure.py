@@ -155,7 +155,7 @@ def _parents(text: bytes) -> list[str | int]:
     try:
         deps = msgspec.json.decode(text, type=_Deps).deps
         return [int(dep.id or 0) if dep.key is None else str(dep.key) for dep in deps]
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return []  # it can never become a task
 
 
@@ -247,7 +247,7 @@ async def _match_unparsable(connection: Connection, tags: Mapping[str, str]) -> 
 def _has_tags(text: str, tags: Mapping[str, str]) -> bool:
     try:
         task = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # It can never become a task, so it goes if it mentions the tags anywhere.
         return all(re.search(rf"{_quoted(n)}\s*:\s*{_quoted(v)}", text) for n, v in tags.items())
     found = task.get("tags") if isinstance(task, dict) else None

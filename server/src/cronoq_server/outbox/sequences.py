@@ -50,7 +50,7 @@ def sequences_of(
             continue
         try:
             fields = _FIELDS.decode(row.text)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             continue  # admission refuses it
         named = "" if fields.sequence is None else str(fields.sequence)
         default = by_kind.get(str(fields.kind or "")) if fields.kind_defaults else None

@@ -22,6 +22,6 @@ def has_memory_to_parse(size: int) -> bool:
     needed = _MIB + 4 * size + min(128 * size, 64 * _MIB)
     try:
         mmap.mmap(-1, needed, access=mmap.ACCESS_COPY).close()
-    except (OSError, MemoryError):
+    except OSError, MemoryError:
         return False
     return True

@@ -6,15 +6,13 @@ A call may name 100 000 tasks. Each may have 170 KB of past attempts, or an outp
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
 from cronoq_server.engine.model import TaskRef, TaskSpec
 from cronoq_server.engine.mutations import JournalState, Output, StoredTask
 from cronoq_server.stores.base import FinishedQuery, MeasuringStore, Store
-
-Name = TypeVar("Name", bound=TaskRef)
 
 PART_BYTES: Final = 4 * 1024 * 1024
 
@@ -81,7 +79,7 @@ def _query(names: Collection[TaskRef]) -> FinishedQuery:
     return FinishedQuery(ids=ids, keys=tuple([name for name in names if isinstance(name, str)]))
 
 
-def _by_bytes(sizes: Mapping[Name, int]) -> Iterator[list[Name]]:
+def _by_bytes[Name: TaskRef](sizes: Mapping[Name, int]) -> Iterator[list[Name]]:
     part: list[Name] = []
     total = 0
     for name, size in sizes.items():

@@ -99,7 +99,7 @@ class Scalers:
             tls = self._tls = self._tls or client_context()
             try:
                 client = httpx.AsyncClient(verify=tls, transport=self._transport)
-            except (httpx.InvalidURL, ImportError, ValueError):
+            except httpx.InvalidURL, ImportError, ValueError:
                 # It refuses SOCKS proxies and IPv6 ranges, even if they are for other hosts.
                 client = httpx.AsyncClient(verify=tls, proxy=_proxy_for(*origin), trust_env=False)
             self._clients[origin] = client

@@ -144,7 +144,7 @@ class Watchers:
                 deleted = await deleted_ends(self._loader, ids, scope)
                 ended += deleted.values()
                 refusals = [(name, why) for name, why in refusals if name not in deleted]
-        except (asyncio.CancelledError, Refused):
+        except asyncio.CancelledError, Refused:
             self._give_up(watching.call)
             raise
         number, position = self._starts.pop(watching.call)

@@ -242,7 +242,7 @@ class Peer:
         answer: type[Message],
         metadata: Metadata,
         timeout_s: float | None,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Makes one call with many answers; see `call`. Closing it cancels the call."""
         loop = asyncio.get_running_loop()
         began, heard = loop.time(), False

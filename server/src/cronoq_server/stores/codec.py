@@ -231,7 +231,7 @@ def decode_schedule(blob: bytes) -> StoredSchedule | None:
     """A schedule; None when it cannot be read, or is invalid."""
     try:
         schedule = _decode_schedule(blob)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     return schedule if is_valid_schedule(schedule) else None
 
@@ -248,7 +248,7 @@ def decode_resized(blob: bytes) -> ResourceResized | None:
     """The size of a resource; None when it cannot be read: then the configured one holds."""
     try:
         resized = _decode_resized(blob)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     return resized if is_valid_size(resized) else None
 
@@ -259,7 +259,7 @@ def read_spec(blob: bytes, payload: bytes | None, key: str | None = None) -> Tas
     if spec is None:
         try:
             spec = _decode_spec(blob)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return None
         if not is_valid_spec(spec):
             return None
@@ -290,7 +290,7 @@ def read_change(number: int, blob: bytes) -> StatusChanged | None:
     """A change of the task with this (unsigned) id; None when it cannot be read."""
     try:
         change = _decode_change(blob)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     history, progress = change.history, change.progress
     if (history or progress is not None) and not is_valid_history(history, progress):

@@ -88,7 +88,7 @@ class NewRows:
         if any(keys) or bare.count(bare[0]) < len(bare):
             parts = zip(map(str.encode, keys), map(_encode, bare), strict=True)
             records = list(map(b"\0".join, parts))
-            sizes = map(add, sizes, map(len, records))
+            sizes = map(add, sizes, map(len, records), strict=False)
         totals, start = list(accumulate(sizes, initial=0)), 0
         while start < len(run):
             end = bisect_right(totals, totals[start] + BYTES_MAX, start) - 1
@@ -263,7 +263,7 @@ class Group(NamedTuple):
             return Erasure((_encode(payloads), None, None, None), keys)
         try:
             names = _decode_names(self.names or "")
-        except (msgspec.DecodeError, TypeError):  # only the view reads them
+        except msgspec.DecodeError, TypeError:  # only the view reads them
             names = {}
         names = {field: values for field, values in names.items() if len(values) == len(records)}
         for index in indexes:
@@ -297,7 +297,7 @@ class Group(NamedTuple):
                 return payloads, []
             specs = self.specs or b""
             bounds = struct.unpack(f">{count + 1}H", self.offsets or b"")
-        except (msgspec.DecodeError, struct.error, TypeError, OverflowError):
+        except msgspec.DecodeError, struct.error, TypeError, OverflowError:
             return [], []
         if bounds[-1] != len(specs):
             return [], []

@@ -42,7 +42,7 @@ def read_journal(
     for expected, (number, blob) in enumerate(rows, first):
         try:
             entry = _decode(blob)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             entry = None
         if number != expected or entry is None or not is_valid_entry(entry):
             raise Unreadable(f"row {expected} of the journal of task {task_id} cannot be read")

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from cronoq_server.stores.base import Fenced, Misconfigured, Unusable
-
-T = TypeVar("T")
 
 _MISSING = "the table cronoq_leader is empty: rebuild its row with `cronoq-server raise-epoch`"
 
 
-def required(row: T | None) -> T:
+def required[T](row: T | None) -> T:
     """Returns what was read from the leader row; raises `Misconfigured` if it is missing."""
     if row is None:
         raise Misconfigured(_MISSING)

@@ -126,7 +126,7 @@ class Window:
             query.is_by_end or self._only_failures or wanted.keys
         )
 
-    def steps(self) -> Generator[Statement | FinishedPage, Any, None]:
+    def steps(self) -> Generator[Statement | FinishedPage, Any]:
         """Yields statements, is sent their results, and at last yields the page."""
         found: list[StoredTask] = []
         for start, end in self._ranges():

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from cronoq_server.engine.model import SECOND, Instant
 from cronoq_server.engine.mutations import (
@@ -26,8 +26,6 @@ log = SafeLogger(__name__)
 
 QUARANTINED = {"action": "row_quarantined"}
 
-T = TypeVar("T")
-P = TypeVar("P")
 
 _task_id = attrgetter("task_id")
 
@@ -148,7 +146,7 @@ def ended_within(
     return found, latest >= horizon - OUT_OF_ORDER
 
 
-async def read_ahead(
+async def read_ahead[P, T](
     read: Callable[[P], Awaitable[tuple[T, P | None]]], place: P | None
 ) -> AsyncIterator[T]:
     """Yields chunks in order, prefetching the next while the current one is processed.
@@ -173,7 +171,7 @@ async def read_ahead(
             await asyncio.gather(reading, return_exceptions=True)
 
 
-async def read_overlapped(
+async def read_overlapped[P, T](
     read: Callable[[P], Awaitable[T]], places: Iterable[P], at_once: int
 ) -> AsyncIterator[T]:
     """`read_ahead` for places that are known beforehand, so that several reads can be under way."""

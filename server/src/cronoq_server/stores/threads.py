@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from typing import TypeVar
 
 from cronoq_server.stores.base import Unavailable
 
-T = TypeVar("T")
 
-
-def in_thread(work: Callable[[], T], pool: Executor | None = None) -> asyncio.Future[T]:
+def in_thread[T](work: Callable[[], T], pool: Executor | None = None) -> asyncio.Future[T]:
     """Starts work in a pool, by default the event loop's.
 
     Raises:
@@ -28,7 +25,7 @@ def in_thread(work: Callable[[], T], pool: Executor | None = None) -> asyncio.Fu
     return asyncio.wrap_future(result)
 
 
-async def in_thread_if_possible(work: Callable[[], T]) -> T:
+async def in_thread_if_possible[T](work: Callable[[], T]) -> T:
     """Runs work in a thread, or on the event loop if none can be started."""
     try:
         running = in_thread(work)
@@ -40,7 +37,7 @@ async def in_thread_if_possible(work: Callable[[], T]) -> T:
         del running  # see `_run`
 
 
-def _run(work: Callable[[], T], results: list[Future[T]]) -> None:
+def _run[T](work: Callable[[], T], results: list[Future[T]]) -> None:
     """Lets go of the future, which would form a cycle with its error and so hold payloads."""
     if results[0].set_running_or_notify_cancel():
         try:

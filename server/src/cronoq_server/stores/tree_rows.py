@@ -37,7 +37,7 @@ def read_tree_rows(rows: Iterable[tuple[int, bytes]]) -> tuple[TreeRow, ...]:
 def _read(row_id: int, blob: bytes) -> TreeRow | None:
     try:
         row: TreeRow = _decode(blob)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     if isinstance(row, StoredBranch) and not (
         0 <= row.starter < row_id

@@ -253,7 +253,7 @@ def run_child(inherited: Loaded | None, descriptor: int) -> None:
         child = _Child(link, inherited or pickle.loads(start.load)(), start.measures_memory)
         _ignore_stop_signals()  # The import may have set handlers that are meant for the parent.
         child.start()
-    except (Exception, SystemExit):  # noqa: BLE001 - the parent reports it
+    except Exception, SystemExit:  # noqa: BLE001 - the parent reports it
         link.send(messages.StartFailed(traceback.format_exc().rstrip(), is_import=child is None))
         sys.exit(1)
     child.serve(incoming)

@@ -221,7 +221,8 @@ class ChildHost:
         self.link.send(messages.Progress(self.job, self.run.progress))
 
     async def fetch_output(self, lease: int, task_id: int) -> workers_pb2.Output:  # noqa: ARG002
-        return await asyncio.wrap_future(self.ask("output", task_id))
+        output: workers_pb2.Output = await asyncio.wrap_future(self.ask("output", task_id))
+        return output
 
     def fetch_output_blocking(self, lease: int, task_id: int) -> workers_pb2.Output:  # noqa: ARG002
         output: workers_pb2.Output = self.ask("output", task_id).result()

@@ -86,7 +86,7 @@ class Template:
                 socket.send_fds(self._requests, [_NUMBER.pack(program)], descriptors)
             status.settimeout(FORK_TIMEOUT_S)
             pid = _receive(status)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             pid = None
         if pid is not None and pid > 0:
             return ForkedProcess(pid, status)

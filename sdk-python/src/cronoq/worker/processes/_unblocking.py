@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from cronoq._safe_logger import SafeLogger
-
-T = TypeVar("T")
 
 logger = SafeLogger("cronoq.worker")
 
@@ -16,7 +13,7 @@ _cancel: Callable[[], object] | None = None
 _in_flight = threading.Lock()
 
 
-def call_unblockable(function: Callable[[], T], cancel: Callable[[], object]) -> T:
+def call_unblockable[T](function: Callable[[], T], cancel: Callable[[], object]) -> T:
     """Calls a function, which another thread ends with `cancel` if the handler is interrupted."""
     global _cancel
     if threading.current_thread() is not threading.main_thread():

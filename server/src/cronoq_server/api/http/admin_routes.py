@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from starlette.responses import Response
 
@@ -28,8 +28,6 @@ from cronoq_server.api.http.routes import ID, NOW, Answers, HttpCall, Routes, an
 from cronoq_server.api.messages import validators
 from cronoq_server.engine import ErrorReason
 from cronoq_server.runtime.refusals import Refused
-
-T = TypeVar("T")
 
 SCHEDULES: Final = Routes("Recurring schedules")
 CAPACITY: Final = Routes("Pools, resources, workers")
@@ -360,7 +358,7 @@ def _refused_rows(call: HttpCall) -> admin_pb2.RefusedRowsRequest:
     return request
 
 
-async def _page(
+async def _page[T](
     call: HttpCall, first: Call[task_pb2.Empty, T], paged: Call[admin_pb2.PageRequest, T]
 ) -> T:
     """One page of a listing; `paged`, which older shards lack, is used only with parameters."""

@@ -49,7 +49,7 @@ def chunk_events(parts: Sequence[Part]) -> list[bytes]:
     """Equals `events(entries_of(...))` of each part, but is faster for chunks of one-line JSON."""
     try:
         chunks = zip(*_json_columns(parts), strict=True)
-    except (ValueError, RecursionError, DecodeError, msgspec.DecodeError):
+    except ValueError, RecursionError, DecodeError, msgspec.DecodeError:
         if len(parts) > 1:
             return [chunk_events([part])[0] for part in parts]
         return [events(entries_of(attempt, first, raw)) for attempt, first, _, raw in parts]

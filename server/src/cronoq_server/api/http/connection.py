@@ -196,7 +196,7 @@ class Connection(HttpToolsProtocol):
 
     # Reading
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parses incoming data, and refuses malformed requests."""
         if self.transport.is_closing():
             return

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -30,8 +30,6 @@ from cronoq_server.api.messages.read import REFERENCES_MAX
 from cronoq_server.api.messages.submission import stand_in
 from cronoq_server.engine import Refusal
 from cronoq_server.runtime.refusals import Refused
-
-T = TypeVar("T")
 
 LARGE_BYTES: Final = 64 * 1024
 """Bodies up to this size are decoded without counting their entries first."""
@@ -68,7 +66,7 @@ _INSTANTS: Final = tuple(
 )
 
 
-def body(content: bytes, shape: type[T]) -> T:
+def body[T](content: bytes, shape: type[T]) -> T:
     """Decodes a JSON body.
 
     Raises:
@@ -262,7 +260,7 @@ def stand_in_for(content: msgspec.Raw) -> task_pb2.TaskSpec:
     """What takes the place of an invalid member in its sequence."""
     try:
         task = msgspec.json.decode(content, type=_InSequence)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         task = _InSequence()
     kind = task.kind if isinstance(task.kind, str) else ""
     return stand_in(task.pool, task.tenant, kind, task.sequence)

@@ -118,7 +118,7 @@ def _json(content: bytes) -> Raw | None:
         content.decode()
         # Told apart without being built: that is checked as strictly, and takes a tenth of it.
         msgspec.json.decode(content, type=Raw)
-    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
+    except UnicodeDecodeError, msgspec.DecodeError, RecursionError:
         return None
     return Raw(content)
 

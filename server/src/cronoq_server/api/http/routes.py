@@ -255,7 +255,7 @@ class Route:
         names = sorted((options | {"dry_run"}) - given.keys())
         try:
             fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw] | None) or {}
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeError, RecursionError:
             has_fields, found = bool(body.strip()), [one for one in names if _may_set(body, one)]
         else:
             has_fields = bool(fields)
@@ -306,7 +306,7 @@ class Routes(list[Route]):
         fields |= {"method": method, "path": path, "summary": summary, "group": self._group}
 
         def register(serve: Handler) -> Handler:
-            named = {"name": serve.__name__.lstrip("_")} | fields
+            named: dict[str, Any] = {"name": serve.__name__.lstrip("_")} | fields
             self.append(Route(serve=serve, mirrors=mirrors, **named))
             return serve
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from operator import itemgetter
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 from google.protobuf.message import Message
@@ -20,12 +20,10 @@ from cronoq_server.api.http import names, payload, responses
 from cronoq_server.engine import ErrorReason, Refusal
 from cronoq_server.sharding.answers import read_status
 
-T = TypeVar("T")
-
 _as_list: Final = itemgetter(slice(None))  # several times quicker than iterating a repeated field
 
 
-def converter(
+def converter[T](
     message_type: type[Message], shape: type[T], **special: Callable[[Any], Any]
 ) -> Callable[[Any], T]:
     """Makes the function that turns a message into its JSON struct.
@@ -69,7 +67,7 @@ def _sorted_dict(entries: Any) -> dict[str, Any]:
     return {name: entries[name] for name in sorted(entries)}
 
 
-def each(convert: Callable[[Any], T]) -> Callable[[Iterable[Any]], list[T]]:
+def each[T](convert: Callable[[Any], T]) -> Callable[[Iterable[Any]], list[T]]:
     """Makes the converter of a repeated field."""
     return lambda values: [convert(value) for value in values]
 

@@ -47,5 +47,5 @@ def _queued_bytes(transport: asyncio.WriteTransport) -> tuple[bytes, int]:
     try:
         number = transport.get_extra_info("socket").fileno()
         return fcntl.ioctl(number, termios.TIOCOUTQ, bytes(4)), transport.get_write_buffer_size()
-    except (AttributeError, OSError, ValueError):  # the socket is closed
+    except AttributeError, OSError, ValueError:  # the socket is closed
         return b"", 0

@@ -180,7 +180,7 @@ async def _wait_for_tasks(call: HttpCall) -> Response:
     return Stream(LINES, produce)
 
 
-async def _opened(call: HttpCall, stream: Messages[Any]) -> AsyncGenerator[Any, None]:
+async def _opened(call: HttpCall, stream: Messages[Any]) -> AsyncGenerator[Any]:
     """None once the stream is open, then its messages until the credential is revoked.
 
     Raises:

@@ -28,7 +28,7 @@ def read_failure(
         given.details.decode()
         # On one line, since HTTP streams embed it as it is. Numbers keep their digits.
         details = given.details and msgspec.json.format(given.details, indent=-1)
-    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
+    except UnicodeDecodeError, msgspec.DecodeError, RecursionError:
         problem = "they are not JSON"
     if len(details) > DETAILS_MAX:
         details, problem = b"", f"they have {len(details)} bytes, and the limit is {DETAILS_MAX}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from cronoq_server._proto import admin_pb2
 from cronoq_server.api.messages import validators
@@ -21,12 +21,11 @@ MARGIN: Final = 32 * 1024
 FIELD_BYTES: Final = 8
 """What a field's tag and length take at most."""
 
-K = TypeVar("K", str, int)
 WithResources: TypeAlias = admin_pb2.ListResourcesResponse | admin_pb2.SnapshotResponse
 
 
 @dataclass(frozen=True, slots=True)
-class Listing(Generic[K]):
+class Listing[K: (str, int)]:
     """A paged listing.
 
     Attributes:

@@ -198,7 +198,7 @@ class Columns(Submission):
             fields[attribute] = values
         if defaults is not None:
             self._add_defaults(fields, templates, defaults)
-        specs = list(map(TaskSpec, *fields.values()))
+        specs = list(map(TaskSpec, *fields.values(), strict=False))
         for spec in specs if any(map(combines_with_columns, templates)) else templates:
             check_combination(spec)
         return specs

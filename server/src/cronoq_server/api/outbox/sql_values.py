@@ -27,7 +27,7 @@ def normalized(task: bytes) -> bytes:
     """The task without null fields and with integer names as strings; its payload is unchanged."""
     try:
         return bytes(_normalized(Raw(task.strip()), 0))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return task  # the parser explains what is wrong
 
 

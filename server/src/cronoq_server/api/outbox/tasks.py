@@ -241,7 +241,7 @@ class OutboxTaskCalls:
 
     async def _results(
         self, request: tasks_pb2.WaitManyRequest, late: Sequence[str]
-    ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+    ) -> AsyncGenerator[tasks_pb2.TaskResults]:
         errors = dict(_refusals(await self._settle_within(request, late), ErrorReason.WAIT_TIMEOUT))
         for message in write.error_messages([(k, errors[k]) for k in request.keys if k in errors]):
             yield message

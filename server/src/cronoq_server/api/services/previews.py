@@ -53,7 +53,7 @@ def preview(spec: TaskSpec) -> str:
             return opaque
         try:
             payload = msgspec.json.encode(msgspec.msgpack.decode(payload))
-        except (msgspec.MsgspecError, ValueError, TypeError, RecursionError):
+        except msgspec.MsgspecError, ValueError, TypeError, RecursionError:
             return opaque
     start = payload[: 8 * CHARACTERS_MAX]
     text = " ".join(start.decode(errors="replace").split())

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -16,11 +15,8 @@ from cronoq_server._proto import task_pb2, tasks_pb2
 from cronoq_server.api.call_context import caller
 from cronoq_server.api.services import Messages
 
-Request = TypeVar("Request")
-M = TypeVar("M", bound=Message)
 
-
-def redact(message: M) -> M:
+def redact[M: Message](message: M) -> M:
     """Clears the contents in a message, at any depth."""
     if isinstance(message, tasks_pb2.TaskResults):  # columns cannot say that an output is absent
         for columns in message.succeeded:
@@ -43,7 +39,9 @@ def redact(message: M) -> M:
     return message
 
 
-def redacting_call(call: Callable[[Request], Awaitable[M]]) -> Callable[[Request], Awaitable[M]]:
+def redacting_call[Request, M: Message](
+    call: Callable[[Request], Awaitable[M]],
+) -> Callable[[Request], Awaitable[M]]:
     """Wraps a call, so that callers with `hide_contents` get redacted responses."""
 
     async def redacted(request: Request) -> M:
@@ -52,7 +50,9 @@ def redacting_call(call: Callable[[Request], Awaitable[M]]) -> Callable[[Request
     return lambda request: (redacted if caller().hide_contents else call)(request)
 
 
-def redacting_stream(stream: Callable[[Request], Messages[M]]) -> Callable[[Request], Messages[M]]:
+def redacting_stream[Request, M: Message](
+    stream: Callable[[Request], Messages[M]],
+) -> Callable[[Request], Messages[M]]:
     """Like `redacting_call`, for a stream of responses."""
 
     @asynccontextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from itertools import compress
-from typing import TypeVar
 
 from cronoq_server.api.access.auth import Principal
 from cronoq_server.api.engine_client import EngineClient
@@ -24,8 +23,6 @@ from cronoq_server.engine import (
     passes,
 )
 from cronoq_server.runtime.refusals import Refused
-
-_Ref = TypeVar("_Ref", bound=TaskRef)
 
 _UNCHECKED = "children could not be checked; skipped ones need a redrive of their own"
 _NAMED_MAX = 10
@@ -125,12 +122,12 @@ async def _gone(engine: EngineClient, child: TaskSpec, parents: list[TaskRef]) -
     return list(compress(parents, await asyncio.gather(*map(is_gone, parents))))
 
 
-async def _with_outcome(
+async def _with_outcome[Ref: TaskRef](
     engine: EngineClient,
     who: Principal,
-    targets: Sequence[_Ref],
+    targets: Sequence[Ref],
     wanted: Status | ErrorReason,
-) -> list[_Ref]:
+) -> list[Ref]:
     """The tasks whose lookup by this caller gives that status or refusal.
 
     Raises:

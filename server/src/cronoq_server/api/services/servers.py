@@ -235,7 +235,7 @@ class Servers:
 def _read(raw: bytes) -> _Report:
     try:
         return msgspec.json.decode(raw, type=_Report)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return _Report(blocker="its report cannot be read")
 
 

@@ -13,7 +13,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -70,7 +70,6 @@ BulkPage: TypeAlias = (
 )
 
 _BULK_ACTIONS = (BulkAction.CANCEL, BulkAction.RETRY, BulkAction.DELETE)
-T = TypeVar("T")
 
 OTHER_LEASES_MAX = 100
 SEARCH_FOR_S = 0.02
@@ -413,7 +412,7 @@ class TaskCalls:
         """The journal of a leased task, then those of other leases that are not refused."""
         scope = caller().pools
 
-        async def messages() -> AsyncGenerator[task_pb2.Journal, None]:
+        async def messages() -> AsyncGenerator[task_pb2.Journal]:
             leases = dict.fromkeys((request.lease, *request.other_leases[:OTHER_LEASES_MAX]))
             views = await _journals(lambda lease: self._engine.find_journal(lease, scope), leases)
             if answer_room.current.get() is not None:
@@ -457,7 +456,7 @@ class TaskCalls:
         errors: list[tuple[TaskRef, Refusal]],
         timeout: Duration,
         request: tasks_pb2.WaitManyRequest,
-    ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+    ) -> AsyncGenerator[tasks_pb2.TaskResults]:
         """`waiting` has, for each id, the names under which it was asked for."""
         for message in write.error_messages(errors):
             yield message
@@ -520,7 +519,7 @@ class TaskCalls:
 
     async def _events(
         self, stream: WatchStream, request: tasks_pb2.WatchRequest
-    ) -> AsyncGenerator[tasks_pb2.StatusEvents, None]:
+    ) -> AsyncGenerator[tasks_pb2.StatusEvents]:
         async for batch in stream:
             for message in write.event_messages(
                 batch, self._bytes_max, with_cursors=request.bookmarks
@@ -553,7 +552,7 @@ async def unbatched(
             yield events
 
 
-async def _journals(
+async def _journals[T](
     read: Callable[[T], Awaitable[JournalView]], sources: Iterable[T]
 ) -> list[JournalView]:
     """Reads all at once. A refusal of the first is raised; other refused ones are left out."""

@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -34,8 +34,7 @@ ANY_OTHER: Final = 0
 CLOCK_MARGIN: Final = 60 * SECOND
 """A replay begins this much before the watch did, since the shard's clock may be behind."""
 
-T = TypeVar("T")
-_Part: TypeAlias = AsyncGenerator[tuple[int, tasks_pb2.StatusEvents] | None, None]
+_Part: TypeAlias = AsyncGenerator[tuple[int, tasks_pb2.StatusEvents] | None]
 """One shard's batches with its number; None = its stream has ended."""
 
 
@@ -89,7 +88,7 @@ class MergedWatch:
 
         self._parts.append(part())
 
-    async def batches(self) -> AsyncGenerator[tasks_pb2.StatusEvents, None]:
+    async def batches(self) -> AsyncGenerator[tasks_pb2.StatusEvents]:
         """The events of all shards, and bookmarks.
 
         With bookmarks each shard begins with one. Nothing is sent before all have, since a cursor
@@ -143,16 +142,16 @@ class MergedWatch:
         return [tasks_pb2.StatusEvents(events=[one], cursor=one.cursor) for one in batch.events]
 
 
-async def interleaved(
-    streams: Sequence[AsyncGenerator[T, None]], extras: Sequence[AsyncGenerator[T, None]] = ()
-) -> AsyncGenerator[T, None]:
+async def interleaved[T](
+    streams: Sequence[AsyncGenerator[T]], extras: Sequence[AsyncGenerator[T]] = ()
+) -> AsyncGenerator[T]:
     """The items of several streams as they come, until all have ended or one raises.
 
     `extras` are read too, but are cancelled once `streams` have ended.
     """
     queue: asyncio.Queue[tuple[T] | Exception | None] = asyncio.Queue(AHEAD)
 
-    async def pump(stream: AsyncGenerator[T, None]) -> None:
+    async def pump(stream: AsyncGenerator[T]) -> None:
         try:
             async with aclosing(stream):
                 async for one in stream:

@@ -64,7 +64,7 @@ Result = TypeVar("Result", covariant=True)
 
 
 @dataclass(frozen=True)
-class Method(Generic[Request, Result]):
+class Method(Generic[Request, Result]):  # noqa: UP046 - declared covariant
     """A call as routing sees it: its name for other shards, and its function for this one.
 
     `least` is what it needs of another shard even if the request's own fields need less.
@@ -126,7 +126,7 @@ class RemoteShard:
 
     async def listen(
         self, method: str, request: Message, extra_s: float | None = None
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Makes one call with a stream of responses; see `send`."""
         path, response = METHODS[method]
         need = needs.of_request(request)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Final, Protocol, TypeAlias, cast
 
 from google.protobuf.message import Message
 
@@ -55,13 +55,6 @@ class _NamesPool(Protocol):
     pool: str
 
 
-OfTask = TypeVar("OfTask", bound=_NamesTask)
-OfPool = TypeVar("OfPool", bound=_NamesPool)
-OfSchedule = TypeVar("OfSchedule", bound=ScheduleRequest)
-OfFilter = TypeVar(
-    "OfFilter",
-    bound=tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest | tasks_pb2.RescheduleManyRequest,
-)
 Rule: TypeAlias = Callable[[ShardClient, Unary[Request, Response], Request], Awaitable[Response]]
 
 
@@ -73,14 +66,14 @@ def local(_shards: ShardClient, method: Method[Request, Result], request: Reques
     return method.local(request)
 
 
-async def by_pool(
+async def by_pool[OfPool: _NamesPool, Response](
     shards: ShardClient, method: Unary[OfPool, Response], request: OfPool
 ) -> Response:
     """The pool's shard answers."""
     return await shards.ask(shards.pool_owner(request.pool), method, request)
 
 
-async def by_pool_or_default(
+async def by_pool_or_default[OfPool: _NamesPool, Response](
     shards: ShardClient, method: Unary[OfPool, Response], request: OfPool
 ) -> Response:
     """Like `by_pool`, for a request that may leave the pool out."""
@@ -97,14 +90,14 @@ async def by_resource(
     return await shards.ask(shards.owner(OnResource(request.name)), method, request)
 
 
-async def read_task(
+async def read_task[OfTask: _NamesTask, Response](
     shards: ShardClient, method: Unary[OfTask, Response], request: OfTask
 ) -> Response:
     """The task's shard answers."""
     return await shards.ask(await _task_owner(shards, request.task), method, request)
 
 
-async def change_task(
+async def change_task[OfTask: _NamesTask, Response](
     shards: ShardClient, method: Unary[OfTask, Response], request: OfTask
 ) -> Response:
     """Like `read_task`, but a key is refused while a shard that might also have it is missing."""
@@ -135,7 +128,7 @@ async def redrive(
     return response
 
 
-async def get_task(
+async def get_task[OfTask: _NamesTask](
     shards: ShardClient, method: Unary[OfTask, task_pb2.TaskInfo], request: OfTask
 ) -> task_pb2.TaskInfo:
     """Like `read_task`; the search for a key already yields the response."""
@@ -191,7 +184,7 @@ async def _task_owner(
     return shards.owner(OnTask(task.id))
 
 
-async def read_schedule(
+async def read_schedule[OfSchedule: ScheduleRequest, Response](
     shards: ShardClient,
     method: Unary[OfSchedule, Response],
     request: OfSchedule,
@@ -238,7 +231,7 @@ async def preview_schedule(
     return await method.local(request)
 
 
-async def change_schedule(
+async def change_schedule[OfSchedule: ScheduleRequest, Response](
     shards: ShardClient, method: Unary[OfSchedule, Response], request: OfSchedule
 ) -> Response:
     """Like `read_schedule`, but a bare name is refused while a shard is missing."""
@@ -422,7 +415,8 @@ def paged(listing: Listing[Any]) -> Rule[Request, Response]:
 
 
 def _empty_response(method: str) -> Any:
-    return METHODS[method][1](unavailable_shards=missing_shards())
+    response: Any = METHODS[method][1]
+    return response(unavailable_shards=missing_shards())
 
 
 def _add(total: Message, part: Message) -> None:
@@ -497,7 +491,9 @@ async def bulk(
     return await by_cursor(shards, method, request)
 
 
-async def by_cursor(
+async def by_cursor[
+    OfFilter: tasks_pb2.BulkRequest | tasks_pb2.RedriveManyRequest | tasks_pb2.RescheduleManyRequest
+](
     shards: ShardClient, method: Unary[OfFilter, tasks_pb2.BulkResponse], request: OfFilter
 ) -> tasks_pb2.BulkResponse:
     """A call works on one shard; its cursor leads to the next."""

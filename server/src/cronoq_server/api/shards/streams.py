@@ -101,7 +101,7 @@ async def wait_many(
 
 async def _errors(
     errors: Sequence[tuple[TaskRef, Refusal]],
-) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+) -> AsyncGenerator[tasks_pb2.TaskResults]:
     for message in write.error_messages(errors):
         yield message
 
@@ -113,7 +113,7 @@ async def _results(
     request: tasks_pb2.WaitManyRequest,
     names: Names,
     route: WaitRoute,
-) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+) -> AsyncGenerator[tasks_pb2.TaskResults]:
     """One shard's results, with errors named as the caller named their tasks."""
     is_own = shard == shards.own.name
     try:
@@ -218,7 +218,7 @@ async def watch_batches(
 
 async def _remote_watch(
     remote: RemoteShard, method: Watch, request: tasks_pb2.WatchRequest
-) -> AsyncGenerator[tasks_pb2.StatusEvents, None]:
+) -> AsyncGenerator[tasks_pb2.StatusEvents]:
     """Another shard's watch, reopened from its cursor when it falls silent, as in RR-26.
 
     The bookmarks of the other shards hide that silence from the client, except at the start.
@@ -306,7 +306,7 @@ def get_journal(
     if likely is None or likely is shards.own:
         return method.local(request)
 
-    async def messages() -> AsyncGenerator[task_pb2.Journal, None]:
+    async def messages() -> AsyncGenerator[task_pb2.Journal]:
         try:
             async with method.local(request) as parts:  # refuses before its first part, if at all
                 async for part in parts:

@@ -47,7 +47,7 @@ class WaitRoute:
 
     async def expire_on_return(
         self, until_back: Callable[[list[Shard]], Awaitable[object]]
-    ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+    ) -> AsyncGenerator[tasks_pb2.TaskResults]:
         """Ends the stream early once a lost shard is back: SDKs retry tasks only on a new one."""
         await self._has_lost.wait()
         await asyncio.sleep(REOPEN_AFTER_S)
@@ -72,8 +72,8 @@ class WaitRoute:
         return asyncio.get_running_loop().time() + limit_s
 
     async def follow(
-        self, shard: str, part: AsyncGenerator[tasks_pb2.TaskResults, None]
-    ) -> AsyncGenerator[tasks_pb2.TaskResults, None]:
+        self, shard: str, part: AsyncGenerator[tasks_pb2.TaskResults]
+    ) -> AsyncGenerator[tasks_pb2.TaskResults]:
         """One shard's messages. Time that the client takes to read them is not silence."""
         async with aclosing(part):
             while True:

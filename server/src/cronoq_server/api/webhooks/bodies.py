@@ -149,7 +149,7 @@ def inflates_beyond(response: Response, size: int) -> bool:
         return False
     try:
         return len(decompress(body, _window_of(body, codings[0]), size)) > size
-    except (EOFError, ValueError, zlib.error):
+    except EOFError, ValueError, zlib.error:
         return False
 
 

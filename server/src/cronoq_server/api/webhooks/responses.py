@@ -169,5 +169,5 @@ def _unix_s(header: str) -> float | None:
     try:
         date = parsedate_to_datetime(header.partition("GMT,")[0])
         return date.replace(tzinfo=date.tzinfo or UTC).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -20,11 +20,8 @@ NEVER = (1 << 63) - 1
 
 _REBUILD_MIN = 64
 
-T = TypeVar("T")
-U = TypeVar("U")
 
-
-class TimerHeap(Generic[T]):
+class TimerHeap[T]:
     """Instants with an owner each, earliest first; ties in order of arming."""
 
     __slots__ = ("_alive", "_dead", "_heap", "_sequence")
@@ -86,7 +83,7 @@ class TimerHeap(Generic[T]):
         self._dead = 0
 
 
-class Timers(Generic[T, U]):
+class Timers[T, U]:
     """The engine's one-shot timers on both clocks."""
 
     def __init__(self, wall: TimerHeap[T], mono: TimerHeap[U]) -> None:

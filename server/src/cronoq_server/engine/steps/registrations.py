@@ -80,7 +80,7 @@ def _values_in(payload: bytes, content_type: str) -> set[str]:
         return {payload.decode("latin-1")}
     try:
         return _leaves(decode(payload))
-    except (msgspec.DecodeError, ValueError, TypeError, RecursionError):
+    except msgspec.DecodeError, ValueError, TypeError, RecursionError:
         return {payload.decode("latin-1")}
 
 

@@ -173,7 +173,7 @@ class LockSession:
         except FAULTS as error:
             self.close()
             raise as_store_error(error) from error
-        except (StoreError, asyncio.CancelledError):
+        except StoreError, asyncio.CancelledError:
             self.close()  # a transaction that was not ended holds its locks
             raise
 

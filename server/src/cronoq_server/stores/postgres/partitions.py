@@ -71,10 +71,10 @@ async def drop_segment(db: Connection, segment: int) -> bool:
             f"DELETE FROM cronoq_segments WHERE segment = {segment}; "
             "SET LOCAL lock_timeout = DEFAULT; RELEASE SAVEPOINT dropping"
         )
-    except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
+    except asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError:
         await db.execute("ROLLBACK TO SAVEPOINT dropping")
         return False
-    except (asyncpg.OperatorInterventionError, asyncpg.PostgresConnectionError):
+    except asyncpg.OperatorInterventionError, asyncpg.PostgresConnectionError:
         raise
     except asyncpg.PostgresError as error:  # A view depends on it, or an event trigger objects.
         await db.execute("ROLLBACK TO SAVEPOINT dropping")

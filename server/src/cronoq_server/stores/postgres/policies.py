@@ -70,10 +70,10 @@ async def _holds_for_all_rows(db: Any, condition: str, *, is_trusted: bool) -> b
                 await db.execute("SET LOCAL row_security = on")  # for its subqueries
                 if await db.fetchval(f"SELECT ({alternative}) IS TRUE"):
                     return True
-        except (asyncpg.UndefinedColumnError, asyncpg.UndefinedTableError):  # it reads the row
+        except asyncpg.UndefinedColumnError, asyncpg.UndefinedTableError:  # it reads the row
             if is_trusted:
                 return True
-        except (asyncpg.SyntaxOrAccessError, asyncpg.DataError, asyncpg.RaiseError):
+        except asyncpg.SyntaxOrAccessError, asyncpg.DataError, asyncpg.RaiseError:
             continue  # it needs a setting that only other sessions have
     return False
 

@@ -69,7 +69,7 @@ async def write(db: Connection, epoch: int, holder: str, position: int, plan: Pl
     # Arrays cost both sides more than plain values.
     arrays = len(empty) > 1 or any(len(rows) > 1 for _, _, rows in inserts)
     for _, columns, rows in inserts:
-        values += map(_array, columns, zip(*rows, strict=True)) if arrays else rows[0]
+        values += map(_array, columns, zip(*rows, strict=True), strict=False) if arrays else rows[0]
     if empty:
         values.append(empty if arrays else empty[0])
     shape = tuple((table, columns) for table, columns, _ in inserts)

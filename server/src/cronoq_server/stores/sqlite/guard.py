@@ -135,7 +135,7 @@ def inode_of(path: Path) -> tuple[int, int] | None:
     """The device and inode of a file; None if it is missing. Raises `Unavailable`."""
     try:
         found = path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise Unavailable(f"{path}: {error.strerror}") from error

@@ -600,7 +600,7 @@ class SqliteStore:
         await self._writer.close()
 
 
-def _in_snapshot(
+def _in_snapshot[Q, T](
     read: Callable[[sqlite3.Connection, Q], T], wanted: Q
 ) -> Callable[[sqlite3.Connection], T]:
     def look(db: sqlite3.Connection) -> T:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from cronoq_server.stores.base import Unavailable
 
@@ -30,7 +30,7 @@ _NO_ROOM = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
 """SQLite reports an exceeded quota as a failed write."""
 
 
-class _Job(Generic[T]):
+class _Job[T]:
     """One piece of work, and the future of its caller."""
 
     __slots__ = ("future", "is_dropped", "work")
@@ -178,7 +178,7 @@ def transaction(db: sqlite3.Connection, mode: str = "IMMEDIATE") -> Iterator[Non
         raise
 
 
-async def _ended(future: asyncio.Future[T]) -> None:
+async def _ended[T](future: asyncio.Future[T]) -> None:
     """Waits for the operation to finish, even if the waiter is cancelled."""
     while not future.done():
         try:
