@@ -479,6 +479,11 @@ async def test_a_parked_submit_is_answered_although_two_hops_prolong_its_timeout
     assert CallContext(remaining_s=120 * 1.03**2, forwarded=True).parking_s() < 119
 
 
+async def test_a_wait_is_answered_although_grpc_prolongs_its_timeout() -> None:
+    """A submit that waits would otherwise end without its task's id."""
+    assert CallContext(remaining_s=52).answer_within_s() < 50.5
+
+
 async def test_an_unchecked_credential_need_not_be_valid_metadata(cluster: Cluster) -> None:
     """Without authentication it means nothing."""
     async with browsing(cluster.edges["cpu"]) as web:

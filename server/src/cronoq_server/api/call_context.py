@@ -35,8 +35,8 @@ MISSING_KEY = "cronoq-unavailable-shards"
 
 MARGIN_MIN_S = 0.05
 MARGIN_MAX_S = 1.0
-PARKED_SHARE = 0.96
-"""Each hop may round a timeout up, or reuse a recent one that is 3 % longer."""
+HOP_SHARE = 0.96
+"""The part of a received timeout that is certain: gRPC may send a recent one that is 3 % longer."""
 
 
 class CallContext:
@@ -95,22 +95,17 @@ class CallContext:
         return None if self.until is None else max(0.0, self.until - _loop_time())
 
     def answer_within_s(self) -> float | None:
-        """How long the call may block if its answer is still to arrive; None = no deadline.
-
-        The margin is a tenth of the time: gRPC rounds long timeouts up on the wire.
-        """
+        """How long the call may block if its answer is still to arrive; None = no deadline."""
         remaining = self.remaining_s()
         if remaining is None:
             return None
         margin = min(MARGIN_MAX_S, max(MARGIN_MIN_S, remaining / 10))
-        return max(remaining / 2, remaining - margin)
+        hops = 2 if self.forwarded else 1
+        return min(max(remaining / 2, remaining - margin), HOP_SHARE**hops * remaining)
 
     def parking_s(self) -> float | None:
         """How long a submit may wait for room; None = the caller set no bound."""
-        if self.parked_s is not None or (within_s := self.answer_within_s()) is None:
-            return self.parked_s
-        hops = 2 if self.forwarded else 1
-        return min(within_s, PARKED_SHARE**hops * (self.remaining_s() or 0.0))
+        return self.answer_within_s() if self.parked_s is None else self.parked_s
 
     def add_missing(self, shards: Iterable[str]) -> None:
         """Notes shards that the answer lacks; each is named once."""

@@ -10,6 +10,7 @@ Rules a change must keep:
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -26,6 +27,7 @@ from cronoq_server.api.call_context import (
     FORWARDED_FOR_KEY,
     FORWARDED_KEY,
     FORWARDED_TO_KEY,
+    HOP_SHARE,
     OMIT_FORGOTTEN_KEY,
     PARKED_KEY,
     TRY_KEY,
@@ -127,13 +129,19 @@ class RemoteShard:
     async def listen(
         self, method: str, request: Message, extra_s: float | None = None
     ) -> AsyncGenerator[Any]:
-        """Makes one call with a stream of responses; see `send`."""
+        """Makes one call with a stream of responses; see `send`.
+
+        Once `extra_s` has passed, each response has `peer_timeout_s` to arrive. A deadline for
+        the whole call would count the time that a slow reader takes against the peer.
+        """
         path, response = METHODS[method]
         need = needs.of_request(request)
         # The caller's deadline ends an endless stream; an earlier one would look like a lost shard.
-        timeout_s = None if extra_s is None else self._timeout(extra_s)
+        timeout_s = None if extra_s is None else self._timeout(None)
         path += need.suffix
         stream = self._peer.stream(path, request, response, self._metadata(), timeout_s)
+        if extra_s is not None:
+            stream = self._until_silent(stream, asyncio.get_running_loop().time() + extra_s)
         try:
             async with aclosing(stream):
                 async for message in stream:
@@ -143,8 +151,24 @@ class RemoteShard:
         except Unsent as error:
             raise Refused(OUT_OF_MEMORY) from error
 
+    async def _until_silent(self, stream: AsyncGenerator[Any], due: float) -> AsyncGenerator[Any]:
+        """Ends like a call past its deadline if the peer keeps its reader waiting after `due`."""
+        loop = asyncio.get_running_loop()
+        async with aclosing(stream):
+            while True:
+                try:
+                    async with asyncio.timeout_at(max(due, loop.time()) + self._peer.timeout_s):
+                        message = await anext(stream, None)
+                except TimeoutError:
+                    code, nothing = grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata()
+                    raise grpc.aio.AioRpcError(code, nothing, nothing) from None
+                if message is None:
+                    return
+                yield message
+
     def _timeout(self, extra_s: float | None) -> float | None:
-        most_s = None if extra_s is None else extra_s + self._peer.timeout_s
+        # The peer counts on only a share of the timeout, which must cover the whole wait.
+        most_s = None if extra_s is None else extra_s / HOP_SHARE**2 + self._peer.timeout_s
         remaining = call_context().remaining_s()
         if remaining is None:
             return most_s
