@@ -118,6 +118,24 @@ async def test_pools_do_not_wait_for_each_other(
     await asyncio.gather(*slow)
 
 
+async def test_a_submit_whose_request_is_cancelled_fails_at_once(server, client):
+    """A shutdown handler cancels all other tasks; the caller must not wait out its deadline."""
+    arrived = asyncio.Event()
+
+    async def many(_):
+        arrived.set()
+        await asyncio.Event().wait()
+
+    server.on("SubmitMany", many)
+    submit = asyncio.create_task(client.submit("echo"))
+    await arrived.wait()
+    for batcher in client._here().submits._batchers.values():
+        for task in batcher._running:
+            task.cancel()
+    with pytest.raises(UnavailableError, match="the task may exist"):
+        await submit
+
+
 async def test_pools_with_nothing_under_way_are_forgotten(
     client: Client, admission: Admission
 ) -> None:

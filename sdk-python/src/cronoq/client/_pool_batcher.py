@@ -229,6 +229,9 @@ class PoolBatcher:
         except Exception as error:  # noqa: BLE001 - nobody else would answer these callers
             for member in batch.members:
                 member.settle(error)
+        except asyncio.CancelledError:
+            _fail_cancelled(batch)
+            raise
         finally:
             self._in_flight.discard(batch)
             if not self._in_flight and not self._queue:
@@ -249,6 +252,9 @@ class PoolBatcher:
                 self._in_flight.add(part)
                 try:
                     is_decided = await self._bypass(part, batch)
+                except asyncio.CancelledError:
+                    _fail_cancelled(part)
+                    raise
                 finally:
                     self._in_flight.remove(part)
                     self._bypassing = None
@@ -559,6 +565,13 @@ def _fail_newer(batch: Batch, error: UnsupportedError) -> None:
     for member in newer or batch.members:
         member.settle(error)
     batch.keep_open()
+
+
+def _fail_cancelled(batch: Batch) -> None:
+    """Answers the callers that outlive their request, as when a program cancels all other tasks."""
+    error = _with_advice(UnavailableError("the request was cancelled"))
+    for member in batch.members:
+        member.settle(error)
 
 
 def _with_advice(error: CronoqError) -> CronoqError:
