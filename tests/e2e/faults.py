@@ -105,7 +105,8 @@ async def overtaken(context: FaultContext, leader: ReplicaProcess) -> None:
     """Returns when another one leads in place of a paused leader."""
     if isinstance(context.backend, PostgresBackend):
         # Its host answers keepalives for it: only the loss of its session takes its lock.
-        assert await context.backend.end_lock_session() == 1
+        # On a busy machine it may just have given the lock up, so there may be none to end.
+        await context.backend.end_lock_session()
     async with asyncio.timeout(3 * context.waits.lease_ttl + 5):
         await context.group.another(leader)
 
