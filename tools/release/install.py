@@ -69,9 +69,7 @@ def check(place: Path, repo: Path, dist: Path, names: Sequence[str], *, isolated
         names: Keys of `SECTIONS`.
         isolated: Whether Python dependencies are installed afresh, instead of borrowed from here.
     """
-    # The form that the pages give.
-    url = repo.as_uri().replace("file://", "file://localhost", 1)
-    env = {"REPO": url, "DIST": str(dist), **BUILD_SETTINGS}
+    env = {"REPO": repo.as_uri(), "DIST": str(dist), **BUILD_SETTINGS}
     sdks = {"go": _go, "npm": _npm, "crate": _crate}
 
     def check_package(name: str, address: str) -> None:
