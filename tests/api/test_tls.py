@@ -381,8 +381,8 @@ async def test_renewal_that_clients_would_refuse_waits(
 @pytest.mark.parametrize(
     "key", [ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP521R1())]
 )
-async def test_renewal_that_some_clients_accept_loads_with_a_warning(place, caplog, key) -> None:
-    """It may replace a compromised key. A restart warns too."""
+async def test_renewal_that_only_http_can_serve_waits(place, caplog, key) -> None:
+    """It would end all new gRPC connections. A start with it warns."""
     files = config.parse(place.tls(client_ca=False)).server.tls
     certificates = Certificates(files)
     renewed, pem = certify(place.authority, key, -timedelta(hours=1)), serialization.Encoding.PEM
@@ -392,10 +392,10 @@ async def test_renewal_that_some_clients_accept_loads_with_a_warning(place, capl
     for _ in range(2):
         await certificates.refresh()
     shown = handshake(certificates, client_context(place)).getpeercert(binary_form=True)
-    assert shown == renewed.public_bytes(serialization.Encoding.DER)
-    assert caplog.text.count("Python clients refuse") == 1
+    assert shown != renewed.public_bytes(serialization.Encoding.DER)
+    assert caplog.text.count("keeping the current certificate") == 1
     Certificates(files)
-    assert caplog.text.count("Python clients refuse") == 2
+    assert caplog.text.count("works only for HTTP") == 1
 
 
 P256_OID = "06082a8648ce3d030107"

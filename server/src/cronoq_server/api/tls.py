@@ -24,11 +24,12 @@ if TYPE_CHECKING:
 POLL_S = 5.0
 """How often the files are compared with what was last read."""
 
-_PORTABLE_KEYS = frozenset({"rsa", "secp256r1", "secp384r1"})
-"""What gRPC's BoringSSL accepts as a client."""
+_GRPC_KEYS = frozenset({"rsa", "secp256r1", "secp384r1"})
+"""What gRPC's BoringSSL serves.
 
-_LOADABLE_KEYS = _PORTABLE_KEYS | {"secp521r1", "ed25519"}
-"""What it loads as a server. Given another key, it keeps its old certificate and client CA."""
+With Ed25519 or P-521 its handshakes fail. Given any other key, it keeps its old certificate and
+client CA.
+"""
 
 _EXPONENT_BITS_MAX = 33
 """Of the RSA keys that it loads."""
@@ -185,11 +186,8 @@ def _warn_of_certificate(config: TlsConfig, material: Material) -> None:
     if lacking := _lacking_usage(leaf):
         text = "%s lacks the usage %s, so some or all clients refuse it"
         log.warning(text, config.cert, lacking, extra={"action": "certificate_not_portable"})
-    elif _key_type(leaf) not in _PORTABLE_KEYS:
-        text = (
-            "%s has a key that Python clients refuse, and that some versions of grpcio serve to "
-            f"no gRPC client: {_KEY_ADVICE}"
-        )
+    elif _key_type(leaf) not in _GRPC_KEYS:
+        text = f"%s has a key that works only for HTTP, so gRPC connections fail: {_KEY_ADVICE}"
         log.warning(text, config.cert, extra={"action": "certificate_not_portable"})
 
 
@@ -203,8 +201,8 @@ def _deferral(current: list[Certificate], new: list[Certificate]) -> tuple[float
     """When to reconsider a new chain and why; no cause = use it now."""
     now, expiry = time(), _works_until(current)
     if current[0].not_valid_before_utc.timestamp() <= now < expiry:  # it may not need the others
-        if _key_type(current[0]) in _LOADABLE_KEYS and _key_type(new[0]) not in _LOADABLE_KEYS:
-            return expiry, f"has a key that gRPC cannot load: {_KEY_ADVICE}"
+        if _key_type(current[0]) in _GRPC_KEYS and _key_type(new[0]) not in _GRPC_KEYS:
+            return expiry, f"has a key that gRPC cannot serve: {_KEY_ADVICE}"
         if (lacking := _unusable_without(new[0])) and not _unusable_without(current[0]):
             return expiry, f"lacks the usage {lacking}"
         start = max(one.not_valid_before_utc for one in new)
@@ -243,14 +241,12 @@ def _works_until(chain: list[Certificate]) -> float:
 
 def _key_type(certificate: Certificate) -> str:
     """The type as gRPC sees it; `cryptography`'s keys hide RSA-PSS and explicit curves."""
-    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa
     from cryptography.x509.oid import PublicKeyAlgorithmOID
 
     key = certificate.public_key()
     if isinstance(key, ec.EllipticCurvePublicKey):
         return key.curve.name if _NAMED_CURVE in certificate.tbs_certificate_bytes else "other"
-    if isinstance(key, ed25519.Ed25519PublicKey):
-        return "ed25519"
     if isinstance(key, rsa.RSAPublicKey) and key.public_numbers().e >> _EXPONENT_BITS_MAX:
         return "other"
     is_rsa = certificate.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5
