@@ -52,7 +52,7 @@ func (c JSONCodec) encode(value any) ([]byte, string, error) {
 }
 
 // hasReplacement reports whether encoding/json may have replaced invalid UTF-8. It escapes the
-// replacement character only before Go 1.27.
+// replacement character only with GOEXPERIMENT=nojsonv2.
 func hasReplacement(text []byte) bool {
 	return bytes.Contains(text, []byte(`\ufffd`)) || bytes.Contains(text, []byte("\ufffd"))
 }

@@ -160,8 +160,8 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 	return fields
 }
 
-// Since Go 1.27, encoding/json takes symbols in a tag's name, and the option "embed". An experiment
-// can turn that on or off, so the version does not tell.
+// encoding/json takes symbols in a tag's name, and the option "embed", unless the program is built
+// with GOEXPERIMENT=nojsonv2.
 var takesSymbols, takesEmbed = func() (bool, bool) {
 	var probe struct {
 		Symbol int             `json:"€"`

@@ -47,7 +47,7 @@ func TestAStrictCodecReadsItsOwnUnusualNames(t *testing.T) {
 	}
 }
 
-// Before Go 1.27, encoding/json would leave the field at zero.
+// With GOEXPERIMENT=nojsonv2, encoding/json would leave the field at zero.
 func TestAStrictCodecRefusesAnIgnoredName(t *testing.T) {
 	var got struct {
 		Euros int `json:"price€"`
@@ -100,7 +100,7 @@ type textAndJSON struct{ verbatimText }
 
 func (textAndJSON) MarshalJSON() ([]byte, error) { return []byte("1"), nil }
 
-// Before Go 1.27, encoding/json picks the method by the declared type, not by the value in it.
+// With GOEXPERIMENT=nojsonv2, encoding/json picks the method by the declared type, not by the value in it.
 func TestTextOfAnInterfaceMustBeUTF8(t *testing.T) {
 	for text, isValid := range map[verbatimText]bool{"\xff": false, `\ufffd`: true} {
 		value := []encoding.TextMarshaler{nil, textAndJSON{text}}

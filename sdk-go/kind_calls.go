@@ -203,7 +203,7 @@ func (c *Client) DeclareCapacity(ctx context.Context, capacity Capacity) (Capaci
 func readKind(kind *pb.KindInfo) KindInfo {
 	record := kind.GetDeclaration()
 	info := KindInfo{
-		KindRef:  KindRef{Pool: kind.GetPool(), Name: kind.GetName()},
+		Pool: kind.GetPool(), Name: kind.GetName(),
 		Declared: record != nil, Description: record.GetDescription(),
 		DeclaredBy: kind.GetDeclaredBy(), SDK: kind.GetSdk(), DeclaredAt: instantPtr(kind.DeclaredUnixNs),
 		Workers: kind.GetWorkers(), Waiting: kind.GetWaiting(), Paused: kind.GetPaused(), Warning: kind.GetWarning(),

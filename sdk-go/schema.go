@@ -213,8 +213,8 @@ func embedsEnumerator(of reflect.Type) bool {
 	if of.Kind() != reflect.Struct {
 		return false
 	}
-	for index := range of.NumField() {
-		if field := of.Field(index); field.Anonymous && implements[Enumerator](field.Type) {
+	for field := range of.Fields() {
+		if field.Anonymous && implements[Enumerator](field.Type) {
 			return true
 		}
 	}

@@ -40,8 +40,8 @@ func (c *Client) ListHeldSequences(query PageQuery) *Pages[HeldSequence] {
 
 func readHeld(held *pb.HeldSequence) HeldSequence {
 	return HeldSequence{
-		SequenceRef: SequenceRef{Name: held.GetSequence(), Pool: held.GetPool(), Tenant: held.GetTenant()},
-		TaskID:      held.GetTaskId(), Since: instantOf(held.GetSinceUnixNs()), Waiting: held.GetWaiting(),
+		Name: held.GetSequence(), Pool: held.GetPool(), Tenant: held.GetTenant(),
+		TaskID: held.GetTaskId(), Since: instantOf(held.GetSinceUnixNs()), Waiting: held.GetWaiting(),
 	}
 }
 

@@ -1,10 +1,11 @@
 module github.com/cronoq/cronoq/examples/pgx
 
-go 1.26.0
+go 1.27.0
 
-require github.com/cronoq/cronoq/sdk-go v0.0.0
-
-require github.com/jackc/pgx/v5 v5.11.0
+require (
+	github.com/cronoq/cronoq/sdk-go v0.0.0
+	github.com/jackc/pgx/v5 v5.14.1
+)
 
 require (
 	github.com/google/jsonschema-go v0.4.4 // indirect
@@ -12,11 +13,11 @@ require (
 	github.com/jackc/pgservicefile v0.0.0-20240606120523-5a60cdf6a761 // indirect
 	github.com/vmihailenco/msgpack/v5 v5.4.1 // indirect
 	github.com/vmihailenco/tagparser/v2 v2.0.0 // indirect
-	golang.org/x/net v0.60.0 // indirect
-	golang.org/x/sys v0.48.0 // indirect
-	golang.org/x/text v0.42.0 // indirect
-	google.golang.org/genproto/googleapis/rpc v0.0.0-20261110000943-09e21b237f2c // indirect
-	google.golang.org/grpc v1.85.0 // indirect
+	golang.org/x/net v0.65.0 // indirect
+	golang.org/x/sys v0.51.0 // indirect
+	golang.org/x/text v0.45.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20261221170044-6871568f69e5 // indirect
+	google.golang.org/grpc v1.86.0 // indirect
 	google.golang.org/protobuf v1.36.12 // indirect
 )
 

@@ -59,7 +59,7 @@ func getKind(ctx context.Context, client *cronoq.Client, from request) (object, 
 
 func listKinds(ctx context.Context, client *cronoq.Client, _ request) (object, error) {
 	kinds := []object{}
-	for kind, err := range client.ListKinds(cronoq.KindQuery{PageQuery: cronoq.PageQuery{PageSize: 1}}).All(ctx) {
+	for kind, err := range client.ListKinds(cronoq.KindQuery{PageSize: 1}).All(ctx) {
 		if err != nil {
 			return nil, err
 		}

@@ -49,8 +49,7 @@ func failing(ctx context.Context, client *cronoq.Client) error {
 		return err
 	}
 	_, err = refused.Result(ctx)
-	var failed *cronoq.TaskFailedError
-	if errors.As(err, &failed) {
+	if failed, ok := errors.AsType[*cronoq.TaskFailedError](err); ok {
 		fmt.Println(failed)
 		return nil
 	}

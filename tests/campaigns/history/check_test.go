@@ -50,7 +50,7 @@ func TestHistoriesGetTheirExpectedVerdict(t *testing.T) {
 			if wanted == "nothing" {
 				wanted = ""
 			}
-			for _, name := range strings.Fields(wanted) {
+			for name := range strings.FieldsSeq(wanted) {
 				if !strings.Contains(got, name) {
 					t.Errorf("found %q, not %q", got, name)
 				}

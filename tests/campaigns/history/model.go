@@ -56,19 +56,19 @@ func outputOf(key string, attempt int) string { return fmt.Sprintf("%s:%d", key,
 
 var model = porcupine.NondeterministicModel{
 	Partition: byKey,
-	Init:      func() []interface{} { return []interface{}{task{stage: waits}} },
-	Step: func(state, input, _ interface{}) []interface{} {
-		var next []interface{}
+	Init:      func() []any { return []any{task{stage: waits}} },
+	Step: func(state, input, _ any) []any {
+		var next []any
 		for _, each := range step(state.(task), input.(operation)) {
 			next = append(next, each)
 		}
 		return next
 	},
-	Equal: func(a, b interface{}) bool { return a.(task) == b.(task) },
-	DescribeOperation: func(input, _ interface{}) string {
+	Equal: func(a, b any) bool { return a.(task) == b.(task) },
+	DescribeOperation: func(input, _ any) string {
 		return input.(operation).String()
 	},
-	DescribeState: func(state interface{}) string { return fmt.Sprintf("%+v", state) },
+	DescribeState: func(state any) string { return fmt.Sprintf("%+v", state) },
 }
 
 func byKey(history []porcupine.Operation) [][]porcupine.Operation {
