@@ -23,21 +23,21 @@ from pathlib import Path
 
 import gen
 
-MAVEN_COPY = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy"
-PROTOBUF = "4.33.0"
-GRPC_JAVA = "io.grpc:protoc-gen-grpc-java:1.76.0"
+MAVEN_COPY = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy"
+PROTOBUF = "4.37.1"
+GRPC_JAVA = "io.grpc:protoc-gen-grpc-java:1.84.0"
 GRPC_KOTLIN = "io.grpc:protoc-gen-grpc-kotlin:1.5.0"
 LIBGRPC = "libgrpc=1.83.1"
 """The conda-forge package with protoc and gRPC's plugins for C# and Ruby."""
 
-_JAVA = "io.grpc:grpc-protobuf, grpc-stub and grpc-netty-shaded 1.76, protobuf-java 4.33"
+_JAVA = "io.grpc:grpc-protobuf, grpc-stub and grpc-netty-shaded 1.84, protobuf-java 4.37"
 RUNTIMES = {
-    "python": "grpcio 1.76, protobuf 6.31, googleapis-common-protos",
+    "python": "grpcio 1.86, protobuf 7, googleapis-common-protos",
     "go": "google.golang.org/grpc, google.golang.org/protobuf (run `go mod tidy`)",
     "typescript": "@grpc/grpc-js, @bufbuild/protobuf 2",
     "rust": "prost, tonic, tonic-prost and tonic-types 0.14",
     "java": _JAVA,
-    "kotlin": f"{_JAVA}, protobuf-kotlin 4.33, grpc-kotlin-stub 1.5, kotlinx-coroutines-core",
+    "kotlin": f"{_JAVA}, protobuf-kotlin 4.37, grpc-kotlin-stub 1.5, kotlinx-coroutines-core",
     "csharp": "Google.Protobuf, Grpc.Net.Client, Google.Api.CommonProtos",
     "ruby": "the grpc gem",
 }

@@ -44,7 +44,7 @@ public final class TaskError extends RuntimeException {
     String text = clean(getMessage());
     var fail = Fail.newBuilder().setLease(lease).setMessage(text);
     fail.setPermanent(kind == Kind.PERMANENT).setInterrupted(kind == Kind.INTERRUPTED);
-    if (retryAfter != null) fail.setRetryAfterS(Math.max(0, Math.min(retryAfter, 86400)));
+    if (retryAfter != null) fail.setRetryAfterS(Math.clamp(retryAfter, 0, 86400));
     var report = Report.newBuilder();
     switch (kind) {
       case CANCEL -> report.setCancelled(Cancelled.newBuilder().setLease(lease).setReason(text));
