@@ -27,7 +27,7 @@ class Program:
 
 BROWSER = "chromium-headless-shell"
 
-# Debian 12's Go, Node and Rust are too old for the SDKs.
+# Debian 12's Go, Node, Rust, Java and Maven are too old.
 PROGRAMS = (
     Program("initdb", "postgresql"),
     Program("psql", "postgresql-client"),
@@ -39,8 +39,8 @@ PROGRAMS = (
         aliases=("chromium", "chromium-browser", "google-chrome"),
     ),
     Program("redis-server", "redis-server", aliases=("valkey-server",)),
-    Program("mvn", "maven"),
-    Program("javac", "default-jdk-headless"),
+    Program("mvn", command="conda install -c conda-forge maven"),
+    Program("javac", command="conda install -c conda-forge openjdk"),
     Program(
         "grpc_csharp_plugin", "protobuf-compiler-grpc libprotobuf-dev", aliases=("micromamba",)
     ),

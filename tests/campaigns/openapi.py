@@ -19,7 +19,7 @@ from tools.check_text import ROOT
 
 GENERATOR = "org.openapitools:openapi-generator-cli:7.16.0"
 MAVEN = ("mvn", "--batch-mode", "--quiet")
-DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1"
+DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0"
 CONFIG = '[server]\ngrpc_addr = "127.0.0.1:0"\n'
 EXPECTED = "invoice ready 5 2 cancelled"
 """What each program prints: a task's kind, status and payload, how many it cancelled, its end."""
