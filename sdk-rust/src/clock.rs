@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub(crate) type Moment = Duration;
 
 /// For waits, which have no deadline of their own.
-pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 86_400);
+pub(crate) const FOREVER: Duration = Duration::from_hours(365 * 24);
 
 /// The instant at which a duration that starts now ends.
 pub(crate) fn end_of(time: Duration) -> Instant {

@@ -54,7 +54,7 @@ fn submitted(operation: &'static str, ids: &[u64], error: Option<&crate::Error>)
 
 fn attribute(span: &SpanData, name: &str) -> String {
     let mut found = span.attributes.iter().filter(|pair| pair.key.as_str() == name);
-    found.next().map(|pair| pair.value.to_string()).unwrap_or_default()
+    found.next().map_or_default(|pair| pair.value.to_string())
 }
 
 fn submissions_are_spans() {

@@ -249,6 +249,7 @@ impl<T> NewTask<T> {
     }
 
     /// Its sequence and its rules there.
+    #[must_use]
     pub fn sequence_options(&self) -> &SequenceOptions {
         &self.options
     }

@@ -196,7 +196,7 @@ async fn schedule_warnings_are_printed_without_a_subscriber() {
     let hourly = cronoq::NewSchedule::cron("salt", "*/90 * * * *", TaskSpec::of("salt"));
     client.save_schedule(&hourly).await.unwrap();
     let start = std::time::UNIX_EPOCH + Duration::from_secs(1_600_000_000);
-    let end = start + Duration::from_secs(86_400);
+    let end = start + Duration::from_hours(24);
     client.backfill_schedule("salt", start, end, true).await.unwrap();
 }
 

@@ -105,7 +105,7 @@ impl Outcome {
                     message: clean_message(&message).into_owned(),
                     permanent: is_permanent,
                     retry_after_s: retry_after.map(|wait| wait.as_secs_f64()),
-                    ..details.map(|details| *details).unwrap_or_default()
+                    ..details.map_or_default(|details| *details)
                 })
             }
             Self::Interrupted | Self::LeftRunning => Report::Fail(proto::Fail {

@@ -544,7 +544,7 @@ impl Client {
     ) -> Result<bool> {
         let encoded = Payload::new(payload).encode(self.caller.options.codec.as_ref())?;
         let (payload, content_type) =
-            encoded.map(|made| (made.payload.into(), made.content_type)).unwrap_or_default();
+            encoded.map_or_default(|made| (made.payload.into(), made.content_type));
         let (task, name, id) = (Some(write_ref(target.into())), name.into(), id.into());
         let has_id = !id.is_empty();
         let request = proto::SignalRequest { task, name, payload, content_type, id, wait: None };

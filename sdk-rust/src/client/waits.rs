@@ -525,7 +525,7 @@ impl SharedWaits {
             ids,
             columns: true,
             stream_id: self.stream_ids.hash_one(number),
-            replaces: handover.map(|handover| handover.replaces.clone()).unwrap_or_default(),
+            replaces: handover.map_or_default(|handover| handover.replaces.clone()),
             timeout_s: Some(slice.as_secs_f64()),
             ..Default::default()
         };

@@ -112,7 +112,7 @@ impl FakeAttempt {
     pub(super) fn lease(&self) -> Result<proto::Lease> {
         let encoded = self.payload.encode(self.codec.as_ref())?;
         let (payload, content_type) =
-            encoded.map(|made| (made.payload, made.content_type)).unwrap_or_default();
+            encoded.map_or_default(|made| (made.payload, made.content_type));
         let progress = self.last_progress.clone();
         Ok(proto::Lease {
             lease: self.number.into(),

@@ -219,9 +219,8 @@ impl Host for FakeHost {
         };
         let encoded = found.and_then(|output| output.encode(self.codec()));
         let answer = encoded.map(|encoded| {
-            let (output, content_type) = encoded
-                .map(|made| (Some(made.payload.into()), made.content_type))
-                .unwrap_or_default();
+            let (output, content_type) =
+                encoded.map_or_default(|made| (Some(made.payload.into()), made.content_type));
             proto::Output { output, content_type, status: status.number(), failure }
         });
         futures_util::future::ready(answer).boxed()

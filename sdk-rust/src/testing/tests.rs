@@ -179,7 +179,7 @@ async fn options_of_a_task_reach_its_attempt() {
 /// A typed task's attempt has its deadline and trace, unless the script has its own.
 #[tokio::test]
 async fn deadline_and_trace_of_a_task_reach_its_attempt() {
-    const DAY: Duration = Duration::from_secs(86_400);
+    const DAY: Duration = Duration::from_hours(24);
     #[derive(serde::Serialize, serde::Deserialize)]
     struct Due;
     impl Task for Due {

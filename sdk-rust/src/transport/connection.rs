@@ -551,7 +551,7 @@ mod tests {
             let close = async { listener.accept().await.unwrap().0.write_all(greeting).await };
             let reach = async {
                 let channel = dial(&options, &options.endpoint).await?;
-                assert!(!greeting.is_empty());
+                assert_ne!(greeting, b"");
                 confirm(channel, &options).await
             };
             let error = tokio::join!(close, reach).1.unwrap_err();

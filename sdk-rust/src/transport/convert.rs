@@ -401,7 +401,7 @@ fn read_dep(dep: proto::Dep) -> Dep {
 pub(crate) fn read_detail(message: proto::TaskDetail) -> Result<TaskDetail> {
     Ok(TaskDetail {
         task: read_info(message.info.ok_or_else(|| missing("the task"))?)?,
-        sequence: message.spec.as_ref().map(read_sequence).unwrap_or_default(),
+        sequence: message.spec.as_ref().map_or_default(read_sequence),
         spec: read_spec(message.spec.unwrap_or_default()),
         attempts: message.attempts.into_iter().map(read_attempt).collect(),
         parents: message.parents.into_iter().map(read_parent).collect(),
@@ -597,7 +597,7 @@ pub(crate) fn read_schedule_options(message: &proto::RecurringRequest) -> Schedu
         end_at: maybe_instant(message.end_unix_ns),
         jitter: positive(message.jitter_s),
         both_days: message.both_days,
-        sequence: message.template.as_ref().map(read_sequence).unwrap_or_default(),
+        sequence: message.template.as_ref().map_or_default(read_sequence),
     }
 }
 

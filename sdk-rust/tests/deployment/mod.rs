@@ -107,7 +107,7 @@ async fn a_schedule_that_has_left_the_code_is_reported() -> cronoq::Result<()> {
     worker.start()?;
     soon(worker.wait_ready()).await?;
     let warnings = async || bench.client.schedule("square").await.unwrap().schedule.warnings;
-    assert!(warnings().await.is_empty());
+    assert_eq!(warnings().await, [""; 0]);
     soon(worker.stop()).await;
     // The bench's own worker takes this kind too.
     soon(async { while warnings().await.is_empty() {} }).await;

@@ -12,7 +12,7 @@ use cronoq::testing::{
 };
 use cronoq::{Attempt, HandlerError, JournalError, Step, TaskSpec, TaskStatus};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 async fn reserve(_show: &str, _key: &str) -> Result<u32, HandlerError> {
     tokio::task::yield_now().await;

@@ -18,7 +18,7 @@ async fn an_interval_keeps_its_bounds() -> cronoq::Result<()> {
     let client = &bench.client;
     let start = UNIX_EPOCH + Duration::from_secs(4_000_000_000);
     // docs: interval
-    let every = Duration::from_secs(90 * 60);
+    let every = Duration::from_mins(90);
     let sync = NewSchedule::every("sync", every, TaskSpec::of("sync")).start_at(start);
     client.save_schedule(&sync).await?;
 
@@ -79,7 +79,7 @@ async fn a_misleading_expression_is_warned_about() -> cronoq::Result<()> {
     let Some(bench) = Bench::new().await else { return Ok(()) };
     let first_sunday = schedule("s", "1 1 1-7 * */7");
     assert_eq!(bench.client.save_schedule(&first_sunday).await?.len(), 1);
-    assert!(bench.client.save_schedule(&first_sunday.both_days(true)).await?.is_empty());
+    assert_eq!(bench.client.save_schedule(&first_sunday.both_days(true)).await?, [""; 0]);
     bench.end().await;
     Ok(())
 }

@@ -11,7 +11,7 @@ use cronoq::{
 
 use crate::{Bench, soon};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 // docs: steps
 async fn order(attempt: Attempt, item: String) -> Result<String, HandlerError> {

@@ -35,7 +35,7 @@ pub fn seconds_in(fields: &Value, name: &str) -> Option<Duration> {
 }
 
 pub fn list_in<'a>(fields: &'a Value, name: &str) -> &'a [Value] {
-    fields[name].as_array().map(Vec::as_slice).unwrap_or_default()
+    fields[name].as_array().map_or_default(Vec::as_slice)
 }
 
 pub fn id_of(text: &Value) -> u64 {

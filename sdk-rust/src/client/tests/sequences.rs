@@ -57,7 +57,7 @@ async fn a_stuck_sequence_holds_up_no_other_task() {
     let server = ScriptedServer::start().await;
     answer(&server, &[Err("shard_unavailable"), Err("predecessor_refused")]);
     server.reply("submit_many", Ok(admitted([7])));
-    let year = Duration::from_secs(365 * 86_400);
+    let year = Duration::from_hours(365 * 24);
     let backoff = Backoff { initial: year, maximum: year };
     let client = Client::new(ClientOptions { backoff, ..options(&server) }).unwrap();
     let other = async {
@@ -92,8 +92,8 @@ async fn an_old_server_gets_only_tasks_without_a_sequence() {
     ] {
         assert_eq!(error.reason(), Some(ErrorReason::Unsupported));
     }
-    assert!(server.requests::<proto::SubmitBatchRequest>("submit_batch").is_empty());
-    assert!(server.requests::<proto::RecurringRequest>("put_recurring").is_empty());
+    assert_eq!(server.requests::<proto::SubmitBatchRequest>("submit_batch"), []);
+    assert_eq!(server.requests::<proto::RecurringRequest>("put_recurring"), []);
 
     answer(&server, &[Ok(3)]); // It has been upgraded.
     assert_eq!(soon(client.submit_task(chat("a"))).await.unwrap().id(), 3);

@@ -120,7 +120,7 @@ fn beats_every_third_of_the_ttl() {
     let last = beats_in(bench.take()).remove(0);
     assert_eq!((last.leases, last.number), (vec![], 2));
     bench.session.tick(at(30));
-    assert!(bench.take().is_empty());
+    assert_eq!(bench.take(), []);
 }
 
 /// An idle worker keeps the interval that it has stated, unless the server is too old (WP-23).
@@ -276,7 +276,7 @@ fn a_resume_names_running_and_finished_leases() {
     // Nothing is reported for a lost lease.
     bench.take();
     bench.session.report(vec![(Arc::clone(&runs[3]), completed(1))], at(51));
-    assert!(reports_in(bench.take()).is_empty());
+    assert_eq!(reports_in(bench.take()), []);
 }
 
 /// A restarted server holds no lease of old reports, and may use old numbers (WP-34).
@@ -288,7 +288,7 @@ fn a_restarted_server_gets_no_reports_of_old_leases() {
     bench.receipt(1, 0);
     bench.session.report(vec![(Arc::clone(&runs[1]), completed(1))], at(1));
     bench.resume(&accepted(), at(2));
-    assert!(bench.take().is_empty());
+    assert_eq!(bench.take(), []);
     assert!(bench.session.is_settled());
     assert_eq!(bench.lease(&[1], at(3)).len(), 1);
 }
@@ -391,7 +391,7 @@ fn old_servers_get_single_messages() {
     bench.take();
     bench.session.report(vec![(Arc::clone(&runs[0]), completed(1))], at(39));
     assert!(matches!(&bench.take()[..], [FromWorker::Complete(complete)] if complete.lease == 1));
-    assert!(bench.session.unconfirmed_tasks().is_empty());
+    assert_eq!(bench.session.unconfirmed_tasks(), [0_u64; 0]);
     let answer = proto::Registered { protocol_version: 3, ..accepted() };
     let (_, lost) = bench.resume(&answer, at(40));
     assert_eq!(lost, [2]);
@@ -491,7 +491,7 @@ fn feeds_end_with_a_lease_that_is_not_adopted() {
     assert_eq!(bench.stall(&[]).0.len(), 1);
     let mut feeds = bench.session.shared.feeds();
     feeds.add(&run, proto::Feed::Log, proto::FeedEntry::default());
-    assert!(feeds.hurry([(&*run, true)].into_iter()).is_empty());
+    assert_eq!(feeds.hurry([(&*run, true)].into_iter()), []);
 }
 
 /// Whether it was written before the move or after it.

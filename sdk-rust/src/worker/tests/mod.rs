@@ -90,7 +90,7 @@ async fn registers_and_runs_what_it_is_given() {
     assert_eq!(stream.register.kinds, ["echo", "other"]);
     assert_eq!(stream.register.protocol_version, 8);
     assert_eq!(stream.register.sdk, format!("rust/{}", crate::VERSION));
-    assert!(!stream.register.worker_name.is_empty());
+    assert_ne!(stream.register.worker_name, "");
     let credential = stream.metadata.get("authorization").unwrap();
     assert_eq!(credential.to_str().unwrap(), "Bearer secret-token-of-16");
     assert!(!worker.is_ready());
