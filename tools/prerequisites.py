@@ -39,7 +39,7 @@ PROGRAMS = (
         aliases=("chromium", "chromium-browser", "google-chrome"),
     ),
     Program("redis-server", "redis-server", aliases=("valkey-server",)),
-    Program("mvn", command="conda install -c conda-forge maven"),
+    Program("mvn", command="install Maven 3.10 or newer (https://maven.apache.org)"),
     Program("javac", command="conda install -c conda-forge openjdk"),
     Program(
         "grpc_csharp_plugin", "protobuf-compiler-grpc libprotobuf-dev", aliases=("micromamba",)

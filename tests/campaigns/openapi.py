@@ -17,7 +17,7 @@ import httpx
 from tests.processes import running_server
 from tools.check_text import ROOT
 
-GENERATOR = "org.openapitools:openapi-generator-cli:7.16.0"
+GENERATOR = "org.openapitools:openapi-generator-cli:7.27.0"
 MAVEN = ("mvn", "--batch-mode", "--quiet")
 DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0"
 CONFIG = '[server]\ngrpc_addr = "127.0.0.1:0"\n'
