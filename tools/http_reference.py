@@ -21,7 +21,7 @@ it for programs; this page is drawn from the same document.
 
 **Generated clients.** [OpenAPI Generator](https://openapi-generator.tech) makes a client from that
 document, with methods such as `submitTask` and `getTask`. `./justw campaign openapi` tests version
-7.16 with `-g java --library native` and with `-g typescript-fetch`.
+7.27 with `-g java --library native` and with `-g typescript-fetch`.
 
 **Credentials.** `Authorization: Bearer TOKEN`, or a client certificate;
 [security](../security.md) says who may do what. `/healthz` and `/readyz` need none. Without

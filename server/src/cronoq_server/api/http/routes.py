@@ -271,7 +271,7 @@ class Route:
             segments = [unquote(segment, errors="strict") for segment in raw.split(b"/")]
         except UnicodeDecodeError as error:
             raise validators.invalid("path", _NOT_UTF8) from error
-        if segments[-1].endswith("\n"):  # Starlette's patterns end in `$`, which skips it
+        if segments[-1].endswith("\n"):  # older Starlette's patterns skip it with `$`
             raise validators.invalid("path", "must not end in a line break")
         last_variable = self.path.count("/", 0, self.path.rindex("{"))
         if any("/" in segment for segment in segments[:last_variable]):
