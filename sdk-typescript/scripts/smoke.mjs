@@ -10,7 +10,7 @@ import { startTestServer } from "../dist/esm/testing.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 const command = process.env.CRONOQ_SERVER ?? `${root}../.venv/bin/cronoq-server`;
-const RUNTIMES = [["bun@1.5.0"], ["deno@2.9.6", "run", "--allow-all"]];
+const RUNTIMES = [["bun@1.5.0"], ["deno@2.9.10", "run", "--allow-all"]];
 
 const server = await startTestServer({ command });
 try {

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
-import { createServer } from "node:http2";
+import { createServer, type ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import { it, mock, type TestContext } from "node:test";
 
@@ -71,7 +71,7 @@ it("does not report an abort's reason as a task's refusal", async (context) => {
 for (const call of ["batch", "watch"]) {
   it(`ends the stream of a ${call} that is aborted in the tick of its start`, async (context) => {
     let open = 0;
-    const server = createServer().on("stream", (stream, headers) => {
+    const server = createServer().on("stream", (stream: ServerHttp2Stream, headers) => {
       stream.on("error", () => undefined).resume();
       if (headers[":path"]?.endsWith("/Get") === true) {
         stream.respond({ "grpc-status": "5" }, { endStream: true });

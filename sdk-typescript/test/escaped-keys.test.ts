@@ -1,4 +1,4 @@
-/** Keys with escapes, which `JSON.parse` of newer Node versions can confuse. */
+/** Keys with escapes, which `JSON.parse` of early Node 26 releases can confuse. */
 
 import assert from "node:assert/strict";
 import { it } from "node:test";

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 import {
   type Endpoint,
@@ -95,7 +95,7 @@ const PARTS = [
 
 describe("any text", () => {
   // Covers R15.
-  it("is an endpoint by the rule, or refused by it", () => {
+  it("is an endpoint by the rule, or refused by it", async () => {
     const vectors = vectorsOf("endpoints.json") as readonly { readonly text: string }[];
     const shared = vectors.map(({ text }) => text);
     const texts = fc.oneof(textsOf(PARTS), damagedOf(shared));
@@ -116,6 +116,6 @@ describe("any text", () => {
         isFit ? expected : undefined,
       );
     });
-    holds("typescript-endpoints", property);
+    await holds("typescript-endpoints", property);
   });
 });

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 
 import { BinaryWriter } from "@bufbuild/protobuf/wire";
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 import * as errors from "../src/errors.js";
 import { Status } from "../src/gen/google/rpc/status.js";
@@ -78,7 +78,7 @@ describe("statuses", () => {
     assert.equal(readErrorInfo(Status.encode(status).finish()).reason, undefined);
   });
 
-  it("say what they say, beside details that are broken", () => {
+  it("say what they say, beside details that are broken", async () => {
     const property = fc.property(
       fc.integer({ min: -1, max: 20 }),
       words,
@@ -104,7 +104,7 @@ describe("statuses", () => {
         assert.ok(told === "" ? error.message !== "" : isTold);
       },
     );
-    holds("typescript-errors", property);
+    await holds("typescript-errors", property);
   });
 });
 

@@ -5,7 +5,7 @@ import { isUtf8 } from "node:buffer";
 import { describe, it } from "node:test";
 import { deflateSync } from "node:zlib";
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 import { PayloadError } from "../src/errors.js";
 import {
@@ -87,7 +87,7 @@ describe("payloads", () => {
     }
   });
 
-  it("are values of their media, or refused", () => {
+  it("are values of their media, or refused", async () => {
     const property = fc.property(bytes, medias, fc.boolean(), (payload, media, isPacked) => {
       const found = outcome(PACKING[isPacked ? "msgpack" : "json"], payload, media);
       if (media === JSON_TYPE) {
@@ -103,10 +103,10 @@ describe("payloads", () => {
       assert.ok(found === REFUSED || media === "" || media.startsWith(";") || KNOWN.test(media));
       assert.ok(found === REFUSED || !media.includes("\u212a"));
     });
-    holds("typescript-payloads, bytes", property, 3);
+    await holds("typescript-payloads, bytes", property, 3);
   });
 
-  it("come back as the values that they were made of", () => {
+  it("come back as the values that they were made of", async () => {
     const values = fc.jsonValue({ maxDepth: 4 });
     const property = fc.property(
       values,
@@ -126,10 +126,10 @@ describe("payloads", () => {
         }
       },
     );
-    holds("typescript-payloads, values", property, 3);
+    await holds("typescript-payloads, values", property, 3);
   });
 
-  it("unpack to as much as is allowed, as a whole", () => {
+  it("unpack to as much as is allowed, as a whole", async () => {
     const property = fc.property(fc.uint8Array({ maxLength: 90 }), fc.nat(1000), (plain, cut) => {
       const packed = deflateSync(plain);
       const media = "application/octet-stream;transform=zlib";
@@ -141,7 +141,7 @@ describe("payloads", () => {
       const short = packed.subarray(0, cut % packed.length);
       assert.equal(outcome(PACKING.json, short, media), REFUSED);
     });
-    holds("typescript-payloads, zlib", property, 3);
+    await holds("typescript-payloads, zlib", property, 3);
   });
 
   it("takes a zlib limit above the largest buffer", () => {

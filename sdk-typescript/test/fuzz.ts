@@ -6,26 +6,27 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 
 const CASES = 500;
 const MANY = 2 ** 31 - 1;
 
 /** Holds a property, or throws with the smallest case that breaks it; `parts` share the time. */
-export function holds<T>(name: string, property: fc.IProperty<T>, parts = 1): void {
+export async function holds<T>(name: string, property: fc.Property<T>, parts = 1): Promise<void> {
   const milliseconds = (Number(process.env["CRONOQ_FUZZ_S"] ?? 0) * 1000) / parts;
   const isLong = milliseconds > 0;
-  const found = fc.check(property, {
+  const count: fc.UniversalPlugin = () => ({
+    onAllRunsComplete({ numRuns }) {
+      console.log(`${name}: ${numRuns} cases`);
+    },
+  });
+  await fc.assert(property, {
     seed: Number(process.env["CRONOQ_FUZZ_SEED"] ?? 1),
     numRuns: isLong ? MANY : CASES,
-    plugins: isLong ? [fc.interruptAfterTimeLimit(milliseconds, { failOnInterrupt: false })] : [],
+    plugins: isLong
+      ? [fc.interruptAfterTimeLimit(milliseconds, { failOnInterrupt: false }), count]
+      : [],
   });
-  if (found.failed) {
-    assert.fail(fc.defaultReportMessage(found));
-  }
-  if (isLong) {
-    console.log(`${name}: ${found.numRuns} cases`);
-  }
 }
 
 /** The vectors of a file in `conformance/vectors`, for the caller to say of what form they are. */

@@ -44,14 +44,21 @@ it("takes the last of a repeated field, as JSON does, also beside numeric keys",
   assert.deepEqual(read(Buffer.from("83a16101a16102a16d8101c3", "hex")), { a: 2, m: { 1: true } });
 });
 
-const { rawJSON } = JSON as { rawJSON?: (text: string) => object };
-
-it("writes raw JSON as the value that it stands for", { skip: rawJSON === undefined }, () => {
-  const { payload } = codec.encode([rawJSON?.("12345678901234567890"), rawJSON?.('"a"')]);
+it("writes raw JSON as the value that it stands for", () => {
+  const { payload } = codec.encode([JSON.rawJSON("12345678901234567890"), JSON.rawJSON('"a"')]);
   assert.deepEqual(read(payload), [12345678901234567890n, "a"]);
 });
 
 it("reads a boolean key as its word, unless the map also has that", () => {
   assert.deepEqual(read(Buffer.from("82c305c206", "hex")), { true: 5, false: 6 });
   assert.throws(() => read(Buffer.from("82c305a47472756506", "hex")), /equal as strings/);
+});
+
+it("reads the keys constructor and prototype as own fields, each in its place", () => {
+  const value = [{ a: "prototype", constructor: { prototype: { x: 1 }, ninechars: 2 }, z: 3 }];
+  const padded = Buffer.concat([Buffer.of(0), codec.encode(value).payload]);
+  assert.equal(JSON.stringify(read(padded.subarray(1))), JSON.stringify(value));
+  assert.throws(() => read(Buffer.from("\x81\xa9__proto__\xa9prototype", "latin1")), /__proto__/);
+  const mixed = Buffer.from("\x83\xa9prototype\x01\xa9prototype\x02\x01\x03", "latin1");
+  assert.deepEqual(read(mixed), { prototype: 2, 1: 3 });
 });

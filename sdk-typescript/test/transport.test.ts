@@ -56,7 +56,7 @@ const INFO = { ...WireInfo.create(), id: 1n, status: 3 };
 
 async function secure(test: TestContext, mutual = false): Promise<ScriptedServer> {
   const server = new ScriptedServer();
-  server.address = "localhost"; // Node warns of an address as the name of a TLS server.
+  server.address = "localhost";
   await server.start(0, serverCredentials(mutual));
   server.on("get", () => INFO);
   test.after(() => {
@@ -126,10 +126,7 @@ describe("TLS", () => {
     assert.deepEqual(server.calls, []);
   });
 
-  it("verifies an IP address without sending it as the server name, from Node 25", async (test) => {
-    const { node } = process.versions;
-    Object.defineProperty(process.versions, "node", { value: "25.0.0" });
-    test.after(() => Object.defineProperty(process.versions, "node", { value: node }));
+  it("verifies an IP address without sending it as the server name", async (test) => {
     const handshakes = test.mock.method(nodeTls, "connect");
     const { port } = new URL((await secure(test)).url);
     const dialer = new Dialer(clientSettings({ endpoint: `localhost:${port}`, tls: TLS }));
@@ -531,7 +528,7 @@ describe("the environment", () => {
 
 it("a call is repeated when the server ends the connection under it", async (test) => {
   const codes = [http2.constants.NGHTTP2_INTERNAL_ERROR, http2.constants.NGHTTP2_ENHANCE_YOUR_CALM];
-  const server = http2.createServer().on("stream", (stream) => {
+  const server = http2.createServer().on("stream", (stream: http2.ServerHttp2Stream) => {
     stream.on("error", ignore);
     const code = codes.shift();
     if (code === undefined) {

@@ -40,8 +40,8 @@ export class PendingSubmit<Batcher> {
   isOrdered = false;
   // Made for calls of their own only: most tasks share one.
   #ending: AbortController | undefined;
-  #resolve!: (admitted: Admitted) => void;
-  #reject!: (error: unknown) => void;
+  readonly #resolve: (admitted: Admitted) => void;
+  readonly #reject: (error: unknown) => void;
 
   constructor(
     readonly batcher: Batcher,
@@ -49,10 +49,10 @@ export class PendingSubmit<Batcher> {
     readonly isKeyed: boolean,
     readonly endsAt: number,
   ) {
-    this.promise = new Promise((resolve, reject) => {
-      this.#resolve = resolve;
-      this.#reject = reject;
-    });
+    const { promise, resolve, reject } = Promise.withResolvers<Admitted>();
+    this.promise = promise;
+    this.#resolve = resolve;
+    this.#reject = reject;
     // A caller that has given up must not cause an unhandled rejection.
     this.promise.catch(() => undefined);
   }

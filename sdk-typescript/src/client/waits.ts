@@ -528,12 +528,7 @@ function copyOfResult(result: TaskResult): TaskResult {
 }
 
 function newWaiter(number: number): Waiter {
-  let resolve!: (result: TaskResult) => void;
-  let reject!: (error: unknown) => void;
-  const promise = new Promise<TaskResult>((onResult, onError) => {
-    resolve = onResult;
-    reject = onError;
-  });
+  const { promise, resolve, reject } = Promise.withResolvers<TaskResult>();
   // A caller that has given up must not cause an unhandled rejection.
   promise.catch(() => undefined);
   return { number, promise, resolve, reject };

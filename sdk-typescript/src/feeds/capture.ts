@@ -33,7 +33,7 @@ interface Capture {
   restoreConsole?: (() => void) | undefined;
 }
 
-/** Empty until something is captured: async context slows down every promise in Node 20. */
+/** Empty until something is captured, so that other handlers need no async context. */
 export const capture = shared<Capture>("capture", () => ({}));
 
 /** Calls a handler so that what it writes is captured for its attempt. */

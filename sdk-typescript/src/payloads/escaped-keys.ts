@@ -1,6 +1,7 @@
 /**
- * Works around a fault in `JSON.parse` of Node 24 and later (nodejs/node#63785). It compares the raw
- * text of a key with the keys of earlier objects, so after `{"\\": 1}` it reads `{"\n": 1}` as that.
+ * Works around a fault in `JSON.parse` of early Node 26 releases (nodejs/node#63785). It compares
+ * the raw text of a key with the keys of earlier objects, so after `{"\\": 1}` it reads
+ * `{"\n": 1}` as that.
  */
 
 import { randomUUID } from "node:crypto";

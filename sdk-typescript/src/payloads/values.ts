@@ -6,7 +6,7 @@
 import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 
-import { decode as unpack, encode as pack, ExtData } from "@msgpack/msgpack";
+import { encode as pack, ExtData } from "@msgpack/msgpack";
 
 import { PayloadError } from "../errors.js";
 import { warnOnce } from "../util/fields.js";
@@ -14,10 +14,10 @@ import { isView } from "../util/serializable.js";
 import { parseJson } from "./escaped-keys.js";
 import { noteInteger } from "./float-runs.js";
 import { checkingTimestamps, extensionCodec, timestampKey } from "./instants.js";
+import { unpack } from "./msgpack-keys.js";
 
-// Node 20's JSON has no hook for the text of a number, so long integers pass it as marked strings.
+// Long integers are read as marked strings: a reviver that gets each value's source text is no faster.
 const MARK = randomUUID();
-const MARKED = new RegExp(`"${MARK}(-?[\\d.e+]+)"`, "g");
 const LONG_DIGITS = /(?<![\d.])\d{16}/;
 const LONG_INTEGER = /^-?\d{16,}$/;
 const ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
@@ -25,8 +25,6 @@ const ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
 const DEPTH_MAX = 100;
 const MSGPACK_UINT64 = 0xcf;
 const MSGPACK_INT64 = 0xd3;
-// Node has it since 21.
-const { isRawJSON } = JSON as { isRawJSON?: (value: unknown) => value is { rawJSON: string } };
 
 let hasWarnedOfIterable = false;
 let hasWarnedOfInstance = false;
@@ -75,7 +73,7 @@ export function writeUnmarkedJson(value: unknown): string {
   return stringify(value, function (key, item) {
     const isLarge = typeof item === "number" && Math.abs(item) > Number.MAX_SAFE_INTEGER;
     return isLarge && Number.isFinite(item)
-      ? `${MARK}${item.toExponential()}`
+      ? JSON.rawJSON(item.toExponential())
       : jsonReplacer.call(this, key, item);
   });
 }
@@ -88,7 +86,7 @@ function stringify(value: unknown, replacer: typeof jsonReplacer): string {
   if (text === undefined) {
     throw refusal(`a ${typeof value}`, "");
   }
-  return text.replace(MARKED, "$1");
+  return text;
 }
 
 /** True for values that need no replacer, which makes JSON.stringify several times slower. */
@@ -121,11 +119,11 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
     return { ...(this[key] as object) };
   }
   if (typeof value === "bigint") {
-    return `${MARK}${asInteger(value)}`;
+    return JSON.rawJSON(`${asInteger(value)}`);
   }
   if ("toJSON" in BigInt.prototype && typeof this[key] === "bigint") {
     if (typeof value === "number") {
-      return `${MARK}${asInteger(this[key])}`; // The same number, without its rounding.
+      return JSON.rawJSON(`${asInteger(this[key])}`); // The same number, without its rounding.
     }
     warnOnce(
       "BigInt.prototype.toJSON turns the bigints of payloads into text; remove it, or use MsgpackCodec",
@@ -139,7 +137,7 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
       return value;
     }
     // JSON.stringify would pad the shortest digits with zeros, which is another integer.
-    return `${MARK}${fits64Bits(value) ? asInteger(value) : value.toExponential()}`;
+    return JSON.rawJSON(fits64Bits(value) ? `${asInteger(value)}` : value.toExponential());
   }
   if (value === null) {
     checkDate(this[key], key); // Its toJSON has run already.
@@ -228,7 +226,7 @@ function packableObject(value: object, key: string | number, depth: number): unk
     if (types.isTypedArray(value)) {
       return packable([...value], key, depth + 1);
     }
-    if (isRawJSON?.(value) === true) {
+    if (JSON.isRawJSON(value)) {
       return packable(readJson(value.rawJSON), key, depth + 1);
     }
     if (types.isBoxedPrimitive(value)) {
@@ -334,7 +332,7 @@ function enumerable(value: object, key: string | number): object {
   if (types.isMap(value)) {
     return objectOfMap(value, key);
   }
-  if (types.isNativeError(value)) {
+  if (Error.isError(value)) {
     return Object.assign({ name: value.name, message: value.message }, value);
   }
   const tag = Object.prototype.toString.call(value).slice("[object ".length, -1);

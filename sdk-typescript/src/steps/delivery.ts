@@ -6,8 +6,6 @@
  * value is waiting, so the code that handles them never runs beside a step.
  */
 
-/// <reference lib="es2024.sharedmemory" />
-
 import { AsyncLocalStorage } from "node:async_hooks";
 import { MessageChannel } from "node:worker_threads";
 

@@ -108,7 +108,8 @@ export class Dialer {
       redialAfterMs === undefined
         ? this.#settings.backoff
         : { initialMs: redialAfterMs, maximumMs: redialAfterMs };
-    const address = isRefusedAsServerName(endpoint.host) ? endpoint.host : undefined;
+    // grpc-js sends any host as the TLS server name, but Node refuses an IP address.
+    const address = isIP(endpoint.host) === 0 ? undefined : endpoint.host;
     const secrets = endpoint.isEncrypted
       ? this.certificates.credentials(address)
       : credentials.createInsecure();
@@ -202,11 +203,6 @@ function untilClosed(secrets: ChannelCredentials, sockets: Sockets): ChannelCred
     });
   };
   return wrapped;
-}
-
-/** grpc-js sends any host as the TLS server name, but from version 25 Node refuses an IP address. */
-function isRefusedAsServerName(host: string): boolean {
-  return isIP(host) !== 0 && Number.parseInt(process.versions.node, 10) >= 25;
 }
 
 /** grpc-js still sends a call that is cancelled in the tick of its start; only a later cancel ends it. */

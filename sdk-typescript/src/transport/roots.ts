@@ -17,11 +17,10 @@ export function defaultRoots(): Buffer | null {
   if (env["GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"] || /--use-(openssl|bundled|system)-ca/.test(flags)) {
     return null;
   }
-  // From Node 22.15; it also reads the stores of macOS and Windows.
-  const { getCACertificates } = tls as { getCACertificates?: (type: string) => string[] };
   const roots = [
-    ...(getCACertificates?.("default") ?? tls.rootCertificates),
-    ...(getCACertificates?.("system") ?? []),
+    ...tls.getCACertificates("default"),
+    ...tls.getCACertificates("system"),
+    // Node reads these variables only once, and `SSL_CERT_FILE` not on macOS or Windows.
     firstReadable([env["NODE_EXTRA_CA_CERTS"]]),
     firstReadable([env["SSL_CERT_FILE"], ...SYSTEM_BUNDLES]),
   ];

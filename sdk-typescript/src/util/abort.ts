@@ -3,10 +3,7 @@
  * at the eleventh listener, and adding one takes time in proportion to those that are there.
  */
 
-import events from "node:events";
-
-// Its listener is called even if an earlier one stops the event. Node has it since 20.5.
-const { addAbortListener } = events as Partial<typeof events>;
+import { addAbortListener } from "node:events";
 
 const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
 
@@ -17,10 +14,10 @@ export function addAbortCallback(signal: AbortSignal | undefined, callback: () =
   }
   const known = callbacks.get(signal);
   if (known === undefined) {
-    if (addAbortListener === undefined || signal.aborted) {
+    if (signal.aborted) {
       signal.addEventListener("abort", dispatch, { once: true });
     } else {
-      addAbortListener(signal, dispatch);
+      addAbortListener(signal, dispatch); // Called even if an earlier listener stops the event.
     }
     callbacks.set(signal, new Set([callback]));
   } else {

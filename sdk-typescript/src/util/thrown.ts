@@ -1,6 +1,6 @@
 /** Turns whatever user code throws into text. Nothing here throws, whatever it is given. */
 
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 
 const CAUSES_MAX = 8;
 const TYPE_NAME_MAX = 128;
@@ -84,7 +84,7 @@ export function wrappedBy(thrown: unknown): unknown[] {
     if (!isError(thrown)) {
       return [];
     }
-    // By name too: another realm has its own classes, and Node 20 has no SuppressedError.
+    // By name too: another realm has its own classes.
     const { error, errors, name, suppressed } = thrown as Error & Record<string, unknown>;
     const cause = causeOf(thrown);
     const isAggregate = thrown instanceof AggregateError || name === "AggregateError";
@@ -107,8 +107,8 @@ function causeOf(error: Error): unknown {
 /** Whether a value is an error, of any realm. */
 export function isError(value: unknown): value is Error {
   try {
-    // Under Jest, a DOMException of Node 20 passes neither of the first two checks.
-    return value instanceof Error || types.isNativeError(value) || value instanceof DOMException;
+    // Under Vitest, jsdom's DOMException passes neither of the first two checks.
+    return value instanceof Error || Error.isError(value) || value instanceof DOMException;
   } catch {
     return false; // A revoked proxy has no prototype to read.
   }
