@@ -9,6 +9,7 @@ import gevent
 import pytest
 
 from cronoq import Attempt, JsonCodec, Step, StepFailedError
+from cronoq.steps import _anyio_threads
 from cronoq.testing import run_handler, run_task
 from cronoq.worker._shutdown import may_come_from_signal
 
@@ -53,32 +54,34 @@ async def test_a_cancelled_step_uses_no_try():
     assert ("was cancelled" in outcome.failure, outcome.journal) == (True, {})
 
 
-async def test_a_hung_anyio_thread_does_not_defeat_the_timeout(caplog):
-    """The fallback runs, with a warning about the thread."""
+async def test_an_abandoned_anyio_thread_does_not_defeat_the_timeout():
+    """The fallback runs."""
     may_end = threading.Event()
 
     async def handler(task: Attempt):
         step = Step("bid", timeout=0.001, retries=0)
         try:
-            return await task.step(step, anyio.to_thread.run_sync, may_end.wait, 30)
+            return await task.step(
+                step, anyio.to_thread.run_sync, may_end.wait, 30, abandon_on_cancel=True
+            )
         except StepFailedError as error:
             return error.error_type
 
     outcome = await run_handler(handler)
     may_end.set()
     assert outcome.value() == "TimeoutError"
-    assert "may still be running" in caplog.text
 
 
 @pytest.mark.parametrize("is_step", [True, False])
 @pytest.mark.parametrize("abandons", [True, False])
-async def test_a_cancelled_anyio_thread_is_reported(is_step, abandons, caplog):
-    """The attempt ends without it, and warns unless the caller asked to abandon it."""
-    may_end, ended = threading.Event(), []
+@pytest.mark.parametrize("version", ["4.16.0", "4.17.0"])
+async def test_a_cancelled_anyio_call_is_reported(is_step, abandons, version, caplog, monkeypatch):
+    """Unless the caller asked to abandon it, or AnyIO is new enough to wait for it."""
+    monkeypatch.setattr("importlib.metadata.version", lambda _: version)
+    monkeypatch.setattr(_anyio_threads, "_waits", _anyio_threads._waits.__wrapped__)
 
     def bid(caller):
         caller.get_loop().call_soon_threadsafe(caller.cancel)
-        ended.append(may_end.wait(30))
 
     async def handler(task: Attempt):
         run_sync, caller = anyio.to_thread.run_sync, asyncio.current_task()
@@ -88,9 +91,7 @@ async def test_a_cancelled_anyio_thread_is_reported(is_step, abandons, caplog):
             await run_sync(bid, caller, abandon_on_cancel=abandons)
 
     await asyncio.wait([asyncio.create_task(run_handler(handler))])
-    assert not ended
-    may_end.set()
-    assert ("may still be running" in caplog.text) == (not abandons)
+    assert ("may still be running" in caplog.text) == (not abandons and version == "4.16.0")
 
 
 class _Panic(BaseException):
