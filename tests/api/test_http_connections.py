@@ -333,6 +333,15 @@ async def test_upgrade_is_answered_as_if_it_had_not_been_asked(stage: Stage) -> 
     assert (await line.answer()).body == b"/b"
 
 
+@pytest.mark.parametrize("hosts", [b"", b"host: a\r\nhost: localhost\r\n"], ids=["none", "two"])
+async def test_a_request_need_not_have_one_host(stage: Stage, hosts: bytes) -> None:
+    """A balancer's health check is often written by hand."""
+    stage.lead()
+    line = await stage.line()
+    line.writer.write(b"GET /readyz HTTP/1.1\r\n%b\r\n" % hosts)
+    assert (await line.answer()).status == 200
+
+
 UPGRADE = (
     b"POST /x HTTP/1.1\r\nhost: localhost\r\nconnection: Upgrade, HTTP2-Settings\r\n"
     b"http2-settings: AAEAAEAA\r\nUpgrade: h2c\r\n"

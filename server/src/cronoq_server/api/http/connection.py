@@ -260,6 +260,7 @@ class Connection(HttpToolsProtocol):
         self._set_timer(None)
         self.server_state.waiting.pop(self, None)
         self.server_state.date()
+        self._keep_one_host()
         super().on_headers_complete()
         self.headers = []  # the base class would add trailers to the request's headers
         self._unanswered += 1
@@ -268,6 +269,13 @@ class Connection(HttpToolsProtocol):
         if 0 < len(self.pipeline) <= IN_LINE_MAX:
             # The base class stops reading here, and would not notice that the caller leaves.
             self.flow.resume_reading()
+
+    def _keep_one_host(self) -> None:
+        """Uvicorn refuses a request with none or several, which hand-written health checks send."""
+        hosts = [value for name, value in self.headers if name == b"host"]
+        if len(hosts) != 1:
+            others = [header for header in self.headers if header[0] != b"host"]
+            self.headers[:] = [*others, (b"host", hosts[-1] if hosts else b"")]
 
     def on_body(self, body: bytes) -> None:
         """Credits a piece of the body to the budget for chunk framing."""
