@@ -136,6 +136,28 @@ async def test_a_submit_whose_request_is_cancelled_fails_at_once(server, client)
         await submit
 
 
+async def test_submits_to_a_full_pool_fail_when_their_calls_are_cancelled(
+    server, client, admission, monkeypatch
+):
+    """The one whose call has parked may exist, and the one behind it does not."""
+    monkeypatch.setattr(_pool_batcher, "PARKED_MAX", 1)
+    admission.refused["full"] = make_status(EXHAUSTED, "full", "queue_full")
+    arrived = asyncio.Event()
+
+    async def park(_):
+        arrived.set()
+        await asyncio.Event().wait()
+
+    server.on("Submit", park)
+    submits = asyncio.gather(client.submit("full"), client.submit("full"), return_exceptions=True)
+    await arrived.wait()
+    for batcher in client._here().submits._batchers.values():
+        for task in batcher._running:
+            task.cancel()
+    async with asyncio.timeout(20):  # Their deadline would give the same errors.
+        assert [type(error) for error in await submits] == [UnavailableError, QueueFullError]
+
+
 async def test_pools_with_nothing_under_way_are_forgotten(
     client: Client, admission: Admission
 ) -> None:

@@ -85,7 +85,7 @@ class PoolBatcher:
         self._size_max = options.max_message_bytes // 2
         self._queue: collections.deque[Batch] = collections.deque()
         self._open: Batch | None = None
-        self._is_scheduled = False
+        self._is_scheduled = self._is_closed = False
         self._in_flight: set[Batch] = set()
         self._parked: collections.deque[Member] = collections.deque()
         self._parked_count = self._parked_bytes = 0
@@ -490,6 +490,16 @@ class PoolBatcher:
             self._spawn(self._submit_parked()).add_done_callback(self._end_parked)
         else:
             self._parked_count -= 1
+            if not self._parked_count:  # Tasks are left only if the last sender was cancelled.
+                for member in self._take_parked():
+                    member.settle(member.queue_full or _cancelled())
+
+    def _take_parked(self) -> list[Member]:
+        parked = list(self._parked)
+        self._parked.clear()
+        self._parked_bytes = 0
+        self._was_unparked.set()
+        return parked
 
     async def _submit_parked(self) -> None:
         """Sends parked tasks one after the other until none is left."""
@@ -520,7 +530,7 @@ class PoolBatcher:
             member.settle(error.with_traceback(None) if isinstance(error, CronoqError) else error)
         except asyncio.CancelledError:
             if not call.done():
-                member.settle(client_closed())
+                member.settle(client_closed() if self._is_closed else _cancelled())
                 raise
         else:
             member.settle(task_id)
@@ -547,11 +557,8 @@ class PoolBatcher:
         self._queue.clear()
         self._open = None
         self._has_left.set()
-        parked = list(self._parked)
-        self._parked.clear()
-        self._parked_bytes = 0
-        self._was_unparked.set()
-        for member in (*(m for batch in batches for m in batch.members), *parked):
+        self._is_closed = True
+        for member in (*(m for batch in batches for m in batch.members), *self._take_parked()):
             member.settle(client_closed())
         for task in tuple(self._running):
             task.cancel()
@@ -567,11 +574,14 @@ def _fail_newer(batch: Batch, error: UnsupportedError) -> None:
     batch.keep_open()
 
 
+def _cancelled() -> CronoqError:
+    """For a caller that outlives its request, as when a program cancels all other tasks."""
+    return _with_advice(UnavailableError("the request was cancelled"))
+
+
 def _fail_cancelled(batch: Batch) -> None:
-    """Answers the callers that outlive their request, as when a program cancels all other tasks."""
-    error = _with_advice(UnavailableError("the request was cancelled"))
     for member in batch.members:
-        member.settle(error)
+        member.settle(_cancelled())
 
 
 def _with_advice(error: CronoqError) -> CronoqError:
