@@ -127,7 +127,6 @@ def client_context(ca: bytes | None = None, *, for_proxy: bool = False) -> ssl.S
             context = ssl.create_default_context(cafile=ca_file)
     # Python refuses the CA that a plain `openssl req -x509` makes.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # earlier ones trust only roots
     return context
 
 
