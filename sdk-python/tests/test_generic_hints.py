@@ -10,9 +10,10 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
-from cronoq import App, Attempt, Step
+from cronoq import App, Attempt, JsonCodec, Step
 from cronoq._codec.hints import is_untyped, return_type, warn_if_untyped
 from cronoq._codec.unapplied import _extras_of
+from cronoq.errors import PayloadError
 from cronoq.testing import run_task
 
 
@@ -94,3 +95,10 @@ async def test_a_test_payload_that_a_worker_would_read_differently_is_warned_of(
 
     with pytest.warns(UserWarning, match="names of arguments"):
         await run_task(weigh, {"bag": {"kg": 9}})
+
+
+def test_a_recursive_alias_is_refused_with_its_cause():
+    """The decoder's own error speaks of a stack overflow."""
+    type Tree = dict[str, Tree] | int
+    with pytest.raises(PayloadError, match="a type alias refers to itself"):
+        JsonCodec().decode(b'{"a": 1}', "application/json", Tree)

@@ -80,7 +80,13 @@ def reader(media: str, wanted: Any) -> Reader:
     Raises:
         TypeError: There is none.
     """
-    decode, has_model = _unchecked_reader(media, wanted), mentions_model(wanted)
+    try:
+        decode = _unchecked_reader(media, wanted)
+    except RecursionError:
+        raise TypeError(
+            "a type alias refers to itself; use a recursive class, or put it in a pydantic model"
+        ) from None
+    has_model = mentions_model(wanted)
     return checking_digits(decode, wanted, is_json=media == _JSON, has_model=has_model)
 
 
