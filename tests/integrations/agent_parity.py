@@ -2000,6 +2000,47 @@ def loan_in_a_thread(start):
     return function
 
 
+def payment_in_a_thread(start):
+    """Returns a case where the thread of "jam" pays while "tea", which runs again, has its turn."""
+
+    async def function(world):
+        guest, loop, has_begun = Guest("ann"), asyncio.get_running_loop(), asyncio.Event()
+        barrier, has_paid = threading.Barrier(2, timeout=60), asyncio.Event()
+
+        def pay():
+            loop.call_soon_threadsafe(has_begun.set)
+            barrier.wait()
+            guest.name = "paid"
+            barrier.wait()
+
+        async def add(item: str) -> None:
+            if item == "jam":
+                await start(pay)
+                has_paid.set()
+            elif next(world.counter) == 1:
+                await has_begun.wait()
+                barrier.wait()
+                barrier.wait()
+                await has_paid.wait()
+                if world.is_durable:
+                    raise OSError("try again")
+
+        await world.agent(adding("tea", "jam"), "$", tools=[add]).run("go", deps=guest)
+        return guest.name
+
+    return function
+
+
+async def in_a_generator(call):
+    """Runs a call in AnyIO's thread, as the set-up of a context manager would."""
+
+    async def steps():
+        yield await anyio.to_thread.run_sync(call)
+
+    async with contextlib.aclosing(steps()) as generator:
+        await anext(generator, None)
+
+
 def loan_beside_a_run(*, is_nested, is_early):
     """Returns a case where a run chooses a client while a tool of another run has moved it."""
 
@@ -2101,6 +2142,9 @@ async def check_overlapping_calls():
             with mock.patch.object(_observer, "OBSERVING_S", limit_s):
                 found, _ = await durably(function)
             assert found == repr(await function(World(is_durable=False))), found
+        for start in *starts, in_a_generator:
+            found, _ = await durably(payment_in_a_thread(start))
+            assert found == "'paid'", found
         found, _ = await durably(loan_beside_a_run(is_nested=False, is_early=True), is_strict=True)
         assert "its own deps" in found, found
         for function, is_strict in (

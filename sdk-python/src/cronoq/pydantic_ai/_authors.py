@@ -8,16 +8,18 @@ only they have made it, and a replay leaves it to them. Otherwise it names them 
 from __future__ import annotations
 
 import asyncio
+import gc
 import types
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
-import anyio.to_thread
-
 from ._changes import Change
 from ._references import paired_members
 from ._snapshots import COLLECTIONS, Snapshot
+
+# How their types' names begin.
+_OPAQUE_AWAITABLES = ("anext_awaitable", "async_generator_", "coroutine_wrapper")
 
 
 @types.coroutine
@@ -44,13 +46,33 @@ def awaits_thread(future: asyncio.Future[Any] | None) -> bool:
     """Whether a task waits for a thread, also through others. asyncio has no public way to tell."""
     if future is None or future.done():
         return False
-    if future in anyio.to_thread.current_default_thread_limiter().statistics().borrowers:
+    if isinstance(future, asyncio.Task) and _is_in_anyio_thread_call(future.get_coro()):
         return True
     for callback, _ in future._callbacks or ():
         if getattr(callback, "__module__", None) == asyncio.wrap_future.__module__:
             return True
     inner = getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())
     return any(map(awaits_thread, inner))
+
+
+def _is_in_anyio_thread_call(link: Any) -> bool:
+    """Follows what a suspended coroutine awaits, down to AnyIO's call of a thread."""
+    while link is not None:
+        if isinstance(link, types.CoroutineType):
+            if link.cr_code.co_name == "run_sync_in_worker_thread":
+                return True
+            link = link.cr_await
+        elif isinstance(link, types.AsyncGeneratorType):
+            link = link.ag_await
+        elif isinstance(link, types.GeneratorType):
+            # `in_turns` and `Observer.with_hooks` drive their `steps` by hand.
+            frame = link.gi_frame
+            link = link.gi_yieldfrom or (frame and frame.f_locals.get("steps"))
+        elif type(link).__name__.startswith(_OPAQUE_AWAITABLES):
+            link = gc.get_referents(link)[0]  # It has no attribute for what it runs.
+        else:
+            break
+    return False
 
 
 def opaque_changes(old: Snapshot, new: Snapshot, path: list[Any]) -> Iterator[list[Any]]:
