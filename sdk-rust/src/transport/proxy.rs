@@ -82,6 +82,12 @@ impl hyper::body::Body for EndsWithStatus {
         if !self.has_status && frame.as_ref().is_none_or(Frame::is_trailers) {
             return Poll::Ready(Some(Err(Status::unavailable("the answer was cut off"))));
         }
+        // After a part of a message, tonic would replace the status by INTERNAL.
+        if let Some(status) = trailers.and_then(Status::from_header_map)
+            && status.code() != Code::Ok
+        {
+            return Poll::Ready(Some(Err(status)));
+        }
         Poll::Ready(frame.map(Ok))
     }
 }

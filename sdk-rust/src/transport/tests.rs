@@ -156,6 +156,25 @@ async fn only_a_missing_status_makes_an_answer_cut_off() {
     }
 }
 
+/// As from a proxy whose upstream went away.
+#[tokio::test]
+async fn a_status_counts_after_a_part_of_a_message() {
+    let (client, mut calls) = connected().await;
+    let answering = async {
+        let mut call = calls.recv().await.unwrap();
+        let mut stream = call.send_response(Response::new(()), false).unwrap();
+        stream.send_data(vec![0, 0, 0, 0, 9, 8].into(), false).unwrap();
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", 14.into());
+        stream.send_trailers(trailers).unwrap();
+        stream
+    };
+    let submit = client.submit_task(crate::TaskSpec::new("once", 1));
+    let (answer, _stream) = tokio::join!(soon(submit), answering);
+    let error = answer.unwrap_err();
+    assert_eq!((error.kind(), error.executed()), (ErrorKind::Unavailable, None));
+}
+
 /// Skips to the next frame of a type, and returns its stream's id.
 async fn next_frame(socket: &mut TcpStream, kind: u8) -> [u8; 4] {
     loop {
