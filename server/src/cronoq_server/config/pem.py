@@ -106,7 +106,7 @@ def server_context(certificate: bytes, key: bytes, client_ca: bytes | None) -> s
 
 
 def client_context(ca: bytes | None = None, *, for_proxy: bool = False) -> ssl.SSLContext:
-    """An HTTP client's TLS context, which accepts the same chains in every version of Python.
+    """An HTTP client's TLS context.
 
     Args:
         ca: The CAs to trust, from `read_pem`; None = public ones, or those of `SSL_CERT_FILE`.
