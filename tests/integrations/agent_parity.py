@@ -2041,6 +2041,17 @@ async def in_a_generator(call):
         await anext(generator, None)
 
 
+async def in_a_group(call):
+    """Runs a call in AnyIO's thread, from a task that its caller does not await itself."""
+    async with asyncio.TaskGroup() as group:
+        group.create_task(anyio.to_thread.run_sync(call))
+
+
+async def shielded(call):
+    """Runs a call in asyncio's thread, behind a future of `shield`."""
+    await asyncio.shield(asyncio.to_thread(call))
+
+
 def loan_beside_a_run(*, is_nested, is_early):
     """Returns a case where a run chooses a client while a tool of another run has moved it."""
 
@@ -2142,7 +2153,7 @@ async def check_overlapping_calls():
             with mock.patch.object(_observer, "OBSERVING_S", limit_s):
                 found, _ = await durably(function)
             assert found == repr(await function(World(is_durable=False))), found
-        for start in *starts, in_a_generator:
+        for start in *starts, in_a_generator, in_a_group, shielded:
             found, _ = await durably(payment_in_a_thread(start))
             assert found == "'paid'", found
         found, _ = await durably(loan_beside_a_run(is_nested=False, is_early=True), is_strict=True)

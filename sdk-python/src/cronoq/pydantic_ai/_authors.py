@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import types
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
+
+import anyio.to_thread
 
 from ._changes import Change
 from ._references import paired_members
@@ -42,17 +44,39 @@ def in_turns(
             resume, given = steps.throw, error
 
 
-def awaits_thread(future: asyncio.Future[Any] | None) -> bool:
+def any_awaits_thread(tasks: Collection[asyncio.Future[Any] | None]) -> bool:
     """Whether a task waits for a thread, also through others. asyncio has no public way to tell."""
+    if any(map(_awaits_thread, tasks)):
+        return True
+    # A task group, `shield` and `wait` hide their tasks from the waiter, but not it from them.
+    return any(_is_awaited_by(one, tasks) and _awaits_thread(one) for one in asyncio.all_tasks())
+
+
+def _is_awaited_by(task: asyncio.Future[Any], waiters: Collection[object]) -> bool:
+    found, seen = [task], set()
+    while found:
+        for waiter in getattr(found.pop(), "_asyncio_awaited_by", None) or ():
+            if waiter in waiters:
+                return True
+            if waiter not in seen:
+                seen.add(waiter)
+                found.append(waiter)
+    return False
+
+
+def _awaits_thread(future: asyncio.Future[Any] | None) -> bool:
     if future is None or future.done():
         return False
+    # Since AnyIO 4.17, the borrower is no longer the task.
+    if future in anyio.to_thread.current_default_thread_limiter().statistics().borrowers:
+        return True
     if isinstance(future, asyncio.Task) and _is_in_anyio_thread_call(future.get_coro()):
         return True
     for callback, _ in future._callbacks or ():
         if getattr(callback, "__module__", None) == asyncio.wrap_future.__module__:
             return True
     inner = getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())
-    return any(map(awaits_thread, inner))
+    return any(map(_awaits_thread, inner))
 
 
 def _is_in_anyio_thread_call(link: Any) -> bool:
