@@ -38,7 +38,13 @@ import httpx2
 import msgspec
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_validator
 from pydantic_ai import Agent, ApprovalRequired, ModelRetry, RunContext, TextOutput, Tool
-from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ModelFallback
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    CapabilityState,
+    HandleDeferredToolCalls,
+    Hooks,
+    ModelFallback,
+)
 from pydantic_ai.exceptions import ModelHTTPError, RunCancelled, ToolFailed, UnexpectedModelBehavior
 from pydantic_ai.messages import BinaryImage, ModelResponse, TextPart, ToolCallPart, ToolReturn
 from pydantic_ai.models.function import FunctionModel
@@ -2548,11 +2554,13 @@ async def check_replayed_hooks():
             *(vary(hooks_that_read_deps, late=one) for one in (None, "tea", "jam")),
             *(vary(validator_that_enqueues, withdraws=one) for one in (False, True)),
             *(vary(recovery_that_acts, act=one) for one in actions),
+            *(vary(validator_with_state, changes=one) for one in (False, True)),
             *(retry_beside_a_sibling, change_before_a_failure),
         ):
             await check(function)
         for function, text in (
             (vary(recovery_that_acts, act=lambda ctx: ctx.dequeue("1")), "ctx.dequeue"),
+            (recovery_with_state, "change of a CapabilityState"),
             (vary(change_before_a_failure, is_step=False), "deps lacks its changes"),
             (vary(change_before_a_failure, delay=asyncio.Event().wait), "not replayed in time"),
         ):
@@ -2567,6 +2575,39 @@ async def check_replayed_hooks():
     assert "add#3" in (await durably(steps_beside_an_invalid_call))[0]
     with mock.patch.object(_backend, "reserving", dict):  # as 0.5 recorded a response
         assert "add#2" in (await durably(steps_beside_an_invalid_call))[0]
+
+
+class Counting(AbstractCapability):
+    """Has state that the run holds."""
+
+    seen = CapabilityState(list)
+
+
+async def validator_with_state(world, *, changes):
+    """Only a validator that changes the state may run again."""
+    counting, found = Counting(), []
+    hooks = Hooks(after_run=lambda ctx, *, result: found.extend(counting.seen(ctx)) or result)
+    agent = world.agent("done", capabilities=[counting, hooks])
+
+    @agent.output_validator
+    def validate(ctx: RunContext, text: str) -> str:
+        counting.seen(ctx).extend([text] * changes)
+        if not changes:
+            world.book()
+        return text
+
+    await agent.run("go")
+    return found
+
+
+async def recovery_with_state(world):
+    """A replay skips the hook."""
+    counting = Counting()
+    hooks = Hooks(tool_execute_error=lambda ctx, **_: counting.seen(ctx).append("error") or "none")
+    tools = [world.failing(ValueError("down"))]
+    return (
+        await world.agent(FETCH, "$", tools=tools, capabilities=[counting, hooks]).run("go")
+    ).output
 
 
 async def call_over_budget(world, refusal):

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import inspect
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
-from pydantic_ai import RunContext
+from pydantic_ai import RunContext, capabilities
 from pydantic_ai._enqueue import PendingMessage
 from pydantic_ai.durable_exec import JSON_CODEC
 
@@ -27,12 +28,29 @@ _CURRENT = ContextVar["Actions | None"]("cronoq.pydantic_ai.actions", default=No
 
 
 class Actions:
-    """Those of one call; `lost` names the methods whose effect a replay cannot repeat."""
+    """Those of one call."""
 
     def __init__(self, ctx: RunContext[Any]) -> None:
         self.run_id = ctx.run_id
         self.made: list[list[Any]] = []
-        self.lost: set[str] = set()
+        self.lost_methods: set[str] = set()
+        self._states: dict[int, tuple[Any, Any]] = {}
+
+    @property
+    def lost(self) -> list[str]:
+        """What it has done that a replay cannot repeat."""
+        found = [f"ctx.{method}" for method in sorted(self.lost_methods)]
+        if not all(_is_same(now, before) for now, before in self._states.values()):
+            found.append("change of a CapabilityState")
+        return found
+
+    def note_state(self, value: Any) -> None:
+        """Keeps a copy of a capability's state, which its reader may change in place."""
+        if id(value) not in self._states:
+            try:
+                self._states[id(value)] = value, copy.deepcopy(value)
+            except Exception:  # noqa: BLE001 - each class refuses with an error of its own choice
+                self._states[id(value)] = value, object()
 
     @property
     def has_cancelled(self) -> bool:
@@ -53,7 +71,7 @@ class Actions:
         try:
             self.made.append([method, *dump()])
         except TypeError, ValueError, _values.NotRecordableError:
-            self.lost.add(method)
+            self.lost_methods.add(method)
 
     def added_to(self, outcome: dict[str, Any]) -> dict[str, Any]:
         """What to record for an outcome, whose readers ignore the extra key."""
@@ -82,7 +100,7 @@ async def repeat(ctx: RunContext[Any], outcome: Any) -> None:
 def note_lost(ctx: RunContext[Any], method: str) -> None:
     """Notes an action that a replay of the surrounding call, if any, cannot repeat."""
     if actions := _actions_of(ctx):
-        actions.lost.add(method)
+        actions.lost_methods.add(method)
 
 
 def _actions_of(ctx: RunContext[Any]) -> Actions | None:
@@ -121,8 +139,26 @@ def _unrecorded(original: Any, ctx: RunContext[Any], *args: Any, **options: Any)
     return original(ctx, *args, **options)
 
 
-def _wrap(method: str, wrapper: Callable[..., Any]) -> None:
-    original = getattr(RunContext, method)
+def _get_state(original: Any, state: Any, capability: Any, ctx: RunContext[Any]) -> Any:
+    value = original(state, capability, ctx)
+    # Within a step, a tool has a copy whose changes Pydantic AI records itself.
+    is_in_step = type(ctx._run_state).__name__ == "UnitCapabilityState"
+    if not is_in_step and (actions := _actions_of(ctx)):
+        actions.note_state(value)
+    return value
+
+
+def _is_same(now: Any, before: Any) -> bool:
+    try:
+        if type(now) is type(before) and type(now).__eq__ is object.__eq__:
+            return vars(now) == vars(before)
+        return bool(now == before)
+    except Exception:  # noqa: BLE001 - such as an array's, which has no truth value
+        return False
+
+
+def _wrap(method: str, wrapper: Callable[..., Any], owner: type = RunContext) -> None:
+    original = getattr(owner, method)
 
     @functools.wraps(original)
     def wrapped(*args: Any, **options: Any) -> Any:
@@ -132,7 +168,7 @@ def _wrap(method: str, wrapper: Callable[..., Any]) -> None:
     async def awaited(*args: Any, **options: Any) -> Any:
         return await wrapper(original, *args, **options)
 
-    setattr(RunContext, method, awaited if inspect.iscoroutinefunction(original) else wrapped)
+    setattr(owner, method, awaited if inspect.iscoroutinefunction(original) else wrapped)
 
 
 _wrap("_queue_pending", _queue_pending)
@@ -142,3 +178,5 @@ for _method in _UNRECORDED:
     _wrap(_method, _unrecorded)
 if hasattr(RunContext, "unload_capability"):  # Older versions of Pydantic AI lack it.
     _wrap("unload_capability", _unrecorded)
+if hasattr(capabilities, "CapabilityState"):
+    _wrap("_get", _get_state, capabilities.CapabilityState)

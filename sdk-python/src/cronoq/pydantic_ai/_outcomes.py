@@ -121,10 +121,10 @@ async def execute_tool(
         raise fail_task(f"step {name!r}: result not encodable: {error}") from error
     log.finish(call)
     dumped = _results.with_types(outcome, dumped, _load_json, call, typed=typed)
-    for method in sorted(actions.lost):
+    for action in actions.lost:
         doubt(
             "a replay skips the hooks of a call that has recovered from an error, and cannot "
-            f"repeat their ctx.{method} exactly; call it in a later hook, such as after_node_run"
+            f"repeat their {action} exactly; move it to a later hook, such as after_node_run"
         )
     return _load_result(without_changes(await _record(name, call, actions, dumped)))
 
