@@ -212,11 +212,19 @@ def test_an_invalid_variable_is_a_configuration_error(monkeypatch, name, value, 
         Tracing.to_collector("http://127.0.0.1:1", "1")
 
 
-@pytest.mark.parametrize(("value", "code"), [("gzip", cli.OK), ("zip", cli.WRONG_CONFIG)])
-def test_a_check_reads_the_variables(monkeypatch, tmp_path, value, code) -> None:
+@pytest.mark.parametrize(
+    ("name", "value", "code"),
+    [
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip", cli.OK),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "zip", cli.WRONG_CONFIG),
+        ("OTEL_EXPORTER_OTLP_CERTIFICATE", "missing.pem", cli.WRONG_CONFIG),
+        ("OTEL_BSP_EXPORT_TIMEOUT", "0", cli.OK),
+    ],
+)
+def test_a_check_reads_the_variables(monkeypatch, tmp_path, name, value, code) -> None:
     """A deploy that has passed the check must not stop at the start."""
-    (path := tmp_path / "cronoq.toml").write_text('server.otlp_endpoint = "http://127.0.0.1:1"')
-    monkeypatch.setenv("OTEL_EXPORTER_OTLP_COMPRESSION", value)
+    (path := tmp_path / "cronoq.toml").write_text('server.otlp_endpoint = "https://127.0.0.1:1"')
+    monkeypatch.setenv(name, value)
     assert cli.main(["--config", str(path), "--check"]) == code
 
 

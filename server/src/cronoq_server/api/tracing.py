@@ -39,6 +39,8 @@ log = SafeLogger(__name__)
 _HEADER_IGNORED = "a header in an OTEL_ variable is ignored: write it as name=value, URL-encoded"
 _HEADER_NAME = re.compile(r"[0-9a-z_.-]+")
 
+_EXPORT_TIMEOUT = "OTEL_BSP_EXPORT_TIMEOUT"
+
 
 class Tracing:
     """Records spans of one server process."""
@@ -68,6 +70,8 @@ class Tracing:
         for name, value in list(os.environ.items()):
             if name.startswith("OTEL_") and not value.strip():
                 del os.environ[name]  # the specification takes it for unset; the library fails
+        if os.environ.get(_EXPORT_TIMEOUT, "").strip() == "0":
+            del os.environ[_EXPORT_TIMEOUT]  # the specification allows it; the library fails
         logging.getLogger("opentelemetry.util.re").addFilter(_without_headers)
         # It would warn of a malformed `tracestate` for each task, and drops that in any case.
         logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
@@ -78,7 +82,7 @@ class Tracing:
             _drop_illegal_headers()
             exporter = OTLPSpanExporter(endpoint, insecure=is_insecure, compression=_compression())
             return cls(BatchSpanProcessor(exporter), version)
-        except (InvalidCompressionValueException, ValueError) as error:
+        except (InvalidCompressionValueException, OSError, ValueError) as error:
             problem = Problem("server.otlp_endpoint", f"an OTEL_ variable is invalid: {error}")
             raise ConfigError("the environment", [problem]) from error
 
