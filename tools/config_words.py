@@ -126,7 +126,8 @@ WORDS = {
     "pools.autoscale.max_step_up": "maximum slots added per interval",
     "pools.autoscale.max_step_down": "maximum slots removed per interval",
     "pools.max": "maximum slots across all workers of the pool",
-    "pools.max_pending": "maximum pending tasks in the pool; retries, snoozes, redrives and occurrences are exempt",
+    "pools.max_pending": "maximum pending tasks in the pool; "
+    "retries, snoozes, redrives and occurrences are exempt",
     "pools.overflow": "policy for submits to a full queue: "
     "`wait`, `reject`, `shed_lowest` (sheds a task of a lower priority), "
     "`shed_oldest` (sheds the oldest `low` task)",

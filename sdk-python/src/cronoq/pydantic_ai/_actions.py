@@ -150,7 +150,8 @@ def _get_state(original: Any, state: Any, capability: Any, ctx: RunContext[Any])
 
 def _is_same(now: Any, before: Any) -> bool:
     try:
-        if type(now) is type(before) and type(now).__eq__ is object.__eq__:
+        compare: Any = type(now).__eq__
+        if type(now) is type(before) and compare is object.__eq__:
             return vars(now) == vars(before)
         return bool(now == before)
     except Exception:  # noqa: BLE001 - such as an array's, which has no truth value
