@@ -82,7 +82,7 @@ class Tracing:
             _drop_illegal_headers()
             exporter = OTLPSpanExporter(endpoint, insecure=is_insecure, compression=_compression())
             return cls(BatchSpanProcessor(exporter), version)
-        except (InvalidCompressionValueException, OSError, ValueError) as error:
+        except (InvalidCompressionValueException, OSError, RuntimeError, ValueError) as error:
             problem = Problem("server.otlp_endpoint", f"an OTEL_ variable is invalid: {error}")
             raise ConfigError("the environment", [problem]) from error
 
