@@ -37,9 +37,19 @@ import anyio.to_thread
 import httpx2
 import msgspec
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_validator
-from pydantic_ai import Agent, ApprovalRequired, ModelRetry, RunContext, TextOutput, Tool
+from pydantic_ai import (
+    Agent,
+    ApprovalRequired,
+    FunctionToolset,
+    ModelRetry,
+    RunContext,
+    SkipToolExecution,
+    TextOutput,
+    Tool,
+)
 from pydantic_ai.capabilities import (
     AbstractCapability,
+    Capability,
     CapabilityState,
     HandleDeferredToolCalls,
     Hooks,
@@ -48,6 +58,7 @@ from pydantic_ai.capabilities import (
 from pydantic_ai.exceptions import ModelHTTPError, RunCancelled, ToolFailed, UnexpectedModelBehavior
 from pydantic_ai.messages import BinaryImage, ModelResponse, TextPart, ToolCallPart, ToolReturn
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.toolsets._definition_gate import GateGroup, gate_tool_name
 from pydantic_ai.usage import RequestUsage, RunUsage
 
 import cronoq
@@ -2058,6 +2069,11 @@ async def shielded(call):
     await asyncio.shield(asyncio.to_thread(call))
 
 
+async def waited_for(call):
+    """Runs a call in a thread that has no task of its own."""
+    await asyncio.wait([asyncio.get_running_loop().run_in_executor(None, call)])
+
+
 def loan_beside_a_run(*, is_nested, is_early):
     """Returns a case where a run chooses a client while a tool of another run has moved it."""
 
@@ -2159,7 +2175,7 @@ async def check_overlapping_calls():
             with mock.patch.object(_observer, "OBSERVING_S", limit_s):
                 found, _ = await durably(function)
             assert found == repr(await function(World(is_durable=False))), found
-        for start in *starts, in_a_generator, in_a_group, shielded:
+        for start in *starts, in_a_generator, in_a_group, shielded, waited_for:
             found, _ = await durably(payment_in_a_thread(start))
             assert found == "'paid'", found
         found, _ = await durably(loan_beside_a_run(is_nested=False, is_early=True), is_strict=True)
@@ -2581,6 +2597,7 @@ class Counting(AbstractCapability):
     """Has state that the run holds."""
 
     seen = CapabilityState(list)
+    lock = CapabilityState(lambda: [asyncio.Lock()])  # equal to no copy of itself
 
 
 async def validator_with_state(world, *, changes):
@@ -2592,7 +2609,7 @@ async def validator_with_state(world, *, changes):
     @agent.output_validator
     def validate(ctx: RunContext, text: str) -> str:
         counting.seen(ctx).extend([text] * changes)
-        if not changes:
+        if not changes and counting.lock(ctx):
             world.book()
         return text
 
@@ -2608,6 +2625,44 @@ async def recovery_with_state(world):
     return (
         await world.agent(FETCH, "$", tools=tools, capabilities=[counting, hooks]).run("go")
     ).output
+
+
+async def check_gated_calls():
+    """A gate's call and the call that it makes have one id, and both pass through the hooks."""
+    gate = gate_tool_name("shop", GateGroup("shop", None, {}).wording)
+
+    def shop(world, names, *capabilities, **options):
+        async def lookup() -> str:
+            for _ in range(200):
+                await asyncio.sleep(0)
+            return "found"
+
+        def pay() -> str:
+            return f"paid {world.book()}"
+
+        tools = FunctionToolset([lookup, Tool(pay, **options)], id="tools")
+        gated = Capability(id="shop", toolsets=[tools]).with_authority("user")
+        calls = [(gate, {"tool_name": name, "args_json": "{}"}) for name in names]
+        return world.agent(calls, "$", capabilities=[gated, *capabilities])
+
+    async def skipped_once(world):
+        def guard(_ctx, *, call, args, **_):
+            if call.tool_name == "pay" and world.attempts == 1:
+                raise SkipToolExecution("cached")
+            return args
+
+        return (await shop(world, ["pay"], Hooks(before_tool_execute=guard)).run("go")).output
+
+    with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
+        found, effects = await durably(skipped_once)
+        assert (found, "book" in effects) == ("'cached'", False), (found, effects)
+        world = World(is_durable=True)
+
+        async def handler(_task: cronoq.Attempt) -> str:
+            return (await shop(world, ["lookup", "pay"], requires_approval=True).run("go")).output
+
+        run = await run_task(handler, signals={f"a/1/{gate}#2/approval": True})
+        assert run.value() == "found|paid 1"
 
 
 async def call_over_budget(world, refusal):
@@ -2778,6 +2833,7 @@ async def main():
     await check_late_replays()
     await check_replayed_hooks()
     await check_late_calls()
+    await check_gated_calls()
     await check_cancelling_hooks()
     await check_unloading_hook()
     await check_overlapping_calls()

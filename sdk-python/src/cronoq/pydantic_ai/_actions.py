@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 import functools
 import inspect
 from collections.abc import Callable, Iterator
@@ -20,6 +19,9 @@ from pydantic_ai._enqueue import PendingMessage
 from pydantic_ai.durable_exec import JSON_CODEC
 
 from . import _values
+from ._changes import changed
+from ._foreign import IncomparableError
+from ._snapshots import Snapshot, snapshot
 from ._steps import fail_task
 
 _KEY = "cronoq_actions"
@@ -34,23 +36,20 @@ class Actions:
         self.run_id = ctx.run_id
         self.made: list[list[Any]] = []
         self.lost_methods: set[str] = set()
-        self._states: dict[int, tuple[Any, Any]] = {}
+        self._states: dict[int, tuple[Any, Snapshot | None]] = {}
 
     @property
     def lost(self) -> list[str]:
         """What it has done that a replay cannot repeat."""
         found = [f"ctx.{method}" for method in sorted(self.lost_methods)]
-        if not all(_is_same(now, before) for now, before in self._states.values()):
+        if any(_has_changed(*one) for one in self._states.values()):
             found.append("change of a CapabilityState")
         return found
 
     def note_state(self, value: Any) -> None:
-        """Keeps a copy of a capability's state, which its reader may change in place."""
+        """Keeps a snapshot of a capability's state, which its reader may change in place."""
         if id(value) not in self._states:
-            try:
-                self._states[id(value)] = value, copy.deepcopy(value)
-            except Exception:  # noqa: BLE001 - each class refuses with an error of its own choice
-                self._states[id(value)] = value, object()
+            self._states[id(value)] = value, _snapshot_of(value)
 
     @property
     def has_cancelled(self) -> bool:
@@ -148,14 +147,17 @@ def _get_state(original: Any, state: Any, capability: Any, ctx: RunContext[Any])
     return value
 
 
-def _is_same(now: Any, before: Any) -> bool:
+def _snapshot_of(state: Any) -> Snapshot | None:
     try:
-        compare: Any = type(now).__eq__
-        if type(now) is type(before) and compare is object.__eq__:
-            return vars(now) == vars(before)
-        return bool(now == before)
-    except Exception:  # noqa: BLE001 - such as an array's, which has no truth value
-        return False
+        return snapshot(state)
+    except IncomparableError:
+        return None
+
+
+def _has_changed(state: Any, before: Snapshot | None) -> bool:
+    """True also if that cannot be told."""
+    now = _snapshot_of(state)
+    return before is None or now is None or any(changed(before, now))
 
 
 def _wrap(method: str, wrapper: Callable[..., Any], owner: type = RunContext) -> None:

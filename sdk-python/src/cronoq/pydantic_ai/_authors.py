@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import inspect
 import types
-from collections.abc import Awaitable, Callable, Collection, Generator, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -44,47 +45,44 @@ def in_turns(
             resume, given = steps.throw, error
 
 
-def any_awaits_thread(tasks: Collection[asyncio.Future[Any] | None]) -> bool:
+def awaits_thread(task: asyncio.Future[Any] | None) -> bool:
     """Whether a task waits for a thread, also through others. asyncio has no public way to tell."""
-    if any(map(_awaits_thread, tasks)):
-        return True
-    # A task group, `shield` and `wait` hide their tasks from the waiter, but not it from them.
-    return any(_is_awaited_by(one, tasks) and _awaits_thread(one) for one in asyncio.all_tasks())
-
-
-def _is_awaited_by(task: asyncio.Future[Any], waiters: Collection[object]) -> bool:
-    found, seen = [task], set()
-    while found:
-        for waiter in getattr(found.pop(), "_asyncio_awaited_by", None) or ():
-            if waiter in waiters:
+    # Since AnyIO 4.17, the borrower is no longer the task.
+    borrowers = anyio.to_thread.current_default_thread_limiter().statistics().borrowers
+    awaited: list[Any] = [task]
+    seen = set()
+    while awaited:
+        if not asyncio.isfuture(future := awaited.pop()) or future.done() or future in seen:
+            continue
+        seen.add(future)
+        if future in borrowers:
+            return True
+        for callback, _ in future._callbacks or ():
+            if getattr(callback, "__module__", None) == asyncio.wrap_future.__module__:
                 return True
-            if waiter not in seen:
-                seen.add(waiter)
-                found.append(waiter)
+            if getattr(callback, "__qualname__", None) == "shield.<locals>._outer_done_callback":
+                awaited.append(inspect.getclosurevars(callback).nonlocals.get("inner"))
+        awaited += getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())
+        for frame in _frames_of(future):
+            match frame.f_code.co_qualname:
+                case "AsyncIOBackend.run_sync_in_worker_thread":
+                    return True
+                case "TaskGroup.__aexit__":  # asyncio's or AnyIO's
+                    awaited += getattr(frame.f_locals.get("self"), "_tasks", ())
+                case "_AsCompletedIterator._wait_for_one":
+                    awaited += getattr(frame.f_locals.get("self"), "_todo", ())
+                case "_wait" if frame.f_globals is vars(asyncio.tasks):
+                    awaited += frame.f_locals.get("fs", ())
     return False
 
 
-def _awaits_thread(future: asyncio.Future[Any] | None) -> bool:
-    if future is None or future.done():
-        return False
-    # Since AnyIO 4.17, the borrower is no longer the task.
-    if future in anyio.to_thread.current_default_thread_limiter().statistics().borrowers:
-        return True
-    if isinstance(future, asyncio.Task) and _is_in_anyio_thread_call(future.get_coro()):
-        return True
-    for callback, _ in future._callbacks or ():
-        if getattr(callback, "__module__", None) == asyncio.wrap_future.__module__:
-            return True
-    inner = getattr(future, "_fut_waiter", None), *getattr(future, "_children", ())
-    return any(map(_awaits_thread, inner))
-
-
-def _is_in_anyio_thread_call(link: Any) -> bool:
-    """Follows what a suspended coroutine awaits, down to AnyIO's call of a thread."""
+def _frames_of(future: asyncio.Future[Any]) -> Iterator[types.FrameType]:
+    """The frames of a suspended task's coroutines, from the outermost."""
+    link: Any = future.get_coro() if isinstance(future, asyncio.Task) else None
     while link is not None:
         if isinstance(link, types.CoroutineType):
-            if link.cr_code.co_name == "run_sync_in_worker_thread":
-                return True
+            if link.cr_frame is not None:
+                yield link.cr_frame
             link = link.cr_await
         elif isinstance(link, types.AsyncGeneratorType):
             link = link.ag_await
@@ -95,8 +93,7 @@ def _is_in_anyio_thread_call(link: Any) -> bool:
         elif type(link).__name__.startswith(_OPAQUE_AWAITABLES):
             link = gc.get_referents(link)[0]  # It has no attribute for what it runs.
         else:
-            break
-    return False
+            return
 
 
 def opaque_changes(old: Snapshot, new: Snapshot, path: list[Any]) -> Iterator[list[Any]]:

@@ -36,6 +36,7 @@ from cronoq.options import Seconds
 from cronoq.outcomes import Permanent, StepFailedError, Suspended
 from cronoq.steps._meaning import meaning_of
 
+from . import _gates
 from ._backend import METADATA_KEY, StepBackend
 from ._deps import deps_log
 from ._failures import FAILURES, deciding_failures
@@ -293,7 +294,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             deps_log(ctx.deps).begin_sequential_call()
         turn = current_turn(ctx)
         noting = turn.noting_refusal(call.tool_call_id) if turn else contextlib.nullcontext()
-        with scope(path), noting:
+        with scope(path), noting, _gates.noting(ctx, call):
             return await execute_tool(
                 path, call.tool_call_id, failures, ctx, execute, typed=self._typed_results
             )
@@ -302,7 +303,8 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         """Runs after the same hook of other capabilities."""
         if self.in_durable_context:
             deps_log(ctx.deps).observer.end_hooks()
-            if (turn := current_turn(ctx)) is not None:
+            turn = current_turn(ctx)
+            if turn is not None and not _gates.is_gate(ctx, arguments["call"]):
                 turn.admit(ctx, arguments["call"])
         return await super().before_tool_execute(ctx, **arguments)
 
@@ -337,7 +339,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
         """Waits for a signal for each call that no other capability has resolved."""
-        if not self.in_durable_context:
+        if not self.in_durable_context or _gates.is_early(ctx, requests):
             return None
         return await resolve_calls(
             self.name, ctx, requests, self._on_pending, self._pending_timeout
