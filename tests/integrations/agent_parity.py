@@ -7,6 +7,7 @@ what its user observes, and logs each effect.
 import argparse
 import array
 import asyncio
+import collections
 import concurrent.futures
 import contextlib
 import functools
@@ -42,6 +43,7 @@ from pydantic_ai import (
     ApprovalRequired,
     FunctionToolset,
     ModelRetry,
+    PromptedOutput,
     RunContext,
     SkipToolExecution,
     TextOutput,
@@ -51,12 +53,28 @@ from pydantic_ai.capabilities import (
     AbstractCapability,
     Capability,
     CapabilityState,
+    CompactionResult,
     HandleDeferredToolCalls,
     Hooks,
     ModelFallback,
+    durable_operation,
 )
-from pydantic_ai.exceptions import ModelHTTPError, RunCancelled, ToolFailed, UnexpectedModelBehavior
-from pydantic_ai.messages import BinaryImage, ModelResponse, TextPart, ToolCallPart, ToolReturn
+from pydantic_ai.exceptions import (
+    ModelContextWindowExceededError,
+    ModelHTTPError,
+    RunCancelled,
+    ToolFailed,
+    UnexpectedModelBehavior,
+)
+from pydantic_ai.messages import (
+    BinaryImage,
+    CompactionPart,
+    ModelRequest,
+    ModelResponse,
+    TextPart,
+    ToolCallPart,
+    ToolReturn,
+)
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets._definition_gate import GateGroup, gate_tool_name
 from pydantic_ai.usage import RequestUsage, RunUsage
@@ -68,6 +86,7 @@ from cronoq.pydantic_ai import (
     _actions,
     _backend,
     _calls,
+    _contents,
     _foreign,
     _observer,
     _overlaps,
@@ -2074,6 +2093,13 @@ async def waited_for(call):
     await asyncio.wait([asyncio.get_running_loop().run_in_executor(None, call)])
 
 
+async def awaited_later(call):
+    """Runs a call in a task, and meanwhile waits for something else."""
+    task, has_ended = asyncio.create_task(asyncio.to_thread(call)), asyncio.Event()
+    task.add_done_callback(lambda _: has_ended.set())
+    await has_ended.wait()
+
+
 def loan_beside_a_run(*, is_nested, is_early):
     """Returns a case where a run chooses a client while a tool of another run has moved it."""
 
@@ -2175,7 +2201,7 @@ async def check_overlapping_calls():
             with mock.patch.object(_observer, "OBSERVING_S", limit_s):
                 found, _ = await durably(function)
             assert found == repr(await function(World(is_durable=False))), found
-        for start in *starts, in_a_generator, in_a_group, shielded, waited_for:
+        for start in *starts, in_a_generator, in_a_group, shielded, waited_for, awaited_later:
             found, _ = await durably(payment_in_a_thread(start))
             assert found == "'paid'", found
         found, _ = await durably(loan_beside_a_run(is_nested=False, is_early=True), is_strict=True)
@@ -2627,6 +2653,23 @@ async def recovery_with_state(world):
     ).output
 
 
+def check_contents():
+    """Any change in place is noticed, and a read is not."""
+    for state, change in (
+        ([TextPart("a")], lambda it: setattr(it[0], "content", "b")),
+        ({"pick": min}, lambda it: it.update(pick=max)),
+        ({"a": 1}, lambda it: it.update(b=it.pop("a"))),
+        (collections.OrderedDict(a=1, b=1), lambda it: it.move_to_end("a")),
+        ([[1], []], lambda it: it[1].append(it[0].pop())),
+        ([bytearray(b"a"), asyncio.Lock()], lambda it: it[0].extend(b"b")),
+    ):
+        contents = _contents.Contents(state)
+        repr(state)
+        assert not contents.has_changed(), state
+        change(state)
+        assert contents.has_changed(), state
+
+
 async def check_gated_calls():
     """A gate's call and the call that it makes have one id, and both pass through the hooks."""
     gate = gate_tool_name("shop", GateGroup("shop", None, {}).wording)
@@ -2637,8 +2680,8 @@ async def check_gated_calls():
                 await asyncio.sleep(0)
             return "found"
 
-        def pay() -> str:
-            return f"paid {world.book()}"
+        def pay(amount: int = 1) -> str:
+            return f"paid {amount} as {world.book()}"
 
         tools = FunctionToolset([lookup, Tool(pay, **options)], id="tools")
         gated = Capability(id="shop", toolsets=[tools]).with_authority("user")
@@ -2656,13 +2699,86 @@ async def check_gated_calls():
     with mock.patch.object(SimulatedTask, "is_stopping", mock.PropertyMock(return_value=False)):
         found, effects = await durably(skipped_once)
         assert (found, "book" in effects) == ("'cached'", False), (found, effects)
-        world = World(is_durable=True)
+        world, names = World(is_durable=True), ["pay", "lookup", "pay"]
 
         async def handler(_task: cronoq.Attempt) -> str:
-            return (await shop(world, ["lookup", "pay"], requires_approval=True).run("go")).output
+            return (await shop(world, names, requires_approval=True).run("go")).output
 
-        run = await run_task(handler, signals={f"a/1/{gate}#2/approval": True})
-        assert run.value() == "found|paid 1"
+        edit = {"approved": True, "args": {"amount": 5}}
+        signals = {f"a/1/{gate}/approval": edit, f"a/1/{gate}#3/approval": True}
+        run = await run_task(handler, signals=signals)
+        assert run.value() == "paid 5 as 1|found|paid 1 as 2"
+
+
+async def overflow_with_retries(world):
+    """The agent compacts, although the step has tries left; an outage has used the first."""
+
+    @dataclass
+    class Compacting(AbstractCapability):
+        async def compact_history(self, _ctx, request):
+            part = CompactionPart(content="summary")
+            messages = [ModelRequest([part]), request.messages[-1]]
+            return CompactionResult(messages=messages, part=part, handler="ours", kept_from=1)
+
+    def respond(messages, _info):
+        if next(world.counter) == 1:
+            raise ModelHTTPError(503, "model")
+        if not any(isinstance(part, CompactionPart) for one in messages for part in one.parts):
+            raise ModelContextWindowExceededError("model", "too long")
+        return ModelResponse([TextPart("done")])
+
+    adapter = CronoqDurability(strict=True, event_stream_handler=None, model_step={"retries": 3})
+    agent = Agent(FunctionModel(respond), name="a", capabilities=[Compacting(id="c"), adapter])
+    return (await agent.run("go")).output
+
+
+async def teardown_after_an_outage(world):
+    """The attempt that succeeds does not replay the teardown of the one that failed."""
+
+    @dataclass
+    class Closing(AbstractCapability):
+        @durable_operation(name="finish")
+        async def finish(self, ctx: RunContext, how: str) -> None:  # noqa: ARG002
+            world.effects.append(how)
+
+        async def on_deactivate(self, ctx):
+            await self.finish(ctx, "rollback" if ctx.run_error else "commit")
+
+    turn = "done" if "rollback" in world.effects else ModelHTTPError(503, "model")
+    return (await world.agent(turn, capabilities=[Closing(id="c")]).run("go")).output
+
+
+async def feedback_of_low_authority(world):
+    """A replay does not present it as the application's own."""
+
+    @dataclass
+    class Guard(AbstractCapability):
+        async def after_output_process(self, _ctx, *, output, **_):
+            if output == [0]:
+                raise ModelRetry("not zero")
+            return output
+
+    turns = '{"response": [0]}', '{"response": [1]}'
+    guard = Guard(id="guard").with_authority("none")
+    agent = world.agent(*turns, capabilities=[guard], output_type=PromptedOutput(list[int]))
+    return [
+        type(part).__name__ for one in (await agent.run("go")).all_messages() for part in one.parts
+    ]
+
+
+async def check_framework_recoveries():
+    """What Pydantic AI does by itself about an error."""
+    assert (await durably(overflow_with_retries, is_strict=True))[0] == "'done'"
+    expected = repr(await feedback_of_low_authority(World(is_durable=False)))
+    assert (await durably(feedback_of_low_authority, is_strict=True))[0] == expected
+    world = World(is_durable=True)
+
+    async def handler(_task: cronoq.Attempt) -> str:
+        return await teardown_after_an_outage(world)
+
+    with contextlib.suppress(AssertionError):  # The rollback's step is not reached again.
+        await run_task(handler)
+    assert [one for one in world.effects if "reads" not in one] == ["rollback", "commit"]
 
 
 async def call_over_budget(world, refusal):
@@ -2833,7 +2949,9 @@ async def main():
     await check_late_replays()
     await check_replayed_hooks()
     await check_late_calls()
+    check_contents()
     await check_gated_calls()
+    await check_framework_recoveries()
     await check_cancelling_hooks()
     await check_unloading_hook()
     await check_overlapping_calls()

@@ -19,9 +19,7 @@ from pydantic_ai._enqueue import PendingMessage
 from pydantic_ai.durable_exec import JSON_CODEC
 
 from . import _values
-from ._changes import changed
-from ._foreign import IncomparableError
-from ._snapshots import Snapshot, snapshot
+from ._contents import Contents
 from ._steps import fail_task
 
 _KEY = "cronoq_actions"
@@ -36,20 +34,20 @@ class Actions:
         self.run_id = ctx.run_id
         self.made: list[list[Any]] = []
         self.lost_methods: set[str] = set()
-        self._states: dict[int, tuple[Any, Snapshot | None]] = {}
+        self._states: dict[int, Contents] = {}
 
     @property
     def lost(self) -> list[str]:
         """What it has done that a replay cannot repeat."""
         found = [f"ctx.{method}" for method in sorted(self.lost_methods)]
-        if any(_has_changed(*one) for one in self._states.values()):
+        if any(one.has_changed() for one in self._states.values()):
             found.append("change of a CapabilityState")
         return found
 
     def note_state(self, value: Any) -> None:
-        """Keeps a snapshot of a capability's state, which its reader may change in place."""
+        """Watches a capability's state, which its reader may change in place."""
         if id(value) not in self._states:
-            self._states[id(value)] = value, _snapshot_of(value)
+            self._states[id(value)] = Contents(value)
 
     @property
     def has_cancelled(self) -> bool:
@@ -145,19 +143,6 @@ def _get_state(original: Any, state: Any, capability: Any, ctx: RunContext[Any])
     if not is_in_step and (actions := _actions_of(ctx)):
         actions.note_state(value)
     return value
-
-
-def _snapshot_of(state: Any) -> Snapshot | None:
-    try:
-        return snapshot(state)
-    except IncomparableError:
-        return None
-
-
-def _has_changed(state: Any, before: Snapshot | None) -> bool:
-    """True also if that cannot be told."""
-    now = _snapshot_of(state)
-    return before is None or now is None or any(changed(before, now))
 
 
 def _wrap(method: str, wrapper: Callable[..., Any], owner: type = RunContext) -> None:

@@ -21,6 +21,7 @@ from ._changes import Change
 from ._references import paired_members
 from ._snapshots import COLLECTIONS, Snapshot
 
+_FRAMEWORKS = ("cronoq.", "pydantic_ai.", "pydantic_graph.")
 # How their types' names begin.
 _OPAQUE_AWAITABLES = ("anext_awaitable", "async_generator_", "coroutine_wrapper")
 
@@ -52,7 +53,8 @@ def awaits_thread(task: asyncio.Future[Any] | None) -> bool:
     awaited: list[Any] = [task]
     seen = set()
     while awaited:
-        if not asyncio.isfuture(future := awaited.pop()) or future.done() or future in seen:
+        future = awaited.pop()
+        if not issubclass(type(future), asyncio.Future) or future.done() or future in seen:
             continue
         seen.add(future)
         if future in borrowers:
@@ -73,7 +75,17 @@ def awaits_thread(task: asyncio.Future[Any] | None) -> bool:
                     awaited += getattr(frame.f_locals.get("self"), "_todo", ())
                 case "_wait" if frame.f_globals is vars(asyncio.tasks):
                     awaited += frame.f_locals.get("fs", ())
+                case _:
+                    awaited += _started_in(frame)
     return False
+
+
+def _started_in(frame: types.FrameType) -> Iterator[Any]:
+    """What a tool may have started, to await it later."""
+    if not frame.f_globals.get("__name__", "").startswith(_FRAMEWORKS):
+        for value in frame.f_locals.values():
+            is_group = type(value).__name__ == "TaskGroup"
+            yield from getattr(value, "_tasks", ()) if is_group else [value]
 
 
 def _frames_of(future: asyncio.Future[Any]) -> Iterator[types.FrameType]:

@@ -139,7 +139,9 @@ class _BoundStep:
     def _name(self, ctx: RunContext[Any]) -> str:
         names, agent, kind = current_names(), self.backend.agent, self.operation.operation_id
         if ctx.tool_call_id is None:
-            return f"{names.turn(agent, ctx)}/{_label(kind)}"
+            # A later attempt may succeed in this turn, and must not replay the failure's teardown.
+            suffix = "" if getattr(ctx, "run_error", None) is None else ".after_error"
+            return f"{names.turn(agent, ctx)}/{_label(kind)}{suffix}"
         call = names.call(agent, ctx, ctx.tool_name or "", ctx.tool_call_id)
         return call if isinstance(kind, durable.ToolsetCallToolId) else f"{call}/{_label(kind)}"
 

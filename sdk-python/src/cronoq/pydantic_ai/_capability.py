@@ -289,15 +289,16 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         execute = functools.partial(
             super().wrap_tool_execute, ctx, call=call, tool_def=tool_def, args=args, handler=handler
         )
-        await failures.record_handled(call.tool_call_id)
-        if tool_def.sequential:
-            deps_log(ctx.deps).begin_sequential_call()
         turn = current_turn(ctx)
-        noting = turn.noting_refusal(call.tool_call_id) if turn else contextlib.nullcontext()
-        with scope(path), noting, _gates.noting(ctx, call):
-            return await execute_tool(
-                path, call.tool_call_id, failures, ctx, execute, typed=self._typed_results
-            )
+        with turn.siblings.running(ctx, call) if turn else contextlib.nullcontext():
+            await failures.record_handled(call.tool_call_id)
+            if tool_def.sequential:
+                deps_log(ctx.deps).begin_sequential_call()
+            noting = turn.noting_refusal(call.tool_call_id) if turn else contextlib.nullcontext()
+            with scope(path), noting:
+                return await execute_tool(
+                    path, call.tool_call_id, failures, ctx, execute, typed=self._typed_results
+                )
 
     async def before_tool_execute(self, ctx: RunContext[Any], **arguments: Any) -> Any:
         """Runs after the same hook of other capabilities."""
@@ -339,8 +340,10 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
         """Waits for a signal for each call that no other capability has resolved."""
-        if not self.in_durable_context or _gates.is_early(ctx, requests):
+        if not self.in_durable_context:
             return None
+        if (turn := current_turn(ctx)) is not None:
+            await turn.siblings.wait_if_in_gate()
         return await resolve_calls(
             self.name, ctx, requests, self._on_pending, self._pending_timeout
         )

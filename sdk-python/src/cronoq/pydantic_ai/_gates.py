@@ -1,20 +1,22 @@
-"""Recognizes gate tools, through which the model calls the tools of a capability of low authority.
+"""Handles gate tools, through which the model calls the tools of a capability of low authority.
 
 A gate's call makes the real call, with the same id, and both pass through all hooks. Only the real
-one reaches a tool. A gate resolves a deferral at once, which a wait cannot do beside other steps.
+one reaches a tool. A gate resolves a deferral at once, not at the end of the turn. Since a wait
+cannot overlap a step, it first lets its siblings end; gates that defer go one after the other.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
 
-from pydantic_ai import DeferredToolRequests, RunContext
+from pydantic_ai import RunContext
 from pydantic_ai.messages import ModelResponse, ToolCallPart
 
-_OPEN = ContextVar[tuple[str | None, str] | None]("cronoq.pydantic_ai.gate", default=None)
+_OPEN = ContextVar["tuple[Siblings, str] | None"]("cronoq.pydantic_ai.gate", default=None)
 
 
 def is_gate(ctx: RunContext[Any], call: ToolCallPart) -> bool:
@@ -24,23 +26,46 @@ def is_gate(ctx: RunContext[Any], call: ToolCallPart) -> bool:
     return tool is not None and type(tool.toolset).__name__ == "DefinitionGate"
 
 
-@contextlib.contextmanager
-def noting(ctx: RunContext[Any], call: ToolCallPart) -> Iterator[None]:
-    """Surrounds any call."""
-    token = _OPEN.set((ctx.run_id, call.tool_call_id) if is_gate(ctx, call) else _OPEN.get())
-    try:
-        yield
-    finally:
-        _OPEN.reset(token)
+class Siblings:
+    """The calls of one response that are under way, by their ids."""
 
+    def __init__(self) -> None:
+        self._running: dict[str, int] = {}  # their positions in the response
+        self._deferring: set[str] = set()
+        self._has_changed = asyncio.Event()
 
-def is_early(ctx: RunContext[Any], requests: DeferredToolRequests) -> bool:
-    """Whether a gate asks to resolve a call that has siblings; the turn's end asks again.
+    @contextlib.contextmanager
+    def running(self, ctx: RunContext[Any], call: ToolCallPart) -> Iterator[None]:
+        """Surrounds any call; one that a gate or a tool makes is part of its caller's."""
+        responses = (one for one in reversed(ctx.messages) if isinstance(one, ModelResponse))
+        ids = [one.tool_call_id for one in next(responses, ModelResponse([])).tool_calls]
+        if (call_id := call.tool_call_id) in self._running or call_id not in ids:
+            yield
+            return
+        self._running[call_id] = ids.index(call_id)
+        token = _OPEN.set((self, call_id) if is_gate(ctx, call) else None)
+        try:
+            yield
+        finally:
+            _OPEN.reset(token)
+            self._running.pop(call_id)
+            self._has_changed.set()
 
-    A lone call does not wait for that, since only the gate can apply edited arguments.
-    """
-    parts = *requests.approvals, *requests.calls
-    if not any(_OPEN.get() == (ctx.run_id, part.tool_call_id) for part in parts):
-        return False
-    responses = (one for one in reversed(ctx.messages) if isinstance(one, ModelResponse))
-    return len(next(responses).tool_calls) > 1
+    async def wait_if_in_gate(self) -> None:
+        """Precedes a deferral: waits until only later gates are left, which wait here too."""
+        siblings, call_id = _OPEN.get() or (None, "")
+        if siblings is not self:
+            return
+        self._deferring.add(call_id)
+        self._has_changed.set()
+        try:
+            await asyncio.sleep(0)  # Later siblings have not begun yet.
+            while not self._is_next(call_id):
+                self._has_changed.clear()
+                await self._has_changed.wait()
+        finally:
+            self._deferring.discard(call_id)
+
+    def _is_next(self, call_id: str) -> bool:
+        position = self._running.get(call_id, -1)
+        return all(one in self._deferring and at >= position for one, at in self._running.items())

@@ -26,6 +26,7 @@ from cronoq.steps._journal import Journal
 
 from ._approved_args import ApprovedArgs
 from ._foreign import IncomparableError
+from ._gates import Siblings
 from ._names import current_attempt, current_names
 from ._snapshots import snapshot
 from ._steps import has_failed, is_recorded, record
@@ -57,6 +58,7 @@ class Turn:
     def __init__(self, agent: str, ctx: RunContext[Any]) -> None:
         self._agent = agent
         self.args = ApprovedArgs()
+        self.siblings = Siblings()
         names = current_names()
         self._prefix = names.unique(f"{names.turn(agent, ctx)}/calls.outcomes")
         self._has_gone_on = bool(_next_requests(agent, ctx))

@@ -88,8 +88,11 @@ class Observer:
             call.observing_s += time.thread_time() - start
 
         def is_alone() -> bool:
+            start, tasks = time.thread_time(), [one.task for one in self.running]
             has_thread = not all(one.done() for one in self._threads)
-            return not (has_thread or any(_authors.awaits_thread(one.task) for one in self.running))
+            has_thread = has_thread or any(map(_authors.awaits_thread, tasks))
+            call.observing_s += time.thread_time() - start
+            return not has_thread
 
         is_needed = len(self.running) > 1 or self._reruns.of_others
         if not (is_needed and call.observing_s < OBSERVING_S and is_alone()):

@@ -33,6 +33,8 @@ from ._strict import doubt
 from ._usage import Meter
 
 _FOR_THE_MODEL = (ModelRetry, ValidationError, ToolFailed, ApprovalRequired, CallDeferred)
+_HELD_TO = "_pydantic_ai_held_to"
+"""Of a `ModelRetry`: the capability that raised it and its authority, if that is lowered."""
 _dump_json = functools.partial(JSON_CODEC.dump, CallToolResult)
 _load_json = functools.partial(JSON_CODEC.load, CallToolResult)
 
@@ -145,8 +147,13 @@ async def process_output(
         match await _replay(name, ctx, meter):
             case {"output": dumped}:
                 return _values.load(dumped, hint)
-            case {"retry": dumped}:
-                return _load_result(dumped)
+            case {"retry": dumped, **rest}:
+                try:
+                    return _load_result(dumped)
+                except ModelRetry as retry:
+                    if isinstance(held := rest.get("held_to"), list):
+                        setattr(retry, _HELD_TO, tuple(held))
+                    raise
             case outcome:
                 return _validated.restore(output, outcome.get("parsed"))
     before, actions = _copy_of(output), _actions.Actions(ctx)
@@ -160,8 +167,10 @@ async def process_output(
         except Exception as error:
             if not (calls or actions.lost) and (told := _for_the_model(error)) is not None:
                 log.finish(call)
-                retry = _dump_json(await _outcome_of(None, told))
-                await _record(name, call, actions, {"retry": retry})
+                refusal = {"retry": _dump_json(await _outcome_of(None, told))}
+                if held := getattr(told, _HELD_TO, None):
+                    refusal["held_to"] = list(held)
+                await _record(name, call, actions, refusal)
             raise
     if calls or actions.lost:
         _actions.note_lost(ctx, "submit_output")

@@ -11,6 +11,8 @@ from typing import Any, TypedDict
 from pydantic_ai import durable_exec as durable
 from pydantic_ai.exceptions import (
     FallbackExceptionGroup,
+    ModelContextWindowExceededError,
+    ModelFeatureUnsupportedError,
     ModelHTTPError,
     ModelRequestRejectedError,
     UserError,
@@ -31,6 +33,8 @@ from ._names import current_attempt
 RETRY_AFTER_MAX_S = 3600.0
 # Client errors that can pass: request timeout, conflict, too early, too many requests.
 _TRANSIENT_STATUSES = (408, 409, 425, 429)
+# No try would mend these, but the agent may: by compacting, or with another `tool_choice`.
+_RECOVERABLE = (ModelContextWindowExceededError, ModelFeatureUnsupportedError)
 
 
 class StepOptions(TypedDict, total=False):
@@ -124,7 +128,8 @@ async def run_step(
         except Exception as error:
             if isinstance(meaning_of(error), Snooze | Cancel | Reject):
                 raise  # These are no tries, also if a model's error has caused them.
-            is_decided = step is None or step.tries or step.has_timed_out or has_meaning(error)
+            has_tries = step is not None and step.tries and not isinstance(error, _RECOVERABLE)
+            is_decided = step is None or has_tries or step.has_timed_out or has_meaning(error)
             if withdraws and not is_decided and not current_attempt().is_cancelled:
                 raise Withdrawn(describe(error)) from error
             is_final = is_permanent(error) or isinstance(meaning_of(error), Permanent)
