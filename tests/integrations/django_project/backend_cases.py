@@ -57,7 +57,7 @@ from cronoq import (
     TransformingCodec,
     ZlibTransform,
 )
-from cronoq.django import Backend, _reloading
+from cronoq.django import Backend, _connections, _reloading
 from cronoq.django._tasks_api import exceptions, task_backends
 from cronoq.django._transactions import Pending
 from cronoq.django._worker import DjangoWorkers
@@ -879,6 +879,32 @@ class Command(Case):
         for item in items.values():
             with self.assertRaises(exceptions.TaskResultDoesNotExist):
                 tasks.echo.get_result(Path(item).read_text())
+
+    def test_a_rollback_discards_a_task_that_preceded_all_statements(self):
+        """A receiver of `task_finished` may commit next."""
+        self.addCleanup(connection.close)
+        transaction.set_autocommit(False)
+        with mock.patch.dict(connection.settings_dict, AUTOCOMMIT=False):
+            result = tasks.echo.using(backend="direct").enqueue()
+            _connections.roll_back()
+            transaction.commit()
+        assert tasks.signals_of.call(result.id) == []
+
+    def test_a_rollback_turns_autocommit_on_again(self):
+        """Or the writes of those receivers would be lost."""
+        transaction.set_autocommit(False)
+        _connections.roll_back()
+        assert transaction.get_autocommit()
+
+    def test_a_result_in_another_backends_queue_does_not_exist(self):
+        result = tasks.echo.using(queue_name="idle").enqueue()
+        self.addCleanup(lambda: client.cancel(result.id))
+        client.get(result.id)
+        with (
+            mock.patch.object(tasks.echo.get_backend(), "queues", {"default"}),
+            self.assertRaises(exceptions.TaskResultDoesNotExist),
+        ):
+            tasks.echo.get_result(result.id)
 
     def test_a_transaction_that_is_left_open_harms_no_later_task(self):
         for how in "begin", "after-begin", "atomic", "after-atomic":

@@ -38,7 +38,14 @@ from cronoq.transport._convert import INSTANT_MAX, unix_ns
 
 from . import _results as results
 from ._task_options import TaskOptions, options_of
-from ._tasks_api import BaseTaskBackend, exceptions, normalize_json, signals, task_backends
+from ._tasks_api import (
+    BaseTaskBackend,
+    InvalidTask,
+    exceptions,
+    normalize_json,
+    signals,
+    task_backends,
+)
 from ._transactions import Pending, open_transactions
 
 _POOL_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
@@ -312,7 +319,7 @@ class Backend(BaseTaskBackend):
             return pending.result
         try:
             return self._read_task(key)
-        except (ImportError, UnicodeError, errors.PayloadError) as error:
+        except (ImportError, InvalidTask, UnicodeError, errors.PayloadError) as error:
             raise exceptions.TaskResultDoesNotExist(f"{key}: {error}") from error
         except errors.CronoqError as error:
             is_refused = "outbox" in error.details

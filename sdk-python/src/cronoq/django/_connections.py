@@ -132,8 +132,11 @@ def roll_back() -> None:
             with contextlib.suppress(db.Error):
                 connection.close()
             del db.connections[connection.alias]  # It would refuse to connect again.
-        elif connection.connection is not None and not _has_rolled_back(connection):
-            connection.close()
+        elif connection.connection is not None:
+            connection.run_on_commit = []  # A task may have enqueued before its first statement.
+            is_as_configured = connection.autocommit == connection.settings_dict["AUTOCOMMIT"]
+            if not (_has_rolled_back(connection) and is_as_configured):
+                connection.close()
 
 
 def _has_rolled_back(connection: Any) -> bool:
