@@ -30,6 +30,7 @@ from collections import OrderedDict, UserList, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from pathlib import Path
 from unittest import mock
 from zoneinfo import ZoneInfo
 
@@ -2660,6 +2661,8 @@ def check_contents():
         ({"pick": min}, lambda it: it.update(pick=max)),
         ({"a": 1}, lambda it: it.update(b=it.pop("a"))),
         (collections.OrderedDict(a=1, b=1), lambda it: it.move_to_end("a")),
+        ([itertools.count(), Path("a/b")], lambda it: next(it[0])),
+        ([random.Random(1)], lambda it: it[0].random()),
         ([[1], []], lambda it: it[1].append(it[0].pop())),
         ([bytearray(b"a"), asyncio.Lock()], lambda it: it[0].extend(b"b")),
     ):
@@ -2678,6 +2681,9 @@ async def check_gated_calls():
         async def lookup() -> str:
             for _ in range(200):
                 await asyncio.sleep(0)
+            if not world.effects.count("outage"):
+                world.effects.append("outage")
+                raise OSError("try again")
             return "found"
 
         def pay(amount: int = 1) -> str:

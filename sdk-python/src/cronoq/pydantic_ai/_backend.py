@@ -16,14 +16,15 @@ from ._authors import in_turns
 from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import FAILURES, Failure, raise_recorded
-from ._late_calls import check_step, with_refusals
+from ._late_calls import check_step, has_hooks, with_refusals
 from ._names import current_attempt, current_names, reserving
 from ._request_timeout import RequestTimeout
 from ._runs import current_runs
-from ._steps import StepOptions, checked, has_failed, note_of_failure, run_step
+from ._steps import StepOptions, checked, has_failed, is_recorded, note_of_failure, run_step
 from ._usage import Meter
 
 METADATA_KEY = "cronoq"
+_MODEL_ERROR_HOOKS = ("on_model_request_error", "wrap_model_request")
 
 
 @dataclass(frozen=True)
@@ -113,9 +114,17 @@ class _BoundStep:
         try:
             withdraws = failures is not None
             preceding = failures.take_requests if failures and is_request else tuple
+            # A program's hooks expect a `StepFailedError` from a step with retries.
+            may_recover = is_request and not has_hooks(ctx, _MODEL_ERROR_HOOKS)
             with timeout.around_step:
                 result = await run_step(
-                    name, config, body, withdraws=withdraws, note=changes, preceding=preceding
+                    name,
+                    config,
+                    body,
+                    withdraws=withdraws,
+                    may_recover=may_recover,
+                    note=changes,
+                    preceding=preceding,
                 )
         except Withdrawn as withdrawn:
             error = withdrawn.__cause__
@@ -139,9 +148,12 @@ class _BoundStep:
     def _name(self, ctx: RunContext[Any]) -> str:
         names, agent, kind = current_names(), self.backend.agent, self.operation.operation_id
         if ctx.tool_call_id is None:
+            name = f"{names.turn(agent, ctx)}/{_label(kind)}"
             # A later attempt may succeed in this turn, and must not replay the failure's teardown.
-            suffix = "" if getattr(ctx, "run_error", None) is None else ".after_error"
-            return f"{names.turn(agent, ctx)}/{_label(kind)}{suffix}"
+            # 0.5 recorded that under the plain name.
+            if getattr(ctx, "run_error", None) is None or is_recorded(next(names.upcoming(name))):
+                return name
+            return f"{name}.after_error"
         call = names.call(agent, ctx, ctx.tool_name or "", ctx.tool_call_id)
         return call if isinstance(kind, durable.ToolsetCallToolId) else f"{call}/{_label(kind)}"
 

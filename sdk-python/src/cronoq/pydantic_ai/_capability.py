@@ -342,8 +342,10 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         """Waits for a signal for each call that no other capability has resolved."""
         if not self.in_durable_context:
             return None
-        if (turn := current_turn(ctx)) is not None:
-            await turn.siblings.wait_if_in_gate()
+        turn = current_turn(ctx)
+        gate = await turn.siblings.wait_if_in_gate() if turn else None
+        if (failures := FAILURES.get()) is not None:
+            await failures.record_handled(gate)  # A gate's siblings may still end the run.
         return await resolve_calls(
             self.name, ctx, requests, self._on_pending, self._pending_timeout
         )

@@ -9,19 +9,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import io
+import itertools
 import logging
+import operator
+import pathlib
+import random
 import types
-from collections.abc import Buffer
+from collections.abc import Buffer, Iterator
 from typing import Any
 
 from ._foreign import CODE, LOCKS
 
-SIZE_MAX = 100_000
+SIZE_MAX = 500_000
 _SCALARS = (str, bytes, int, float)
 # Through these, most of the process is in reach.
 _LEAVES = (
     *(*_SCALARS, *CODE, LOCKS, types.FrameType, types.CodeType),
     *(asyncio.AbstractEventLoop, asyncio.Future, logging.Logger),
+    pathlib.PurePath,  # It is immutable, but fills caches when it is read.
 )
 
 
@@ -68,4 +74,15 @@ def _parts(value: Any) -> list[Any]:
     elif issubclass(type(value), Buffer):
         with contextlib.suppress(BufferError, ValueError):
             parts.append(hash(memoryview(value).tobytes()))
+    elif isinstance(value, random.Random):
+        parts.append(hash(random.Random.getstate(value)))
+    elif isinstance(value, io.StringIO | io.BytesIO):
+        parts += () if value.closed else (value.tell(), hash(value.getvalue()))
+    elif type(value) is itertools.count:
+        parts.append(repr(value))
+    elif type(value).__module__ == "builtins" and isinstance(value, Iterator):
+        parts.append(operator.length_hint(value))
+    elif type(value).__module__ == "_hashlib":
+        with contextlib.suppress(AttributeError, TypeError):
+            parts.append(value.digest())
     return parts + gc.get_referents(value)

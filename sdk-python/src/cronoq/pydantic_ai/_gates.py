@@ -51,11 +51,14 @@ class Siblings:
             self._running.pop(call_id)
             self._has_changed.set()
 
-    async def wait_if_in_gate(self) -> None:
-        """Precedes a deferral: waits until only later gates are left, which wait here too."""
+    async def wait_if_in_gate(self) -> str | None:
+        """Precedes a deferral: waits until only later gates are left, which wait here too.
+
+        Returns the id of the gate's call, or None outside a gate.
+        """
         siblings, call_id = _OPEN.get() or (None, "")
         if siblings is not self:
-            return
+            return None
         self._deferring.add(call_id)
         self._has_changed.set()
         try:
@@ -65,6 +68,7 @@ class Siblings:
                 await self._has_changed.wait()
         finally:
             self._deferring.discard(call_id)
+        return call_id
 
     def _is_next(self, call_id: str) -> bool:
         position = self._running.get(call_id, -1)

@@ -129,7 +129,7 @@ class Turn:
 
     async def end(self, ctx: RunContext[Any], parts: Iterable[Any], *, may_race: bool) -> None:
         """Records or checks what the model is told; `may_race` if others have changed `deps`."""
-        may_race = may_race and _has_tool_hooks(ctx)
+        may_race = may_race and has_hooks(ctx, _TOOL_HOOKS)
         for part in parts:
             if isinstance(part, ToolReturnPart) and _is_of_function(ctx, part):
                 self._check(ctx, part)
@@ -243,8 +243,8 @@ def _digest(part: ToolReturnPart) -> str:
         return ""
 
 
-def _has_tool_hooks(ctx: RunContext[Any]) -> bool:
-    """Those of the framework's own capabilities read no `deps`."""
+def has_hooks(ctx: RunContext[Any], hooks: tuple[str, ...]) -> bool:
+    """Whether the program has any of these; the framework's own capabilities do not count."""
     found: list[AbstractCapability[Any]] = []
     if ctx.root_capability is not None:
         ctx.root_capability.apply(found.append)
@@ -252,5 +252,5 @@ def _has_tool_hooks(ctx: RunContext[Any]) -> bool:
         (isinstance(one, Hooks) and one._get(hook))
         or not getattr(type(one), hook).__module__.startswith(("pydantic_ai.", "cronoq."))
         for one in found
-        for hook in _TOOL_HOOKS
+        for hook in hooks
     )

@@ -93,12 +93,14 @@ async def run_step(
     body: Callable[[], Awaitable[Any]],
     *,
     withdraws: bool = False,
+    may_recover: bool = False,
     note: Callable[[], Any] = lambda: None,
     preceding: Callable[[], Iterable[tuple[str, Any]]] = tuple,
 ) -> Any:
     """Runs `body`, which returns JSON values, as a step.
 
     If the step fails for good, what `note` returns is recorded first; see `note_of_failure`.
+    With `may_recover`, the step's tries do not decide on an error that the agent may mend.
     The names and values from `preceding` are recorded before any outcome that a replay repeats.
 
     Raises:
@@ -128,7 +130,8 @@ async def run_step(
         except Exception as error:
             if isinstance(meaning_of(error), Snooze | Cancel | Reject):
                 raise  # These are no tries, also if a model's error has caused them.
-            has_tries = step is not None and step.tries and not isinstance(error, _RECOVERABLE)
+            is_recoverable = may_recover and isinstance(error, _RECOVERABLE)
+            has_tries = step is not None and step.tries and not is_recoverable
             is_decided = step is None or has_tries or step.has_timed_out or has_meaning(error)
             if withdraws and not is_decided and not current_attempt().is_cancelled:
                 raise Withdrawn(describe(error)) from error

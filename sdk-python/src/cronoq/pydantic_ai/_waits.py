@@ -114,7 +114,6 @@ async def resolve_calls(
 ) -> DeferredToolResults:
     """Announces each deferred call in a step, and waits until all are answered or timed out."""
     task = current_attempt()
-    await _record_handled()
     if (turn := current_turn(ctx)) is not None:
         for part in (*requests.approvals, *requests.calls):
             turn.note_answered(part.tool_call_id)
