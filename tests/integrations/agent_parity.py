@@ -26,6 +26,7 @@ import sqlite3
 import sys
 import threading
 import uuid
+import weakref
 from collections import OrderedDict, UserList, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
@@ -2662,6 +2663,7 @@ def check_contents():
         ({"a": 1}, lambda it: it.update(b=it.pop("a"))),
         (collections.OrderedDict(a=1, b=1), lambda it: it.move_to_end("a")),
         ([itertools.count(), Path("a/b")], lambda it: next(it[0])),
+        ([weakref.proxy(Guest("gone")), iter(range(2**64))], lambda it: it.pop()),
         ([random.Random(1)], lambda it: it[0].random()),
         ([[1], []], lambda it: it[1].append(it[0].pop())),
         ([bytearray(b"a"), asyncio.Lock()], lambda it: it[0].extend(b"b")),

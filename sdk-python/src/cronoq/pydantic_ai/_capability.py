@@ -346,6 +346,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         gate = await turn.siblings.wait_if_in_gate() if turn else None
         if (failures := FAILURES.get()) is not None:
             await failures.record_handled(gate)  # A gate's siblings may still end the run.
+            await failures.record_survived()
         return await resolve_calls(
             self.name, ctx, requests, self._on_pending, self._pending_timeout
         )

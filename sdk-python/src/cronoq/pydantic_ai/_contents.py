@@ -74,14 +74,15 @@ def _parts(value: Any) -> list[Any]:
     elif issubclass(type(value), Buffer):
         with contextlib.suppress(BufferError, ValueError):
             parts.append(hash(memoryview(value).tobytes()))
-    elif isinstance(value, random.Random):
+    elif issubclass(type(value), random.Random):
         parts.append(hash(random.Random.getstate(value)))
-    elif isinstance(value, io.StringIO | io.BytesIO):
+    elif issubclass(type(value), io.StringIO | io.BytesIO):
         parts += () if value.closed else (value.tell(), hash(value.getvalue()))
     elif type(value) is itertools.count:
         parts.append(repr(value))
-    elif type(value).__module__ == "builtins" and isinstance(value, Iterator):
-        parts.append(operator.length_hint(value))
+    elif type(value).__module__ == "builtins" and issubclass(type(value), Iterator):
+        with contextlib.suppress(OverflowError):
+            parts.append(operator.length_hint(value))
     elif type(value).__module__ == "_hashlib":
         with contextlib.suppress(AttributeError, TypeError):
             parts.append(value.digest())

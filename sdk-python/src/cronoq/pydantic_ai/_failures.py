@@ -9,6 +9,7 @@ and hands the error to the agent. The step is decided when the agent's reaction 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import contextvars
 from collections.abc import AsyncIterator, Iterator
@@ -73,6 +74,15 @@ class Failures:
             and not (repeated and one.step.startswith(repeated))
         ]:
             await record(*self._take(handled[0]))
+
+    async def record_survived(self) -> None:
+        """Records the failures of tool calls whose hooks have since ended without an error."""
+        for one in self._open.copy():
+            task = one.call.task
+            if one in self._open and one.call_id is not None and task is not None:
+                has_ended = task.done() and not task.cancelled() and task.exception() is None
+                if has_ended or task is asyncio.current_task():
+                    await record(*self._take(one))
 
     def take_requests(self) -> Iterator[tuple[str, Any]]:
         """The name and the value to record of each model request that has failed."""
