@@ -362,7 +362,12 @@ class Backend(BaseTaskBackend):
             payload = base64.b64decode(task["payload_base64"])
             call = results.read_call(payload, task.get("content_type") or "")
             result = results.load_result(self.alias, key, task["kind"], task["pool"], call)
-        except KeyError, ImportError, errors.PayloadError:  # not written by this backend
+        except (
+            KeyError,
+            ImportError,
+            InvalidTask,
+            errors.PayloadError,
+        ):  # not written by this backend
             return None
         if message is not None:
             results.update(result, "FAILED", errors=[results.read_error(message)])
