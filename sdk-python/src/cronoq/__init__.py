@@ -8,6 +8,9 @@ cronoq.errors                          every error, as a tree
 cronoq.testing                         run a handler without a server
 """
 
+from ._eager_imports import *  # noqa: F403 - only this form is never lazy itself
+
+# isort: split
 from ._codec.payload import (
     Codec,
     JsonCodec,

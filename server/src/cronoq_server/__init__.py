@@ -28,6 +28,8 @@ if TYPE_CHECKING:
         TaskOptions,
     )
 
+importlib.import_module(f"{__name__}._eager_imports")  # A statement would be lazy itself.
+
 __version__ = "0.6.0"
 
 __all__ = [

@@ -49,7 +49,7 @@ def return_type(function: Callable[..., Any]) -> Any:
         function = type(function).__call__
     try:
         hint = function.__annotations__.get("return", NO_HINT)
-    except NameError, TypeError:  # That evaluates the parameters' hints too.
+    except ImportError, NameError, TypeError:  # That evaluates the parameters' hints too.
         hint = _annotations(function).get("return", NO_HINT)
     except AttributeError:  # A builtin, or a hint in a submodule that is not imported.
         try:

@@ -23,6 +23,7 @@ import msgspec
 
 TIMES = (datetime, time)
 _OTHER_SCALARS = frozenset({int, float, bool, type(None)})
+_DICTS = (dict, frozendict)
 _LISTS = (list, tuple, set, frozenset)
 # The garbage collector knows the members of these, and nothing else that they refer to.
 _PLAIN = _OTHER_SCALARS | {str, dict, *_LISTS}
@@ -52,7 +53,7 @@ def by_class(value: Any, *, with_keys: bool = False) -> Iterator[tuple[type, lis
             yield kind, values
             if kind is not str and not issubclass(kind, _BYTES):
                 below += _parts_of(values, kind)
-            if with_keys and issubclass(kind, dict):
+            if with_keys and issubclass(kind, _DICTS):
                 below += chain.from_iterable(values)
         level = below
 
@@ -76,7 +77,7 @@ def times_of(value: Any) -> list[datetime | time]:
                 level += [array.tolist() for array in values if array.dtype.hasobject]
             elif kind not in (decimal.Decimal, uuid.UUID):
                 level += _parts_of(values, kind)
-                if issubclass(kind, dict):
+                if issubclass(kind, _DICTS):
                     level += chain.from_iterable(values)
     return found
 
@@ -94,7 +95,7 @@ def leaves_as_bytes(value: Any) -> Iterator[bytes]:
         elif type(part) not in _OTHER_SCALARS and id(part) not in seen:
             seen.add(id(part))
             pending += list(_parts_of([part], type(part))) or [str(part)]
-            if isinstance(part, dict):
+            if isinstance(part, _DICTS):
                 pending += part
 
 
@@ -118,8 +119,9 @@ def is_plain(value: Any) -> bool:
 
 def _parts_of(values: list[Any], kind: Any) -> Iterable[Any]:
     """What the encoder writes for some values of one class."""
-    if issubclass(kind, dict):
-        return chain.from_iterable(map(dict.values, values))
+    if issubclass(kind, _DICTS):
+        base: Any = dict if issubclass(kind, dict) else frozendict
+        return chain.from_iterable(map(base.values, values))
     if issubclass(kind, _LISTS):
         return chain.from_iterable(values)
     if issubclass(kind, msgspec.Struct):

@@ -51,7 +51,7 @@ def _has_offset_seconds(value: Any) -> bool:
 
 def with_whole_offsets(value: Any) -> Any:
     """Rounds the offsets in a plain value up, so that a midnight keeps its date."""
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return dict(map(with_whole_offsets, value.items()))
     if isinstance(value, list | tuple):
         return tuple(map(with_whole_offsets, value))  # It may be a key.

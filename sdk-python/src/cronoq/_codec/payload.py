@@ -465,8 +465,8 @@ def _require_finite(value: Any, path: list[object]) -> None:
     if isinstance(value, float) and not math.isfinite(value):
         where = "".join(f"[{key!r}]" for key in path)
         raise ValueError(f"value{where} is {value}, which JSON cannot hold; MsgpackCodec can")
-    if isinstance(value, dict | list | tuple):
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+    if isinstance(value, dict | frozendict | list | tuple):
+        for key, item in enumerate(value) if isinstance(value, list | tuple) else value.items():
             path.append(key)
             _require_finite(item, path)
             path.pop()

@@ -57,7 +57,7 @@ def class_defaults(cls: Any) -> tuple[tuple[str, Any], ...]:
 
 def children_of(value: Any) -> Sequence[Any]:
     """The items of a container, or the values of a record's fields."""
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return list(value.values())
     if isinstance(value, list | tuple | set | frozenset):
         return list(value)
@@ -79,9 +79,9 @@ def with_defaults(value: Any) -> Any:
 def first_record(value: Any) -> type | None:
     """The class of a record that is a value, or the first member of its collections."""
     for _ in range(_NESTING_CHECKED):
-        if not isinstance(value, dict | list | tuple):
+        if not isinstance(value, dict | frozendict | list | tuple):
             break
-        value = next(iter(value.values() if isinstance(value, dict) else value), None)
+        value = next(iter(value.values() if isinstance(value, dict | frozendict) else value), None)
     return value.__class__ if field_names(value.__class__) else None
 
 
@@ -102,7 +102,7 @@ def require_same_fields(original: Any, decoded: Any, records: frozenset[type]) -
             if was in records and not issubclass(was, now):
                 raise TypeError(f"{was.__name__} would be read as {now.__name__}")
         before = [getattr(original, name, None) for name in names]
-    elif isinstance(original, dict | list | tuple):
+    elif isinstance(original, dict | frozendict | list | tuple):
         before = list(children_of(original))
     else:
         return

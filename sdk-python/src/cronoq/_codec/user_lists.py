@@ -35,6 +35,8 @@ def with_plain_lists(value: Any) -> Any:
     """Returns a copy of a value without a cycle, with a plain list in the place of each."""
     if isinstance(value, dict):
         return {key: with_plain_lists(item) for key, item in dict.items(value)}
+    if isinstance(value, frozendict):
+        return with_plain_lists(dict(value))
     if isinstance(value, list | tuple):
         return list(map(with_plain_lists, value))
     if not _contains_one(value):

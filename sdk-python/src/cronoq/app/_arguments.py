@@ -435,11 +435,11 @@ def _items(value: Any) -> list[Any]:
     items = []
     pending, seen = [value], set()
     for each in pending:
-        if not isinstance(each, dict | list | tuple | set | frozenset):
+        if not isinstance(each, dict | frozendict | list | tuple | set | frozenset):
             items.append(each)
         elif id(each) not in seen:
             seen.add(id(each))
-            pending += each.values() if isinstance(each, dict) else each
+            pending += each.values() if isinstance(each, dict | frozendict) else each
     return items
 
 

@@ -53,7 +53,7 @@ def _warn_once_of_class(hint: Any, lost: str) -> None:
 
 
 def _losses(original: Any, decoded: Any) -> Iterator[bool]:
-    if isinstance(original, dict) and isinstance(decoded, dict):
+    if isinstance(original, dict | frozendict) and isinstance(decoded, dict | frozendict):
         yield len(decoded) < len(original)
         pairs = [(item, decoded.get(key)) for key, item in original.items()]
     else:

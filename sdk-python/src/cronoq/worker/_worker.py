@@ -105,7 +105,7 @@ class Worker:
             keepalive: How a dead connection is detected.
             codec: How values become bytes.
             max_message_bytes: Largest message until a server names its own.
-            interceptors: Factories of context managers, entered around every handler.
+            interceptors: Factories of synchronous context managers, entered around every handler.
             on_connect: Called with the endpoint when a server accepted the worker. This hook and
                 the next three may be async; a stop waits up to 5 s for them.
             on_disconnect: Called with endpoint and reason when such a stream ended.
@@ -142,6 +142,9 @@ class Worker:
         )
         self._endpoint = parse_configured(endpoint, tls=tls is not None)
         self._interceptors = tuple(interceptors)
+        for one in map(inspect.unwrap, self._interceptors):
+            if inspect.isasyncgenfunction(one) or inspect.iscoroutinefunction(one):
+                raise TypeError(f"interceptors must be synchronous context managers, not {one!r}")
         self._hooks: Hooks = {
             "on_abort": on_abort,
             "on_connect": on_connect,
