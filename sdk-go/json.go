@@ -69,13 +69,13 @@ func marshalJSON(value any) ([]byte, error) {
 // the encoded parts, since the others may have cycles.
 func checkUTF8(value reflect.Value) error {
 	switch kind := value.Kind(); {
-	case !value.IsValid(), isMarshalledBy[json.Marshaler](value):
+	case !value.IsValid(), isMarshalledBy[json.Marshaler](value), isMarshalledBy[jsonMarshalerTo](value):
 	case kind == reflect.Interface && !value.IsNil() && isMarshalledBy[encoding.TextMarshaler](value):
 		text, err := textOfKey(value.Elem())
 		return or(err, checkUTF8String(text))
 	case kind == reflect.Pointer, kind == reflect.Interface:
 		return checkUTF8(value.Elem())
-	case isMarshalledBy[encoding.TextMarshaler](value):
+	case isMarshalledBy[encoding.TextMarshaler](value), isMarshalledBy[textAppender](value):
 		text, err := textOf(value)
 		return or(err, checkUTF8String(text))
 	case kind == reflect.String:
@@ -163,7 +163,7 @@ func losesSurrogate(payload []byte, into any) bool {
 		case lost <= 0 || !value.IsValid() || seen.repeats(value):
 		case value.Type() == reflect.TypeFor[json.RawMessage]():
 			lost -= countLoneSurrogates(value.Bytes())
-		case value.Kind() != reflect.Pointer && implements[json.Unmarshaler](value.Type()):
+		case value.Kind() != reflect.Pointer && readsOwnJSON(value.Type()):
 			// It may hold the raw text beside a string that it has read from it.
 		case value.Kind() == reflect.Map:
 			for _, item := range value.Seq2() {

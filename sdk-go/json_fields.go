@@ -25,6 +25,7 @@ type jsonField struct {
 	omitEmpty bool
 	omitZero  bool
 	keepsNull bool
+	keepsCase bool // The option "case:strict".
 	takesRest bool // The option "embed" on a map or raw JSON: it holds the keys of no other field.
 	aliases   []string
 }
@@ -61,8 +62,8 @@ func infoOf(of reflect.Type) *typeInfo {
 		return cached.(*typeInfo)
 	}
 	info := &typeInfo{
-		writesJSON: implements[json.Marshaler](of), readsJSON: implements[json.Unmarshaler](of),
-		writesText: implements[encoding.TextMarshaler](of), readsText: implements[encoding.TextUnmarshaler](of),
+		writesJSON: writesOwnJSON(of), readsJSON: readsOwnJSON(of),
+		writesText: writesOwnText(of), readsText: implements[encoding.TextUnmarshaler](of),
 		writesBinary:  implements[encoding.BinaryMarshaler](of),
 		readsBinary:   implements[encoding.BinaryUnmarshaler](of),
 		writesMsgpack: implements[msgpack.CustomEncoder](of) || implements[msgpack.Marshaler](of),
@@ -140,9 +141,10 @@ func collectFields(of reflect.Type, key string, index []int, outer []reflect.Typ
 		made := jsonField{
 			name: or(name, field.Name), index: path, of: field.Type, isTagged: name != "", keepsNull: keepsNull(field),
 			isQuoted: slices.Contains(options, "string") && isScalar(held.Kind()) &&
-				!implements[json.Marshaler](held) && !implements[encoding.TextMarshaler](held),
+				!writesOwnJSON(held) && !writesOwnText(held),
 			omitEmpty: slices.Contains(options, "omitempty"), omitZero: slices.Contains(options, "omitzero"),
 			takesRest: hasEmbed && name == "",
+			keepsCase: key == "json" && takesEmbed && slices.Contains(options, "case:strict"),
 		}
 		for _, option := range options {
 			if alias, isAlias := strings.CutPrefix(option, "alias:"); isAlias && key == "msgpack" {
@@ -187,7 +189,7 @@ func findField(fields []jsonField, key string) int {
 		}
 	}
 	return slices.IndexFunc(fields, func(field jsonField) bool {
-		return strings.EqualFold(field.name, key) || slices.Contains(field.aliases, key)
+		return (!field.keepsCase && strings.EqualFold(field.name, key)) || slices.Contains(field.aliases, key)
 	})
 }
 
@@ -245,6 +247,27 @@ func methodsOf[I any](value reflect.Value) (I, bool) {
 func implements[I any](of reflect.Type) bool {
 	wanted := reflect.TypeFor[I]()
 	return of.Implements(wanted) || reflect.PointerTo(of).Implements(wanted)
+}
+
+// writesOwnJSON reports whether a type or a pointer to it has MarshalJSON or MarshalJSONTo. That of
+// json.Number does not count, since both codecs know the type.
+func writesOwnJSON(of reflect.Type) bool {
+	return implements[json.Marshaler](of) || (implements[jsonMarshalerTo](of) && !isNumber(of))
+}
+
+func readsOwnJSON(of reflect.Type) bool {
+	return implements[json.Unmarshaler](of) || (implements[jsonUnmarshalerFrom](of) && !isNumber(of))
+}
+
+func writesOwnText(of reflect.Type) bool {
+	return implements[encoding.TextMarshaler](of) || implements[textAppender](of)
+}
+
+func isNumber(of reflect.Type) bool { return of == numberType || of == reflect.PointerTo(numberType) }
+
+// implementsByValue reports whether a type has the method of I or J without an address.
+func implementsByValue[I, J any](of reflect.Type) bool {
+	return of.Implements(reflect.TypeFor[I]()) || of.Implements(reflect.TypeFor[J]())
 }
 
 // isBytes reports whether a slice or array holds bytes that have no encoding of their own.

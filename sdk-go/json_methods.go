@@ -124,7 +124,7 @@ func pointerToCopy(value reflect.Value) reflect.Value {
 func isLostWithoutAddress(of reflect.Type) bool {
 	info := infoOf(of)
 	return of.Kind() == reflect.Struct && len(info.jsonFields) == 0 && (info.readsJSON || info.readsText) &&
-		!of.Implements(reflect.TypeFor[encoding.TextMarshaler]())
+		!implementsByValue[encoding.TextMarshaler, textAppender](of)
 }
 
 type placedType struct {
@@ -139,11 +139,11 @@ func findSkipped(at placedType, seen map[placedType]bool) (skipped []reflect.Typ
 	seen[at] = true
 	of, info := at.of, infoOf(at.of)
 	if info.writesJSON || info.writesText {
-		method := reflect.TypeFor[encoding.TextMarshaler]()
+		isCalled := implementsByValue[encoding.TextMarshaler, textAppender](of)
 		if info.writesJSON {
-			method = reflect.TypeFor[json.Marshaler]()
+			isCalled = implementsByValue[json.Marshaler, jsonMarshalerTo](of)
 		}
-		if at.hasAddress || of.Implements(method) {
+		if at.hasAddress || isCalled {
 			return nil
 		}
 		return []reflect.Type{of}

@@ -3,7 +3,6 @@ package cronoq
 import (
 	"bytes"
 	"encoding"
-	"encoding/json"
 	"fmt"
 	"reflect"
 	"runtime"
@@ -73,7 +72,7 @@ func hiddenByMarshaler(of reflect.Type, info *typeInfo) error {
 		if held.Kind() == reflect.Pointer {
 			held = held.Elem()
 		}
-		writes := implements[json.Marshaler](held) || (!info.writesJSON && implements[encoding.TextMarshaler](held))
+		writes := writesOwnJSON(held) || (!info.writesJSON && writesOwnText(held))
 		if !embedded.Anonymous || !writes || !hasPromotedMarshaler(of, info) {
 			continue
 		}
@@ -92,8 +91,13 @@ func hasPromotedMarshaler(of reflect.Type, info *typeInfo) bool {
 	for _, receiver := range []reflect.Type{of, reflect.PointerTo(of)} {
 		// Constant names let the linker drop all other methods.
 		method, hasMethod := receiver.MethodByName("MarshalText")
-		if info.writesJSON {
+		switch {
+		case implements[jsonMarshalerTo](of):
+			method, hasMethod = receiver.MethodByName("MarshalJSONTo")
+		case info.writesJSON:
 			method, hasMethod = receiver.MethodByName("MarshalJSON")
+		case !implements[encoding.TextMarshaler](of):
+			method, hasMethod = receiver.MethodByName("AppendText")
 		}
 		if hasMethod {
 			entry := method.Func.Pointer()

@@ -259,6 +259,10 @@ func textOfKey(key reflect.Value) (string, error) {
 func textOf(value reflect.Value) (string, error) {
 	own, hasOwn := methodsOf[encoding.TextMarshaler](value)
 	if !hasOwn {
+		if appender, hasOwn := methodsOf[textAppender](value); hasOwn {
+			text, err := appender.AppendText(nil)
+			return string(text), err
+		}
 		return "", fmt.Errorf("a nil %s has no text", value.Type())
 	}
 	text, err := own.MarshalText()
@@ -270,16 +274,23 @@ func (w *msgpackWriter) writeText(value reflect.Value) error {
 	return or(err, w.EncodeString(text))
 }
 
-func marshalledOf(value reflect.Value) (string, error) {
+// ownJSONOf calls the method that encoding/json prefers.
+func ownJSONOf(value reflect.Value) ([]byte, error) {
+	if own, hasOwn := methodsOf[jsonMarshalerTo](value); hasOwn {
+		return marshalJSON(own)
+	}
 	own, _ := methodsOf[json.Marshaler](value)
-	text, err := own.MarshalJSON()
+	return own.MarshalJSON()
+}
+
+func marshalledOf(value reflect.Value) (string, error) {
+	text, err := ownJSONOf(value)
 	return string(text), err
 }
 
 // writeMarshalled writes the value that MarshalJSON returns.
 func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
-	own, _ := methodsOf[json.Marshaler](value)
-	text, err := own.MarshalJSON()
+	text, err := ownJSONOf(value)
 	if err != nil {
 		return err
 	}

@@ -484,6 +484,9 @@ func decodeNothing(into any) error {
 // decodeNull refuses what encoding/json would silently take for a zero.
 func decodeNull(into any, isMsgpack, isStrict bool) error {
 	isLost := isStrict && ignoresNull(reflect.TypeOf(into).Elem(), isMsgpack)
+	if _, hasOwn := into.(jsonUnmarshalerFrom); hasOwn && !isLost && !isNumber(reflect.TypeOf(into)) {
+		return decoded(json.Unmarshal([]byte("null"), into), into, jsonType)
+	}
 	if own, hasOwn := into.(json.Unmarshaler); hasOwn && !isLost {
 		return decoded(own.UnmarshalJSON([]byte("null")), into, jsonType)
 	}

@@ -2,7 +2,6 @@ package cronoq
 
 import (
 	"encoding"
-	"encoding/json"
 	"fmt"
 	"reflect"
 	"strings"
@@ -79,7 +78,7 @@ func mayOmit(tag reflect.StructTag) bool {
 
 func decodesItself(of reflect.Type, isJSON bool) bool {
 	if isJSON {
-		return implements[json.Unmarshaler](of) || implements[encoding.TextUnmarshaler](of)
+		return readsOwnJSON(of) || implements[encoding.TextUnmarshaler](of)
 	}
 	return implements[msgpack.CustomDecoder](of) || implements[msgpack.Unmarshaler](of) ||
 		implements[encoding.BinaryUnmarshaler](of) || implements[encoding.TextUnmarshaler](of)
