@@ -26,6 +26,12 @@ def test_a_frozendict_is_sent_like_a_dict(codec, items):
     assert codec.encode([frozendict(items)]) == codec.encode([items])
 
 
+def test_a_frozendict_hint_reads_the_forms_of_other_languages():
+    """Such as a Buffer of Node."""
+    payload = b'{"a":{"type":"Buffer","data":[1]}}'
+    assert JsonCodec().decode(payload, "application/json", frozendict[str, bytes]) == {"a": b"\x01"}
+
+
 def test_a_return_hint_is_read_beside_a_lazy_import_that_fails():
     """The package may be installed only for type checking."""
     scope = {"__name__": "charging"}

@@ -79,7 +79,7 @@ def _converted(value: Any, hint: info.Type, altchars: bytes | None) -> Any:
         case info.TimeDeltaType(), str() if found := _YEARS.fullmatch(value):
             start, years, days, time = found.groups("")
             return f"{start}{365 * int(years) + int(days or 0)}D{time}"
-        case info.DictType(), dict():
+        case info.DictType() | info.FrozenDictType(), dict():
             pairs = {
                 _key(key, hint.key_type, altchars): _converted(item, hint.value_type, altchars)
                 for key, item in value.items()
@@ -123,7 +123,7 @@ def _is_member_for(value: Any, member: info.Type) -> bool:
         return False
     if isinstance(member, info.StructType) and member.tag_field is not None:
         return bool(value.get(member.tag_field, member.tag) == member.tag)
-    return isinstance(member, (*_RECORDS, info.DictType))
+    return isinstance(member, (*_RECORDS, info.DictType, info.FrozenDictType))
 
 
 def _is_integer_list(hint: info.Type) -> bool:

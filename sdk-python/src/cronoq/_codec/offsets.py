@@ -52,7 +52,8 @@ def _has_offset_seconds(value: Any) -> bool:
 def with_whole_offsets(value: Any) -> Any:
     """Rounds the offsets in a plain value up, so that a midnight keeps its date."""
     if isinstance(value, dict | frozendict):
-        return dict(map(with_whole_offsets, value.items()))
+        pairs = map(with_whole_offsets, value.items())
+        return dict(pairs) if isinstance(value, dict) else frozendict(pairs)  # It may be a key.
     if isinstance(value, list | tuple):
         return tuple(map(with_whole_offsets, value))  # It may be a key.
     if isinstance(value, time) and (offset := value.utcoffset()) and _lacking(offset):

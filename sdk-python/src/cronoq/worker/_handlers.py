@@ -330,7 +330,9 @@ class Handlers:
 def _around(interceptors: Sequence[Interceptor], attempt: Attempt) -> contextlib.ExitStack:
     with contextlib.ExitStack() as stack:
         for interceptor in interceptors:
-            stack.enter_context(KeepingErrors(interceptor(attempt)))
+            if not hasattr(manager := interceptor(attempt), "__enter__"):
+                raise TypeError(f"interceptors must be synchronous context managers: {manager!r}")
+            stack.enter_context(KeepingErrors(manager))
         return stack.pop_all()
 
 

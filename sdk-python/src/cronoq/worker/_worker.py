@@ -142,8 +142,10 @@ class Worker:
         )
         self._endpoint = parse_configured(endpoint, tls=tls is not None)
         self._interceptors = tuple(interceptors)
-        for one in map(inspect.unwrap, self._interceptors):
-            if inspect.isasyncgenfunction(one) or inspect.iscoroutinefunction(one):
+        for one in self._interceptors:
+            code = getattr(one, "__code__", None)
+            is_async = getattr(code, "co_qualname", "") == "asynccontextmanager.<locals>.helper"
+            if is_async or inspect.iscoroutinefunction(one):
                 raise TypeError(f"interceptors must be synchronous context managers, not {one!r}")
         self._hooks: Hooks = {
             "on_abort": on_abort,
