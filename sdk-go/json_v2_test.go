@@ -3,6 +3,7 @@
 package cronoq
 
 import (
+	"encoding/json"
 	"encoding/json/jsontext"
 	"reflect"
 	"strings"
@@ -47,6 +48,33 @@ func TestBothCodecsCallTheMethodsOfVersion2(t *testing.T) {
 		if want := (map[string]any{"Level": "++", "Name": "ann"}); err != nil || !reflect.DeepEqual(plain, want) || read != sent {
 			t.Errorf("%T: got %v and %v, %v", codec, plain, read, err)
 		}
+	}
+}
+
+type validated struct {
+	Amount int `json:"amount" msgpack:"a"`
+}
+
+func (v *validated) UnmarshalJSON(text []byte) error {
+	type plain validated
+	return json.Unmarshal(text, (*plain)(v))
+}
+
+func TestMsgpackTagsCountBesideAJSONReader(t *testing.T) {
+	var read []validated
+	payload, contentType, err := MsgpackCodec{}.Encode([]validated{{3}})
+	if err = or(err, MsgpackCodec{}.Decode(payload, contentType, &read)); err != nil || read[0].Amount != 3 {
+		t.Errorf("got %v, %v", read, err)
+	}
+}
+
+func TestAnEmbeddedNumberHidesNoFieldSilently(t *testing.T) {
+	type weight struct {
+		json.Number
+		Unit string
+	}
+	if _, _, err := (MsgpackCodec{Strict: true}).Encode(weight{"5", "kg"}); err == nil {
+		t.Error("the unit was dropped")
 	}
 }
 

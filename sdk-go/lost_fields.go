@@ -72,7 +72,7 @@ func hiddenByMarshaler(of reflect.Type, info *typeInfo) error {
 		if held.Kind() == reflect.Pointer {
 			held = held.Elem()
 		}
-		writes := writesOwnJSON(held) || (!info.writesJSON && writesOwnText(held))
+		writes := writesOwnJSON(held) || (held == numberType && info.writesJSON) || (!info.writesJSON && writesOwnText(held))
 		if !embedded.Anonymous || !writes || !hasPromotedMarshaler(of, info) {
 			continue
 		}

@@ -8,8 +8,10 @@ import (
 	"fmt"
 	"math"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 	"unicode/utf8"
 
@@ -129,6 +131,8 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return nil
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
+	case info.readsJSON && !info.writesJSON && !info.writesText && isOfKind(code, kind) && hasOwnNames(into.Type()):
+		// It was written under its msgpack tags, which its JSON method would ignore.
 	case info.readsJSON, info.readsText, info.embedsDifferently && r.forms != jsonForms:
 		raw, err := r.DecodeRaw()
 		if err != nil {
@@ -137,6 +141,42 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return r.readEitherForm(raw, into)
 	}
 	return r.readByKind(into, code)
+}
+
+func isOfKind(code byte, kind reflect.Kind) bool {
+	if kind == reflect.Struct || kind == reflect.Map {
+		return isMsgpackMap(code)
+	}
+	return (kind == reflect.Slice || kind == reflect.Array) && isMsgpackArray(code)
+}
+
+var ownNamesByType sync.Map
+
+// hasOwnNames reports whether MessagePack writes a field, at any depth, that JSON has not under that name.
+func hasOwnNames(of reflect.Type) bool {
+	found, isCached := ownNamesByType.Load(of)
+	if !isCached {
+		found = findOwnNames(of, map[reflect.Type]bool{})
+		ownNamesByType.Store(of, found)
+	}
+	return found.(bool)
+}
+
+func findOwnNames(of reflect.Type, seen map[reflect.Type]bool) bool {
+	info := infoOf(of)
+	if seen[of] || info.writesJSON || info.writesText {
+		return false
+	}
+	seen[of] = true
+	switch of.Kind() {
+	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+		return findOwnNames(of.Elem(), seen)
+	}
+	return slices.ContainsFunc(info.msgpackFields, func(field jsonField) bool {
+		named := findField(info.jsonFields, field.name)
+		isRenamed := named < 0 || !slices.Equal(info.jsonFields[named].index, field.index)
+		return (isRenamed && of.FieldByIndex(field.index).Tag.Get("msgpack") != "") || findOwnNames(field.of, seen)
+	})
 }
 
 // farTimesInUTC changes an untyped value in place. East of UTC, the end of 9999, which is the usual
