@@ -4,6 +4,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import type { Socket } from "node:net";
 import { createInterface } from "node:readline";
 
+import { temporalType } from "./util/equal.js";
 import { StepFailedError, SubtaskFailedError } from "./ends.js";
 import { WaitTimeoutError } from "./errors.js";
 import { failureOf, readFailure } from "./failure-info.js";
@@ -300,6 +301,12 @@ class RunningServer implements TestServer {
 function secondsIn(by: number | Advance): number {
   if (typeof by === "number") {
     return by / 1000;
+  }
+  if (temporalType(by) === "Duration") {
+    // Its days have 24 hours; months and years are refused, since they have no fixed length.
+    const duration = by as Temporal.Duration;
+    const days = duration.days + 7 * duration.weeks;
+    return duration.with({ days, weeks: 0 }).total("seconds");
   }
   checkFields(by, ADVANCE);
   const { days = 0, hours = 0, minutes = 0, ms = 0, seconds = 0 } = by;

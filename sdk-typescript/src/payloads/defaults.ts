@@ -9,8 +9,9 @@
  *     cents: z.number().transform((n) => n * 100).default(1) no input is known to give 1: lost
  */
 
-import { isDeepStrictEqual, types } from "node:util";
+import { types } from "node:util";
 
+import { isDeepEqual, temporalType } from "../util/equal.js";
 import { type Declared, layersOf } from "./declared.js";
 import {
   inAnyForm,
@@ -135,7 +136,7 @@ function isSame(output: unknown, other: unknown, path: Path): boolean {
   const expected = valueAt(output, path);
   return expected === undefined && path.length > 0
     ? isSame(output, other, path.slice(0, -1))
-    : isDeepStrictEqual(expected, valueAt(other, path));
+    : isDeepEqual(expected, valueAt(other, path));
 }
 
 function byField(additions: readonly Addition[]): Iterable<Addition[]> {
@@ -205,7 +206,8 @@ const TIME_TEXTS = [
 /** Whether a default may come from the clock. A schedule must not fix it for all its occurrences. */
 export function looksLikeTime(value: unknown): boolean {
   if (typeof value === "object" && value !== null) {
-    return types.isDate(value) || Object.values(value).some(looksLikeTime);
+    const isTemporal = (temporalType(value) ?? "Duration") !== "Duration";
+    return isTemporal || types.isDate(value) || Object.values(value).some(looksLikeTime);
   }
   return typeof value === "string"
     ? TIME_TEXTS.some((each) => each.test(value))

@@ -2,6 +2,7 @@
 
 import { isDeepStrictEqual } from "node:util";
 
+import { isDeepEqual } from "../util/equal.js";
 import type { StandardJSONSchemaV1 } from "@standard-schema/spec";
 
 import { BYTES } from "./codecs.js";
@@ -160,7 +161,7 @@ function pruneDefaults(part: unknown, again: unknown, holdsNames = false): void 
       pruneDefaults(value, other, !holdsNames && (key === "properties" || key === "$defs"));
     } else if (!("const" in schema)) {
       const mayBeLost = JSON.stringify(value) === "{}"; // what becomes of a Set, Map or Date
-      if (mayBeLost || looksLikeTime(value) || !isDeepStrictEqual(value, other)) {
+      if (mayBeLost || looksLikeTime(value) || !isDeepEqual(value, other)) {
         delete schema["default"];
       }
     }

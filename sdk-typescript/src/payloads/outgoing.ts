@@ -1,7 +1,8 @@
 /** Validates a definition's payload before it is sent, as its worker will, and adds its defaults. */
 
-import { isDeepStrictEqual, types } from "node:util";
+import { types } from "node:util";
 
+import { isDeepEqual } from "../util/equal.js";
 import type { StandardSchemaV1 } from "@standard-schema/spec";
 
 import { TASK_SPEC, type TaskSpec } from "../spec.js";
@@ -325,7 +326,7 @@ function* checked(
         isTemplate &&
         (looksLikeTime(each) ||
           again.issues !== undefined ||
-          !isDeepStrictEqual(valueAt(result.value, path), valueAt(again.value, path))),
+          !isDeepEqual(valueAt(result.value, path), valueAt(again.value, path))),
       arriving: (each) => arriving(each, codec),
     },
   );

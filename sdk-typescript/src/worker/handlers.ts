@@ -6,8 +6,7 @@
  */
 
 import { AsyncResource } from "node:async_hooks";
-import { isDeepStrictEqual } from "node:util";
-
+import { isDeepEqual } from "../util/equal.js";
 import type { TaskDefinition, TaskTypes } from "../definition.js";
 import {
   endOf,
@@ -315,7 +314,7 @@ export class Handler {
     }
     if (Object.is(value, given.value)) {
       const original = new EncodedOutput(given.outcome);
-      if (isDeepStrictEqual(value, this.#decoded(original))) {
+      if (isDeepEqual(value, this.#decoded(original))) {
         return original;
       }
     }
@@ -434,7 +433,7 @@ function isPartOf(part: unknown, whole: unknown): boolean {
   ) {
     return isPartOf([...part], [...whole]);
   }
-  return isDeepStrictEqual(part, whole);
+  return isDeepEqual(part, whole);
 }
 
 /** WP-14. An asynchronous validator's own error may be temporary. */
