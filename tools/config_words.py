@@ -123,7 +123,7 @@ WORDS = {
     "pools.autoscale.interval_s": "how often the load is sampled",
     "pools.autoscale.stabilization_window_s": "scale down no further than this window's peak",
     "pools.autoscale.cooldown_s": "no scaling down for this long after scaling up",
-    "pools.autoscale.max_step_up": "maximum slots added per interval",
+    "pools.autoscale.max_step_up": "maximum slots added per interval, beyond those in use",
     "pools.autoscale.max_step_down": "maximum slots removed per interval",
     "pools.max": "maximum slots across all workers of the pool",
     "pools.max_pending": "maximum pending tasks in the pool; "
