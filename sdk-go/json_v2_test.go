@@ -68,6 +68,24 @@ func TestMsgpackTagsCountBesideAJSONReader(t *testing.T) {
 	}
 }
 
+type Amount struct {
+	N int `json:"amount" msgpack:"a"`
+}
+
+type namedEmbedding struct {
+	Amount `msgpack:"t"`
+}
+
+func (e *namedEmbedding) UnmarshalJSON(text []byte) error { return json.Unmarshal(text, &e.Amount) }
+
+// Up to 0.5.1, the embedded struct was inlined.
+func TestAStoredEmbeddingIsReadBesideAJSONReader(t *testing.T) {
+	var read namedEmbedding
+	if err := (MsgpackCodec{}).Decode([]byte("\x81\xa1a\x03"), msgpackType, &read); err != nil || read.N != 3 {
+		t.Errorf("got %v, %v", read, err)
+	}
+}
+
 func TestAnEmbeddedNumberHidesNoFieldSilently(t *testing.T) {
 	type weight struct {
 		json.Number

@@ -131,8 +131,6 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return nil
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
-	case info.readsJSON && !info.writesJSON && !info.writesText && isOfKind(code, kind) && hasOwnNames(into.Type()):
-		// It was written under its msgpack tags, which its JSON method would ignore.
 	case info.readsJSON, info.readsText, info.embedsDifferently && r.forms != jsonForms:
 		raw, err := r.DecodeRaw()
 		if err != nil {
@@ -164,6 +162,9 @@ func hasOwnNames(of reflect.Type) bool {
 
 func findOwnNames(of reflect.Type, seen map[reflect.Type]bool) bool {
 	info := infoOf(of)
+	if info.writesMsgpack {
+		return true
+	}
 	if seen[of] || info.writesJSON || info.writesText {
 		return false
 	}
@@ -175,7 +176,12 @@ func findOwnNames(of reflect.Type, seen map[reflect.Type]bool) bool {
 	return slices.ContainsFunc(info.msgpackFields, func(field jsonField) bool {
 		named := findField(info.jsonFields, field.name)
 		isRenamed := named < 0 || !slices.Equal(info.jsonFields[named].index, field.index)
-		return (isRenamed && of.FieldByIndex(field.index).Tag.Get("msgpack") != "") || findOwnNames(field.of, seen)
+		for depth := range field.index {
+			if isRenamed && of.FieldByIndex(field.index[:depth+1]).Tag.Get("msgpack") != "" {
+				return true
+			}
+		}
+		return findOwnNames(field.of, seen)
 	})
 }
 
@@ -203,7 +209,9 @@ func farTimesInUTC(value any) any {
 func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	reader, info := newMsgpackReader(raw, r.forms), infoOf(into.Type())
 	reader.bytesForm, reader.texts, reader.doubts = r.bytesForm, r.texts, r.doubts
-	if !info.readsJSON && !info.readsText {
+	// What was written under msgpack tags would be lost in a JSON method.
+	hasTags := !info.writesJSON && !info.writesText && isOfKind(raw[0], into.Kind()) && hasOwnNames(into.Type())
+	if hasTags || (!info.readsJSON && !info.readsText) {
 		return reader.readByKind(into, raw[0])
 	}
 	plain, err := reader.DecodeInterface()
