@@ -16,14 +16,13 @@ function haveSameTemporals(one: unknown, other: unknown, outer: Set<object>): bo
   if (!isObject(one) || !isObject(other) || one === other || outer.has(one)) {
     return true;
   }
-  if (temporalType(one) !== undefined) {
+  const isPlain = Array.isArray(one) || Object.getPrototypeOf(one) === Object.prototype;
+  if (!isPlain && temporalType(one) !== undefined) {
     return JSON.stringify(one) === JSON.stringify(other);
   }
   outer.add(one);
-  const others = membersOf(other);
-  const isSame = [...membersOf(one)].every(([key, member]) =>
-    haveSameTemporals(member, others.get(key), outer),
-  );
+  const [ours, theirs] = [membersOf(one), membersOf(other)];
+  const isSame = Object.keys(ours).every((key) => haveSameTemporals(ours[key], theirs[key], outer));
   outer.delete(one);
   return isSame;
 }
@@ -32,9 +31,8 @@ function isObject(value: unknown): value is object {
   return typeof value === "object" && value !== null && !ArrayBuffer.isView(value);
 }
 
-function membersOf(value: object): ReadonlyMap<unknown, unknown> {
-  if (types.isMap(value)) {
-    return value;
-  }
-  return new Map(Object.entries(types.isSet(value) ? [...value] : value));
+/** Collections are compared in their order, so reordered Temporal values count as different. */
+function membersOf(value: object): Readonly<Record<string, unknown>> {
+  const members: object = types.isMap(value) || types.isSet(value) ? [...value] : value;
+  return members as Record<string, unknown>;
 }
