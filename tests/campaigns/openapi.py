@@ -43,7 +43,7 @@ public class Shop {
     var payload = (Map<?, ?>) tasks.getTaskDetail(id, null).getSpec().getPayload();
     var filter = new TaskFilter().kinds(List.of("invoice"));
     var cancel = new BulkOrder().action(BulkOrder.ActionEnum.CANCEL).filter(filter);
-    var text = new NewTask().kind("invoice").payloadText(new NewTaskPayloadText("5"));
+    var text = new NewTask().kind("invoice").payloadText("5");
     tasks.submitTask(text, null, null, null, null, null);
     var changed = tasks.changeTasks(cancel).getChanged();
     var ended = Files.readString(tasks.waitForTasks(new WaitOrder().ids(List.of(id))).toPath());
