@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import math
 import random
 import re
 import ssl
@@ -127,7 +128,12 @@ class Load:
                 with contextlib.suppress(errors.TaskEndedError):  # the first try has arrived
                     await patiently(partial(self._client.signal, gate, OPEN, id=OPEN))
             await self._read_committed_rows()
-            while await patiently(self.live_tasks):  # noqa: ASYNC110  # also finds duplicates
+            fewest = math.inf
+            while live := await patiently(self.live_tasks):  # also finds duplicates
+                # The writers do not wait, so on a busy machine their sequence has a long backlog.
+                if len(live) < fewest:
+                    fewest = len(live)
+                    limit.reschedule(asyncio.get_running_loop().time() + FINISH_S)
                 await asyncio.sleep(PAUSE_S)
             sampling.cancel()
 

@@ -54,7 +54,7 @@ class Features:
         """Ends the load, asserts its invariants, and returns how much of each feature it used."""
         assert self._process.stdin is not None
         self._process.stdin.close()
-        async with asyncio.timeout(2 * FINISH_S):
+        async with asyncio.timeout(6 * FINISH_S):  # The load extends its own limit.
             output, _ = await self._process.communicate()
         assert self._process.returncode == 0, "the features' load failed; see its traceback"
         history = msgspec.json.decode(output, type=History)
