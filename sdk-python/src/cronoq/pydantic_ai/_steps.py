@@ -33,7 +33,7 @@ from ._names import current_attempt
 RETRY_AFTER_MAX_S = 3600.0
 # Client errors that can pass: request timeout, conflict, too early, too many requests.
 _TRANSIENT_STATUSES = (408, 409, 425, 429)
-# No try would mend these, but the agent may: by compacting, or with another `tool_choice`.
+# No try would fix these, but the agent may: by compacting, or with another `tool_choice`.
 _RECOVERABLE = (ModelContextWindowExceededError, ModelFeatureUnsupportedError)
 
 
@@ -100,7 +100,7 @@ async def run_step(
     """Runs `body`, which returns JSON values, as a step.
 
     If the step fails for good, what `note` returns is recorded first; see `note_of_failure`.
-    With `may_recover`, the step's tries do not decide on an error that the agent may mend.
+    With `may_recover`, the step's tries do not decide on an error that the agent may fix.
     The names and values from `preceding` are recorded before any outcome that a replay repeats.
 
     Raises:
