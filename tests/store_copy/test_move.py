@@ -302,6 +302,16 @@ async def test_a_link_to_missing_logs_is_refused(move: Move) -> None:
         await move.run()
 
 
+async def test_a_link_to_missing_figures_is_refused(move: Move) -> None:
+    """A link to nothing looks like a store without figures."""
+    await with_logs(move)
+    figures = Path(f"{config.parse(move.source).store.path}-figures")
+    await asyncio.to_thread(figures.unlink, missing_ok=True)
+    await asyncio.to_thread(figures.symlink_to, "unmounted")
+    with pytest.raises(Unusable, match="-figures is a link to nothing"):
+        await move.run()
+
+
 async def test_a_target_with_a_paused_kind_was_used(move: Move) -> None:
     """It has no task, but the copy would differ."""
     await with_logs(move)

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 from itertools import product
+from pathlib import Path
 
 from cronoq_server.figures.archive import END_OF_TIME, KEPT_S, PARTS, pages
 from cronoq_server.figures.rows import Change, Key, Rows
+from cronoq_server.figures.sqlite import file_of
 from cronoq_server.store_copy.tasks import Progress
 from cronoq_server.stores.base import Unusable
+
+
+def check_present(store_path: str | Path) -> None:
+    """Raises `Unusable` for a broken link: figures cannot follow a store that has moved."""
+    path = file_of(store_path)
+    if path.is_symlink() and not path.exists():
+        raise Unusable(f"{path} is a link to nothing; restore it, or remove it and its figures")
 
 
 async def copy(old: Rows, new: Rows, progress: Progress) -> None:

@@ -42,6 +42,7 @@ async def copy_store(file: SqliteSettings, database: PostgresSettings, progress:
         if stamp is None:
             await source.check_stopped(file)
             logs.check_present(file.path)
+            figures.check_present(file.path)
             await target.prepare()
             stamp = await _copy(file, database, target, progress)
         await target.publish(stamp)
