@@ -202,6 +202,23 @@ async def test_probes_go_on_while_a_certificates_file_is_empty(tmp_path: Path, n
         open_channel(shard, settings)
 
 
+async def test_an_unreadable_certificate_is_logged_once_per_outage(tmp_path: Path, caplog) -> None:
+    """Every failed call and probe tries to read it."""
+    Place(tmp_path).issue("own", ["localhost"])
+    cert = tmp_path / "own.pem"
+    content = cert.read_bytes()
+    shard = Shard("far", 2, frozenset({"b"}), endpoint=f"https://localhost:{free_ports(1)[0]}")
+    peer = Peer(shard, PeerSettings(cert=str(cert), key=str(tmp_path / "own-key.pem")))
+    logged = []
+    for written in (b"", b"", content, b""):
+        cert.write_bytes(written)
+        await peer.probe()
+        actions = [getattr(record, "action", "") for record in caplog.records]
+        logged.append(actions.count("peer_unconnectable"))
+    await peer.close()
+    assert logged == [1, 1, 1, 2]
+
+
 METHOD = "/cronoq.test.Shard/Ask"
 NOTHING = task_pb2.Empty()
 

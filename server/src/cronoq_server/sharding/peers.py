@@ -191,6 +191,7 @@ class Peer:
         self._channel = connect(shard, settings)
         self._failed: grpc.aio.Channel | None = None
         self._is_closed = False
+        self._unconnectable = ""  # the error that was last logged, until it is gone
         self._calls: dict[grpc.aio.Call, None] = {}  # ordered, so that simulations repeat
         self._retired: set[asyncio.Task[None]] = set()
         self._connecting: dict[grpc.aio.Channel, asyncio.Task[None]] = {}
@@ -434,13 +435,16 @@ class Peer:
         try:
             new = self._connect(self.shard, self._settings)
         except OSError as error:
-            log.warning(
-                "shard %s: no new connection: %s",
-                self.shard.name,
-                error,
-                extra={"action": "peer_unconnectable", "shard": self.shard.name},
-            )
+            if str(error) != self._unconnectable:
+                log.warning(
+                    "shard %s: no new connection: %s",
+                    self.shard.name,
+                    error,
+                    extra={"action": "peer_unconnectable", "shard": self.shard.name},
+                )
+            self._unconnectable = str(error)
             return
+        self._unconnectable = ""
         old, self._channel = self._channel, new
         task = asyncio.create_task(old.close(RETIRED_FOR_S))
         self._retired.add(task)
