@@ -619,6 +619,18 @@ async def test_only_short_health_checks_wait_for_a_new_connection(unchecked, met
     assert states == [True]
 
 
+async def test_a_failed_shard_lookup_has_the_next_connection_checked(unchecked) -> None:
+    """After a failure gRPC reconnects unasked, and that connection may begin with a GOAWAY."""
+    connection = Connection(ClientOptions(), parse_configured(unchecked.endpoint, tls=False))
+    channel = connection.channel()
+    channel._is_checked = True
+    try:
+        assert await asyncio.to_thread(channel.is_sharded, 0.01) is None
+        assert not channel._is_checked
+    finally:
+        connection.close()
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 async def test_no_call_starts_on_a_connection_that_began_with_a_goaway(is_stream) -> None:
     """After a failure gRPC makes it unasked, and would block the loop until the deadline."""
