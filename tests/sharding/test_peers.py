@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -217,6 +219,27 @@ async def test_an_unreadable_certificate_is_logged_once_per_outage(tmp_path: Pat
         logged.append(actions.count("peer_unconnectable"))
     await peer.close()
     assert logged == [1, 1, 1, 2]
+
+
+async def test_an_answer_on_the_kept_channel_ends_an_outage(caplog) -> None:
+    """No new channel shows that the certificate was readable in between."""
+    server, checks = grpc.aio.server(), health.aio.HealthServicer()
+    health_pb2_grpc.add_HealthServicer_to_server(checks, server)
+    endpoint = f"http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    shard, settings = (
+        Shard("far", 2, frozenset({"b"}), endpoint=endpoint),
+        PeerSettings(timeout_s=30),
+    )
+    connect = Mock(side_effect=chain([open_channel(shard, settings)], repeat(OSError("empty"))))
+    peer = Peer(shard, settings, connect)
+    for status in (NOT_SERVING, SERVING, NOT_SERVING):
+        await checks.set("cronoq.v1.Tasks", status)
+        await peer.probe()
+    await peer.close()
+    await server.stop(None)
+    actions = [getattr(record, "action", "") for record in caplog.records]
+    assert actions.count("peer_unconnectable") == 2
 
 
 METHOD = "/cronoq.test.Shard/Ask"

@@ -191,7 +191,7 @@ class Peer:
         self._channel = connect(shard, settings)
         self._failed: grpc.aio.Channel | None = None
         self._is_closed = False
-        self._unconnectable = ""  # the error that was last logged, until it is gone
+        self._unconnectable = ""  # the error that was logged in this outage
         self._calls: dict[grpc.aio.Call, None] = {}  # ordered, so that simulations repeat
         self._retired: set[asyncio.Task[None]] = set()
         self._connecting: dict[grpc.aio.Channel, asyncio.Task[None]] = {}
@@ -291,7 +291,9 @@ class Peer:
                 extra={"action": "peer_changed", "shard": self.shard.name, "answers": found},
             )
         self.answers = found
-        if not found:
+        if found:
+            self._unconnectable = ""
+        else:
             self._renew()
 
     async def _ask_who_leads(self) -> Leader | None:
