@@ -160,6 +160,15 @@ def test_a_backup_succeeds_although_nobody_reads_its_output(folder):
     assert (folder / "copy.db").exists()
 
 
+def test_a_missing_disk_of_the_figures_is_named(folder, capsys):
+    """Otherwise it looks like a store without figures."""
+    figures = folder.parent / "queue.db-figures"
+    figures.unlink()
+    figures.symlink_to(folder.parent / "disk")
+    assert back_up(folder) == 0
+    assert "has no figures" in capsys.readouterr().err
+
+
 def test_a_missing_disk_and_a_damaged_volume_of_the_logs_are_named(folder, capsys):
     """The store itself is sound."""
     (folder.parent / "queue.db-logs").symlink_to(disk := folder.parent / "disk")

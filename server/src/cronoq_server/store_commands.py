@@ -20,6 +20,7 @@ from cronoq_server.config import Config, localized
 from cronoq_server.engine.filters import with_resources
 from cronoq_server.engine.model import Status, TaskFilter
 from cronoq_server.feeds.sqlite import directory_of
+from cronoq_server.figures.sqlite import file_of
 from cronoq_server.rescue.backlog import Backlog
 from cronoq_server.rescue.cancelling import Cancelling
 from cronoq_server.rescue.deleting import delete
@@ -74,9 +75,11 @@ def backup(config: Config, target: Path) -> bool:
     except KeyboardInterrupt:
         return _failed("no backup was made: interrupted")
     _say("\n".join(map(str, written)))
-    logs = directory_of(Path(localized(config).store.path or ""))
-    if logs.is_symlink() and not logs.exists():
-        print(f"cronoq-server: {logs} leads nowhere, so the backup has no logs", file=sys.stderr)
+    store = Path(localized(config).store.path or "")
+    for part, path in (("logs", directory_of(store)), ("figures", file_of(store))):
+        if path.is_symlink() and not path.exists():
+            warning = f"{path} leads nowhere, so the backup has no {part}"
+            print(f"cronoq-server: {warning}", file=sys.stderr)
     return True
 
 

@@ -16,7 +16,9 @@ def check_present(store_path: str | Path) -> None:
     """Raises `Unusable` for a broken link: figures cannot follow a store that has moved."""
     path = file_of(store_path)
     if path.is_symlink() and not path.exists():
-        raise Unusable(f"{path} is a link to nothing; restore it, or remove it and its figures")
+        raise Unusable(
+            f"{path} is a link to nothing; restore it, or remove it and lose the figures"
+        )
 
 
 async def copy(old: Rows, new: Rows, progress: Progress) -> None:
