@@ -16,6 +16,7 @@ from tools.quickstart import ROOT
 VENV = ROOT / "build/lowest"
 PACKAGES = ("-e", "./server", "-e", "./sdk-python[cli,otel,pydantic]")
 TEST_TOOLS = (
+    "attrs",
     "gevent",
     "fastapi",
     "grimp",
