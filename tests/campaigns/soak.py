@@ -70,12 +70,19 @@ REST_S = RECOVERED_S + WINDOW_S
 KEEPS = "retention_s = 60\nkeep_finished_s = 120\nprune_interval_s = 10\n"
 LIMITS = "key_retention_s = 60\n"
 FIXED_NURSERY = ("--min-semi-space-size=4", "--max-semi-space-size=4")
+UNMAP_WHEN_FREED = "MALLOC_MMAP_THRESHOLD_=8192"
 
 
 def steady(command: Sequence[str]) -> list[str]:
-    """Keeps V8 from resizing its young generation, which can hide a leak or look like one."""
+    """Keeps Node from holding on to unused memory, which can hide a leak or look like one.
+
+    V8 resizes its young generation, and glibc keeps about 9 MiB for each of V8's background
+    threads after that thread has freed it.
+    """
     program, *arguments = command
-    return [program, *(FIXED_NURSERY if Path(program).name == "node" else ()), *arguments]
+    if Path(program).name != "node":
+        return list(command)
+    return ["env", UNMAP_WHEN_FREED, program, *FIXED_NURSERY, *arguments]
 
 
 class Injected(msgspec.Struct, frozen=True):
