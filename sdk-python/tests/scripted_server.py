@@ -14,6 +14,7 @@ import grpc
 from google.protobuf import any_pb2, message_factory
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 
+from cronoq import Worker
 from cronoq._proto import admin_pb2, task_pb2, tasks_pb2, workers_pb2
 
 # No answer takes this long; it only keeps a wrong program from waiting for ever.
@@ -311,3 +312,15 @@ def result(task_id: int, output: bytes = b'"done"') -> task_pb2.TaskResult:
         output_available=True,
         content_type="application/json",
     )
+
+
+async def accept_and_end(server: ScriptedServer, worker: Worker) -> dict[str, Any]:
+    """Takes a worker's stream to its orderly end and returns its metadata."""
+    async with worker:
+        stream = await server.stream()
+        await stream.accept()
+        await worker.wait_ready()
+        ending = asyncio.create_task(stream.end_of_worker())
+        ending.add_done_callback(lambda _: stream.end())
+    await ending
+    return stream.metadata

@@ -9,9 +9,7 @@ from typing import Any
 import grpc
 from scripted_server import PATIENCE_S, Refusal, ScriptedServer
 
-from cronoq import (
-    Backoff,
-)
+from cronoq import Backoff, Worker
 from cronoq._proto import task_pb2, tasks_pb2
 from cronoq.errors import (
     DeadlineError,
@@ -116,3 +114,19 @@ class Results:
                 found = sorted(owed & self.ended.keys())
             yield tasks_pb2.TaskResults(results=[self.ended[n] for n in found])
             owed -= set(found)
+
+
+def play_get(server: ScriptedServer) -> None:
+    """Answers each Get with task 1."""
+
+    async def get(_request: Any) -> task_pb2.TaskInfo:
+        return task_pb2.TaskInfo(id=1, status=task_pb2.TASK_STATUS_READY)
+
+    server.on("Get", get)
+
+
+def quick_worker(endpoint: str, **options: Any) -> Worker:
+    """A worker that reconnects at once, and whose handler does nothing."""
+    worker = Worker(endpoint=endpoint, backoff=QUICK, **options)
+    worker.default_handler(lambda: None)
+    return worker
