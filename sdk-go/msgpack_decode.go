@@ -146,7 +146,7 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return nil
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
-	case info.readsJSON, info.readsText, info.embedsDifferently && r.forms != jsonForms:
+	case info.readsJSON, info.readsText, info.embedsDifferently && !r.forms.isJSON():
 		raw, err := r.DecodeRaw()
 		if err != nil {
 			return err
@@ -259,15 +259,7 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	}
 	text, err := marshalJSON(plain)
 	if err == nil {
-		err = json.Unmarshal(text, into.Addr().Interface())
-		if err == nil {
-			rounded.restoreIn(into)
-		}
-		if err == nil && holdsUntyped(into.Type()) {
-			exact := reflect.New(into.Type()).Elem()
-			readUntyped(raw, exact)
-			restoreUntyped(into, exact)
-		}
+		err = r.callJSONReader(text, raw, into, rounded)
 	} else if !info.writesJSON && !info.writesText && reader.readByKind(into, raw[0]) == nil && !into.IsZero() {
 		info.warnOfSkippedReader(into.Type())
 		return nil // No JSON method can be given NaN. If nothing was read, only the method knows the shape.
@@ -279,13 +271,37 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	return err
 }
 
-// readWholeFloats offers 10 to an UnmarshalJSON that has refused 10.0, and reports whether it took that.
+// callJSONReader gives a type's method the text of raw, and restores the untyped values that it has decoded.
+func (r msgpackReader) callJSONReader(text, raw []byte, into reflect.Value, rounded roundedIntegers) error {
+	if err := json.Unmarshal(text, into.Addr().Interface()); err != nil {
+		return err
+	}
+	rounded.restoreIn(into)
+	if holdsUntyped(into.Type()) {
+		exact := reflect.New(into.Type()).Elem()
+		readUntyped(raw, exact)
+		restoreUntyped(into, exact)
+	}
+	if !rounded.isAmbiguous {
+		return nil
+	}
+	// Those that are back in their places are as 0.5.1 read them, but the method may have meant to swap them.
+	rounded.restoreIn(into)
+	return refuseOrWarn(errSharedFloat, into.Type(), rounded.isRounded || r.forms.isStrict())
+}
+
+// readWholeFloats offers 10 to an UnmarshalJSON that has refused 10.0, and returns the refusal unless it takes that.
 // JSON reads an integer into `any` as a float64, which MessagePack then sends as a float.
-func readWholeFloats(raw []byte, into reflect.Value) bool {
+func (r msgpackReader) readWholeFloats(raw []byte, into reflect.Value, refusal error) error {
+	if refusal == nil || !infoOf(into.Type()).readsJSON || skipsJSONReader(raw[0], into.Type()) {
+		return refusal
+	}
 	plain, err := newMsgpackReader(raw, jsonForms).DecodeInterface()
 	if err != nil {
-		return false
+		return refusal
 	}
+	var rounded roundedIntegers
+	rounded.collect(plain)
 	isChanged := false
 	text, err := marshalJSON(jsonValueOf(plain, func(whole float64) any {
 		if math.Abs(whole) > 1<<53 { // It may have been rounded.
@@ -295,10 +311,13 @@ func readWholeFloats(raw []byte, into reflect.Value) bool {
 		return int64(whole)
 	}))
 	if err != nil || !isChanged {
-		return false
+		return refusal
 	}
 	into.SetZero()
-	return json.Unmarshal(text, into.Addr().Interface()) == nil
+	if err := r.callJSONReader(text, raw, into, rounded); err == nil || errors.Is(err, errSharedFloat) {
+		return err
+	}
+	return refusal
 }
 
 // asFraction keeps a whole float apart from an integer: 10.0. It uses the shortest digits, as writeNumber does.

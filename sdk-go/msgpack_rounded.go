@@ -1,19 +1,25 @@
 package cronoq
 
 import (
+	"errors"
 	"fmt"
 	"reflect"
 	"strconv"
 )
+
+var errSharedFloat = errors.New("an UnmarshalJSON reads integers into `any` that are equal as a float64, " +
+	"so they may be rounded or swapped; give them a typed field")
 
 // roundedIntegers undoes the rounding of integers that an UnmarshalJSON has decoded into an `any`. It goes by
 // value, so the method may have any shape, and may reorder what it reads.
 type roundedIntegers struct {
 	// byFloat has the payload's numbers beyond 2^53, under their float64; nil where several share one.
 	byFloat     map[float64]any
+	floats      map[float64]bool // Those that were sent as floats.
 	seen        map[any]bool
 	restored    int
 	isAmbiguous bool
+	isRounded   bool // An ambiguous one is a float64, and was not sent as one.
 }
 
 // collect notes the large numbers in an untyped value.
@@ -45,7 +51,10 @@ func (r *roundedIntegers) note(float float64, exact any) {
 		return
 	}
 	if r.byFloat == nil {
-		r.byFloat, r.seen = map[float64]any{}, map[any]bool{}
+		r.byFloat, r.floats = map[float64]any{}, map[float64]bool{}
+	}
+	if exact == float {
+		r.floats[float] = true
 	}
 	if other, isThere := r.byFloat[float]; isThere && other != exact {
 		exact = nil
@@ -53,14 +62,11 @@ func (r *roundedIntegers) note(float float64, exact any) {
 	r.byFloat[float] = exact
 }
 
-// restoreIn replaces the rounded numbers in a value, and warns if it cannot tell some apart.
+// restoreIn replaces the rounded numbers in a value that it can tell apart.
 func (r *roundedIntegers) restoreIn(into reflect.Value) {
 	if r.byFloat != nil {
+		r.seen, r.isRounded = map[any]bool{}, false
 		r.restore(into)
-	}
-	if r.isAmbiguous {
-		warnOfType(into.Type(), "cronoq: an UnmarshalJSON reads integers into `any` that are equal as a float64, "+
-			"so they may be rounded or swapped; give them a typed field")
 	}
 }
 
@@ -72,7 +78,7 @@ func (r *roundedIntegers) restore(into reflect.Value) {
 		case !isFloat:
 			r.restore(into.Elem())
 		case isLarge && exact == nil:
-			r.isAmbiguous = true
+			r.isAmbiguous, r.isRounded = true, r.isRounded || !r.floats[float]
 		case isLarge && into.CanSet() && !isExactFloat(exact, float):
 			into.Set(reflect.ValueOf(exact))
 			r.restored++

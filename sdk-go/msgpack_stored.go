@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"reflect"
 	"strings"
@@ -38,13 +39,23 @@ const (
 	unambiguousForms                      // The value is refused.
 	doubtfulForms                         // The library's form wins, with a warning.
 	strictEitherForms                     // The value is refused, and the content type has no form.
+	strictJSONForms                       // As jsonForms, for a Strict codec.
 )
+
+func (f msgpackForms) isJSON() bool { return f == jsonForms || f == strictJSONForms }
+
+func (f msgpackForms) isStrict() bool {
+	return f == unambiguousForms || f == strictEitherForms || f == strictJSONForms
+}
 
 func formsOf(contentType string, isStrict bool) msgpackForms {
 	forms := eitherForms
 	for name, value := range parametersOf(contentType) {
 		switch name + "=" + strings.Map(lowerASCII, value) {
 		case jsonFormParameter:
+			if isStrict {
+				return strictJSONForms
+			}
 			return jsonForms
 		case plainFormParameter:
 			forms = doubtfulForms
@@ -69,10 +80,9 @@ func (r msgpackReader) readEitherForm(raw []byte, into reflect.Value) error {
 		}
 	}
 	jsonErr := r.readJSONForm(raw, into)
-	err := preferLibraryForm(raw, into, r.forms, jsonErr)
-	if jsonErr != nil && err != nil && infoOf(into.Type()).readsJSON && !skipsJSONReader(raw[0], into.Type()) &&
-		readWholeFloats(raw, into) {
-		return nil
+	err := r.preferLibraryForm(raw, into, jsonErr)
+	if jsonErr != nil {
+		return r.readWholeFloats(raw, into, err)
 	}
 	return err
 }
@@ -85,8 +95,9 @@ type textAndBinary interface {
 }
 
 // preferLibraryForm replaces what the JSON form gave, a value or err, if the library may have written raw.
-func preferLibraryForm(raw []byte, into reflect.Value, forms msgpackForms, err error) error {
-	if forms == jsonForms {
+func (r msgpackReader) preferLibraryForm(raw []byte, into reflect.Value, err error) error {
+	forms, isRounded := r.forms, errors.Is(err, errSharedFloat)
+	if forms.isJSON() || (isRounded && forms.isStrict()) {
 		return err
 	}
 	if err == nil && msgpcode.IsString(raw[0]) && writesAs(raw, into) {
@@ -104,14 +115,27 @@ func preferLibraryForm(raw []byte, into reflect.Value, forms msgpackForms, err e
 	if _, hasBoth := stored.Addr().Interface().(textAndBinary); hasBoth && msgpcode.IsString(raw[0]) {
 		return err
 	}
-	if !readLibraryForm(raw, stored) || writesAs(raw, stored) {
+	// If the method has rounded integers, only the library's form has them.
+	if !readLibraryForm(raw, stored) || (!isRounded && writesAs(raw, stored)) {
 		return err
 	}
-	if isMsgpackMap(raw[0]) && hasJSONFormOf(raw, into.Type()) {
-		if err == nil {
-			restoreUntyped(into, stored)
+	if isMsgpackMap(raw[0]) && !isRounded {
+		own := jsonFormOf(raw, into.Type())
+		if own != nil && !bytes.Equal(own, raw) {
+			read := reflect.New(into.Type()).Elem()
+			if ownErr := r.readOwnTimes(own, read, stored); ownErr == nil || err != nil {
+				into.Set(read)
+				err = ownErr
+			} else {
+				own = nil // UnmarshalJSON does not read the layout of MarshalJSON.
+			}
 		}
-		return err
+		if own != nil {
+			if err == nil {
+				restoreUntyped(into, stored)
+			}
+			return err
+		}
 	}
 	var buffer bytes.Buffer
 	if newMsgpackWriter(&buffer).EncodeValue(stored) != nil || !hasSameParts(raw, buffer.Bytes()) {
@@ -123,7 +147,14 @@ func preferLibraryForm(raw []byte, into reflect.Value, forms msgpackForms, err e
 			return err
 		}
 	}
-	if forms != eitherForms && err != nil && isMsgpackMap(raw[0]) {
+	switch {
+	case isRounded:
+		warnOfType(into.Type(), "cronoq: a MessagePack value is read in its underlying form, since its type's "+
+			"UnmarshalJSON rounds integers in an `any`; to keep the method's defaults, give them a typed field")
+	case err == nil, forms == eitherForms, !isMsgpackMap(raw[0]):
+	case forms == unambiguousForms:
+		return err
+	default:
 		warnOfType(into.Type(), "cronoq: a MessagePack value that its type's UnmarshalJSON refuses is read in its "+
 			"underlying form; to keep the method's checks, send it as "+jsonFormType)
 	}
@@ -131,17 +162,61 @@ func preferLibraryForm(raw []byte, into reflect.Value, forms msgpackForms, err e
 	return nil
 }
 
-// hasJSONFormOf reports whether raw is a type's JSON form but for times, bytes and whole floats, which
+// jsonFormOf returns nil unless raw is a type's JSON form but for times, bytes and whole floats, which
 // MessagePack has types for. The forms do not differ then, so the checks and defaults of UnmarshalJSON hold.
-func hasJSONFormOf(raw []byte, of reflect.Type) bool {
+// That may read no other zone or layout than MarshalJSON writes, so the result has the times in those.
+func jsonFormOf(raw []byte, of reflect.Type) []byte {
 	value := reflect.New(of).Elem()
 	plain, err := newMsgpackReader(raw, jsonForms).DecodeInterface()
 	if err != nil || !readLibraryForm(raw, value) {
-		return false
+		return nil
 	}
-	setTimesToUTC(value) // As UnmarshalJSON gets them. It may read no other layout than MarshalJSON writes.
-	sent, isMap := decodedFromJSON(reflect.ValueOf(plain)).(map[string]any)
-	return isMap && isPartOf(sent, decodedFromJSON(value))
+	setTimesToUTC(value) // As UnmarshalJSON gets them.
+	written, err := untypedOf(value)
+	whole := decodedFromJSON(reflect.ValueOf(&written).Elem())
+	isPart := func() bool {
+		sent, isMap := decodedFromJSON(reflect.ValueOf(plain)).(map[string]any)
+		return err == nil && isMap && isPartOf(sent, whole)
+	}
+	if isPart() {
+		return raw
+	}
+	eachPair(reflect.ValueOf(&plain).Elem(), reflect.ValueOf(&written).Elem(), func(sent, own reflect.Value) {
+		if sent.Elem().Type() == timeType {
+			sent.Set(own)
+		}
+	})
+	var buffer bytes.Buffer
+	if !infoOf(of).readsJSON || !isPart() || newMsgpackWriter(&buffer).write(reflect.ValueOf(plain), 0) != nil {
+		return nil
+	}
+	return buffer.Bytes()
+}
+
+// readOwnTimes reads a result of jsonFormOf. A layout may cut a time short, so the value gets the instants
+// that were sent, unless its JSON shows that UnmarshalJSON has chosen others.
+func (r msgpackReader) readOwnTimes(own []byte, into, stored reflect.Value) error {
+	read := func() error {
+		into.SetZero()
+		return r.readWholeFloats(own, into, r.readJSONForm(own, into))
+	}
+	if err := read(); err != nil {
+		return err
+	}
+	before := decodedFromJSON(into)
+	eachPair(into, stored, func(into, stored reflect.Value) {
+		if sent, isTime := stored.Interface().(time.Time); isTime && !sent.IsZero() {
+			if cut, isTime := into.Interface().(time.Time); isTime {
+				into.Set(reflect.ValueOf(sent.In(cut.Location())))
+			} else {
+				into.Set(reflect.ValueOf(sent.UTC()))
+			}
+		}
+	})
+	if reflect.DeepEqual(before, decodedFromJSON(into)) {
+		return nil
+	}
+	return read()
 }
 
 // setTimesToUTC changes the times in a value that the library has read.

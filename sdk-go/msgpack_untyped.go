@@ -14,47 +14,82 @@ func readUntyped(raw []byte, into reflect.Value) {
 	defer func() { _ = recover() }() // See readLibraryForm.
 	reader := newMsgpackReader(raw, jsonForms)
 	reader.doubts, reader.seeksUntyped = new(msgpackDoubts), true
-	_ = reader.readByKind(into, raw[0])
+	info := infoOf(into.Type())
+	if !info.writesJSON || into.Kind() != reflect.Struct {
+		_ = reader.readByKind(into, raw[0])
+		return
+	}
+	if isMsgpackMap(raw[0]) {
+		_ = reader.readStruct(into)
+	}
+	for _, field := range info.msgpackFields {
+		if own, err := into.FieldByIndexErr(field.index); err == nil && mayBeInlined(field.of) && own.IsNil() {
+			readUntyped(raw, own)
+		}
+	}
+}
+
+// mayBeInlined reports whether a field is an `any`, or a slice or map of them. If the JSON methods of its struct
+// do not have it under its name, they may have it as their whole value, or its keys among their own.
+func mayBeInlined(of reflect.Type) bool {
+	if of.Kind() == reflect.Slice || of.Kind() == reflect.Map {
+		of = of.Elem()
+	}
+	return of.Kind() == reflect.Interface && of.NumMethod() == 0
 }
 
 // restoreUntyped undoes what the detour through an UnmarshalJSON did to the `any` values in into: JSON makes
 // bytes base64, times text, and integers a float64, which rounds large ones. exact is the same value read
 // without the method. What the method has replaced, as with a typed value, stays.
 func restoreUntyped(into, exact reflect.Value) {
-	switch into.Kind() {
-	case reflect.Interface:
-		switch own, other := into.Elem(), exact.Elem(); {
-		case !own.IsValid(), !other.IsValid():
-		case own.Type() == other.Type():
-			switch own.Interface().(type) {
-			case []any, map[string]any: // The method may have changed only some items.
-				restoreUntyped(own, other)
-			}
-		case reflect.DeepEqual(own.Interface(), decodedFromJSON(other)):
+	eachPair(into, exact, func(into, exact reflect.Value) {
+		if into.Kind() == reflect.Interface && into.Elem().Type() != exact.Elem().Type() &&
+			reflect.DeepEqual(into.Interface(), decodedFromJSON(exact.Elem())) {
 			into.Set(exact)
 		}
+	})
+}
+
+// eachPair visits the times and the untyped values that two values of one type both have in the same place.
+func eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) {
+	switch into.Kind() {
+	case reflect.Interface:
+		if into.IsNil() || exact.IsNil() {
+			return
+		}
+		switch own, other := into.Elem(), exact.Elem(); own.Interface().(type) {
+		case []any, map[string]any: // The method may have changed only some items.
+			if own.Type() == other.Type() {
+				eachPair(own, other, visit)
+				return
+			}
+		}
+		visit(into, exact)
 	case reflect.Pointer:
 		if !into.IsNil() && !exact.IsNil() {
-			restoreUntyped(into.Elem(), exact.Elem())
+			eachPair(into.Elem(), exact.Elem(), visit)
 		}
 	case reflect.Struct:
+		if into.Type() == timeType {
+			visit(into, exact)
+		}
 		for _, field := range infoOf(into.Type()).msgpackFields {
 			own, err := into.FieldByIndexErr(field.index)
 			other, otherErr := exact.FieldByIndexErr(field.index)
 			if err == nil && otherErr == nil && own.CanSet() {
-				restoreUntyped(own, other)
+				eachPair(own, other, visit)
 			}
 		}
 	case reflect.Slice, reflect.Array:
 		for index := 0; index < min(into.Len(), exact.Len()) && !isBytes(into.Type()); index++ {
-			restoreUntyped(into.Index(index), exact.Index(index))
+			eachPair(into.Index(index), exact.Index(index), visit)
 		}
 	case reflect.Map:
 		for key, other := range exact.Seq2() {
 			if item := into.MapIndex(key); item.IsValid() {
 				own := reflect.New(item.Type()).Elem()
 				own.Set(item)
-				restoreUntyped(own, other)
+				eachPair(own, other, visit)
 				into.SetMapIndex(key, own)
 			}
 		}
@@ -69,16 +104,21 @@ func decodedFromJSON(value reflect.Value) (decoded any) {
 	case value.CanUint():
 		return float64(value.Uint())
 	}
-	var buffer bytes.Buffer // Copied, since jsonValueOf works in place.
-	if err := newMsgpackWriter(&buffer).write(value, 0); err != nil {
-		return err
-	}
-	plain, err := newMsgpackReader(buffer.Bytes(), jsonForms).DecodeInterface()
+	plain, err := untypedOf(value) // Copied, since jsonValueOf works in place.
 	text, textErr := marshalJSON(jsonValueOf(plain, asFraction))
 	if err = or(or(err, textErr), json.Unmarshal(text, &decoded)); err != nil {
 		return err
 	}
 	return decoded
+}
+
+// untypedOf returns what a reader without a type gets for a value.
+func untypedOf(value reflect.Value) (any, error) {
+	var buffer bytes.Buffer
+	if err := newMsgpackWriter(&buffer).write(value, 0); err != nil {
+		return nil, err
+	}
+	return newMsgpackReader(buffer.Bytes(), jsonForms).DecodeInterface()
 }
 
 var holdsUntypedByType sync.Map
@@ -95,7 +135,7 @@ func holdsUntyped(of reflect.Type) bool {
 
 func findUntyped(of reflect.Type, seen map[reflect.Type]bool) bool {
 	info := infoOf(of)
-	if seen[of] || info.writesJSON || info.writesText {
+	if seen[of] || (info.writesText && !info.writesJSON) {
 		return false
 	}
 	seen[of] = true

@@ -1,0 +1,219 @@
+//go:build goexperiment.jsonv2
+
+package cronoq
+
+import (
+	"encoding/json"
+	"errors"
+	"maps"
+	"reflect"
+	"slices"
+	"testing"
+	"time"
+)
+
+// typedEvent adds a key to its fields in JSON.
+type typedEvent struct{ Data any }
+
+func (e typedEvent) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"type": "event", "data": e.Data})
+}
+
+func (e *typedEvent) UnmarshalJSON(text []byte) error {
+	type plain typedEvent
+	return json.Unmarshal(text, (*plain)(e))
+}
+
+// bareValue is only its field in JSON.
+type bareValue struct{ Value any }
+
+func (b bareValue) MarshalJSON() ([]byte, error)     { return json.Marshal(b.Value) }
+func (b *bareValue) UnmarshalJSON(text []byte) error { return json.Unmarshal(text, &b.Value) }
+
+// flatRecord has the keys of its map beside its name.
+type flatRecord struct {
+	Name string
+	Rest map[string]any
+}
+
+func (f flatRecord) MarshalJSON() ([]byte, error) {
+	all := map[string]any{"name": f.Name}
+	maps.Copy(all, f.Rest)
+	return json.Marshal(all)
+}
+
+func (f *flatRecord) UnmarshalJSON(text []byte) error {
+	err := json.Unmarshal(text, &f.Rest)
+	f.Name, _ = f.Rest["name"].(string)
+	delete(f.Rest, "name")
+	return err
+}
+
+// renamedBody has its field under a name that no tag gives.
+type renamedBody struct{ Value any }
+
+func (r renamedBody) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"body": r.Value})
+}
+
+func (r *renamedBody) UnmarshalJSON(text []byte) error {
+	var all map[string]any
+	err := json.Unmarshal(text, &all)
+	r.Value = all["body"]
+	return err
+}
+
+// writtenOnly has no UnmarshalJSON, and leaves a cycle out.
+type writtenOnly struct {
+	Data any
+	Self *writtenOnly
+}
+
+func (w writtenOnly) MarshalJSON() ([]byte, error) { return json.Marshal(struct{ Data any }{w.Data}) }
+
+func TestMsgpackKeepsUntypedValuesBesideAJSONWriter(t *testing.T) {
+	shared := []any{[]byte{1}, "AQ==", time.Unix(1_800_000_000, 5), int8(5), 2.0, 1e18, nil, int64(-1<<60 + 1)}
+	for _, data := range append(shared, map[string]any{"a": shared, "b": shared}) {
+		for _, sent := range []any{
+			typedEvent{data}, []bareValue{{data}}, flatRecord{"a", map[string]any{"key": data}}, writtenOnly{Data: data},
+		} {
+			read := reflect.New(reflect.TypeOf(sent))
+			err := recode(MsgpackCodec{Strict: true}, sent, read.Interface())
+			if err != nil || !reflect.DeepEqual(read.Elem().Interface(), sent) {
+				t.Errorf("%#v: got %#v, %v", sent, read.Elem(), err)
+			}
+		}
+	}
+	var read typedEvent
+	err := recode(MsgpackCodec{}, typedEvent{map[int][]byte{1: {1}}}, &read)
+	if err != nil || !reflect.DeepEqual(read.Data, map[any]any{int64(1): []byte{1}}) {
+		t.Errorf("got %#v, %v", read, err)
+	}
+}
+
+func TestMsgpackWalksNoCycleThatAJSONWriterSkips(t *testing.T) {
+	sent := &writtenOnly{Data: []byte{1}}
+	sent.Self = sent
+	var read writtenOnly
+	if err := recode(MsgpackCodec{Strict: true}, sent, &read); err != nil || !reflect.DeepEqual(read.Data, sent.Data) {
+		t.Errorf("got %v, %v", read, err)
+	}
+}
+
+func TestMsgpackWarnsOfAnUntypedValueThatAJSONWriterMoves(t *testing.T) {
+	for sent, isLost := range map[any]bool{
+		renamedBody{1}: true, renamedBody{time.Unix(0, 0)}: true, typedEvent{[2]byte{}}: true,
+		renamedBody{1.0}: false, renamedBody{"a"}: false, renamedBody{}: false,
+	} {
+		var err error
+		log := logOf(func() { _, _, err = MsgpackCodec{}.Encode(sent) })
+		_, _, refusal := MsgpackCodec{Strict: true}.Encode(sent)
+		if err != nil || (log != "") != isLost || (refusal != nil) != isLost {
+			t.Errorf("%#v: got %v, %v, %q", sent, err, refusal, log)
+		}
+	}
+}
+
+// compacted drops the nulls of its list.
+type compacted struct {
+	Count int
+	Items []any
+}
+
+func (c *compacted) UnmarshalJSON(text []byte) error {
+	type plain compacted
+	err := json.Unmarshal(text, (*plain)(c))
+	c.Items = slices.DeleteFunc(c.Items, func(item any) bool { return item == nil })
+	return err
+}
+
+func TestMsgpackRoundsNoNeighbouringIntegers(t *testing.T) {
+	const id = int64(-1<<60 + 1)
+	ids := []any{id, id + 1}
+	for _, sent := range []any{typedEvent{ids}, bareValue{ids}, compacted{1, ids}, compacted{1, []any{id, nil, id + 1}}} {
+		read := reflect.New(reflect.TypeOf(sent))
+		var err error
+		log := logOf(func() { err = recode(MsgpackCodec{}, sent, read.Interface()) })
+		if err != nil || log == "" || !reflect.DeepEqual(read.Elem().Interface(), sent) {
+			t.Errorf("%#v: got %#v, %v, %q", sent, read.Elem(), err, log)
+		}
+		if err := recode(MsgpackCodec{Strict: true}, sent, read.Interface()); !errors.Is(err, errSharedFloat) {
+			t.Errorf("%#v: Strict gave %v", sent, err)
+		}
+	}
+	if err := recode(MsgpackCodec{}, renamedBody{ids}, new(renamedBody)); !errors.Is(err, errSharedFloat) {
+		t.Errorf("got %v", err)
+	}
+	// The method takes this count only at the second call.
+	var read compacted
+	if err := recode(MsgpackCodec{}, map[string]any{"Count": 1.0, "Items": []any{id}}, &read); err != nil || read.Items[0] != id {
+		t.Errorf("got %v, %v", read, err)
+	}
+}
+
+// tokyoShift writes and reads only whole seconds in one zone.
+type tokyoShift struct {
+	At    time.Time
+	Hours int
+	Site  string
+}
+
+var tokyoZone = time.FixedZone("JST", 9*3600)
+
+func (s tokyoShift) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"At": s.At.In(tokyoZone).Format(time.DateTime), "Hours": s.Hours, "Site": s.Site})
+}
+
+func (s *tokyoShift) UnmarshalJSON(text []byte) (err error) {
+	fields := struct {
+		At, Site string
+		Hours    int
+	}{Site: "main"}
+	if err := json.Unmarshal(text, &fields); err != nil || fields.Hours < 0 {
+		return errors.Join(err, errors.New("invalid shift"))
+	}
+	s.Hours, s.Site = fields.Hours, fields.Site
+	s.At, err = time.ParseInLocation(time.DateTime, fields.At, tokyoZone)
+	return err
+}
+
+// displayed writes a layout that it does not read.
+type displayed struct{ At time.Time }
+
+func (d displayed) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]string{"At": d.At.Format(time.Kitchen)})
+}
+
+func (d *displayed) UnmarshalJSON(text []byte) error {
+	type plain displayed
+	return json.Unmarshal(text, (*plain)(d))
+}
+
+func TestAJSONReaderHoldsBesideAFixedZone(t *testing.T) {
+	at := time.Unix(1_800_000_000, 5)
+	for _, codec := range []Codec{MsgpackCodec{}, MsgpackCodec{Strict: true}} {
+		for _, hours := range []int{8, -8} {
+			payload, contentType, _ := codec.Encode(map[string]any{"At": at.UTC(), "Hours": hours})
+			for _, contentType := range []string{contentType, msgpackType} {
+				var read tokyoShift
+				err := codec.Decode(payload, contentType, &read)
+				if (err != nil) != (hours < 0) || (err == nil && read != tokyoShift{at.In(tokyoZone), 8, "main"}) {
+					t.Errorf("%v, %s, %d: got %v, %v", codec, contentType, hours, read, err)
+				}
+			}
+		}
+	}
+	if read := readAs[displayed](t, MsgpackCodec{}, msgpackType, map[string]any{"At": at}); !read.At.Equal(at) {
+		t.Errorf("got %v", read)
+	}
+}
+
+func TestStrictMsgpackSkipsNoJSONReaderThatRefuses(t *testing.T) {
+	sent := map[string]any{"Items": []any{"a"}}
+	if err := recode(MsgpackCodec{}, sent, new(reversed)); err != nil {
+		t.Error(err)
+	}
+	if err := recode(MsgpackCodec{Strict: true}, sent, new(reversed)); !errors.Is(err, ErrPayload) {
+		t.Errorf("got %v", err)
+	}
+}
