@@ -286,6 +286,9 @@ func (r msgpackReader) callJSONReader(text, raw []byte, into reflect.Value, roun
 		return nil
 	}
 	// Those that are back in their places are as 0.5.1 read them, but the method may have meant to swap them.
+	if r.forms == jsonForms { // Otherwise the library's form may have them.
+		rounded.trace(text, into)
+	}
 	rounded.restoreIn(into)
 	return refuseOrWarn(errSharedFloat, into.Type(), rounded.isRounded || r.forms.isStrict())
 }

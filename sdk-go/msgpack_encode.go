@@ -324,13 +324,10 @@ func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
 	if err := decoder.Decode(&plain); err != nil {
 		return err
 	}
-	keeper, root := untypedKeeper{}, value
-	if value.CanAddr() { // A link back to the value is a cycle.
-		root = value.Addr()
-	}
-	if plain = keeper.keep(plain, root, false); keeper.hasLost && w.loss == nil {
-		w.loss = fmt.Errorf("MarshalJSON of %s moves or changes an `any`, whose bytes, times or integers lose their "+
-			"type; give the field a type, or its JSON name in a tag", value.Type())
+	plain, hasLost := keepUntyped(plain, value, len(text))
+	if hasLost && w.isSent { // Not even a Strict codec refuses it, since UnmarshalJSON may give it its type again.
+		warnOfType(value.Type(), "cronoq: a MarshalJSON writes bytes, times or integers of an `any` so that they get "+
+			"JSON's types; to keep MessagePack's, give the field a type, or its JSON name in a tag")
 	}
 	err = w.write(reflect.ValueOf(plain), 0)
 	if _, isNumber := plain.(json.Number); isNumber && errors.Is(err, errInexact) && infoOf(value.Type()).writesText {

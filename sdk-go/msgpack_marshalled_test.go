@@ -8,6 +8,8 @@ import (
 	"maps"
 	"reflect"
 	"slices"
+	"strconv"
+	"sync"
 	"testing"
 	"time"
 )
@@ -103,14 +105,117 @@ func TestMsgpackWalksNoCycleThatAJSONWriterSkips(t *testing.T) {
 func TestMsgpackWarnsOfAnUntypedValueThatAJSONWriterMoves(t *testing.T) {
 	for sent, isLost := range map[any]bool{
 		renamedBody{1}: true, renamedBody{time.Unix(0, 0)}: true, typedEvent{[2]byte{}}: true,
+		&masked{Pin: 1234, Version: 1, Hidden: 1}: false, &masked{Pin: []byte("secret"), Hidden: [2]byte{}}: false,
 		renamedBody{1.0}: false, renamedBody{"a"}: false, renamedBody{}: false,
 	} {
 		var err error
 		log := logOf(func() { _, _, err = MsgpackCodec{}.Encode(sent) })
 		_, _, refusal := MsgpackCodec{Strict: true}.Encode(sent)
-		if err != nil || (log != "") != isLost || (refusal != nil) != isLost {
+		if err != nil || (log != "") != isLost || refusal != nil {
 			t.Errorf("%#v: got %v, %v, %q", sent, err, refusal, log)
 		}
+	}
+}
+
+// masked hides two fields in JSON.
+type masked struct {
+	Version     int
+	Pin, Hidden any
+}
+
+func (m *masked) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"Version": m.Version, "Pin": "***"})
+}
+
+// linkedNode leaves its links out of its JSON.
+type linkedNode struct {
+	Links []*linkedNode
+	Index map[string]any
+	Data  any
+}
+
+func (n *linkedNode) MarshalJSON() ([]byte, error) { return json.Marshal(struct{ Data any }{n.Data}) }
+
+func TestMsgpackWalksNoMoreThanAJSONWriterWrites(t *testing.T) {
+	allocations := func(count int) float64 {
+		data := []byte{1} // It is also in what is left out.
+		sent := &linkedNode{Data: data, Index: map[string]any{}}
+		for index := range count {
+			sent.Links = append(sent.Links, &linkedNode{Data: data})
+			sent.Index[strconv.Itoa(index)] = index
+		}
+		return testing.AllocsPerRun(1, func() {
+			var read writtenOnly
+			if err := recode(MsgpackCodec{}, sent, &read); err != nil || !reflect.DeepEqual(read.Data, data) {
+				t.Errorf("got %v, %v", read, err)
+			}
+		})
+	}
+	if few, many := allocations(100), allocations(10_000); many > 5*few {
+		t.Errorf("%v allocations, then %v", few, many)
+	}
+}
+
+var sharedOptions = map[string]any{"Name": "none"}
+
+// defaulted links a map that is shared.
+type defaulted struct {
+	Name    string
+	Options map[string]any
+}
+
+func (d defaulted) MarshalJSON() ([]byte, error) { return json.Marshal(struct{ Name string }{d.Name}) }
+
+func (d *defaulted) UnmarshalJSON(text []byte) error {
+	type plain defaulted
+	d.Options = sharedOptions
+	return json.Unmarshal(text, (*plain)(d))
+}
+
+func TestMsgpackWritesToNoMapThatAJSONReaderShares(t *testing.T) {
+	var readers sync.WaitGroup
+	for range 4 {
+		readers.Go(func() {
+			for range 2000 {
+				if err := recode(MsgpackCodec{}, defaulted{Name: "a"}, new(defaulted)); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	readers.Wait()
+}
+
+// uniqueBody drops an item that is equal to the one before it.
+type uniqueBody struct{ Items []any }
+
+func (u uniqueBody) MarshalJSON() ([]byte, error) { return renamedBody{u.Items}.MarshalJSON() }
+
+func (u *uniqueBody) UnmarshalJSON(text []byte) error {
+	var all map[string][]any
+	err := json.Unmarshal(text, &all)
+	u.Items = slices.Compact(all["body"])
+	return err
+}
+
+// selfLinked links itself when it is read.
+type selfLinked struct {
+	Data any
+	Self *selfLinked
+}
+
+func (s *selfLinked) UnmarshalJSON(text []byte) error {
+	var body renamedBody
+	err := body.UnmarshalJSON(text)
+	s.Data, s.Self = body.Value, s
+	return err
+}
+
+func TestMsgpackFollowsIntegersBesideACycle(t *testing.T) {
+	ids := []any{int64(-1<<60 + 1), int64(-1<<60 + 2)}
+	var read selfLinked
+	if err := recode(MsgpackCodec{}, renamedBody{ids}, &read); err != nil || !reflect.DeepEqual(read.Data, ids) {
+		t.Errorf("got %v, %v", read.Data, err)
 	}
 }
 
@@ -130,7 +235,10 @@ func (c *compacted) UnmarshalJSON(text []byte) error {
 func TestMsgpackRoundsNoNeighbouringIntegers(t *testing.T) {
 	const id = int64(-1<<60 + 1)
 	ids := []any{id, id + 1}
-	for _, sent := range []any{typedEvent{ids}, bareValue{ids}, compacted{1, ids}, compacted{1, []any{id, nil, id + 1}}} {
+	for _, sent := range []any{
+		typedEvent{ids}, bareValue{ids}, compacted{1, ids}, compacted{1, []any{id, nil, id + 1}},
+		renamedBody{ids}, renamedBody{map[string]any{"a": uint64(-id), "b": ids, "c": uint64(1 - id)}},
+	} {
 		read := reflect.New(reflect.TypeOf(sent))
 		var err error
 		log := logOf(func() { err = recode(MsgpackCodec{}, sent, read.Interface()) })
@@ -141,7 +249,7 @@ func TestMsgpackRoundsNoNeighbouringIntegers(t *testing.T) {
 			t.Errorf("%#v: Strict gave %v", sent, err)
 		}
 	}
-	if err := recode(MsgpackCodec{}, renamedBody{ids}, new(renamedBody)); !errors.Is(err, errSharedFloat) {
+	if err := recode(MsgpackCodec{}, uniqueBody{ids}, new(uniqueBody)); !errors.Is(err, errSharedFloat) {
 		t.Errorf("got %v", err)
 	}
 	// The method takes this count only at the second call.

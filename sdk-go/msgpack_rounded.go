@@ -1,6 +1,8 @@
 package cronoq
 
 import (
+	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
@@ -113,6 +115,62 @@ func (r *roundedIntegers) restore(into reflect.Value) {
 			}
 		}
 	}
+}
+
+// firstStandIn is far from ordinary numbers, and a float64 holds those that follow it.
+const firstStandIn = 1<<52 + 1<<40
+
+// trace restores the integers that share a float64 wherever the method has moved them. It calls the method again
+// with a stand-in for each, and sees where those arrive. It changes nothing unless each arrives where the first
+// call put its float, which is not so if the method drops one as a duplicate.
+func (r *roundedIntegers) trace(text []byte, into reflect.Value) {
+	var probe []byte
+	var exacts []any
+	var floats []float64
+	copied := 0
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.UseNumber()
+	for token, err := decoder.Token(); err == nil; token, err = decoder.Token() {
+		number, _ := token.(json.Number)
+		digits, end := string(number), int(decoder.InputOffset())
+		float, _ := strconv.ParseFloat(digits, 64)
+		if exact, isLarge := r.byFloat[float]; isLarge && exact == nil {
+			probe = strconv.AppendInt(append(probe, text[copied:end-len(digits)]...), firstStandIn+int64(len(exacts)), 10)
+			exacts, floats, copied = append(exacts, exactOf(digits, float)), append(floats, float), end
+		}
+	}
+	traced := reflect.New(into.Type())
+	if json.Unmarshal(append(probe, text[copied:]...), traced.Interface()) != nil {
+		return
+	}
+	unplaced := 0
+	eachStandIn := func(in reflect.Value, visit func(into reflect.Value, index int)) {
+		eachPair(in, traced.Elem(), func(into, other reflect.Value) {
+			if float, _ := other.Interface().(float64); float >= firstStandIn && float < firstStandIn+float64(len(exacts)) {
+				visit(into, int(float-firstStandIn))
+			}
+		})
+	}
+	eachStandIn(traced.Elem(), func(reflect.Value, int) { unplaced++ })
+	eachStandIn(into, func(into reflect.Value, index int) {
+		if decodedFromJSON(into.Elem()) == floats[index] {
+			unplaced--
+		}
+	})
+	if unplaced == 0 {
+		eachStandIn(into, func(into reflect.Value, index int) { into.Set(reflect.ValueOf(exacts[index])) })
+	}
+}
+
+// exactOf returns a large number with the type that MessagePack reads it as.
+func exactOf(digits string, float float64) any {
+	if unsigned, err := strconv.ParseUint(digits, 10, 64); err == nil {
+		return unsigned
+	}
+	if signed, err := strconv.ParseInt(digits, 10, 64); err == nil {
+		return signed
+	}
+	return float
 }
 
 // isExactFloat reports whether a float has a number's value and prints its digits. MarshalJSON writes a whole

@@ -52,6 +52,20 @@ func restoreUntyped(into, exact reflect.Value) {
 
 // eachPair visits the times and the untyped values that two values of one type both have in the same place.
 func eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) {
+	references{}.eachPair(into, exact, visit)
+}
+
+func (seen references) eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) {
+	if kind := exact.Kind(); kind == reflect.Pointer || kind == reflect.Map || kind == reflect.Slice {
+		key := reference{of: exact.Type(), address: exact.Pointer()}
+		if kind == reflect.Slice {
+			key.length = exact.Len()
+		}
+		if seen[key] { // An UnmarshalJSON may link a value to its parent.
+			return
+		}
+		seen[key] = true
+	}
 	switch into.Kind() {
 	case reflect.Interface:
 		if into.IsNil() || exact.IsNil() {
@@ -60,14 +74,14 @@ func eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) 
 		switch own, other := into.Elem(), exact.Elem(); own.Interface().(type) {
 		case []any, map[string]any: // The method may have changed only some items.
 			if own.Type() == other.Type() {
-				eachPair(own, other, visit)
+				seen.eachPair(own, other, visit)
 				return
 			}
 		}
 		visit(into, exact)
 	case reflect.Pointer:
 		if !into.IsNil() && !exact.IsNil() {
-			eachPair(into.Elem(), exact.Elem(), visit)
+			seen.eachPair(into.Elem(), exact.Elem(), visit)
 		}
 	case reflect.Struct:
 		if into.Type() == timeType {
@@ -77,20 +91,22 @@ func eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) 
 			own, err := into.FieldByIndexErr(field.index)
 			other, otherErr := exact.FieldByIndexErr(field.index)
 			if err == nil && otherErr == nil && own.CanSet() {
-				eachPair(own, other, visit)
+				seen.eachPair(own, other, visit)
 			}
 		}
 	case reflect.Slice, reflect.Array:
 		for index := 0; index < min(into.Len(), exact.Len()) && !isBytes(into.Type()); index++ {
-			eachPair(into.Index(index), exact.Index(index), visit)
+			seen.eachPair(into.Index(index), exact.Index(index), visit)
 		}
 	case reflect.Map:
 		for key, other := range exact.Seq2() {
 			if item := into.MapIndex(key); item.IsValid() {
 				own := reflect.New(item.Type()).Elem()
 				own.Set(item)
-				eachPair(own, other, visit)
-				into.SetMapIndex(key, own)
+				seen.eachPair(own, other, visit)
+				if !reflect.DeepEqual(own.Interface(), item.Interface()) { // The method may have linked a map that others read.
+					into.SetMapIndex(key, own)
+				}
 			}
 		}
 	}

@@ -210,8 +210,8 @@ func TestLargeIntegersStayExactBesideBothJSONMethods(t *testing.T) {
 	}{
 		{sent: []any{large, 1.0, 1e18}, want: []any{1e18, 1.0, large}},
 		{sent: []any{map[string]any{"id": uint64(1<<64 - 1)}}, want: []any{map[string]any{"id": uint64(1<<64 - 1)}}},
-		{sent: []any{int64(-1 << 60)}, want: []any{int64(-1 << 60)}},                // As a float it has other digits.
-		{sent: []any{large, large + 1}, want: []any{large, large + 1}, warns: true}, // As 0.5.1 read them.
+		{sent: []any{int64(-1 << 60)}, want: []any{int64(-1 << 60)}}, // As a float it has other digits.
+		{sent: []any{large, large + 1}, want: []any{large + 1, large}, warns: true},
 	} {
 		var read reversed
 		payload, contentType, err := MsgpackCodec{}.Encode(reversed{test.sent})
