@@ -30,6 +30,9 @@ pytest_plugins = ["pytest_cronoq"]
 
 PATIENCE_S = 100
 BOTH_METHODS = pytest.mark.parametrize("method", ["spawn", "fork"])
+SPAWN_IF_LONG = pytest.mark.parametrize(
+    "method", [pytest.param("spawn", marks=pytest.mark.long), "fork"]
+)
 ONCE = RetryPolicy(max_attempts=1)
 
 
@@ -412,7 +415,7 @@ def test_the_event_loop_does_not_take_the_place_of_closed_standard_streams(site)
     assert site.call("are_null") == [True, True, True]
 
 
-@BOTH_METHODS
+@SPAWN_IF_LONG
 def test_a_default_socket_timeout_does_not_end_a_child(site, method):
     """A child takes a failed read for the death of its parent."""
     program = "import socket; from child_app import app; socket.setdefaulttimeout(1e-6)"
@@ -552,7 +555,7 @@ def test_no_process_outlives_a_killed_parent(site, method):
     until(lambda: all(map(is_gone, descendants)))
 
 
-@BOTH_METHODS
+@SPAWN_IF_LONG
 def test_signals_to_every_process_drain(site, method):
     parent = site.worker(f"--processes 2 --start-method {method}")
     task = site.submit("wait_for_file", {"name": "go"})
@@ -647,7 +650,7 @@ def test_a_death_hook_outlasts_a_few_failed_starts(site, earlier, failed_starts,
     assert ("on_child_death is not called" in site.output) is not is_called
 
 
-@BOTH_METHODS
+@SPAWN_IF_LONG
 def test_a_task_that_a_dying_child_has_not_received_keeps_its_attempt(site, cronoq_server, method):
     """A stopped child stands in for one whose death the parent has not seen yet."""
     site.worker(f"--processes 2 --start-method {method}")
@@ -719,15 +722,12 @@ def test_an_idle_worker_says_why_its_pool_is_not_empty(site):
     "how",
     [
         "plain",
-        "nested",
         "shield",
-        "awaited",
-        "queue",
         "anyio",
-        "suppressed",
-        "no-step",
-        "no-result",
-        "eager",
+        *(
+            pytest.param(how, marks=pytest.mark.long)
+            for how in ("nested", "awaited", "queue", "suppressed", "no-step", "no-result", "eager")
+        ),
     ],
 )
 def test_a_task_group_does_not_swallow_the_end_of_a_drain(site, how):
@@ -877,7 +877,7 @@ def write():
 """
 
 
-@BOTH_METHODS
+@SPAWN_IF_LONG
 def test_a_program_may_set_up_signals_streams_and_buffers_at_import(site, method):
     (site.folder / "customized.py").write_text(CUSTOMIZED)
     worker = site.worker(f"--processes 1 --max-tasks 1 --start-method {method}", "customized:app")

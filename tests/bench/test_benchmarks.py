@@ -87,6 +87,7 @@ def test_recovery_loads_the_live_tasks():
 
 
 @pytest.mark.parametrize("store", ["sqlite", long("postgres")])
+@pytest.mark.long
 def test_memory_drains_evicted_payloads_after_a_failover(store):
     """The benchmark itself verifies every result."""
     (row,) = result_of(f"memory --stores {store} --tasks 400 --limit-mb 17 --backlogs payloads")[

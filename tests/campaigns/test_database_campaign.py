@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.campaigns.database import FAULTS, run_fault
 from tests.e2e.backend import SHORT
 
 
+@pytest.mark.long
 async def test_servers_follow_a_promotion_and_report_what_it_lost(tmp_path: Path) -> None:
     """The old primary stays writable, and the replica lags by 20 acknowledgements.
 

@@ -13,6 +13,7 @@ from tests.e2e.backend import SHORT, SqliteBackend
 PYTHON = {"python": (sys.executable, "conformance/participants/python/participant.py")}
 
 
+@pytest.mark.long
 async def test_every_sequence_sees_its_numbers_in_order(tmp_path):
     """Each kind of fault has happened, too."""
     plan = Plan(sequences=60, messages=8, max_pending=80, deaths=1, kills=1)

@@ -56,6 +56,7 @@ async def test_python_stubs_submit_a_task(tmp_path):
         assert await edge.status(int(done.stdout))
 
 
+@pytest.mark.long
 def test_go_stubs_compile_under_the_given_import_path(tmp_path):
     """The package is named after the folder."""
     _stubs(tmp_path, "go", "pb", "--go-package", "example.com/shop/pb")
@@ -66,6 +67,7 @@ def test_go_stubs_compile_under_the_given_import_path(tmp_path):
     _run(tmp_path, "go", "build", "./...")
 
 
+@pytest.mark.long
 def test_typescript_stubs_compile(tmp_path):
     """In strict mode."""
     _stubs(tmp_path, "typescript", "gen")
@@ -85,6 +87,7 @@ def test_typescript_stubs_compile(tmp_path):
         ("ruby", "cronoq/v1/tasks_services_pb.rb", "rpc :Submit, ::Cronoq::V1::SubmitRequest"),
     ],
 )
+@pytest.mark.long
 def test_other_languages_get_service__stubs(tmp_path, language, file, declaration):
     """These are generated here, but not compiled."""
     _stubs(tmp_path, language, ".")

@@ -32,9 +32,9 @@ def _is_selected(scenario: Scenario, group: str) -> bool:
         pytest.param("prefetch", marks=pytest.mark.long),
         "drain",
         "steps",
-        "journal",
-        "concurrency",
-        "feeds",
+        pytest.param("journal", marks=pytest.mark.long),
+        pytest.param("concurrency", marks=pytest.mark.long),
+        pytest.param("feeds", marks=pytest.mark.long),
     ],
 )
 async def test_scenarios_pass_with_handlers_in_children(group):

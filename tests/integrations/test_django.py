@@ -26,7 +26,8 @@ PROCESS_CASES = ("Deployments", "Processes")
 @pytest.mark.parametrize(
     ("version", "cases"),
     [
-        *(("newest", cases) for cases in API_CASES + PROCESS_CASES),
+        *(("newest", cases) for cases in (*API_CASES, "Deployments")),
+        pytest.param("newest", "Processes", marks=pytest.mark.long),
         ("oldest", API_CASES[0]),
         *(
             pytest.param("oldest", cases, marks=pytest.mark.long)

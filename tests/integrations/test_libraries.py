@@ -4,9 +4,12 @@ import os
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.integrations.environments import ROOT, python_with, run
 
 
+@pytest.mark.long
 def test_their_types_in_payloads_and_agents(tmp_path):
     """See the files of cases."""
     for name in "hook_cases.py", "orm_cases.py", "pendulum_cases.py", "validation_cases.py":

@@ -46,6 +46,7 @@ def test_sqlalchemy(places_order):
     places_order(python_with("newest"), "order_sqlalchemy.py", cwd=EXAMPLES / "python")
 
 
+@pytest.mark.long
 def test_pgx(places_order):
     """In Go."""
     places_order("go", "run", ".", cwd=EXAMPLES / "pgx")
@@ -68,6 +69,7 @@ async def keeps_the_key(cluster, *command, query=""):
     assert keys == dict.fromkeys(keys, (ODD_KEY, ODD_KEY))
 
 
+@pytest.mark.long
 async def test_pgx_keeps_a_key_in_any_encoding(cluster, tmp_path):
     """The driver sends UTF-8 without saying so, and PostgreSQL assumes the database's encoding."""
     source = (EXAMPLES / "pgx/main.go").read_text().replace("Kind:", f"Key: `{ODD_KEY}`, Kind:")

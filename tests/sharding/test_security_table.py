@@ -82,8 +82,8 @@ class Cells:
             yield who, pool, self._targets[pool]
 
 
-def over_each_connection(*, short: str) -> pytest.MarkDecorator:
-    """Runs a whole table over each kind of connection; all but one are marked `long`."""
+def over_each_connection(*, short: str | None) -> pytest.MarkDecorator:
+    """Runs a whole table over each kind of connection; all but `short` are marked `long`."""
     kinds = [
         pytest.param(one, marks=() if one == short else pytest.mark.long) for one in SECURITIES
     ]
@@ -116,7 +116,7 @@ async def test_a_token_is_good_for_the_same_at_any_shard(pair: Guarded) -> None:
             assert ended != "OK" or reported.there == "OK"
 
 
-@over_each_connection(short="tls")
+@over_each_connection(short=None)
 async def test_a_token_is_good_for_the_same_at_any_shard_over_http(pair: Guarded) -> None:
     """The same, and the mark of being passed on means nothing here."""
     webs = {
@@ -161,6 +161,7 @@ async def test_a_certificate_is_good_for_its_own_server(mtls: Guarded, forges: b
             assert ended != "OK" or reported.there == "OK"
 
 
+@pytest.mark.long
 async def test_a_certificate_is_good_for_its_own_server_over_http(mtls: Guarded) -> None:
     """The same by HTTP."""
     webs = {
@@ -249,7 +250,7 @@ async def _nothing(_requests: Any, context: Any) -> None:
     await context.abort(grpc.StatusCode.NOT_FOUND, "there is nothing here")
 
 
-@pytest.mark.parametrize("is_allowed", [False, True])
+@pytest.mark.parametrize("is_allowed", [False, pytest.param(True, marks=pytest.mark.long)])
 async def test_no_token_leaves_on_plain_http_to_another_host(is_allowed: bool) -> None:
     """Not for any method or credential, by gRPC or HTTP; unless the configuration allows it."""
     async with AsyncExitStack() as stack:

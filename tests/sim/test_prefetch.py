@@ -28,6 +28,7 @@ def test_leases_go_ahead_and_come_back():
 
 
 @pytest.mark.parametrize("name", [name for name in BREAKS if name not in RARE])
+@pytest.mark.long
 def test_mutant_breaks_its_invariant(name):
     """SM-140 to SM-145: the check of each rule can fail."""
     mutant, invariant = BREAKS[name]

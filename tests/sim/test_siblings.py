@@ -27,6 +27,7 @@ def test_no_invariant_of_rewinds_is_broken():
 
 
 @pytest.mark.parametrize("name", BREAKS)
+@pytest.mark.long
 def test_mutant_breaks_its_invariant(name):
     """A mutant may break other invariants too."""
     mutant, invariant = BREAKS[name]

@@ -17,7 +17,7 @@ PROCESSES = 2
 
 
 @pytest.mark.regression("R20")
-@pytest.mark.parametrize("seed", seeds(60, short=20, first=1))
+@pytest.mark.parametrize("seed", seeds(60, short=10, first=1))
 def test_no_invariant_is_broken_in_any_world(seed: int) -> None:
     """Each seed is a world with its own work and faults; `./justw campaign sim` runs thousands."""
     outcome = simulate(seed)
