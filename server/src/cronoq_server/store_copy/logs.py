@@ -29,7 +29,7 @@ def check_present(store_path: str | Path) -> None:
         for path in directory, *volume_files(directory):
             if path.is_symlink() and not path.exists():
                 raise Unusable(
-                    f"{path} is a link to nothing; restore it, or remove it and its logs"
+                    f"{path} is a link to nothing; restore it, or remove it and lose the logs"
                 )
 
 
