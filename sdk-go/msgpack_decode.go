@@ -35,6 +35,8 @@ type msgpackReader struct {
 	doubts *msgpackDoubts
 	// seeksUntyped is set by readUntyped.
 	seeksUntyped bool
+	// isInWritten is set by readWritten, which checks only the outermost type.
+	isInWritten bool
 }
 
 // msgpackDoubts are the readings that the sender may not have meant.
@@ -43,6 +45,8 @@ type msgpackDoubts struct {
 	hasKeptBase64 bool
 	// hasInvalidText is set once a string gets binary that is not UTF-8.
 	hasInvalidText bool
+	// misread names a type that may not have read what its MarshalJSON wrote.
+	misread error
 }
 
 func newMsgpackReader(payload []byte, forms msgpackForms) msgpackReader {
@@ -146,12 +150,14 @@ func (r msgpackReader) read(into reflect.Value) error {
 		return nil
 	case kind == reflect.Interface, info.readsMsgpack, msgpcode.IsBin(code) && (info.readsBinary || info.readsText):
 		return r.DecodeValue(into)
-	case info.readsJSON, info.readsText, info.embedsDifferently && !r.forms.isJSON():
+	case info.readsJSON, info.readsText, info.embedsDifferently && r.forms != jsonForms:
 		raw, err := r.DecodeRaw()
 		if err != nil {
 			return err
 		}
 		return r.readEitherForm(raw, into)
+	case info.writesJSON && r.forms == jsonForms && !r.isInWritten && !r.seeksUntyped:
+		return r.readWritten(into)
 	}
 	return r.readByKind(into, code)
 }
@@ -276,21 +282,60 @@ func (r msgpackReader) callJSONReader(text, raw []byte, into reflect.Value, roun
 	if err := json.Unmarshal(text, into.Addr().Interface()); err != nil {
 		return err
 	}
-	rounded.restoreIn(into)
+	var standIns standIns
+	if shared := rounded.restoreIn(into); len(shared) > 0 {
+		if standIns = standInsFor(text, shared); !standIns.areIgnored(into.Type(), text) {
+			return errSharedFloat
+		}
+		into.SetZero()
+		if err := json.Unmarshal(standIns.text, into.Addr().Interface()); err != nil {
+			return err
+		}
+		rounded.restoreIn(into)
+	}
 	if holdsUntyped(into.Type()) {
 		exact := reflect.New(into.Type()).Elem()
 		readUntyped(raw, exact)
 		restoreUntyped(into, exact)
 	}
-	if !rounded.isAmbiguous {
-		return nil
+	if standIns.digits != nil { // Last, so that restoreUntyped does not take one for what was sent in its place.
+		standIns.replaceIn(into, exactOf)
 	}
-	// Those that are back in their places are as 0.5.1 read them, but the method may have meant to swap them.
-	if r.forms == jsonForms { // Otherwise the library's form may have them.
-		rounded.trace(text, into)
+	return nil
+}
+
+// readWritten reads a type that has MarshalJSON but no method to read that back. The method may have written
+// bytes as their letters or as base64; the reading that it writes in the same way is the right one.
+func (r msgpackReader) readWritten(into reflect.Value) error {
+	raw, err := r.DecodeRaw()
+	if err != nil {
+		return err
 	}
-	rounded.restoreIn(into)
-	return refuseOrWarn(errSharedFloat, into.Type(), rounded.isRounded || r.forms.isStrict())
+	for _, bytesForm := range []string{"", "base64"} {
+		reader := newMsgpackReader(raw, r.forms)
+		reader.bytesForm, reader.doubts, reader.isInWritten = bytesForm, new(msgpackDoubts), true
+		if err := reader.readByKind(into, raw[0]); err != nil {
+			return fmt.Errorf("%s has MarshalJSON but no UnmarshalJSON: %w", into.Type(), err)
+		}
+		r.doubts.hasInvalidText = r.doubts.hasInvalidText || reader.doubts.hasInvalidText
+		if hasJSONOf(raw, into) {
+			return nil
+		}
+		if !reader.doubts.hasKeptBase64 {
+			break
+		}
+	}
+	r.doubts.misread = fmt.Errorf("%s has MarshalJSON but no UnmarshalJSON, and what it has read is written "+
+		"differently; add that method", into.Type())
+	return nil
+}
+
+// hasJSONOf reports whether a value is written with all that raw has, if both are taken as JSON.
+func hasJSONOf(raw []byte, value reflect.Value) bool {
+	sent, err := newMsgpackReader(raw, jsonForms).DecodeInterface()
+	written, otherErr := untypedOf(value)
+	return err == nil && otherErr == nil &&
+		isPartOf(decodedFromJSON(reflect.ValueOf(&sent).Elem()), decodedFromJSON(reflect.ValueOf(&written).Elem()))
 }
 
 // readWholeFloats offers 10 to an UnmarshalJSON that has refused 10.0, and returns the refusal unless it takes that.

@@ -1,6 +1,7 @@
 package cronoq
 
 import (
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"iter"
@@ -10,8 +11,8 @@ import (
 	"strings"
 )
 
-// untypedKeeper undoes what a MarshalJSON did to the `any` values of its type, as restoreUntyped does for a
-// reader. It replaces only a part that is the JSON of the value in the same place, so UnmarshalJSON reads either.
+// untypedKeeper undoes what a MarshalJSON did to the bytes and `any` values of its type, as restoreUntyped does
+// for a reader. It replaces only a part that is the JSON of the value in the same place, so UnmarshalJSON reads either.
 type untypedKeeper struct {
 	open references // The method may skip a cycle.
 	size int        // The length of the JSON.
@@ -25,7 +26,7 @@ type untypedKeeper struct {
 // keepUntyped restores the `any` values in plain, which was decoded from size bytes of value's JSON. It reports
 // whether some keep JSON's types.
 func keepUntyped(plain any, value reflect.Value, size int) (kept any, hasLost bool) {
-	if !holdsUntyped(value.Type()) {
+	if !holdsUntypedOrBytes(value.Type()) {
 		return plain, false
 	}
 	if value.CanAddr() { // A link back to the value is a cycle.
@@ -60,7 +61,7 @@ func (k *untypedKeeper) keep(plain any, value reflect.Value, isUntyped bool) any
 	if !value.IsValid() || (plain == nil && k.hasStrayed()) {
 		return plain
 	}
-	if !isUntyped && !holdsUntyped(value.Type()) {
+	if !isUntyped && !holdsUntypedOrBytes(value.Type()) {
 		if value.CanInt() && plain == json.Number(fmt.Sprint(value.Int())) {
 			return value.Int() // It is no moved value, even if a hidden one is equal.
 		}
@@ -88,6 +89,11 @@ func (k *untypedKeeper) keep(plain any, value reflect.Value, isUntyped bool) any
 	case of == timeType:
 		return k.keepScalar(plain, value)
 	case hasOwnWriter(of) && !info.writesJSON:
+	case !isUntyped && isBinary(of): // Elsewhere they stay base64, which a reader of bytes decodes.
+		if text, isText := plain.(string); isText && len(text) == base64.StdEncoding.EncodedLen(value.Len()) &&
+			text != "" && text == base64.StdEncoding.EncodeToString(value.Bytes()) {
+			return value.Bytes()
+		}
 	case value.CanInt(), value.CanUint(), value.CanFloat(), kind == reflect.Slice && isBytes(of):
 		if isUntyped {
 			return k.keepScalar(plain, value)

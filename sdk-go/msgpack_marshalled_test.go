@@ -3,12 +3,14 @@
 package cronoq
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"maps"
 	"reflect"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -232,21 +234,60 @@ func (c *compacted) UnmarshalJSON(text []byte) error {
 	return err
 }
 
+// click has its ids in a typed field, an `any` and text.
+type click struct {
+	User int64
+	Meta map[string]any
+	Raw  json.RawMessage
+}
+
+// clickEvent decodes its `any` into a struct, and keeps a map outside its fields.
+type clickEvent struct {
+	Data  any
+	Extra map[string]any `json:"-"`
+}
+
+func (c clickEvent) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"Data": c.Data, "More": c.Extra})
+}
+
+func (c *clickEvent) UnmarshalJSON(text []byte) error {
+	var read struct {
+		Data click
+		More map[string]any
+	}
+	err := json.Unmarshal(text, &read)
+	c.Data, c.Extra = read.Data, read.More
+	return err
+}
+
+// sortedClicks sorts its list when it is read.
+type sortedClicks struct{ Clicks []click }
+
+func (s *sortedClicks) UnmarshalJSON(text []byte) error {
+	type plain sortedClicks
+	err := json.Unmarshal(text, (*plain)(s))
+	slices.SortFunc(s.Clicks, func(one, other click) int { return cmp.Compare(one.User, other.User) })
+	return err
+}
+
 func TestMsgpackRoundsNoNeighbouringIntegers(t *testing.T) {
 	const id = int64(-1<<60 + 1)
 	ids := []any{id, id + 1}
-	for _, sent := range []any{
-		typedEvent{ids}, bareValue{ids}, compacted{1, ids}, compacted{1, []any{id, nil, id + 1}},
-		renamedBody{ids}, renamedBody{map[string]any{"a": uint64(-id), "b": ids, "c": uint64(1 - id)}},
+	first := click{id + 2, map[string]any{"id": id}, strconv.AppendInt(nil, id+3, 10)}
+	second := click{id + 4, map[string]any{"id": id + 1}, []byte("1")}
+	for _, pair := range [][]any{
+		{typedEvent{ids}}, {bareValue{ids}}, {renamedBody{ids}},
+		{renamedBody{map[string]any{"a": uint64(-id), "b": ids, "c": uint64(1 - id)}}},
+		{clickEvent{first, map[string]any{"ids": ids}}},
+		{compacted{1, []any{id, nil, id + 1}}, compacted{1, ids}},
+		{sortedClicks{[]click{second, first}}, sortedClicks{[]click{first, second}}},
 	} {
+		sent, want := pair[0], pair[len(pair)-1]
 		read := reflect.New(reflect.TypeOf(sent))
-		var err error
-		log := logOf(func() { err = recode(MsgpackCodec{}, sent, read.Interface()) })
-		if err != nil || log == "" || !reflect.DeepEqual(read.Elem().Interface(), sent) {
-			t.Errorf("%#v: got %#v, %v, %q", sent, read.Elem(), err, log)
-		}
-		if err := recode(MsgpackCodec{Strict: true}, sent, read.Interface()); !errors.Is(err, errSharedFloat) {
-			t.Errorf("%#v: Strict gave %v", sent, err)
+		err := recode(MsgpackCodec{Strict: true}, sent, read.Interface())
+		if err != nil || !reflect.DeepEqual(read.Elem().Interface(), want) {
+			t.Errorf("%#v: got %#v, %v", sent, read.Elem(), err)
 		}
 	}
 	if err := recode(MsgpackCodec{}, uniqueBody{ids}, new(uniqueBody)); !errors.Is(err, errSharedFloat) {
@@ -323,5 +364,92 @@ func TestStrictMsgpackSkipsNoJSONReaderThatRefuses(t *testing.T) {
 	}
 	if err := recode(MsgpackCodec{Strict: true}, sent, new(reversed)); !errors.Is(err, ErrPayload) {
 		t.Errorf("got %v", err)
+	}
+}
+
+// excerpt has no UnmarshalJSON, and writes at most three bytes.
+type excerpt struct{ Body []byte }
+
+func (e excerpt) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"Body": e.Body[:min(3, len(e.Body))], "Kind": "excerpt"})
+}
+
+// lettered has no UnmarshalJSON, and writes its bytes as text.
+type lettered struct{ Body []byte }
+
+func (l lettered) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]string{"Body": string(l.Body)})
+}
+
+func TestMsgpackKeepsBytesBesideAJSONWriter(t *testing.T) {
+	for _, pair := range [][2]any{
+		{excerpt{[]byte("one")}, excerpt{[]byte("one")}},
+		{excerpt{[]byte("cattle")}, excerpt{[]byte("cat")}},
+		{excerpt{[]byte("one")}, map[string]any{"Body": []byte("one"), "Kind": "excerpt"}},
+		{lettered{[]byte("abcd")}, lettered{[]byte("abcd")}},
+	} {
+		read := reflect.New(reflect.TypeOf(pair[1]))
+		err := recode(MsgpackCodec{}, pair[0], read.Interface())
+		if err != nil || !reflect.DeepEqual(read.Elem().Interface(), pair[1]) {
+			t.Errorf("%#v: got %#v, %v", pair[0], read.Elem(), err)
+		}
+	}
+	if err := recode(MsgpackCodec{Strict: true}, []lettered{{[]byte("abcd")}}, new([]lettered)); err != nil {
+		t.Error(err)
+	}
+}
+
+// inDollars has no UnmarshalJSON, so its cents are read as dollars.
+type inDollars int
+
+func (d inDollars) MarshalJSON() ([]byte, error) { return json.Marshal(float64(d) / 100) }
+
+func TestMsgpackNoticesAJSONWriterWithoutAReader(t *testing.T) {
+	const cause = "has MarshalJSON but no UnmarshalJSON"
+	var err error
+	log := logOf(func() { err = recode(MsgpackCodec{}, []inDollars{1000}, new([]inDollars)) })
+	if err != nil || !strings.Contains(log, cause) {
+		t.Errorf("got %v, %q", err, log)
+	}
+	for sent, codec := range map[inDollars]Codec{1000: MsgpackCodec{Strict: true}, 999: MsgpackCodec{}} {
+		if err := recode(codec, sent, new(inDollars)); err == nil || !strings.Contains(err.Error(), cause) {
+			t.Errorf("%d: got %v", sent, err)
+		}
+	}
+}
+
+// versionedCount requires a key that only its JSON has.
+type versionedCount struct{ Count int }
+
+func (v versionedCount) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]int{"Count": v.Count, "Version": 1})
+}
+
+func (v *versionedCount) UnmarshalJSON(text []byte) error {
+	var read struct{ Count, Version int }
+	if err := json.Unmarshal(text, &read); err != nil || read.Version != 1 || read.Count < 0 {
+		return errors.Join(err, errors.New("invalid count or version"))
+	}
+	v.Count = read.Count
+	return nil
+}
+
+func TestAStoredValueNeedsNoKeyThatAJSONWriterAdds(t *testing.T) {
+	for _, test := range []struct {
+		sent        map[string]int
+		contentType string
+		isRead      bool
+	}{
+		{map[string]int{"Count": 2}, msgpackType, true},
+		{map[string]int{"Count": -2}, msgpackType, false},
+		{map[string]int{"Count": 2, "Version": 9}, msgpackType, false},
+		{map[string]int{"Count": 2}, msgpackType + ";" + plainFormParameter, false},
+	} {
+		payload, _, _ := MsgpackCodec{}.Encode(test.sent)
+		var read versionedCount
+		err := MsgpackCodec{}.Decode(payload, test.contentType, &read)
+		if (err == nil) != test.isRead || (err == nil && read.Count != 2) {
+			t.Errorf("%v: got %v, %v", test, read, err)
+		}
 	}
 }

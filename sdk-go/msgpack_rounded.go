@@ -2,26 +2,25 @@ package cronoq
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
+	"regexp"
+	"slices"
 	"strconv"
+	"strings"
 )
 
 var errSharedFloat = errors.New("an UnmarshalJSON reads integers into `any` that are equal as a float64, " +
-	"so they may be rounded or swapped; give them a typed field")
+	"and they cannot be told apart in its result; give them a typed field")
 
 // roundedIntegers undoes the rounding of integers that an UnmarshalJSON has decoded into an `any`. It goes by
 // value, so the method may have any shape, and may reorder what it reads.
 type roundedIntegers struct {
 	// byFloat has the payload's numbers beyond 2^53, under their float64; nil where several share one.
-	byFloat     map[float64]any
-	floats      map[float64]bool // Those that were sent as floats.
-	seen        map[any]bool
-	restored    int
-	isAmbiguous bool
-	isRounded   bool // An ambiguous one is a float64, and was not sent as one.
+	byFloat map[float64]any
 }
 
 // collect notes the large numbers in an untyped value.
@@ -53,10 +52,7 @@ func (r *roundedIntegers) note(float float64, exact any) {
 		return
 	}
 	if r.byFloat == nil {
-		r.byFloat, r.floats = map[float64]any{}, map[float64]bool{}
-	}
-	if exact == float {
-		r.floats[float] = true
+		r.byFloat = map[float64]any{}
 	}
 	if other, isThere := r.byFloat[float]; isThere && other != exact {
 		exact = nil
@@ -64,102 +60,164 @@ func (r *roundedIntegers) note(float float64, exact any) {
 	r.byFloat[float] = exact
 }
 
-// restoreIn replaces the rounded numbers in a value that it can tell apart.
-func (r *roundedIntegers) restoreIn(into reflect.Value) {
-	if r.byFloat != nil {
-		r.seen, r.isRounded = map[any]bool{}, false
-		r.restore(into)
+// restoreIn replaces the rounded numbers in a value, and returns the floats that it has left because several
+// numbers share them.
+func (r *roundedIntegers) restoreIn(into reflect.Value) map[float64]bool {
+	if r.byFloat == nil {
+		return nil
 	}
+	shared := map[float64]bool{}
+	changeLeaves(into, func(leaf reflect.Value) bool {
+		float, isFloat := leaf.Interface().(float64)
+		exact, isLarge := r.byFloat[float]
+		switch {
+		case !isFloat, !isLarge, leaf.Kind() != reflect.Interface:
+		case exact == nil:
+			shared[float] = true
+		case !isExactFloat(exact, float):
+			leaf.Set(reflect.ValueOf(exact))
+			return true
+		}
+		return false
+	})
+	return shared
 }
 
-func (r *roundedIntegers) restore(into reflect.Value) {
-	switch into.Kind() {
-	case reflect.Interface:
-		float, isFloat := into.Interface().(float64)
-		switch exact, isLarge := r.byFloat[float]; {
-		case !isFloat:
-			r.restore(into.Elem())
-		case isLarge && exact == nil:
-			r.isAmbiguous, r.isRounded = true, r.isRounded || !r.floats[float]
-		case isLarge && into.CanSet() && !isExactFloat(exact, float):
-			into.Set(reflect.ValueOf(exact))
-			r.restored++
-		}
-	case reflect.Pointer:
-		if !into.IsNil() && !r.seen[into.Interface()] {
-			r.seen[into.Interface()] = true
-			r.restore(into.Elem())
-		}
-	case reflect.Struct:
-		for index := range into.NumField() {
-			field := into.Field(index)
-			if field.CanInterface() || (into.Type().Field(index).Anonymous && field.Kind() == reflect.Struct) {
-				r.restore(field)
-			}
-		}
-	case reflect.Slice, reflect.Array:
-		for index := 0; index < into.Len() && !isBytes(into.Type()); index++ {
-			r.restore(into.Index(index))
-		}
-	case reflect.Map:
-		if r.seen[into.UnsafePointer()] {
-			return
-		}
-		r.seen[into.UnsafePointer()] = true
-		for key, item := range into.Seq2() {
-			own := reflect.New(item.Type()).Elem()
-			own.Set(item)
-			before := r.restored
-			if r.restore(own); r.restored > before { // The method may have linked a map that others read.
-				into.SetMapIndex(key, own)
-			}
-		}
-	}
+// standIns follow the integers that share a float64 through an UnmarshalJSON, which is given a distinct smaller
+// number for each. With A and B for two ids that both round to F, and a method that reverses its list:
+//
+//	[A, B]   gives [F, F]
+//	[s0, s1] gives [s1, s0], which is [F, F] if rounded, so the method ignores their values: it means [B, A]
+//
+// A method that drops duplicates gives [F] and [s0, s1], and is not followed.
+type standIns struct {
+	text   []byte   // The method's JSON, with the stand-ins.
+	digits []string // What each stands for, without its sign.
 }
 
 // firstStandIn is far from ordinary numbers, and a float64 holds those that follow it.
 const firstStandIn = 1<<52 + 1<<40
 
-// trace restores the integers that share a float64 wherever the method has moved them. It calls the method again
-// with a stand-in for each, and sees where those arrive. It changes nothing unless each arrives where the first
-// call put its float, which is not so if the method drops one as a duplicate.
-func (r *roundedIntegers) trace(text []byte, into reflect.Value) {
-	var probe []byte
-	var exacts []any
-	var floats []float64
-	copied := 0
+var standInDigits = regexp.MustCompile(`\d{16,}`)
+
+// standInsFor replaces the numbers that round to these floats. It keeps their signs and order, which a method may sort by.
+func standInsFor(text []byte, floats map[float64]bool) (made standIns) {
+	var ends []int
+	var numbers []string
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.UseNumber()
 	for token, err := decoder.Token(); err == nil; token, err = decoder.Token() {
 		number, _ := token.(json.Number)
-		digits, end := string(number), int(decoder.InputOffset())
-		float, _ := strconv.ParseFloat(digits, 64)
-		if exact, isLarge := r.byFloat[float]; isLarge && exact == nil {
-			probe = strconv.AppendInt(append(probe, text[copied:end-len(digits)]...), firstStandIn+int64(len(exacts)), 10)
-			exacts, floats, copied = append(exacts, exactOf(digits, float)), append(floats, float), end
+		if float, _ := number.Float64(); floats[float] {
+			ends, numbers = append(ends, int(decoder.InputOffset())), append(numbers, strings.TrimPrefix(string(number), "-"))
 		}
 	}
-	traced := reflect.New(into.Type())
-	if json.Unmarshal(append(probe, text[copied:]...), traced.Interface()) != nil {
-		return
+	byValue := func(one, other string) int { return cmp.Or(len(one)-len(other), cmp.Compare(one, other)) }
+	made.digits = slices.Compact(slices.SortedFunc(slices.Values(numbers), byValue))
+	copied := 0
+	for index, number := range numbers {
+		rank, _ := slices.BinarySearchFunc(made.digits, number, byValue)
+		made.text = append(made.text, text[copied:ends[index]-len(number)]...)
+		made.text, copied = strconv.AppendInt(made.text, firstStandIn+int64(rank), 10), ends[index]
 	}
-	unplaced := 0
-	eachStandIn := func(in reflect.Value, visit func(into reflect.Value, index int)) {
-		eachPair(in, traced.Elem(), func(into, other reflect.Value) {
-			if float, _ := other.Interface().(float64); float >= firstStandIn && float < firstStandIn+float64(len(exacts)) {
-				visit(into, int(float-firstStandIn))
+	made.text = append(made.text, text[copied:]...)
+	return made
+}
+
+// areIgnored reports whether a type's method reads the stand-ins as it reads text, but for the numbers.
+func (s standIns) areIgnored(of reflect.Type, text []byte) bool {
+	given, traced := reflect.New(of), reflect.New(of)
+	if json.Unmarshal(text, given.Interface()) != nil || json.Unmarshal(s.text, traced.Interface()) != nil {
+		return false
+	}
+	s.replaceIn(traced.Elem(), func(_ string, float float64) any { return float })
+	return reflect.DeepEqual(given.Interface(), traced.Interface())
+}
+
+// replaceIn puts the numbers back, also in text that the method has kept. An `any` gets what untyped returns.
+func (s standIns) replaceIn(into reflect.Value, untyped func(digits string, float float64) any) {
+	original := func(digits string) string {
+		if number, err := strconv.ParseInt(digits, 10, 64); err == nil {
+			if index := number - firstStandIn; 0 <= index && index < int64(len(s.digits)) {
+				return s.digits[index]
 			}
-		})
-	}
-	eachStandIn(traced.Elem(), func(reflect.Value, int) { unplaced++ })
-	eachStandIn(into, func(into reflect.Value, index int) {
-		if decodedFromJSON(into.Elem()) == floats[index] {
-			unplaced--
 		}
-	})
-	if unplaced == 0 {
-		eachStandIn(into, func(into reflect.Value, index int) { into.Set(reflect.ValueOf(exacts[index])) })
+		return digits
 	}
+	changeLeaves(into, func(leaf reflect.Value) bool {
+		float, isFloat := leaf.Interface().(float64)
+		var text string
+		switch {
+		case isFloat:
+			text = strconv.FormatFloat(float, 'f', -1, 64)
+		case leaf.CanInt():
+			text = strconv.FormatInt(leaf.Int(), 10)
+		case leaf.CanUint():
+			text = strconv.FormatUint(leaf.Uint(), 10)
+		case leaf.Kind() == reflect.String:
+			text = leaf.String()
+		case leaf.Kind() == reflect.Slice:
+			text = string(leaf.Bytes())
+		}
+		switch replaced := standInDigits.ReplaceAllStringFunc(text, original); {
+		case replaced == text:
+			return false
+		case leaf.Kind() == reflect.Interface:
+			float, _ = strconv.ParseFloat(replaced, 64)
+			leaf.Set(reflect.ValueOf(untyped(replaced, float)))
+		case leaf.Kind() == reflect.Slice:
+			leaf.SetBytes([]byte(replaced))
+		default:
+			_ = setFromText(leaf, replaced) // The method has read these digits into this field.
+		}
+		return true
+	})
+}
+
+// changeLeaves offers change each exported scalar and byte slice of a value, and each interface with a float64.
+// change reports whether it has set the leaf.
+func changeLeaves(in reflect.Value, change func(leaf reflect.Value) bool) {
+	references{}.changeLeaves(in, change)
+}
+
+func (seen references) changeLeaves(in reflect.Value, change func(leaf reflect.Value) bool) (isChanged bool) {
+	// What an interface or a map holds cannot be set in place.
+	changeCopy := func(item reflect.Value) (reflect.Value, bool) {
+		own := reflect.New(item.Type()).Elem()
+		own.Set(item)
+		return own, seen.changeLeaves(own, change)
+	}
+	switch kind := in.Kind(); {
+	case isScalar(kind), kind == reflect.Slice && isBytes(in.Type()):
+		return change(in)
+	case kind == reflect.Interface && !in.IsNil():
+		if _, isFloat := in.Interface().(float64); isFloat {
+			return change(in)
+		}
+		if own, isChanged := changeCopy(in.Elem()); isChanged {
+			in.Set(own)
+			return true
+		}
+	case kind == reflect.Pointer && !in.IsNil() && seen.isFirstVisit(in):
+		return seen.changeLeaves(in.Elem(), change)
+	case kind == reflect.Struct:
+		for field, value := range in.Fields() {
+			if value.CanSet() || (field.Anonymous && value.Kind() == reflect.Struct) {
+				isChanged = seen.changeLeaves(value, change) || isChanged
+			}
+		}
+	case kind == reflect.Slice && seen.isFirstVisit(in), kind == reflect.Array && !isBytes(in.Type()):
+		for index := range in.Len() {
+			isChanged = seen.changeLeaves(in.Index(index), change) || isChanged
+		}
+	case kind == reflect.Map && seen.isFirstVisit(in):
+		for key, item := range in.Seq2() {
+			if own, isChanged := changeCopy(item); isChanged { // The method may have linked a map that others read.
+				in.SetMapIndex(key, own)
+			}
+		}
+	}
+	return isChanged
 }
 
 // exactOf returns a large number with the type that MessagePack reads it as.

@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"bytes"
+	"cmp"
 	"encoding"
 	"encoding/json"
 	"errors"
@@ -39,23 +40,15 @@ const (
 	unambiguousForms                      // The value is refused.
 	doubtfulForms                         // The library's form wins, with a warning.
 	strictEitherForms                     // The value is refused, and the content type has no form.
-	strictJSONForms                       // As jsonForms, for a Strict codec.
 )
 
-func (f msgpackForms) isJSON() bool { return f == jsonForms || f == strictJSONForms }
-
-func (f msgpackForms) isStrict() bool {
-	return f == unambiguousForms || f == strictEitherForms || f == strictJSONForms
-}
+func (f msgpackForms) isStrict() bool { return f == unambiguousForms || f == strictEitherForms }
 
 func formsOf(contentType string, isStrict bool) msgpackForms {
 	forms := eitherForms
 	for name, value := range parametersOf(contentType) {
 		switch name + "=" + strings.Map(lowerASCII, value) {
 		case jsonFormParameter:
-			if isStrict {
-				return strictJSONForms
-			}
 			return jsonForms
 		case plainFormParameter:
 			forms = doubtfulForms
@@ -97,7 +90,7 @@ type textAndBinary interface {
 // preferLibraryForm replaces what the JSON form gave, a value or err, if the library may have written raw.
 func (r msgpackReader) preferLibraryForm(raw []byte, into reflect.Value, err error) error {
 	forms, isRounded := r.forms, errors.Is(err, errSharedFloat)
-	if forms.isJSON() || (isRounded && forms.isStrict()) {
+	if forms == jsonForms || (isRounded && forms.isStrict()) {
 		return err
 	}
 	if err == nil && msgpcode.IsString(raw[0]) && writesAs(raw, into) {
@@ -115,8 +108,15 @@ func (r msgpackReader) preferLibraryForm(raw []byte, into reflect.Value, err err
 	if _, hasBoth := stored.Addr().Interface().(textAndBinary); hasBoth && msgpcode.IsString(raw[0]) {
 		return err
 	}
+	if !readLibraryForm(raw, stored) {
+		return err
+	}
+	if err != nil && (forms == eitherForms || forms == strictEitherForms) && lacksOnlyAddedKeys(raw, stored) {
+		into.Set(stored)
+		return nil
+	}
 	// If the method has rounded integers, only the library's form has them.
-	if !readLibraryForm(raw, stored) || (!isRounded && writesAs(raw, stored)) {
+	if !isRounded && writesAs(raw, stored) {
 		return err
 	}
 	if isMsgpackMap(raw[0]) && !isRounded {
@@ -160,6 +160,33 @@ func (r msgpackReader) preferLibraryForm(raw []byte, into reflect.Value, err err
 	}
 	into.Set(stored)
 	return nil
+}
+
+// lacksOnlyAddedKeys reports whether raw is the library's form of a value, whose UnmarshalJSON takes it with the
+// keys that MarshalJSON adds, such as a version or a checksum.
+func lacksOnlyAddedKeys(raw []byte, stored reflect.Value) bool {
+	var library bytes.Buffer
+	if !infoOf(stored.Type()).writesJSON || newMsgpackWriter(&library).EncodeValue(stored) != nil ||
+		!hasSameParts(raw, library.Bytes()) {
+		return false
+	}
+	fields, err := newMsgpackReader(library.Bytes(), jsonForms).DecodeInterface()
+	written, writeErr := untypedOf(stored)
+	text, textErr := ownJSONOf(stored)
+	return cmp.Or(err, writeErr, textErr) == nil && hasMoreKeys(written, fields) &&
+		json.Unmarshal(text, reflect.New(stored.Type()).Interface()) == nil
+}
+
+// hasMoreKeys reports whether a map, or one in it, has a key that the other has not.
+func hasMoreKeys(one, other any) bool {
+	fields, _ := one.(map[string]any)
+	others, _ := other.(map[string]any)
+	for name, item := range fields {
+		if inOther, isThere := others[name]; !isThere || hasMoreKeys(item, inOther) {
+			return true
+		}
+	}
+	return false
 }
 
 // jsonFormOf returns nil unless raw is a type's JSON form but for times, bytes and whole floats, which

@@ -35,7 +35,7 @@ func mayBeInlined(of reflect.Type) bool {
 	if of.Kind() == reflect.Slice || of.Kind() == reflect.Map {
 		of = of.Elem()
 	}
-	return of.Kind() == reflect.Interface && of.NumMethod() == 0
+	return isUntypedPart(of)
 }
 
 // restoreUntyped undoes what the detour through an UnmarshalJSON did to the `any` values in into: JSON makes
@@ -55,16 +55,20 @@ func eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) 
 	references{}.eachPair(into, exact, visit)
 }
 
+// isFirstVisit notes a pointer, map or slice. An UnmarshalJSON may link a value to its parent.
+func (seen references) isFirstVisit(value reflect.Value) bool {
+	key := reference{of: value.Type(), address: value.Pointer()}
+	if value.Kind() == reflect.Slice {
+		key.length = value.Len()
+	}
+	isFirst := !seen[key]
+	seen[key] = true
+	return isFirst
+}
+
 func (seen references) eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) {
-	if kind := exact.Kind(); kind == reflect.Pointer || kind == reflect.Map || kind == reflect.Slice {
-		key := reference{of: exact.Type(), address: exact.Pointer()}
-		if kind == reflect.Slice {
-			key.length = exact.Len()
-		}
-		if seen[key] { // An UnmarshalJSON may link a value to its parent.
-			return
-		}
-		seen[key] = true
+	if kind := exact.Kind(); (kind == reflect.Pointer || kind == reflect.Map || kind == reflect.Slice) && !seen.isFirstVisit(exact) {
+		return
 	}
 	switch into.Kind() {
 	case reflect.Interface:
@@ -137,29 +141,46 @@ func untypedOf(value reflect.Value) (any, error) {
 	return newMsgpackReader(buffer.Bytes(), jsonForms).DecodeInterface()
 }
 
-var holdsUntypedByType sync.Map
-
 // holdsUntyped reports whether a type has an `any` at any depth.
-func holdsUntyped(of reflect.Type) bool {
-	found, isCached := holdsUntypedByType.Load(of)
-	if !isCached {
-		found = findUntyped(of, map[reflect.Type]bool{})
-		holdsUntypedByType.Store(of, found)
-	}
-	return found.(bool)
+var holdsUntyped = holdsPart(isUntypedPart)
+
+// holdsUntypedOrBytes also looks for a plain byte slice.
+var holdsUntypedOrBytes = holdsPart(func(of reflect.Type) bool { return isUntypedPart(of) || isBinary(of) })
+
+func isUntypedPart(of reflect.Type) bool {
+	return of.Kind() == reflect.Interface && of.NumMethod() == 0
 }
 
-func findUntyped(of reflect.Type, seen map[reflect.Type]bool) bool {
+// isBinary reports whether a type is a slice that MessagePack writes as binary and JSON as base64.
+func isBinary(of reflect.Type) bool {
+	return of.Kind() == reflect.Slice && isBytes(of) && !hasOwnWriter(of)
+}
+
+// holdsPart returns a cached search for a part of a type.
+func holdsPart(isWanted func(reflect.Type) bool) func(reflect.Type) bool {
+	var byType sync.Map
+	return func(of reflect.Type) bool {
+		found, isCached := byType.Load(of)
+		if !isCached {
+			found = findPart(of, isWanted, map[reflect.Type]bool{})
+			byType.Store(of, found)
+		}
+		return found.(bool)
+	}
+}
+
+func findPart(of reflect.Type, isWanted func(reflect.Type) bool, seen map[reflect.Type]bool) bool {
 	info := infoOf(of)
 	if seen[of] || (info.writesText && !info.writesJSON) {
 		return false
 	}
+	if isWanted(of) {
+		return true
+	}
 	seen[of] = true
 	switch of.Kind() {
-	case reflect.Interface:
-		return of.NumMethod() == 0
 	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
-		return findUntyped(of.Elem(), seen)
+		return findPart(of.Elem(), isWanted, seen)
 	}
-	return slices.ContainsFunc(info.msgpackFields, func(field jsonField) bool { return findUntyped(field.of, seen) })
+	return slices.ContainsFunc(info.msgpackFields, func(field jsonField) bool { return findPart(field.of, isWanted, seen) })
 }

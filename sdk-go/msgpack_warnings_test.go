@@ -206,17 +206,16 @@ func TestLargeIntegersStayExactBesideBothJSONMethods(t *testing.T) {
 	const large = int64(-1<<60 + 1)
 	for _, test := range []struct {
 		sent, want []any
-		warns      bool
 	}{
 		{sent: []any{large, 1.0, 1e18}, want: []any{1e18, 1.0, large}},
 		{sent: []any{map[string]any{"id": uint64(1<<64 - 1)}}, want: []any{map[string]any{"id": uint64(1<<64 - 1)}}},
 		{sent: []any{int64(-1 << 60)}, want: []any{int64(-1 << 60)}}, // As a float it has other digits.
-		{sent: []any{large, large + 1}, want: []any{large + 1, large}, warns: true},
+		{sent: []any{large, large + 1}, want: []any{large + 1, large}},
 	} {
 		var read reversed
 		payload, contentType, err := MsgpackCodec{}.Encode(reversed{test.sent})
 		log := logOf(func() { err = or(err, MsgpackCodec{}.Decode(payload, contentType, &read)) })
-		if err != nil || !reflect.DeepEqual(read.Items, test.want) || (log != "") != test.warns {
+		if err != nil || !reflect.DeepEqual(read.Items, test.want) || log != "" {
 			t.Errorf("%v: got %v, %v, %q", test.sent, read.Items, err, log)
 		}
 	}

@@ -402,6 +402,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		if err == nil && doubts.hasInvalidText {
 			err = refuseOrWarn(errMsgpackText, reflect.TypeOf(into).Elem(), isStrict)
 		}
+		if err == nil {
+			err = refuseOrWarn(doubts.misread, reflect.TypeOf(into).Elem(), isStrict)
+		}
 		if err == nil && doubts.hasKeptBase64 && parameterOf(contentType, "text") == "" {
 			err = refuseOrWarn(errKeptBase64, reflect.TypeOf(into).Elem(), isStrict)
 		}
