@@ -453,3 +453,84 @@ func TestAStoredValueNeedsNoKeyThatAJSONWriterAdds(t *testing.T) {
 		}
 	}
 }
+
+// lockedCount cannot be written without its lock, which is not sent.
+type lockedCount struct {
+	lock  *sync.Mutex
+	Count int
+}
+
+func (l lockedCount) MarshalJSON() ([]byte, error) {
+	l.lock.Lock()
+	defer l.lock.Unlock()
+	return json.Marshal(map[string]int{"Count": l.Count})
+}
+
+// countWithReader gets a lock when it is read.
+type countWithReader struct{ lockedCount }
+
+func (c *countWithReader) UnmarshalJSON(text []byte) error {
+	c.lock = new(sync.Mutex)
+	return json.Unmarshal(text, &c.lockedCount)
+}
+
+func TestMsgpackReadsAValueThatItsWriterWouldPanicAt(t *testing.T) {
+	sent := map[string]int{"Count": 2}
+	if read := readAs[lockedCount](t, MsgpackCodec{}, jsonFormType, sent); read.Count != 2 {
+		t.Errorf("got %v", read)
+	}
+	if read := readAs[countWithReader](t, MsgpackCodec{}, msgpackType, sent); read.Count != 2 {
+		t.Errorf("got %v", read)
+	}
+}
+
+// tally has only an UnmarshalJSON.
+type tally struct {
+	Name  string
+	Share float32
+	Total versionedCount
+	IDs   []any
+}
+
+func (t *tally) UnmarshalJSON(text []byte) error {
+	type plain tally
+	return json.Unmarshal(text, (*plain)(t))
+}
+
+func TestAStoredFieldNeedsNoKeyThatItsJSONWriterAdds(t *testing.T) {
+	if read := readAs[tally](t, MsgpackCodec{}, msgpackType, tally{Total: versionedCount{2}}); read.Total.Count != 2 {
+		t.Errorf("got %v", read)
+	}
+}
+
+func TestStandInsKeepDefaultsAndTypedFloats(t *testing.T) {
+	const id = int64(-1<<60 + 1)
+	read, want := tally{Name: "default"}, tally{Name: "default", Share: float32(id), IDs: []any{id, id + 1}}
+	payload, _, _ := MsgpackCodec{}.Encode(map[string]any{"Share": id, "IDs": want.IDs})
+	if err := (MsgpackCodec{}).Decode(payload, jsonFormType, &read); err != nil || !reflect.DeepEqual(read, want) {
+		t.Errorf("got %v, %v", read, err)
+	}
+}
+
+// versionedSet adds a key that it does not require, and drops duplicates.
+type versionedSet struct{ IDs []any }
+
+func (v versionedSet) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"IDs": v.IDs, "Version": 1})
+}
+
+func (v *versionedSet) UnmarshalJSON(text []byte) error {
+	type plain versionedSet
+	err := json.Unmarshal(text, (*plain)(v))
+	v.IDs = slices.Compact(v.IDs)
+	return err
+}
+
+func TestMsgpackWarnsOfASkippedReaderBesideAnAddedKey(t *testing.T) {
+	sent := versionedSet{[]any{int64(-1 << 60), int64(-1<<60 + 1)}}
+	var read versionedSet
+	log := logOf(func() { read = readAs[versionedSet](t, MsgpackCodec{}, msgpackType, sent) })
+	if !reflect.DeepEqual(read, sent) || !strings.Contains(log, "rounds integers") {
+		t.Errorf("got %v, %q", read, log)
+	}
+}

@@ -150,6 +150,8 @@ func (s standIns) replaceIn(into reflect.Value, untyped func(digits string, floa
 		switch {
 		case isFloat:
 			text = strconv.FormatFloat(float, 'f', -1, 64)
+		case leaf.CanFloat():
+			text = strconv.FormatFloat(leaf.Float(), 'f', -1, 64)
 		case leaf.CanInt():
 			text = strconv.FormatInt(leaf.Int(), 10)
 		case leaf.CanUint():

@@ -2,7 +2,6 @@ package cronoq
 
 import (
 	"bytes"
-	"cmp"
 	"encoding"
 	"encoding/json"
 	"errors"
@@ -111,7 +110,7 @@ func (r msgpackReader) preferLibraryForm(raw []byte, into reflect.Value, err err
 	if !readLibraryForm(raw, stored) {
 		return err
 	}
-	if err != nil && (forms == eitherForms || forms == strictEitherForms) && lacksOnlyAddedKeys(raw, stored) {
+	if err != nil && !isRounded && (forms == eitherForms || forms == strictEitherForms) && lacksOnlyAddedKeys(raw, stored) {
 		into.Set(stored)
 		return nil
 	}
@@ -163,18 +162,19 @@ func (r msgpackReader) preferLibraryForm(raw []byte, into reflect.Value, err err
 }
 
 // lacksOnlyAddedKeys reports whether raw is the library's form of a value, whose UnmarshalJSON takes it with the
-// keys that MarshalJSON adds, such as a version or a checksum.
+// keys that its MarshalJSON or that of a field adds, such as a version or a checksum.
 func lacksOnlyAddedKeys(raw []byte, stored reflect.Value) bool {
 	var library bytes.Buffer
-	if !infoOf(stored.Type()).writesJSON || newMsgpackWriter(&library).EncodeValue(stored) != nil ||
-		!hasSameParts(raw, library.Bytes()) {
+	if newMsgpackWriter(&library).EncodeValue(stored) != nil || !hasSameParts(raw, library.Bytes()) {
 		return false
 	}
 	fields, err := newMsgpackReader(library.Bytes(), jsonForms).DecodeInterface()
 	written, writeErr := untypedOf(stored)
-	text, textErr := ownJSONOf(stored)
-	return cmp.Or(err, writeErr, textErr) == nil && hasMoreKeys(written, fields) &&
-		json.Unmarshal(text, reflect.New(stored.Type()).Interface()) == nil
+	if err != nil || writeErr != nil || !hasMoreKeys(written, fields) {
+		return false
+	}
+	text, err := marshalJSON(stored.Addr().Interface())
+	return err == nil && json.Unmarshal(text, reflect.New(stored.Type()).Interface()) == nil
 }
 
 // hasMoreKeys reports whether a map, or one in it, has a key that the other has not.
@@ -305,8 +305,8 @@ func readLibraryForm(raw []byte, into reflect.Value) (isRead bool) {
 
 // writesAs reports whether a value is written as these bytes today.
 func writesAs(raw []byte, value reflect.Value) bool {
-	var buffer bytes.Buffer
-	return newMsgpackWriter(&buffer).write(value, 0) == nil && hasSameParts(raw, buffer.Bytes())
+	written, err := rewrite(value)
+	return err == nil && hasSameParts(raw, written)
 }
 
 // hasSameParts reports whether the second value has all that the first has. It may have more fields,

@@ -3,6 +3,7 @@ package cronoq
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
 	"reflect"
 	"slices"
 	"sync"
@@ -134,11 +135,23 @@ func decodedFromJSON(value reflect.Value) (decoded any) {
 
 // untypedOf returns what a reader without a type gets for a value.
 func untypedOf(value reflect.Value) (any, error) {
-	var buffer bytes.Buffer
-	if err := newMsgpackWriter(&buffer).write(value, 0); err != nil {
+	written, err := rewrite(value)
+	if err != nil {
 		return nil, err
 	}
-	return newMsgpackReader(buffer.Bytes(), jsonForms).DecodeInterface()
+	return newMsgpackReader(written, jsonForms).DecodeInterface()
+}
+
+// rewrite writes a value that was read, to compare it. Its marshaler may panic for want of a field that is never sent.
+func rewrite(value reflect.Value) (written []byte, err error) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("cannot write %s: %v", value.Type(), cause)
+		}
+	}()
+	var buffer bytes.Buffer
+	err = newMsgpackWriter(&buffer).write(value, 0)
+	return buffer.Bytes(), err
 }
 
 // holdsUntyped reports whether a type has an `any` at any depth.
