@@ -498,7 +498,8 @@ func (t *tally) UnmarshalJSON(text []byte) error {
 }
 
 func TestAStoredFieldNeedsNoKeyThatItsJSONWriterAdds(t *testing.T) {
-	if read := readAs[tally](t, MsgpackCodec{}, msgpackType, tally{Total: versionedCount{2}}); read.Total.Count != 2 {
+	stored := map[string]versionedCount{"Total": {2}}
+	if read := readAs[tally](t, MsgpackCodec{}, msgpackType, stored); read.Total.Count != 2 {
 		t.Errorf("got %v", read)
 	}
 }
