@@ -38,6 +38,8 @@ type msgpackWriter struct {
 	loss error
 	// isSent is false for what a reader writes only to compare it.
 	isSent bool
+	// isInJSON is set while the result of a MarshalJSON is written.
+	isInJSON bool
 }
 
 func newMsgpackWriter(buffer *bytes.Buffer) *msgpackWriter {
@@ -310,9 +312,14 @@ func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
 	if !json.Valid(text) {
 		return fmt.Errorf("MarshalJSON of %s returned invalid JSON", value.Type())
 	}
+	isRaw := mayBeRawJSON(value.Type()) && bytes.Equal(text, value.Bytes())
+	if isRaw && hasInexactNumber(text) {
+		w.loss = or(w.loss, fmt.Errorf("a %s has more digits than MessagePack's numbers, so its JSON is written as binary", value.Type()))
+		return w.EncodeBytes(text)
+	}
 	if hasInvalidText(text) {
 		const reason = "a %s has invalid UTF-8 or a lone surrogate, %s"
-		if mayBeRawJSON(value.Type()) && bytes.Equal(text, value.Bytes()) {
+		if isRaw {
 			w.loss = or(w.loss, fmt.Errorf(reason, value.Type(), "so its JSON is written as binary"))
 			return w.EncodeBytes(text)
 		}
@@ -329,7 +336,9 @@ func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
 		warnOfType(value.Type(), "cronoq: a MarshalJSON writes bytes, times or integers of an `any` so that they get "+
 			"JSON's types; to keep MessagePack's, give the field a type, or its JSON name in a tag")
 	}
+	w.isInJSON = true
 	err = w.write(reflect.ValueOf(plain), 0)
+	w.isInJSON = false
 	if _, isNumber := plain.(json.Number); isNumber && errors.Is(err, errInexact) && infoOf(value.Type()).writesText {
 		return w.writeText(value) // Such as a big.Int beyond 64 bits.
 	}
@@ -348,21 +357,46 @@ func mayBeRawJSON(of reflect.Type) bool {
 
 var errInexact = errors.New("has more digits than MessagePack's numbers; write it as a string")
 
-// writeNumber writes a JSON number, unless that would change its value.
+// writeNumber writes a JSON number. One that MessagePack cannot hold is a string, which a json.Number reads, or
+// else refused: an UnmarshalJSON would be given it in quotes.
 func (w *msgpackWriter) writeNumber(text string) error {
+	if number, isExact := exactNumberOf(text); isExact {
+		return w.write(reflect.ValueOf(number), 0)
+	}
+	if w.isInJSON || !json.Valid([]byte(text)) || !strings.ContainsAny(text[:1], "-0123456789") {
+		return fmt.Errorf("%.40s %w", text, errInexact)
+	}
+	w.loss = or(w.loss, errors.New("a json.Number has more digits than MessagePack's numbers, so it is written as a string"))
+	return w.EncodeString(text)
+}
+
+// exactNumberOf returns a JSON number as an integer or a float, unless that would change its value.
+func exactNumberOf(text string) (number any, isExact bool) {
 	if signed, err := strconv.ParseInt(text, 10, 64); err == nil {
-		return w.EncodeInt(signed)
+		return signed, true
 	}
 	if unsigned, err := strconv.ParseUint(text, 10, 64); err == nil {
-		return w.EncodeUint(unsigned)
+		return unsigned, true
 	}
 	float, err := strconv.ParseFloat(text, 64)
-	if err == nil && strings.ContainsAny(text, ".eE") {
-		given, isGiven := new(big.Rat).SetString(text)
-		kept, isKept := new(big.Rat).SetString(strconv.FormatFloat(float, 'g', -1, 64))
-		if isGiven && isKept && given.Cmp(kept) == 0 {
-			return w.EncodeFloat64(float)
+	if err != nil || !strings.ContainsAny(text, ".eE") {
+		return nil, false
+	}
+	given, isGiven := new(big.Rat).SetString(text)
+	kept, isKept := new(big.Rat).SetString(strconv.FormatFloat(float, 'g', -1, 64))
+	return float, isGiven && isKept && given.Cmp(kept) == 0
+}
+
+// hasInexactNumber reports whether valid JSON has a number that MessagePack cannot hold.
+func hasInexactNumber(text []byte) bool {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.UseNumber()
+	for token, err := decoder.Token(); err == nil; token, err = decoder.Token() {
+		if number, isNumber := token.(json.Number); isNumber {
+			if _, isExact := exactNumberOf(string(number)); !isExact {
+				return true
+			}
 		}
 	}
-	return fmt.Errorf("%.40s %w", text, errInexact)
+	return false
 }

@@ -535,3 +535,34 @@ func TestMsgpackWarnsOfASkippedReaderBesideAnAddedKey(t *testing.T) {
 		t.Errorf("got %v, %q", read, log)
 	}
 }
+
+func TestMsgpackKeepsTheDigitsOfRawJSON(t *testing.T) {
+	type body struct {
+		Raw    json.RawMessage
+		Number json.Number
+	}
+	for _, digits := range []string{"0.10000000000000001", "-123456789012345678901234567890", "1e400"} {
+		for _, sent := range []body{{[]byte(`{"rate":` + digits + "}"), "1"}, {[]byte("1"), json.Number(digits)}} {
+			var read body
+			var err error
+			log := logOf(func() { err = recode(MsgpackCodec{}, sent, &read) })
+			_, _, refusal := MsgpackCodec{Strict: true}.Encode(sent)
+			if err != nil || !reflect.DeepEqual(read, sent) || log == "" || refusal == nil {
+				t.Errorf("%s: got %s, %v, %q, %v", sent, read, err, log, refusal)
+			}
+		}
+	}
+	for _, sent := range []any{json.Number("a1"), bareValue{json.Number("0.10000000000000001")}} {
+		if _, _, err := (MsgpackCodec{}).Encode(sent); !errors.Is(err, errInexact) {
+			t.Errorf("%v: got %v", sent, err)
+		}
+	}
+}
+
+func TestStrictMsgpackReadsStoredRawJSON(t *testing.T) {
+	stored := []byte(`{"a": 1}`)
+	read := readAs[[]json.RawMessage](t, MsgpackCodec{Strict: true}, msgpackType, [][]byte{stored})
+	if !reflect.DeepEqual(read, []json.RawMessage{stored}) {
+		t.Errorf("got %s", read)
+	}
+}

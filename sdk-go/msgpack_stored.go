@@ -65,8 +65,9 @@ func formsOf(contentType string, isStrict bool) msgpackForms {
 // readEitherForm reads one value of a type whose two forms may differ.
 func (r msgpackReader) readEitherForm(raw []byte, into reflect.Value) error {
 	if msgpcode.IsBin(raw[0]) && mayBeRawJSON(into.Type()) {
-		// Raw JSON with invalid text is binary in both forms.
-		if text, err := newMsgpackReader(raw, r.forms).DecodeBytes(); err == nil && json.Valid(text) && hasInvalidText(text) {
+		// The library wrote raw JSON as binary. Today's writer does if MessagePack cannot hold its text or numbers.
+		text, err := newMsgpackReader(raw, r.forms).DecodeBytes()
+		if err == nil && json.Valid(text) && (r.forms == strictEitherForms || hasInvalidText(text) || hasInexactNumber(text)) {
 			into.SetBytes(text)
 			return nil
 		}
@@ -142,6 +143,9 @@ func (r msgpackReader) preferLibraryForm(raw []byte, into reflect.Value, err err
 	}
 	if forms != eitherForms && err == nil && !reflect.DeepEqual(into.Interface(), stored.Interface()) {
 		reason := fmt.Errorf("a %s may be in its JSON form or its underlying one; send it as %s", into.Type(), jsonFormType)
+		if forms == strictEitherForms {
+			reason = fmt.Errorf("%w, or if release 0.5.1 stored it, read it with a codec that is not Strict", reason)
+		}
 		if err := refuseOrWarn(reason, into.Type(), forms != doubtfulForms); err != nil {
 			return err
 		}

@@ -213,7 +213,7 @@ func TestMsgpack_KeepsOrRefusesLongNumbers(t *testing.T) {
 	if err := recode(MsgpackCodec{}, huge, got); err != nil || got.Cmp(huge) != 0 {
 		t.Errorf("got %v, %v", got, err)
 	}
-	if _, _, err := (MsgpackCodec{}).Encode(json.RawMessage("0.12345678901234567890123")); !errors.Is(err, ErrPayload) {
+	if _, _, err := (MsgpackCodec{Strict: true}).Encode(json.RawMessage("0.12345678901234567890123")); !errors.Is(err, ErrPayload) {
 		t.Errorf("got %v", err)
 	}
 }
