@@ -25,6 +25,7 @@ import { restoreFloats, writeWithFloats } from "./float-runs.js";
 import { inAnyForm, runSync } from "./forms.js";
 import { isTextUtf8, withSpareBoms } from "./msgpack-utf8.js";
 import { notingProtoKey } from "./proto-key.js";
+import { writeWithTextBytes } from "./text-bytes.js";
 import { readJson, readMsgpack, writeJson, writeMsgpack } from "./values.js";
 import { accepted, parseStandard, tryParse } from "./validation.js";
 
@@ -95,8 +96,8 @@ export class JsonCodec implements Codec {
     if (raw !== undefined) {
       return raw;
     }
-    const [text, floats] = writeWithFloats(writeJson, value ?? null);
-    return { payload: Buffer.from(text), contentType: JSON_TYPE + floats };
+    const [text, parameters] = writeWithParameters(writeJson, value ?? null);
+    return { payload: Buffer.from(text), contentType: JSON_TYPE + parameters };
   }
 
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
@@ -111,13 +112,19 @@ export class MsgpackCodec implements Codec {
     if (raw !== undefined) {
       return raw;
     }
-    const [payload, floats] = writeWithFloats(writeMsgpack, value ?? null);
-    return { payload, contentType: MSGPACK_WRITTEN + floats };
+    const [payload, parameters] = writeWithParameters(writeMsgpack, value ?? null);
+    return { payload, contentType: MSGPACK_WRITTEN + parameters };
   }
 
   decode(payload: Uint8Array, contentType: string, wanted?: Parser<unknown>): unknown {
     return decodeAs(payload, contentType, wanted, MSGPACK_TYPE);
   }
+}
+
+/** Returns what `write` makes of a value, and the parameters of its content type. */
+function writeWithParameters<T>(write: (value: unknown) => T, value: unknown): [T, string] {
+  const [[written, floats], text] = writeWithTextBytes(() => writeWithFloats(write, value));
+  return [written, floats + text];
 }
 
 const innerCodecs = new WeakMap<Codec, Codec>();

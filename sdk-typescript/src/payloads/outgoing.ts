@@ -37,6 +37,7 @@ import {
 } from "./forms.js";
 import { withOmitted } from "./omitted.js";
 import { originalOf, type Schema } from "./schema.js";
+import { textBytesOf } from "./text-bytes.js";
 import { asPayload, mismatch, tryParse } from "./validation.js";
 
 /** On a spec: the schema of its payload. */
@@ -307,7 +308,8 @@ function* checked(
   } catch {
     // A codec may be able to write only, such as one with a public key.
   }
-  const [result, form] = yield* withForm(asPayload(arrived));
+  const marks = textBytesOf(encoded?.contentType ?? "");
+  const [result, form] = yield* withForm(asPayload(arrived, marks));
   if (result.issues !== undefined) {
     throw mismatch(result.issues);
   }
@@ -315,7 +317,7 @@ function* checked(
     return { encoded };
   }
   // A default that differs from call to call, such as a random id, is left to a schedule's worker.
-  const again = isTemplate ? yield* asPayload(arrived) : result;
+  const again = isTemplate ? yield* asPayload(arrived, marks) : result;
   const { lost, value } = yield* withDefaults(
     // In MessagePack, Go reads a string into bytes as its letters.
     MSGPACK.test(encoded?.contentType ?? "") ? withDecodedBytes(arrived, form) : arrived,

@@ -15,6 +15,7 @@ import { parseJson } from "./escaped-keys.js";
 import { noteInteger } from "./float-runs.js";
 import { checkingTimestamps, extensionCodec, timestampKey } from "./instants.js";
 import { unpack } from "./msgpack-keys.js";
+import { noteTextBytes } from "./text-bytes.js";
 
 // Long integers are read as marked strings: a reviver that gets each value's source text is no faster.
 const MARK = randomUUID();
@@ -146,7 +147,11 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
   if (types.isTypedArray(value)) {
     return [...value];
   }
-  return typeof value === "object" ? enumerable(value, key) : value;
+  if (typeof value !== "object") {
+    return value;
+  }
+  noteTextBytes(this[key], value);
+  return enumerable(value, key);
 }
 
 /** Returns the value in JSON text; integers beyond the safe range become bigint. */
@@ -181,12 +186,32 @@ export function writeMsgpack(value: unknown): Uint8Array {
 
 function viaToJson(value: unknown, key: string | number): unknown {
   const toJSON = typeof value === "object" ? (value as Fields | null)?.["toJSON"] : undefined;
-  return typeof toJSON !== "function" ||
-    types.isDate(value) ||
-    types.isUint8Array(value) ||
-    isView(value)
-    ? value
-    : toJSON.call(value, String(key));
+  if (typeof toJSON !== "function" || isView(value) || hasBuiltInToJson(value)) {
+    return value;
+  }
+  const written: unknown = toJSON.call(value, String(key));
+  noteTextBytes(value, written);
+  return written;
+}
+
+/** True for a date or bytes whose `toJSON` is that of all of them, in any realm, and not a subclass's. */
+function hasBuiltInToJson(value: unknown): boolean {
+  if (!types.isDate(value) && !types.isUint8Array(value)) {
+    return false;
+  }
+  let owner: object = value;
+  while (!Object.hasOwn(owner, "toJSON")) {
+    const parent = Reflect.getPrototypeOf(owner);
+    if (parent === null) {
+      return true;
+    }
+    owner = parent;
+  }
+  return (
+    owner === Buffer.prototype ||
+    (Object.hasOwn(owner, "getUTCMilliseconds") && Object.hasOwn(owner, "toISOString")) ||
+    Object.hasOwn(owner, "BYTES_PER_ELEMENT")
+  );
 }
 
 /** Returns undefined for what JSON leaves out. */
