@@ -64,3 +64,46 @@ it("MessagePack follows the toJSON of a subclass of Date or bytes", () => {
     new Date(0),
   ]);
 });
+
+it("hex stays marked when a schema's defaults are filled in", () => {
+  const payload = z.object({ sha: z.string(), copies: z.number().default(2) });
+  const spec = defineTask("store", { payload }).spec(new Upload("hex") as never);
+  for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
+    const encoded = encodePayload(spec, codec);
+    assert.match(encoded?.contentType ?? "", /;text=sha$/);
+  }
+});
+
+it("the hex from the toJSON of bytes themselves is not read as base64", async () => {
+  class Hash extends Uint8Array {
+    toJSON(): string {
+      return Buffer.from(this).toString("hex");
+    }
+  }
+  const sha = new Hash([1, 2, 3, 4]);
+  const schema = z.object({ sha: z.instanceof(Uint8Array) });
+  for (const codec of [new JsonCodec(), new MsgpackCodec()]) {
+    const encoded = codec.encode({ sha });
+    await assert.rejects(async () => decodeValidated(codec, encoded, schema), PayloadError);
+    assert.match(codec.encode([sha]).contentType, /;text=\*$/);
+  }
+});
+
+it("MessagePack keeps the bytes of a Buffer from the package `buffer`", () => {
+  class OtherBuffer extends Uint8Array {
+    readUInt8(offset: number): number | undefined {
+      return this[offset];
+    }
+
+    toJSON(): object {
+      return { type: "Buffer", data: [...this] };
+    }
+  }
+  const codec = new MsgpackCodec();
+  assert.deepEqual(codec.encode([new OtherBuffer([1])]), codec.encode([Buffer.from([1])]));
+});
+
+it("MessagePack refuses an invalid date whose toJSON gives null", () => {
+  const date = Object.assign(new Date(Number.NaN), { toJSON: () => null });
+  assert.throws(() => new MsgpackCodec().encode([date]), /an invalid Date/);
+});

@@ -9,6 +9,7 @@ import {
   TRANSFORM_MARK,
 } from "./codecs.js";
 import type { Path } from "./forms.js";
+import { textBytesOf } from "./text-bytes.js";
 
 // Leaves room for transforms in a content type, which has at most 256 characters.
 const LISTED_MAX = 128;
@@ -18,7 +19,7 @@ export function withOmitted(encoded: Encoded, paths: readonly Path[], codec: Cod
   if (paths.length === 0) {
     return encoded;
   }
-  const [own = "", ...transforms] = encoded.contentType.split(TRANSFORM_MARK);
+  const [own = ""] = encoded.contentType.split(TRANSFORM_MARK);
   // Only the last part of a path is sent, since the others may be keys from the payload.
   const names = new Set(
     paths.flatMap((path) =>
@@ -29,8 +30,18 @@ export function withOmitted(encoded: Encoded, paths: readonly Path[], codec: Cod
     return encoded;
   }
   const listed = [...names].join("+");
-  const fits = listed.length <= LISTED_MAX && [...names].every((name) => /^\.?[\w-]+$/.test(name));
-  const contentType = [`${own};omitted=${fits ? listed : "*"}`, ...transforms].join(TRANSFORM_MARK);
+  const room = LISTED_MAX - textBytesOf(own).length;
+  const fits = listed.length <= room && [...names].every((name) => /^\.?[\w-]+$/.test(name));
+  return withParameter(encoded, `;omitted=${fits ? listed : "*"}`, codec);
+}
+
+/** Returns the bytes with one more parameter in their content type, unless it is empty. */
+export function withParameter(encoded: Encoded, parameter: string, codec: Codec): Encoded {
+  if (parameter === "") {
+    return encoded;
+  }
+  const [own = "", ...transforms] = encoded.contentType.split(TRANSFORM_MARK);
+  const contentType = [own + parameter, ...transforms].join(TRANSFORM_MARK);
   const marked = { payload: encoded.payload, contentType };
   // A codec of the user's may compare the whole content type.
   return reads(codec, marked) || !reads(codec, encoded) ? marked : encoded;

@@ -35,7 +35,7 @@ import {
   withDecodedBytes,
   withForm,
 } from "./forms.js";
-import { withOmitted } from "./omitted.js";
+import { withOmitted, withParameter } from "./omitted.js";
 import { originalOf, type Schema } from "./schema.js";
 import { textBytesOf } from "./text-bytes.js";
 import { asPayload, mismatch, tryParse } from "./validation.js";
@@ -333,7 +333,9 @@ function* checked(
     },
   );
   const filled = value === arrived ? encoded : encodedCopyOf(value, codec);
-  return { encoded: filled && withOmitted(filled, lost, codec) };
+  // What arrived has only the text of a toJSON, so the codec cannot mark it again.
+  const marked = filled && filled !== encoded ? withParameter(filled, marks, codec) : filled;
+  return { encoded: marked && withOmitted(marked, lost, codec) };
 }
 
 /** Returns a default as a worker decodes it; undefined for one that cannot travel, such as a function. */

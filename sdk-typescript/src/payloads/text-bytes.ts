@@ -21,10 +21,20 @@ export function noteTextBytes(original: unknown, written: unknown): void {
     const bytes: unknown = Object.getOwnPropertyDescriptor(original, name)?.value;
     if (types.isUint8Array(bytes)) {
       const text: unknown = Object.getOwnPropertyDescriptor(written, name)?.value;
-      if (typeof text === "string" && isTakenForOthers(text, bytes)) {
-        names.add(name);
-      }
+      noteOwnText(bytes, text, name);
     }
+  }
+}
+
+/** Notes a field if it has bytes that are written as other text. A list's item has an empty name. */
+export function noteOwnText(bytes: unknown, text: unknown, name: string): void {
+  if (
+    typeof text === "string" &&
+    typeof bytes === "object" &&
+    types.isUint8Array(bytes) &&
+    isTakenForOthers(text, bytes)
+  ) {
+    names?.add(name);
   }
 }
 

@@ -15,7 +15,7 @@ import { parseJson } from "./escaped-keys.js";
 import { noteInteger } from "./float-runs.js";
 import { checkingTimestamps, extensionCodec, timestampKey } from "./instants.js";
 import { unpack } from "./msgpack-keys.js";
-import { noteTextBytes } from "./text-bytes.js";
+import { noteOwnText, noteTextBytes } from "./text-bytes.js";
 
 // Long integers are read as marked strings: a reviver that gets each value's source text is no faster.
 const MARK = randomUUID();
@@ -147,6 +147,10 @@ function jsonReplacer(this: Fields, key: string, value: unknown): unknown {
   if (types.isTypedArray(value)) {
     return [...value];
   }
+  if (typeof value === "string" && value.length % 4 === 0) {
+    const original: unknown = Object.getOwnPropertyDescriptor(this, key)?.value; // No getter runs again.
+    noteOwnText(original, value, Array.isArray(this) ? "" : key);
+  }
   if (typeof value !== "object") {
     return value;
   }
@@ -190,6 +194,10 @@ function viaToJson(value: unknown, key: string | number): unknown {
     return value;
   }
   const written: unknown = toJSON.call(value, String(key));
+  if (written === null) {
+    checkDate(value, key);
+  }
+  noteOwnText(value, written, typeof key === "number" ? "" : key);
   noteTextBytes(value, written);
   return written;
 }
@@ -208,7 +216,7 @@ function hasBuiltInToJson(value: unknown): boolean {
     owner = parent;
   }
   return (
-    owner === Buffer.prototype ||
+    Object.hasOwn(owner, "readUInt8") || // Node's Buffer, or that of the package `buffer`.
     (Object.hasOwn(owner, "getUTCMilliseconds") && Object.hasOwn(owner, "toISOString")) ||
     Object.hasOwn(owner, "BYTES_PER_ELEMENT")
   );
