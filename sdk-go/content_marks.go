@@ -40,7 +40,7 @@ func parameterOf(contentType, wanted string) string {
 	return ""
 }
 
-// checkTextBytes fails if bytes were read as base64 from a field in which a pydantic model has
+// checkTextBytes fails if bytes were read as base64 from a field in which a pydantic model or a toJSON has
 // written its own as text. "text=body+parts" names such fields at any depth, and "text=*" all.
 func checkTextBytes(contentType string, into any) error {
 	names, value := parameterOf(contentType, "text"), reflect.ValueOf(into)
@@ -49,7 +49,7 @@ func checkTextBytes(contentType string, into any) error {
 	}
 	if (names == "*" && holdsBytes(value)) || holdsBytesIn(value, strings.Split(names, "+")) {
 		return errors.New("its sender wrote bytes as text, which would be taken for base64; " +
-			"use pydantic.Base64Bytes in the sender's model, or a string here")
+			"use pydantic.Base64Bytes in the sender's model, base64 in its toJSON, or a string here")
 	}
 	return nil
 }

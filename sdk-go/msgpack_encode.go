@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/big"
 	"reflect"
 	"slices"
 	"strconv"
@@ -382,9 +381,19 @@ func exactNumberOf(text string) (number any, isExact bool) {
 	if err != nil || !strings.ContainsAny(text, ".eE") {
 		return nil, false
 	}
-	given, isGiven := new(big.Rat).SetString(text)
-	kept, isKept := new(big.Rat).SetString(strconv.FormatFloat(float, 'g', -1, 64))
-	return float, isGiven && isKept && given.Cmp(kept) == 0
+	// The nearest float has the same value if it has the same digits. Arithmetic would be slow for 1e-999999.
+	return float, len(text) <= floatTextMax && significantDigits(text) == significantDigits(strconv.FormatFloat(float, 'e', -1, 64))
+}
+
+// floatTextMax is the length up to which ParseFloat keeps every digit and a finite number's exponent.
+const floatTextMax = 800
+
+// significantDigits returns a number without its sign, point, exponent and outer zeros.
+func significantDigits(number string) string {
+	if end := strings.IndexAny(number, "eE"); end >= 0 {
+		number = number[:end]
+	}
+	return strings.Trim(strings.Replace(number, ".", "", 1), "+-0")
 }
 
 // hasInexactNumber reports whether valid JSON has a number that MessagePack cannot hold.

@@ -566,3 +566,16 @@ func TestStrictMsgpackReadsStoredRawJSON(t *testing.T) {
 		t.Errorf("got %s", read)
 	}
 }
+
+func TestMsgpackChecksANumberWithoutExpandingItsExponent(t *testing.T) {
+	for text, want := range map[string]bool{
+		"1e-999999": false, "1e999999999": false, "0e-999999": true, "-0.0": true, "100.0": true, "0.0120E+3": true,
+		"5e-324": true, "4e-324": false, "1e23": true, "9007199254740993.0": false,
+		"0." + strings.Repeat("0", 20000) + "1e200001": false,
+	} {
+		var isExact bool
+		if allocations := testing.AllocsPerRun(1, func() { _, isExact = exactNumberOf(text) }); isExact != want || allocations > 15 {
+			t.Errorf("%.40s: got %v with %v allocations", text, isExact, allocations)
+		}
+	}
+}
