@@ -203,7 +203,7 @@ def check_text_kept(
         names = content_type.partition(TEXT_MARK)[2].partition(";")[0]
         reason = (
             f"its sender wrote bytes as text in {names!r}, which would be taken for base64; use "
-            "pydantic.Base64Bytes in the sender's model, or a str here"
+            "base64 in the sender (pydantic.Base64Bytes, or in its toJSON), or a str here"
         )
         refuse_or_warn(what, reason, strict=strict)
     elif suspects := {text for text in marked if _from_base64(text) in found}:
