@@ -29,7 +29,7 @@ impl Doubt {
         match self {
             Self::TextOrBytes => {
                 "its type takes both text and bytes, and gets text although its sender may have meant \
-                 bytes; use a tagged enum or serde_bytes, or send bytes in MessagePack"
+                 bytes; use a tagged enum or serde_bytes"
             }
             Self::RefusedBytes => {
                 "a plain Vec<u8> or array in an enum or a flattened struct refuses base64 and binary, \

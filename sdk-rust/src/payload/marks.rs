@@ -21,6 +21,8 @@ pub(crate) struct Marks<'a> {
     /// Whether the type has refused the payload, perhaps since serde's buffer converts nothing.
     /// The reader then gives it an enum's tag before its content.
     pub(crate) is_retry: bool,
+    /// The value of `form=`. Without one, release 0.5.1 may have written the payload.
+    pub(crate) form: Option<&'a str>,
 }
 
 impl<'a> Marks<'a> {
@@ -32,6 +34,8 @@ impl<'a> Marks<'a> {
             marks.has_base64 |=
                 marks.has_url_safe || parameter.eq_ignore_ascii_case("bytes=base64");
             marks.text_fields = parameter.strip_prefix("text=").unwrap_or(marks.text_fields);
+            let named = parameter.split_once('=').filter(|it| it.0.eq_ignore_ascii_case("form"));
+            marks.form = named.map(|(_, form)| form).or(marks.form);
             marks.runs = parameter.strip_prefix("strings=").or(marks.runs);
         }
         marks

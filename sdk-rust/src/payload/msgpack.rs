@@ -47,6 +47,11 @@ pub(crate) fn decode(
         Err(error) if source.negative_u128.is_none() => {
             decode_compact(payload, read).map_err(|_| error)
         }
+        // A type may take one form for the other, as 1500 ms for 1500.0 s. The compact one wins.
+        Ok(()) if marks.form.is_none() && source.has_two_forms.get() => {
+            decode_compact(payload, read)
+                .or_else(|_| decode_as_json_would(Reader::new(payload, marks), read))
+        }
         outcome => outcome,
     }
 }

@@ -3,6 +3,7 @@
 //! `rmp_serde` reads only the form that it writes itself. This one also converts timestamps to text,
 //! map keys to and from their text, and each way of saying "no arguments" to the others.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 
 use rmp::Marker;
@@ -32,6 +33,8 @@ pub(crate) struct Reader<'a> {
     is_key_converted: bool,
     /// A number that was refused, and that the library would wrap.
     pub(super) negative_u128: Option<i64>,
+    /// Whether a type has asked which of its two forms to read.
+    pub(super) has_two_forms: Cell<bool>,
     marks: Marks<'a>,
     /// Whether the next value is inside a field whose strings are bytes as text.
     is_in_text: bool,
@@ -88,6 +91,7 @@ impl<'a> Reader<'a> {
             is_key: false,
             is_key_converted: false,
             negative_u128: None,
+            has_two_forms: Cell::new(false),
             marks,
             is_in_text,
             purpose: Purpose::Payload,
@@ -183,7 +187,7 @@ impl<'a> Reader<'a> {
         if self.is_text() && self.is_in_text {
             return Err(invalid(
                 "its sender wrote bytes as text, which would be taken for base64; use \
-                 pydantic.Base64Bytes in the sender's model, or a String or serde_bytes here",
+                 base64 in the sender (pydantic.Base64Bytes, or in its toJSON), or a String or serde_bytes here",
             ));
         }
         if self.is_text() {
@@ -218,6 +222,11 @@ macro_rules! integers {
 
 impl<'de> Deserializer<'de> for &mut Reader<'de> {
     type Error = Error;
+
+    fn is_human_readable(&self) -> bool {
+        self.has_two_forms.set(true);
+        true
+    }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         use Marker as M;

@@ -127,6 +127,44 @@ fn msgpack_that_releases_stored_is_read() {
     assert_eq!(decode::<Record>(&MsgpackCodec, &stored, "").unwrap(), record());
 }
 
+/// Seconds in its readable form, and milliseconds in its compact one.
+#[derive(Debug, PartialEq)]
+struct Millis(u32);
+
+impl serde::Serialize for Millis {
+    fn serialize<S: serde::Serializer>(&self, sink: S) -> Result<S::Ok, S::Error> {
+        if sink.is_human_readable() {
+            sink.serialize_f64(f64::from(self.0) / 1000.0)
+        } else {
+            sink.serialize_u32(self.0)
+        }
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Millis {
+    fn deserialize<D: serde::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        if source.is_human_readable() {
+            let millis = f64::deserialize(source)? * 1000.0;
+            millis.to_string().parse().map(Self).map_err(serde::de::Error::custom)
+        } else {
+            u32::deserialize(source).map(Self)
+        }
+    }
+}
+
+#[test]
+fn the_compact_form_wins_only_without_a_form_parameter() {
+    let read = |payload: &[u8], content_type| {
+        decode::<Vec<Millis>>(&MsgpackCodec, payload, content_type).unwrap()
+    };
+    let stored = rmp_serde::to_vec_named(&[Millis(1500)]).unwrap();
+    assert_eq!(read(&stored, "application/msgpack"), [Millis(1500)]);
+    assert_eq!(read(&stored, "application/msgpack; FORM=plain"), [Millis(1_500_000)]);
+    let written = encode(&MsgpackCodec, &vec![Millis(1500)]).unwrap();
+    assert_eq!(read(&written.payload, &written.content_type), [Millis(1500)]);
+    assert_eq!(read(&written.payload, "application/msgpack"), [Millis(1500)]);
+}
+
 #[test]
 fn types_without_arguments_take_every_form_of_none() {
     #[derive(serde::Deserialize)]
