@@ -166,6 +166,14 @@ fn the_compact_form_wins_only_without_a_form_parameter() {
 }
 
 #[test]
+fn marked_base64_is_decoded_beside_a_type_with_two_forms() {
+    let sent = rmp_serde::to_vec(&(2, "YWJj")).unwrap();
+    let read: (Millis, serde_bytes::ByteBuf) =
+        decode(&MsgpackCodec, &sent, "application/msgpack;bytes=base64").unwrap();
+    assert_eq!(read, (Millis(2000), b"abc".to_vec().into()));
+}
+
+#[test]
 fn types_without_arguments_take_every_form_of_none() {
     #[derive(serde::Deserialize)]
     struct Braces {}
