@@ -141,3 +141,9 @@ it("keeps half an emoji in JSON, and warns once that other languages cannot read
     assert.equal(warn.mock.callCount(), 1);
   }
 });
+
+it("reads MessagePack that another language has nested beyond the library's default limit", () => {
+  const payload = Buffer.from([...Buffer.alloc(250, 0x91), 1]); // Lists of one item each.
+  const read = new MsgpackCodec().decode(payload, "application/msgpack");
+  assert.equal(JSON.stringify(read), `${"[".repeat(250)}1${"]".repeat(250)}`);
+});

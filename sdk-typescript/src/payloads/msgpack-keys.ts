@@ -12,7 +12,9 @@ const REFUSED = ["constructor", "prototype"];
 const REFUSED_BYTES = REFUSED.map((key) => Buffer.from(key));
 
 /** Like the library's `decode`. These keys pass it, and `mapKeyConverter`, with a prefix. */
-export function unpack(payload: Uint8Array, options: DecoderOptions): unknown {
+export function unpack(payload: Uint8Array, given: DecoderOptions): unknown {
+  // From version 3.1.6 its default is 100 levels, which other writers may exceed.
+  const options = { ...given, maxDepth: Number.MAX_SAFE_INTEGER };
   const bytes = Buffer.from(payload.buffer, payload.byteOffset, payload.byteLength);
   if (!REFUSED_BYTES.some((key) => bytes.includes(key))) {
     return decode(payload, options);
