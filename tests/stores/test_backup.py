@@ -226,3 +226,19 @@ def test_a_file_that_is_no_store_is_left_as_it_is(tmp_path, monkeypatch, command
     before = {one: one.read_bytes() for one in tmp_path.iterdir()}
     assert main([*command, "--store", f"sqlite:{file}"]) == 1
     assert {one: one.read_bytes() for one in tmp_path.iterdir()} == before
+
+
+def test_a_locked_file_is_not_called_damaged(folder, capsys, monkeypatch):
+    """The advice for a damaged file is to delete it."""
+    open_existing = backup.open_existing
+
+    def without_waiting(path):
+        db = open_existing(path)
+        db.execute("PRAGMA busy_timeout = 0")
+        return db
+
+    monkeypatch.setattr(backup, "open_existing", without_waiting)
+    with closing(sqlite3.connect(folder.parent / "queue.db-figures")) as db:
+        db.execute("BEGIN EXCLUSIVE")
+        assert back_up(folder) == 1
+    assert "try again" in capsys.readouterr().err

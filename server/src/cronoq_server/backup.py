@@ -153,8 +153,11 @@ def _copy_figures(source: Path, target: Path) -> bool:
 def _not_copied(source: Path, error: Exception, content: str) -> Unavailable:
     """SQLite does not say which of the two files an I/O error concerns."""
     advice = f"if it is damaged, you may delete it, and lose {content} in it"
-    if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL):
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    if code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL):
         advice = "check both disks, and the room for the backup"
+    elif code == sqlite3.SQLITE_BUSY:
+        advice = "try again when the other process has released it"
     return Unavailable(f"{source}: {error}; {advice}")
 
 
