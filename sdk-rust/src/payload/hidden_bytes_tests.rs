@@ -19,7 +19,7 @@ pub(super) const MARKED: &str = "application/json;bytes=base64";
 
 #[derive(Debug, PartialEq, Deserialize)]
 pub(super) struct File<T> {
-    data: T,
+    pub(super) data: T,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]

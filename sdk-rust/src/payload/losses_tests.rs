@@ -8,7 +8,7 @@ use serde_bytes::ByteBuf;
 use serde_json::{Value as Json, json};
 
 use crate::payload::hidden_bytes_tests::{Either, File, MARKED};
-use crate::payload::{JSON_TYPE, MSGPACK_TYPE, decode};
+use crate::payload::{JSON_TYPE, MSGPACK_TYPE, decode, watched};
 use crate::{Codec, JsonCodec, Payload, Slot};
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -87,6 +87,53 @@ fn several_plain_vecs_do_not_hide_each_other() {
         assert!(is_refused::<Read>((&payload, MARKED)));
         assert_eq!(decode::<Read>(&JsonCodec, &payload, MARKED).unwrap(), Either::Second(sent));
     }
+}
+
+#[test]
+fn binary_that_a_variant_for_text_takes_from_one_for_bytes_is_a_loss() {
+    type Body = Either<String, ByteBuf>;
+    for text in ["WEBVTT".to_owned(), String::new(), "€".repeat(30_000)] {
+        let binary = packed(ByteBuf::from(text.clone()));
+        let sent = (&binary[..], MSGPACK_TYPE);
+        assert!(is_refused::<File<Body>>(sent));
+        assert!(is_refused::<File<Option<Either<Body, IgnoredAny>>>>(sent));
+        assert!(is_refused::<Either<File<String>, File<ByteBuf>>>(sent));
+        assert!(is_refused::<Either<File<bool>, File<Body>>>(sent));
+        assert!(!is_refused::<File<String>>(sent));
+        assert!(!is_refused::<Buffered<File<String>>>(sent));
+        assert!(!is_refused::<File<Either<ByteBuf, String>>>(sent));
+        assert!(!is_refused::<File<Either<bool, String>>>(sent));
+        assert!(!is_refused::<File<Either<String, Either<bool, rmpv::Value>>>>(sent));
+        assert!(!is_refused::<Either<File<String>, IgnoredAny>>(sent));
+        assert!(!is_refused::<File<Body>>((&packed(text), MSGPACK_TYPE)));
+    }
+    assert!(!is_refused::<File<Body>>((&packed(ByteBuf::from([255])), MSGPACK_TYPE)));
+    let many = packed((ByteBuf::from("a"), vec![ByteBuf::from("WEBVTT"); 300]));
+    let sent = (&many[..], MSGPACK_TYPE);
+    assert!(is_refused::<File<(String, Vec<Body>)>>(sent));
+    assert!(!is_refused::<File<(String, Vec<Either<bool, ByteBuf>>)>>(sent));
+    let read: File<(String, Vec<Body>)> = decode(&JsonCodec, sent.0, sent.1).unwrap();
+    assert_eq!(read.data.1[299], Either::First("WEBVTT".to_owned()));
+}
+
+#[test]
+fn binary_outside_an_untagged_enum_needs_no_trial() {
+    #[derive(Deserialize)]
+    #[serde(tag = "type")]
+    enum Tagged {
+        File(IgnoredAny),
+    }
+    fn is_tried<T: DeserializeOwned>() -> bool {
+        let sent = b"\x92\x01\x82\xa4type\xa4File\xa4data\xc4\x01a";
+        let mut source = rmp_serde::Deserializer::new(&sent[..]);
+        let mut source = <dyn erased_serde::Deserializer<'_>>::erase(&mut source);
+        let read = || watched::deserialize::<(Either<bool, u8>, T)>(&mut source).map(drop).unwrap();
+        watched::observe(read).1.has_utf8_binary
+    }
+    assert!(is_tried::<Either<bool, File<ByteBuf>>>());
+    assert!(!is_tried::<File<ByteBuf>>());
+    assert!(!is_tried::<Buffered<File<ByteBuf>>>());
+    assert!(!is_tried::<Tagged>());
 }
 
 const WIDE: &[u8] = br#"{"data":18446744073709551617}"#;

@@ -21,8 +21,8 @@ pub(crate) struct Marks<'a> {
     /// Whether the type has refused the payload, perhaps since serde's buffer converts nothing.
     /// The reader then gives it an enum's tag before its content.
     pub(crate) is_retry: bool,
-    /// The value of `form=`. Without one, release 0.5.1 may have written the payload.
-    pub(crate) form: Option<&'a str>,
+    /// The value of `form=`.
+    form: Option<&'a str>,
 }
 
 impl<'a> Marks<'a> {
@@ -44,6 +44,12 @@ impl<'a> Marks<'a> {
     /// The texts replace the names, which a field for base64 may share.
     pub(crate) fn with_texts(self, texts: &'a BTreeSet<Vec<u8>>) -> Self {
         Self { texts: Some(texts), text_fields: "", ..self }
+    }
+
+    /// Whether release 0.5.1 may have written the payload. No release with the compact form has
+    /// marked base64, which the library would leave as letters.
+    pub(crate) fn may_be_compact(self) -> bool {
+        self.form.is_none() && !self.has_base64
     }
 
     pub(crate) fn for_retry(self) -> Self {

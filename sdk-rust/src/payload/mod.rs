@@ -30,6 +30,7 @@ mod serde_methods;
 mod string_runs;
 mod timestamps;
 mod trials;
+mod utf8_binary;
 mod watched;
 
 use std::any::{Any, TypeId, type_name};
@@ -394,6 +395,7 @@ fn read_checked(
     }
     outcome?;
     losses::check(&reading, read)?;
+    utf8_binary::check(&reading, read)?;
     hidden_bytes::correct(&reading, read)
 }
 
@@ -484,6 +486,7 @@ fn encode_any<T: Serialize + 'static>(
             Content::Nothing | Content::Absent(..) => encode_typed(&())?,
             Content::Bytes(bytes) => codec.encode(Value::Bytes(bytes))?,
             Content::Value(value) => encode_typed(value.as_ref())?,
+            Content::Packed(packed) => packed.encode(codec)?,
         }
     } else {
         encode_typed(value)?
@@ -546,7 +549,17 @@ pub(crate) fn decode<T: DeserializeOwned + 'static>(
             payload_error(format!("cannot decode {}: {error}", type_name::<T>())).caused_by(error)
         })?;
     }
+    let place: &mut dyn Any = &mut value;
+    if let Some(Some(Payload(Content::Packed(packed), _))) = place.downcast_mut() {
+        packed.may_be_compact = may_be_compact(content_type);
+    }
     value.ok_or_else(|| payload_error("the codec read no value"))
+}
+
+/// Whether readers try the compact form first, if the bytes are `MessagePack`.
+fn may_be_compact(content_type: &str) -> bool {
+    ["", MSGPACK_TYPE].contains(&media_of(content_type).as_str())
+        && Marks::of(content_type).may_be_compact()
 }
 
 /// Bytes or a value: what a task carries for its handler.
@@ -580,6 +593,26 @@ pub(crate) enum Content {
     Absent(TaskStatus, Option<Box<crate::proto::FailureInfo>>),
     Bytes(Vec<u8>),
     Value(Arc<dyn Whole + Send + Sync>),
+    Packed(Packed),
+}
+
+/// An untyped value that is as its sender wrote it.
+#[derive(Clone)]
+pub(crate) struct Packed {
+    value: Arc<rmpv::Value>,
+    /// Whether release 0.5.1 may have written it, so that `form=plain` could change its meaning.
+    may_be_compact: bool,
+}
+
+impl Packed {
+    fn encode(&self, codec: &dyn Codec) -> Result<Encoded> {
+        let mut encoded = codec.encode(Value::Typed(self.value.as_ref()))?;
+        let plain_type = encoded.content_type.split(TRANSFORM_MARK).next();
+        if self.may_be_compact && plain_type == Some(MSGPACK_WRITTEN) {
+            encoded.content_type.replace_range(..MSGPACK_WRITTEN.len(), MSGPACK_TYPE);
+        }
+        Ok(encoded)
+    }
 }
 
 impl Payload {
@@ -614,7 +647,7 @@ impl Payload {
         match &self.0 {
             Content::Nothing | Content::Absent(..) => Some(&[]),
             Content::Bytes(bytes) => Some(bytes),
-            Content::Value(_) => None,
+            Content::Value(_) | Content::Packed(_) => None,
         }
     }
 
@@ -623,6 +656,7 @@ impl Payload {
             Content::Nothing | Content::Absent(..) => Ok(None),
             Content::Bytes(bytes) => codec.encode(Value::Bytes(bytes)).map(Some),
             Content::Value(value) => value.as_ref().encode_whole(codec).map(Some),
+            Content::Packed(packed) => packed.encode(codec).map(Some),
         }
     }
 }
@@ -633,6 +667,7 @@ impl Serialize for Payload {
             Content::Nothing | Content::Absent(..) => serializer.serialize_unit(),
             Content::Bytes(bytes) => serializer.serialize_bytes(bytes),
             Content::Value(value) => erased_serde::serialize(value.as_ref(), serializer),
+            Content::Packed(packed) => packed.value.serialize(serializer),
         }
     }
 }
@@ -665,8 +700,11 @@ impl<'de> Visitor<'de> for PayloadVisitor {
         }
         // A JSON value cannot hold NaN, nested bytes or keys that are not text.
         let mut value = rmpv::Value::deserialize(source)?;
-        timestamps::replace_timestamps(&mut value);
-        Ok(Payload::new(value))
+        if timestamps::replace_timestamps(&mut value) > 0 {
+            // A timestamp has kept readers from the compact form, and its text would not.
+            return Ok(Payload::new(value));
+        }
+        Ok(Content::Packed(Packed { value: Arc::new(value), may_be_compact: false }).into())
     }
 }
 
@@ -676,7 +714,7 @@ impl fmt::Debug for Payload {
         match &self.0 {
             Content::Nothing | Content::Absent(..) => f.write_str("Payload(nothing)"),
             Content::Bytes(bytes) => write!(f, "Payload({} bytes)", bytes.len()),
-            Content::Value(_) => f.write_str("Payload(value)"),
+            Content::Value(_) | Content::Packed(_) => f.write_str("Payload(value)"),
         }
     }
 }

@@ -48,8 +48,7 @@ pub(crate) fn decode(
             decode_compact(payload, read).map_err(|_| error)
         }
         // A type may take one form for the other, as 1500 ms for 1500.0 s. The compact one wins.
-        // No release with that form has marked base64, which the library would leave as letters.
-        Ok(()) if marks.form.is_none() && !marks.has_base64 && source.has_two_forms.get() => {
+        Ok(()) if marks.may_be_compact() && source.has_two_forms.get() => {
             decode_compact(payload, read)
                 .or_else(|_| decode_as_json_would(Reader::new(payload, marks), read))
         }

@@ -6,19 +6,19 @@ use rmpv::Value;
 
 pub(crate) const TIMESTAMP_TYPE: i8 = -1;
 
-/// Replaces every timestamp by its text.
-pub(crate) fn replace_timestamps(value: &mut Value) {
+/// Replaces every timestamp by its text, and returns how many there were.
+pub(crate) fn replace_timestamps(value: &mut Value) -> usize {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(replace_timestamps),
+        Value::Array(items) => items.iter_mut().map(replace_timestamps).sum(),
         Value::Map(pairs) => {
-            pairs.iter_mut().flat_map(|(key, item)| [key, item]).for_each(replace_timestamps);
+            pairs.iter_mut().flat_map(|(key, item)| [key, item]).map(replace_timestamps).sum()
         }
         Value::Ext(TIMESTAMP_TYPE, data) => {
-            if let Some(text) = timestamp_text(data) {
-                *value = text.into();
-            }
+            let Some(text) = timestamp_text(data) else { return 0 };
+            *value = text.into();
+            1
         }
-        _ => {}
+        _ => 0,
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rmpv::Value;
 use serde_json::Value as Json;
 
-use crate::payload::{decode, encode};
+use crate::payload::{MSGPACK_TYPE, MSGPACK_WRITTEN, decode, encode, encode_step_result};
 use crate::{Codec, Encoded, ErrorKind, JsonCodec, MsgpackCodec, Payload};
 
 fn from_hex(text: &str) -> Vec<u8> {
@@ -163,6 +163,41 @@ fn the_compact_form_wins_only_without_a_form_parameter() {
     let written = encode(&MsgpackCodec, &vec![Millis(1500)]).unwrap();
     assert_eq!(read(&written.payload, &written.content_type), [Millis(1500)]);
     assert_eq!(read(&written.payload, "application/msgpack"), [Millis(1500)]);
+}
+
+#[test]
+fn a_payload_without_a_form_is_sent_on_without_one() {
+    let zlib = crate::ZlibTransform { min_bytes: 1, ..Default::default() };
+    let zipping = crate::TransformingCodec::new(MsgpackCodec, vec![std::sync::Arc::new(zlib)]);
+    let millis: Vec<_> = (0..100).map(|_| Millis(1500)).collect();
+    let stored = rmp_serde::to_vec_named(&millis).unwrap();
+    for codec in [&MsgpackCodec as &dyn Codec, &MsgpackCodec.strict(), &zipping] {
+        for content_type in ["", MSGPACK_TYPE] {
+            let read: Payload = decode(codec, &stored, content_type).unwrap();
+            let submitted = Payload::new(read.clone()).encode(codec).map(Option::unwrap);
+            for sent in [encode(codec, &read), encode_step_result(codec, &read), submitted] {
+                let sent = sent.unwrap();
+                let again: Payload = decode(codec, &sent.payload, &sent.content_type).unwrap();
+                let Encoded { payload, content_type } = encode(codec, &again).unwrap();
+                assert_eq!(decode::<Vec<Millis>>(codec, &payload, &content_type).unwrap(), millis);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_payload_that_is_not_compact_is_sent_on_as_plain() {
+    let with_timestamp = b"\x92\x02\xd6\xff\0\0\0\0";
+    for (payload, content_type) in [
+        (&b"\x02"[..], MSGPACK_WRITTEN),
+        (b"\x02", "application/msgpack;bytes=base64"),
+        (b"2", "application/json"),
+        (b"2", ""),
+        (with_timestamp, MSGPACK_TYPE),
+    ] {
+        let read: Payload = decode(&JsonCodec, payload, content_type).unwrap();
+        assert_eq!(encode(&MsgpackCodec, &read).unwrap().content_type, MSGPACK_WRITTEN);
+    }
 }
 
 #[test]

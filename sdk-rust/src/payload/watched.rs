@@ -31,6 +31,36 @@ pub(crate) struct Seen {
     /// The errors that the type has made.
     pub(crate) errors: Vec<Refusal>,
     pub(crate) extremes: Vec<Extreme>,
+    /// Whether an untagged enum has buffered binary that a `String` would take. An enum inside
+    /// another type's buffer is not seen.
+    pub(crate) has_utf8_binary: bool,
+    buffering: Buffering,
+}
+
+/// Only an untagged enum starts a buffer itself. Other types ask a map or a list for buffered parts.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Buffering {
+    #[default]
+    Other,
+    /// The next value is such a part.
+    Part,
+    Untagged,
+}
+
+/// Whether this is serde's buffer, which is private.
+fn is_buffer<T>() -> bool {
+    let name = type_name::<T>();
+    name.starts_with("serde") && (name.ends_with("::Content<'_>") || name.ends_with("::Content"))
+}
+
+fn note_binary<T>(bytes: &[u8]) {
+    if is_buffer::<T>() {
+        note(|seen| {
+            if seen.buffering == Buffering::Untagged && !seen.has_utf8_binary {
+                seen.has_utf8_binary = str::from_utf8(bytes).is_ok();
+            }
+        });
+    }
 }
 
 /// A float that is not finite or may be a rounded integer, given to a type that is no float.
@@ -103,6 +133,7 @@ pub(crate) fn deserialize<T: DeserializeOwned>(
         // A format may try several deserializers, and only the last one counts.
         seen.errors.clear();
         seen.extremes.clear();
+        seen.has_utf8_binary = false;
     });
     T::deserialize(Watched(source)).map_err(|error| error.0)
 }
@@ -172,10 +203,22 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Watched<D> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
         // These two keep what they are given, so untyped handlers need no second look.
         let untyped = [type_name::<serde_json::Value>(), type_name::<rmpv::Value>()];
+        let mut is_untagged = false;
         if !untyped.contains(&type_name::<V::Value>()) {
-            note(|seen| seen.may_buffer = true);
+            note(|seen| {
+                seen.may_buffer = true;
+                if is_buffer::<V::Value>() && seen.buffering != Buffering::Untagged {
+                    is_untagged = seen.buffering == Buffering::Other;
+                    seen.buffering =
+                        if is_untagged { Buffering::Untagged } else { Buffering::Other };
+                }
+            });
         }
-        self.0.deserialize_any(Watched(visitor)).map_err(Counted)
+        let outcome = self.0.deserialize_any(Watched(visitor));
+        if is_untagged {
+            note(|seen| seen.buffering = Buffering::Other);
+        }
+        outcome.map_err(Counted)
     }
 
     typed_methods!(pass_visitor);
@@ -189,6 +232,15 @@ macro_rules! visit_scalars {
     ($($method:ident($($name:ident: $type:ty)?))*) => {$(
         fn $method<E: Error>(self, $($name: $type)?) -> Result<V::Value, E> {
             self.0.$method($($name)?).map_err(|error: Counted<E>| error.0)
+        }
+    )*};
+}
+
+macro_rules! visit_binary {
+    ($($method:ident($type:ty))*) => {$(
+        fn $method<E: Error>(self, value: $type) -> Result<V::Value, E> {
+            note_binary::<V::Value>(&value);
+            self.0.$method(value).map_err(|error: Counted<E>| error.0)
         }
     )*};
 }
@@ -214,9 +266,9 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Watched<V> {
         visit_u8(value: u8) visit_u16(value: u16) visit_u32(value: u32) visit_u64(value: u64)
         visit_i128(value: i128) visit_u128(value: u128)
         visit_str(value: &str) visit_borrowed_str(value: &'de str) visit_string(value: String)
-        visit_bytes(value: &[u8]) visit_borrowed_bytes(value: &'de [u8])
-        visit_byte_buf(value: Vec<u8>)
     }
+
+    visit_binary! { visit_bytes(&[u8]) visit_borrowed_bytes(&'de [u8]) visit_byte_buf(Vec<u8>) }
 
     fn visit_f32<E: Error>(self, value: f32) -> Result<V::Value, E> {
         note_float::<V::Value>(value.into());
@@ -244,6 +296,13 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Watched<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, source: D) -> Result<S::Value, D::Error> {
+        if is_buffer::<S::Value>() {
+            note(|seen| {
+                if seen.buffering == Buffering::Other {
+                    seen.buffering = Buffering::Part;
+                }
+            });
+        }
         self.0.deserialize(Watched(source)).map_err(|error| error.0)
     }
 }
