@@ -123,23 +123,64 @@ func checkUTF8String(text string) error {
 	return nil
 }
 
+// decodeJSON may return errSharedFloat with a value that is otherwise complete.
 func decodeJSON(payload []byte, into any) error {
 	err := unmarshalJSON(payload, into)
-	if err == nil || into == nil || !nodeBuffer.Match(payload) {
+	if isRead(err) || into == nil || !nodeBuffer.Match(payload) {
 		return err
 	}
 	// An interface may hold a pointer to bytes, which its type does not show.
-	if unmarshalJSON(withBuffersAsLists(payload, reflect.TypeOf(into)), into) == nil ||
-		unmarshalJSON(nodeBuffer.ReplaceAll(payload, []byte("$1")), into) == nil {
-		return nil
+	if again := unmarshalJSON(withBuffersAsLists(payload, reflect.TypeOf(into)), into); isRead(again) {
+		return again
+	}
+	if again := unmarshalJSON(nodeBuffer.ReplaceAll(payload, []byte("$1")), into); isRead(again) {
+		return again
 	}
 	return err
 }
+
+func isRead(err error) bool { return err == nil || errors.Is(err, errSharedFloat) }
 
 func unmarshalJSON(payload []byte, into any) error {
 	if !hasLongInteger(payload) || !json.Valid(payload) {
 		return json.Unmarshal(payload, into)
 	}
+	target := reflect.ValueOf(into)
+	if target.Kind() != reflect.Pointer || target.IsNil() || !mayRound(target.Type().Elem()) {
+		return unmarshalNumbers(payload, into)
+	}
+	var plain any
+	var rounded roundedIntegers
+	if unmarshalNumbers(payload, &plain) == nil {
+		rounded.collect(plain)
+	}
+	standIns, err := rounded.read(payload, target.Elem(), unmarshalNumbers)
+	if err == nil && standIns.digits != nil {
+		standIns.replaceIn(target.Elem(), func(digits string, _ float64) any {
+			number, _ := exactNumber(json.Number(digits)) // It has been read before.
+			return number
+		})
+	}
+	return err
+}
+
+// mayRound reports whether a type has an UnmarshalJSON that could put a number into an exported `any`.
+var mayRound = holdsPart(func(of reflect.Type) bool {
+	if !infoOf(of).readsJSON {
+		return false
+	}
+	if of.Kind() == reflect.Struct { // Also a field that is tagged "-", which the method may fill.
+		for field := range of.Fields() {
+			if (field.IsExported() || field.Anonymous) && holdsUntyped(field.Type) {
+				return true
+			}
+		}
+	}
+	return holdsUntyped(of)
+})
+
+// unmarshalNumbers rounds no integer, unless an UnmarshalJSON does.
+func unmarshalNumbers(payload []byte, into any) error {
 	decoder := json.NewDecoder(bytes.NewReader(payload))
 	decoder.UseNumber()
 	if err := decoder.Decode(into); err != nil {

@@ -279,24 +279,9 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 
 // callJSONReader gives a type's method the text of raw, and restores the untyped values that it has decoded.
 func (r msgpackReader) callJSONReader(text, raw []byte, into reflect.Value, rounded roundedIntegers) error {
-	var before reflect.Value
-	if rounded.byFloat != nil {
-		before = reflect.New(into.Type()).Elem()
-		before.Set(into)
-	}
-	if err := json.Unmarshal(text, into.Addr().Interface()); err != nil {
+	standIns, err := rounded.read(text, into, json.Unmarshal)
+	if err != nil {
 		return err
-	}
-	var standIns standIns
-	if shared := rounded.restoreIn(into); len(shared) > 0 {
-		if standIns = standInsFor(text, shared); !standIns.areIgnored(into.Type(), text) {
-			return errSharedFloat
-		}
-		resetTo(into, before)
-		if err := json.Unmarshal(standIns.text, into.Addr().Interface()); err != nil {
-			return err
-		}
-		rounded.restoreIn(into)
 	}
 	if holdsUntyped(into.Type()) {
 		exact := reflect.New(into.Type()).Elem()
@@ -307,18 +292,6 @@ func (r msgpackReader) callJSONReader(text, raw []byte, into reflect.Value, roun
 		standIns.replaceIn(into, exactOf)
 	}
 	return nil
-}
-
-// resetTo gives a target the defaults that the caller had put in its fields. The others become zero, since a
-// stand-in could not be taken out of them.
-func resetTo(into, before reflect.Value) {
-	into.SetZero()
-	for _, field := range infoOf(into.Type()).msgpackFields {
-		own, err := into.FieldByIndexErr(field.index)
-		if err == nil && own.CanSet() {
-			own.Set(before.FieldByIndex(field.index))
-		}
-	}
 }
 
 // readWritten reads a type that has MarshalJSON but no method to read that back. The method may have written

@@ -56,19 +56,8 @@ func eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) 
 	references{}.eachPair(into, exact, visit)
 }
 
-// isFirstVisit notes a pointer, map or slice. An UnmarshalJSON may link a value to its parent.
-func (seen references) isFirstVisit(value reflect.Value) bool {
-	key := reference{of: value.Type(), address: value.Pointer()}
-	if value.Kind() == reflect.Slice {
-		key.length = value.Len()
-	}
-	isFirst := !seen[key]
-	seen[key] = true
-	return isFirst
-}
-
 func (seen references) eachPair(into, exact reflect.Value, visit func(into, exact reflect.Value)) {
-	if kind := exact.Kind(); (kind == reflect.Pointer || kind == reflect.Map || kind == reflect.Slice) && !seen.isFirstVisit(exact) {
+	if seen.repeats(exact) { // An UnmarshalJSON may link a value to its parent.
 		return
 	}
 	switch into.Kind() {

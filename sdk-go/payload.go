@@ -70,7 +70,7 @@ func (c JSONCodec) Encode(value any) ([]byte, string, error) {
 		return raw, bytesType, nil
 	}
 	payload, contentType, err := encodeAs(c.encode, value)
-	if err == nil && holdsBytes(reflect.ValueOf(value)) {
+	if err == nil && (holdsBytes(reflect.ValueOf(value)) || hasMarshalledBytes(value, payload)) {
 		contentType = base64Type + stringsMark(value, payload)
 	}
 	return payload, contentType, err
@@ -373,6 +373,9 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			return decodeNull(into, false, isStrict)
 		}
 		err := decodeJSON(payload, into)
+		if errors.Is(err, errSharedFloat) {
+			err = refuseOrWarn(err, reflect.TypeOf(into).Elem(), isStrict)
+		}
 		if err != nil && parameterOf(contentType, "bytes") == urlSafe && decodeURLSafeJSON(payload, into) {
 			err = nil
 		}

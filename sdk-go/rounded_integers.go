@@ -60,6 +60,43 @@ func (r *roundedIntegers) note(float float64, exact any) {
 	r.byFloat[float] = exact
 }
 
+// read unmarshals text and restores its integers. If it has needed stand-ins, the caller replaces them. With
+// errSharedFloat, the value is complete but for those integers.
+func (r *roundedIntegers) read(text []byte, into reflect.Value, unmarshal func([]byte, any) error) (standIns, error) {
+	var before reflect.Value
+	if r.byFloat != nil {
+		before = reflect.New(into.Type()).Elem()
+		before.Set(into)
+	}
+	if err := unmarshal(text, into.Addr().Interface()); err != nil {
+		return standIns{}, err
+	}
+	shared := r.restoreIn(into)
+	if len(shared) == 0 {
+		return standIns{}, nil
+	}
+	made := standInsFor(text, shared)
+	if !made.areIgnored(into.Type(), text) {
+		return standIns{}, errSharedFloat
+	}
+	resetTo(into, before)
+	err := unmarshal(made.text, into.Addr().Interface())
+	r.restoreIn(into)
+	return made, err
+}
+
+// resetTo gives a target the defaults that the caller had put in its fields. The others become zero, since a
+// stand-in could not be taken out of them.
+func resetTo(into, before reflect.Value) {
+	into.SetZero()
+	for _, field := range infoOf(into.Type()).msgpackFields {
+		own, err := into.FieldByIndexErr(field.index)
+		if err == nil && own.CanSet() {
+			own.Set(before.FieldByIndex(field.index))
+		}
+	}
+}
+
 // restoreIn replaces the rounded numbers in a value, and returns the floats that it has left because several
 // numbers share them.
 func (r *roundedIntegers) restoreIn(into reflect.Value) map[float64]bool {
@@ -200,7 +237,7 @@ func (seen references) changeLeaves(in reflect.Value, change func(leaf reflect.V
 			in.Set(own)
 			return true
 		}
-	case kind == reflect.Pointer && !in.IsNil() && seen.isFirstVisit(in):
+	case kind == reflect.Pointer && !in.IsNil() && !seen.repeats(in):
 		return seen.changeLeaves(in.Elem(), change)
 	case kind == reflect.Struct:
 		for field, value := range in.Fields() {
@@ -208,11 +245,11 @@ func (seen references) changeLeaves(in reflect.Value, change func(leaf reflect.V
 				isChanged = seen.changeLeaves(value, change) || isChanged
 			}
 		}
-	case kind == reflect.Slice && seen.isFirstVisit(in), kind == reflect.Array && !isBytes(in.Type()):
+	case kind == reflect.Slice && !seen.repeats(in), kind == reflect.Array && !isBytes(in.Type()):
 		for index := range in.Len() {
 			isChanged = seen.changeLeaves(in.Index(index), change) || isChanged
 		}
-	case kind == reflect.Map && seen.isFirstVisit(in):
+	case kind == reflect.Map && !seen.repeats(in):
 		for key, item := range in.Seq2() {
 			if own, isChanged := changeCopy(item); isChanged { // The method may have linked a map that others read.
 				in.SetMapIndex(key, own)

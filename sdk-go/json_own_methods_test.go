@@ -1,0 +1,102 @@
+package cronoq
+
+import (
+	"encoding/json"
+	"errors"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+)
+
+// sizedLabel adds a key to its fields, and leaves its link out.
+type sizedLabel struct {
+	Image any
+	Self  *sizedLabel
+}
+
+func (l *sizedLabel) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"image": l.Image, "size": 1})
+}
+
+// textLabel writes its bytes as text.
+type textLabel struct{ Image []byte }
+
+func (l textLabel) MarshalJSON() ([]byte, error) { return json.Marshal(string(l.Image)) }
+
+// lockedLabel may change whenever its lock is not held.
+type lockedLabel struct {
+	mutex sync.Mutex
+	Parts map[string][]byte
+}
+
+func (l *lockedLabel) MarshalJSON() ([]byte, error) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	return json.Marshal(l.Parts)
+}
+
+func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
+	cyclic := &sizedLabel{Image: "abcd"}
+	cyclic.Self = cyclic
+	for _, test := range []struct {
+		sent     any
+		isMarked bool
+	}{
+		{&sizedLabel{Image: []byte{1}}, true},
+		{map[string]any{"a": []*sizedLabel{nil, {Image: map[int][]byte{1: {1}}}}}, true},
+		{cyclic, false},
+		{textLabel{[]byte("abcd")}, false},
+		{&lockedLabel{Parts: map[string][]byte{"a": {1}}}, false},
+	} {
+		_, contentType, err := JSONCodec{}.Encode(test.sent)
+		if err != nil || strings.HasPrefix(contentType, base64Type) != test.isMarked {
+			t.Errorf("%#v: got %q, %v", test.sent, contentType, err)
+		}
+	}
+}
+
+// taggedEvent reads its ids with encoding/json, into a field that has no name there.
+type taggedEvent struct {
+	IDs      []any `json:"-"`
+	IsUnique bool  `json:"-"`
+}
+
+func (e *taggedEvent) UnmarshalJSON(text []byte) error {
+	var read struct {
+		IDs    []any
+		Unique bool
+	}
+	err := json.Unmarshal(text, &read)
+	if e.IDs, e.IsUnique = read.IDs, read.Unique; e.IsUnique {
+		e.IDs = slices.Compact(e.IDs)
+	}
+	return err
+}
+
+func TestJSONKeepsLargeIntegersBesideAJSONReader(t *testing.T) {
+	const id = int64(1234567890123456789)
+	type outer struct {
+		Events []taggedEvent
+		Own    any
+	}
+	for _, ids := range [][]any{{id, 2.0}, {id, id + 1, -id, uint64(1<<64 - 1)}} {
+		var read outer
+		sent := map[string]any{"Events": []any{map[string]any{"IDs": ids}}, "Own": id}
+		err := recode(JSONCodec{Strict: true}, sent, &read)
+		if err != nil || !reflect.DeepEqual(read, outer{[]taggedEvent{{IDs: ids}}, id}) {
+			t.Errorf("%v: got %#v, %v", ids, read, err)
+		}
+	}
+	sent := map[string]any{"IDs": []any{id, id + 1}, "Unique": true}
+	var read taggedEvent
+	var err error
+	log := logOf(func() { err = recode(JSONCodec{}, sent, &read) })
+	if err != nil || log == "" || !reflect.DeepEqual(read.IDs, []any{float64(id)}) {
+		t.Errorf("got %v, %v, %q", read, err, log)
+	}
+	if err := recode(JSONCodec{Strict: true}, sent, &read); !errors.Is(err, errSharedFloat) {
+		t.Errorf("got %v", err)
+	}
+}

@@ -1,0 +1,90 @@
+package cronoq
+
+import (
+	"encoding/base64"
+	"reflect"
+	"slices"
+	"sync"
+)
+
+// bytesSearch looks for bytes that a MarshalJSON has written as base64, as one that adds a key to its fields
+// does. The method may as well hide them or write them as text, so only the payload can tell.
+type bytesSearch struct {
+	payload []byte
+	written map[string]bool // The payload's strings that look like base64.
+	seen    references
+	// steps bounds the search: what a method leaves out, such as a link to a parent, may be far larger than the payload.
+	steps int
+}
+
+// hasMarshalledBytes reports whether a value's JSON has the base64 of bytes inside a type with MarshalJSON.
+func hasMarshalledBytes(value any, payload []byte) bool {
+	search := bytesSearch{payload: payload, steps: 4 * len(payload)}
+	return search.finds(reflect.ValueOf(value), false)
+}
+
+func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
+	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) || !holdsUntypedOrBytes(value.Type()) {
+		return false
+	}
+	info := infoOf(value.Type())
+	if isMarshalled = isMarshalled || info.writesJSON; isMarshalled {
+		if s.seen == nil {
+			s.seen = references{}
+		}
+		if s.seen.repeats(value) || hasLock(value.Type()) {
+			return false
+		}
+	}
+	switch kind := value.Kind(); {
+	case kind == reflect.Pointer, kind == reflect.Interface:
+		return s.finds(value.Elem(), isMarshalled)
+	case isBinary(value.Type()):
+		return isMarshalled && s.isWritten(value.Bytes())
+	case kind == reflect.Struct:
+		return slices.ContainsFunc(info.jsonFields, func(field jsonField) bool {
+			part, err := value.FieldByIndexErr(field.index)
+			return err == nil && s.finds(part, isMarshalled)
+		})
+	case value.Type() == untypedMap && value.CanInterface(): // Spares the allocations of reflection.
+		for _, item := range value.Interface().(map[string]any) {
+			if s.finds(reflect.ValueOf(item), isMarshalled) {
+				return true
+			}
+		}
+	default:
+		for _, item := range value.Seq2() {
+			if s.finds(item, isMarshalled) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func (s *bytesSearch) isWritten(data []byte) bool {
+	if s.written == nil {
+		var found leaves
+		found.addJSON(s.payload)
+		s.written = map[string]bool{}
+		for _, text := range found.texts {
+			s.written[text] = true
+		}
+	}
+	return len(data) < len(s.payload) && s.written[base64.StdEncoding.EncodeToString(data)]
+}
+
+// hasLock reports whether a struct has a mutex, without which its fields must not be read.
+func hasLock(of reflect.Type) bool {
+	if of.Kind() != reflect.Struct {
+		return false
+	}
+	for field := range of.Fields() {
+		if field.Type.Implements(lockerInterface) || reflect.PointerTo(field.Type).Implements(lockerInterface) {
+			return true
+		}
+	}
+	return false
+}
+
+var lockerInterface = reflect.TypeFor[sync.Locker]()
