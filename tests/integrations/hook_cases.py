@@ -9,14 +9,21 @@ from unittest import mock
 import pytest
 from pydantic import BaseModel
 from pydantic_ai import Agent, ApprovalRequired, ModelRetry, RunContext, SkipToolExecution, Tool
-from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks
-from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    CapabilityState,
+    HandleDeferredToolCalls,
+    Hooks,
+    ModelFallback,
+)
+from pydantic_ai.exceptions import ModelHTTPError, ToolFailed
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets import FunctionToolset, WrapperToolset
+from pydantic_ai.usage import RequestUsage, UsageLimits
 
-from cronoq import Attempt, Permanent, TaskStatus
-from cronoq.pydantic_ai import CronoqDurability, _foreign
+from cronoq import Attempt, Permanent, TaskStatus, current_attempt
+from cronoq.pydantic_ai import CronoqDurability, _foreign, _patches
 from cronoq.testing import run_task
 from cronoq.testing._simulated_task import SimulatedTask
 
@@ -360,3 +367,146 @@ def test_a_resolved_request_timeout_is_reported_once(caplog, resolved, warnings)
     assert asyncio.run(run_task(handler)).status is TaskStatus.SUCCEEDED
     assert sent == [{"request_timeout": 600} | resolved] * 2
     assert caplog.text.count("from resolve_model_settings") == warnings
+
+
+def paying_agent(shop, paid, *capabilities):
+    """Its model's first output leaves out `*notes`, which Pydantic AI accepts since 2.86."""
+
+    def pay(amount: int, *_notes: str) -> int:
+        paid.append(amount)
+        return amount
+
+    def respond(messages, _):
+        args = {"amount": 1} if len(messages) == 1 else {"amount": 2, "_notes": []}
+        return ModelResponse([ToolCallPart("final_result", args)])
+
+    shop._respond = respond
+    return shop.agent(*capabilities, tools=[], output_type=pay)
+
+
+def replayed_output(shop, agent):
+    async def handler(task: Attempt) -> object:
+        shop.attempts += 1
+        result = await agent.run("go")
+        await task.sleep("replay", 1)
+        return result.output
+
+    return asyncio.run(run_task(handler, max_attempts=3))
+
+
+@pytest.mark.parametrize(("is_upgraded", "amount"), [(True, 2), (False, 1)])
+def test_a_replay_keeps_the_behaviour_of_the_release_that_recorded_it(is_upgraded, amount):
+    shop, paid, patch_id = Shop(strict=True), [], "pydantic_ai:accept_omitted_var_args"
+    ids, is_taken = _patches._ids(), _patches.is_taken
+
+    def is_old():
+        return is_upgraded and shop.is_first
+
+    with mock.patch.multiple(
+        _patches,
+        _ids=lambda: ids - {patch_id} if is_old() else ids,
+        is_taken=lambda one: not is_old() and is_taken(one),
+    ):
+        run = replayed_output(shop, paying_agent(shop, paid))
+    assert (run.value(), paid) == (amount, [amount])
+
+
+@pytest.mark.parametrize(("strict", "is_of_0_5"), [(False, False), (True, False), (True, True)])
+def test_a_refused_output_is_not_accepted_unnoticed(strict, is_of_0_5, caplog):
+    shop, paid = Shop(strict=strict), []
+
+    def refuse(ctx, *, output, **_):
+        if shop.is_first and ctx.run_step == 1:
+            raise ModelRetry("not yet")
+        return output
+
+    agent = paying_agent(shop, paid, Hooks(after_output_validate=refuse))
+    with mock.patch(
+        "cronoq.pydantic_ai._backend.with_patches", dict if is_of_0_5 else _patches.with_patches
+    ):
+        run = replayed_output(shop, agent)
+    reported = run.message if strict else caplog.text
+    if is_of_0_5:
+        assert "before its recorded step 'a/2/model.request'" in reported
+    else:
+        assert "went on without" in reported
+        assert paid == [2]
+        assert strict or run.value() == 2
+
+
+def test_an_output_validator_with_steps_may_refuse_in_every_attempt():
+    shop = Shop(strict=True)
+    agent = paying_agent(shop, [])
+
+    @agent.output_validator
+    async def check(amount):
+        if await current_attempt().step(f"check {amount}", lambda: amount == 1):
+            raise ModelRetry("too little")
+        return amount
+
+    assert replayed_output(shop, agent).value() == 2
+
+
+@pytest.mark.parametrize(
+    ("outages", "expected"),
+    [
+        (["count 1"], ["count 1", "count 2", "ask 2"]),
+        (["count 1", "ask 2"], ["count 1", "count 2", "ask 2", "count 1", "ask 1"]),
+        (["ask 1", "count 2"], ["count 1", "ask 1", "count 2", "ask 1"]),
+    ],
+)
+def test_a_fallback_follows_a_failed_count_of_tokens(outages, expected):
+    """If the whole chain fails, the next attempt begins with its first model."""
+    calls = []
+
+    def call(name):
+        calls.append(name)
+        if name in outages and calls.count(name) == 1:
+            raise ModelHTTPError(503, name)
+
+    class Counting(FunctionModel):
+        async def count_tokens(self, *_, **__):
+            call(f"count {self.model_name}")
+            return RequestUsage(input_tokens=1)
+
+    def model(name):
+        def respond(*_):
+            call(f"ask {name}")
+            return ModelResponse([TextPart(name)])
+
+        return Counting(respond, model_name=name)
+
+    second = model("2")
+    durability = CronoqDurability(event_stream_handler=None, strict=True, models={"2": second})
+    agent = Agent(model("1"), name="a", capabilities=[ModelFallback(second), durability])
+
+    async def handler(task: Attempt) -> str:
+        result = await agent.run("go", usage_limits=UsageLimits(count_tokens_before_request=True))
+        await task.sleep("replay", 1)
+        return result.output
+
+    run = asyncio.run(run_task(handler, max_attempts=3))
+    assert (run.value(), calls) == (expected[-1][-1], expected)
+
+
+def test_the_hooks_of_a_recovered_call_may_change_the_state_of_that_call():
+    shop = Shop("ship", strict=True)
+
+    def notes() -> list[str]:
+        return []
+
+    class Audit(AbstractCapability):
+        seen = CapabilityState(notes, scope="tool_call", tool_access="copy")
+
+        async def before_tool_execute(self, ctx, *, args, **_):
+            self.seen(ctx).append(f"keeps tasks: {ctx.durability.keeps_tasks_across_waits}")
+            return args
+
+        async def on_tool_execute_error(self, ctx, **_):
+            return self.seen(ctx)
+
+    async def ship():
+        raise OSError("outage")
+
+    agent = shop.agent(Audit(), tools=[ship])
+    assert shop.run(lambda: agent.run("go")).value() == [["keeps tasks: False"]]

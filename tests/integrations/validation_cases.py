@@ -17,7 +17,9 @@ from pydantic import (
     BaseModel,
     Field,
     PrivateAttr,
+    RootModel,
     SecretStr,
+    TypeAdapter,
     create_model,
     field_serializer,
     model_validator,
@@ -178,6 +180,38 @@ def test_an_approver_edits_the_arguments_as_they_were_announced(edited, expected
 
     approve(tool, SENT, {"approved": True, "args": edited})
     assert got == [Payment(**expected)]
+
+
+class Line(BaseModel, frozen=True):
+    amount: int = Field(100, validation_alias="amt")
+
+
+@dataclasses.dataclass
+class Box:
+    line: Line
+
+
+@pytest.mark.parametrize(
+    ("kind", "holding"),
+    [
+        (RootModel[list[Line]], lambda line: [line]),
+        (RootModel[dict[str, Line]], lambda line: {"a": line}),
+        (RootModel[Line], lambda line: line),
+        (list[RootModel[Line]], lambda line: [line]),
+        (frozenset[Line], lambda line: [line]),
+        (dict[int, Line], lambda line: {"1": line}),
+        (list[Box], lambda line: [{"line": line}]),
+    ],
+)
+def test_an_edit_reaches_a_renamed_field_in_any_container(kind, holding):
+    got = []
+
+    def tool(lines: kind):
+        got.append(lines)
+
+    edit = {"approved": True, "args": {"lines": holding({"amount": 5})}}
+    approve(tool, {"lines": holding({"amt": 50})}, edit)
+    assert got == [TypeAdapter(kind).validate_python(holding({"amt": 5}))]
 
 
 def test_an_edit_that_loses_an_excluded_field_is_doubted():

@@ -28,9 +28,10 @@ _CURRENT = ContextVar["Actions | None"]("cronoq.pydantic_ai.actions", default=No
 
 
 class Actions:
-    """Those of one call."""
+    """Those of one call; `skips_hooks` if a replay skips all of its hooks that follow, too."""
 
-    def __init__(self, ctx: RunContext[Any]) -> None:
+    def __init__(self, ctx: RunContext[Any], *, skips_hooks: bool = False) -> None:
+        self.skips_hooks = skips_hooks
         self.run_id = ctx.run_id
         self.made: list[list[Any]] = []
         self.lost_methods: set[str] = set()
@@ -141,7 +142,9 @@ def _get_state(original: Any, state: Any, capability: Any, ctx: RunContext[Any])
     # Within a step, a tool has a copy whose changes Pydantic AI records itself.
     is_in_step = type(ctx._run_state).__name__ == "UnitCapabilityState"
     if not is_in_step and (actions := _actions_of(ctx)):
-        actions.note_state(value)
+        ends_with_call = getattr(state, "scope", None) == "tool_call"
+        if not (ends_with_call and actions.skips_hooks):
+            actions.note_state(value)
     return value
 
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
+from pydantic import RootModel
 from pydantic_ai.messages import ToolCallPart
 
 from . import _validated
 from ._strict import doubt
 
 _KEY = "cronoq_defaults"
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 class ApprovedArgs:
@@ -65,9 +68,13 @@ def _by_parameter(sent: dict[str, Any], args: dict[str, Any]) -> dict[str, Any]:
 
 
 def _has_only_a_model(args: dict[str, Any]) -> bool:
-    return len(args) == 1 and all(
-        _validated.fields_of(one) or dataclasses.is_dataclass(one) for one in args.values()
-    )
+    return len(args) == 1 and all(map(_is_flattened, args.values()))
+
+
+def _is_flattened(value: Any) -> bool:
+    if isinstance(value, RootModel):
+        return isinstance(value.root, dict) or _is_flattened(value.root)
+    return bool(_validated.fields_of(value)) or dataclasses.is_dataclass(value)
 
 
 def _input_keys(schema: dict[str, Any], args: dict[str, Any]) -> list[str]:
@@ -95,16 +102,23 @@ def _leaves(value: Any) -> Iterator[Any]:
 
 def _as_input(edited: Any, original: Any) -> Any:
     """Gives fields their keys of the input again, where serialization has renamed them."""
-    if isinstance(edited, list) and isinstance(original, list | tuple) and original:
-        last = len(original) - 1
-        return [_as_input(one, original[min(index, last)]) for index, one in enumerate(edited)]
+    while isinstance(original, RootModel):
+        original = original.root
+    if isinstance(edited, list) and isinstance(original, _COLLECTIONS) and original:
+        items, last = list(original), len(original) - 1
+        return [_as_input(one, items[min(index, last)]) for index, one in enumerate(edited)]
     if hasattr(original, "get_secret_value") and edited == str(original) != "":
         doubt("the arguments of an approval have a secret's mask in place of its value")
     if not isinstance(edited, dict):
         return edited
-    if isinstance(original, dict):
-        return {key: _as_input(one, original.get(key)) for key, one in edited.items()}
     result, fields = dict(edited), _validated.fields_of(original)
+    if not fields and dataclasses.is_dataclass(original):
+        original = {
+            one.name: getattr(original, one.name, None) for one in dataclasses.fields(original)
+        }
+    if isinstance(original, dict):
+        by_key = {str(getattr(key, "value", key)): one for key, one in original.items()}  # as JSON
+        return {key: _as_input(one, by_key.get(key)) for key, one in edited.items()}
     inputs = {name: [*_validated.aliases_of(field), name][0] for name, field in fields.items()}
     for name, field in fields.items():
         key, shown = inputs[name], field.serialization_alias or name

@@ -18,9 +18,10 @@ from ._deps import deps_log
 from ._failures import FAILURES, Failure, raise_recorded
 from ._late_calls import check_step, has_hooks, with_refusals
 from ._names import current_attempt, current_names, reserving
+from ._patches import with_patches
 from ._request_timeout import RequestTimeout
 from ._runs import current_runs
-from ._steps import StepOptions, checked, has_failed, is_recorded, note_of_failure, run_step
+from ._steps import StepOptions, checked, has_failed, is_recorded, note_of_failure, record, run_step
 from ._usage import Meter
 
 METADATA_KEY = "cronoq"
@@ -76,7 +77,8 @@ class _BoundStep:
             config = defaults.get(operation.config_role, {})
         ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
         kind = operation.operation_id
-        is_call = isinstance(kind, durable.ModelRequestId | durable.ToolsetCallToolId)
+        asks_model = isinstance(kind, durable.ModelRequestId | durable.ModelCountTokensId)
+        is_call = asks_model or isinstance(kind, durable.ToolsetCallToolId)
         failures = FAILURES.get() if is_call else None
         call_id = ctx.tool_call_id if isinstance(kind, durable.ToolsetCallToolId) else None
         names = current_names()
@@ -99,14 +101,17 @@ class _BoundStep:
                     outcome, dumped, codec.load, call, typed=self.backend.typed_results
                 )
             elif isinstance(kind, durable.ModelRequestId):
-                dumped = current_runs().with_owner(ctx, reserving(with_refusals(ctx, dumped)))
+                dumped = with_patches(with_refusals(self.backend.agent, ctx, dumped))
+                dumped = current_runs().with_owner(ctx, reserving(dumped))
             return call.with_changes(dumped)
 
         def changes() -> Any:
             return tries[-1].with_changes(None) if tries else None
 
         if failures is not None:
-            await failures.record_handled(call_id, repeated=base_name if is_request else "")
+            # A fallback repeats both the count of tokens and the request.
+            repeated = f"{base_name.rpartition('.')[0]}." if asks_model else ""
+            await failures.record_handled(call_id, repeated=repeated)
         if call_id is not None:
             check_step(self.backend.agent, ctx, name)
         if has_failed(name):
@@ -156,6 +161,18 @@ class _BoundStep:
             return f"{name}.after_error"
         call = names.call(agent, ctx, ctx.tool_name or "", ctx.tool_call_id)
         return call if isinstance(kind, durable.ToolsetCallToolId) else f"{call}/{_label(kind)}"
+
+
+async def reach_counts(agent: str, ctx: RunContext[Any]) -> None:
+    """Follows a response. An attempt whose fallbacks all failed has counted for more models."""
+    names = current_names()
+    if not (ctx.usage_limits and ctx.usage_limits.count_tokens_before_request):
+        return
+    if names.is_numbered(ctx):  # Otherwise they may be those of a later run with the same id.
+        repetition = f"{names.turn(agent, ctx)}/model.count_tokens#"
+        for name in list(current_attempt()._journal.steps):
+            if name.startswith(repetition) and is_recorded(name) and not names.is_used(name):
+                await record(names.unique(name), None)
 
 
 def _label(kind: durable.DurableOperationId) -> str:

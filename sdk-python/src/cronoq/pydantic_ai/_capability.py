@@ -36,12 +36,12 @@ from cronoq.options import Seconds
 from cronoq.outcomes import Permanent, StepFailedError, Suspended
 from cronoq.steps._meaning import meaning_of
 
-from . import _gates
-from ._backend import METADATA_KEY, StepBackend
+from . import _gates, _patches
+from ._backend import METADATA_KEY, StepBackend, reach_counts
 from ._deps import deps_log
 from ._failures import FAILURES, deciding_failures
 from ._foreign import AGENT_PACKAGES, warn_once
-from ._late_calls import begin_turn, current_turn
+from ._late_calls import begin_turn, check_output, current_turn
 from ._live_output import emit_text
 from ._names import current_attempt, current_names, scope
 from ._outcomes import execute_tool, process_output
@@ -53,6 +53,12 @@ from ._threads import tracking_threads
 from ._waits import OnPending, SignalWaiter, resolve_calls
 
 _IS_RUN_RECORDED = ContextVar("cronoq.pydantic_ai.is_run_recorded", default=False)
+# A wait ends the attempt. Releases before 2.86 have no public field for that.
+_WAITS_END_TASKS: dict[str, Any] = (
+    {"keeps_tasks_across_waits": False}
+    if hasattr(durable.DurabilityEngineSpec, "keeps_tasks_across_waits")
+    else {}
+)
 
 
 @contextlib.contextmanager
@@ -86,9 +92,12 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
         tool_config_key=METADATA_KEY,
         control_flow_error_types=(Suspended,),
+        **_WAITS_END_TASKS,
     )
     # What a tool enqueues before it raises still reaches the model if a hook recovers.
     _delivers_failed_unit_side_effects = True
+    # A failed count of tokens is recorded like a failed request, so a fallback may follow it.
+    _accepts_failed_token_count = True
 
     def __init__(
         self,
@@ -173,6 +182,10 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             )
         return settings
 
+    async def _patched(self, patch_id: str) -> bool:
+        """Whether the task takes a change that a release of Pydantic AI has made."""
+        return _patches.is_taken(patch_id)
+
     def get_durable_operation_backend(self) -> StepBackend:
         """Returns what runs operations as steps."""
         return StepBackend(self.name, self._model_step, self._tool_step, self._typed_results)
@@ -214,7 +227,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
             async with deciding_failures():
                 log.begin_run(path)
                 try:
-                    return await super().wrap_run(ctx, handler=handler)
+                    result = await super().wrap_run(ctx, handler=handler)
                 except BaseException as error:
                     log.note_interruption(path)
                     # After an error such as too many retries, a redrive asks the hooks again.
@@ -225,6 +238,10 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
                     if is_kept and can_record and (turn := current_turn(ctx)):
                         await turn.record_refusals()
                     raise
+                else:
+                    if turn := current_turn(ctx):
+                        turn.check_last(ctx)
+                    return result
                 finally:
                     log.end_run(path)
                     log.settle()
@@ -233,6 +250,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """Notes what `deps` holds before a node's tool calls."""
         if self.in_durable_context and isinstance(node, CallToolsNode):
+            await reach_counts(self.name, ctx)
             deps_log(ctx.deps).begin_node(current_names().run(self.name, ctx))
             begin_turn(self.name, ctx)
         return await super().before_node_run(ctx, node=node)
@@ -343,6 +361,7 @@ class CronoqDurability(durable.BaseDurabilityCapability[Any]):
         if call is not None:
             path = names.call(self.name, ctx, call.tool_name, call.tool_call_id)
         name = names.unique(f"{path}/output")
+        check_output(self.name, ctx, name, call)
         hint = output_context.output_type
         return await process_output(name, output, hint, ctx, handler)
 

@@ -28,7 +28,7 @@ _ERROR_KEY = "cronoq_error"
 
 @dataclass(frozen=True)
 class Failure:
-    """A call whose error the agent has received; `call_id` is None for a model request."""
+    """A call whose error the agent has received; `call_id` is None for a call of a model."""
 
     step: str
     options: StepOptions
@@ -85,7 +85,7 @@ class Failures:
                     await record(*self._take(one))
 
     def take_requests(self) -> Iterator[tuple[str, Any]]:
-        """The name and the value to record of each model request that has failed."""
+        """The name and the value to record of each call of a model that has failed."""
         return (self._take(one) for one in self._open.copy() if one.call_id is None)
 
     def _take(self, failure: Failure) -> tuple[str, Any]:

@@ -24,22 +24,27 @@ from pydantic_ai.messages import ToolCallPart, ToolReturnPart
 
 from cronoq.steps._journal import Journal
 
+from . import _patches
 from ._approved_args import ApprovedArgs
+from ._calls import without_changes
 from ._foreign import IncomparableError
 from ._gates import Siblings
 from ._names import current_attempt, current_names
 from ._snapshots import snapshot
-from ._steps import has_failed, is_recorded, record
+from ._steps import has_failed, is_recorded, read_record, record
 from ._strict import doubt
 
 UNREACHED_KEY = "cronoq_unreached"
 """Marks the announcement of an approval that was asked for before the tool began."""
 
 _REFUSED_KEY = "cronoq_refused"
+_OUTPUTS_KEY = "cronoq_outputs"
 _CONTENT_MAX = 1000  # It must not make the record too large.
 _TOOL_HOOKS = ("before_tool_execute", "after_tool_execute", "wrap_tool_execute")
 _BY_JOURNAL: weakref.WeakKeyDictionary[Journal, dict[str | None, Turn]]
 _BY_JOURNAL = weakref.WeakKeyDictionary()
+# The names of the outputs that an attempt has processed itself, by the path of their turn.
+_OUTPUTS: weakref.WeakKeyDictionary[Journal, dict[str, list[str]]] = weakref.WeakKeyDictionary()
 
 
 def begin_turn(agent: str, ctx: RunContext[Any]) -> None:
@@ -61,7 +66,7 @@ class Turn:
         self.siblings = Siblings()
         names = current_names()
         self._prefix = names.unique(f"{names.turn(agent, ctx)}/calls.outcomes")
-        self._has_gone_on = bool(_next_requests(agent, ctx))
+        self._next_requests = _next_requests(agent, ctx)
         self._reached: set[str] = set()
         self._answered: set[str] = set()  # by entries of their own, as for an approval
         self._unrecorded: dict[str, Any] = {}
@@ -69,7 +74,7 @@ class Turn:
         self._written: set[str] = set()
         self._names = list(itertools.takewhile(is_recorded, map(self._name, itertools.count(1))))
         for name in self._names:
-            self._recorded |= _read(name)
+            self._recorded |= read_record(name)
         self._count = len(self._names)
 
     def _name(self, number: int) -> str:
@@ -89,7 +94,11 @@ class Turn:
         call_id = call.tool_call_id
         path = current_names().call(self._agent, ctx, call.tool_name, call_id)
         asked = f"{next(current_names().upcoming(f'{path}/approval'))}.ask"
-        if not ctx.tool_call_approved and is_recorded(asked) and UNREACHED_KEY in _read(asked):
+        if (
+            not ctx.tool_call_approved
+            and is_recorded(asked)
+            and UNREACHED_KEY in read_record(asked)
+        ):
             _doubt_late(self._agent, ctx)
             raise ApprovalRequired
         told = self._recorded.get(call_id, {})
@@ -158,6 +167,17 @@ class Turn:
                 "the tool with sequential=True, and give each concurrent run its own deps"
             )
 
+    def check_last(self, ctx: RunContext[Any]) -> None:
+        """Follows a run's result. With a `run_id`, a next request may be that of another run."""
+        names = current_names()
+        left = [one for one in self._next_requests if is_recorded(one) and not names.is_used(one)]
+        if left and names.is_numbered(ctx):
+            doubt(
+                f"a replay ends a run of agent {self._agent!r} before its recorded step "
+                f"{left[0]!r}, so its output may differ; let hooks and validation decide the same "
+                "in every attempt"
+            )
+
     async def record_refusals(self) -> None:
         """Precedes a wait, the next request, or the end of the run."""
         while self._names:  # A replay has to reach each entry.
@@ -165,17 +185,21 @@ class Turn:
         known = self._written.union(self._recorded)
         new = {key: told for key, told in self._unrecorded.items() if key not in known}
         self._unrecorded.clear()
-        if new and not self._has_gone_on:
+        if new and not self._next_requests:
             self._written.update(new)
             self._count += 1
             await record(self._name(self._count), new)
 
 
-def with_refusals(ctx: RunContext[Any], response: dict[str, Any]) -> dict[str, Any]:
+def with_refusals(agent: str, ctx: RunContext[Any], response: dict[str, Any]) -> dict[str, Any]:
     """What to record for a model's response: also the calls that its request reports as failed.
 
     A toolset that wraps another refuses a call after the hooks, so a `Turn` takes it for reached.
+    The outputs of the turn before are added too, since some have no record; see `check_output`.
     """
+    turn = f"{current_names().run(agent, ctx)}/{ctx.run_step - 1}"
+    if outputs := _OUTPUTS.get(current_attempt()._journal, {}).get(turn):
+        response = response | {_OUTPUTS_KEY: outputs}
     requests = itertools.takewhile(lambda one: one.kind == "request", reversed(ctx.messages))
     refused = {
         part.tool_call_id: [part.outcome, _reason(part.content)]
@@ -197,9 +221,27 @@ def check_step(agent: str, ctx: RunContext[Any], step: str) -> None:
         return
     _doubt_late(agent, ctx)
     for name in filter(is_recorded, requests):
-        if refusal := _read(name).get(_REFUSED_KEY, {}).get(ctx.tool_call_id):
+        if refusal := read_record(name).get(_REFUSED_KEY, {}).get(ctx.tool_call_id):
             outcome, reason = refusal
             raise ModelRetry(reason) if outcome == "retried" else ToolFailed(reason)
+
+
+def check_output(agent: str, ctx: RunContext[Any], step: str, call: ToolCallPart | None) -> None:
+    """Precedes an output's function and validators. Doubts a late output, and refuses it again."""
+    if is_recorded(step):
+        return
+    for name in filter(is_recorded, _next_requests(agent, ctx)):
+        response = without_changes(read_record(name))
+        # Without that key, it is an error, or older than the list of outputs.
+        if _patches.KEY in response and step not in response.get(_OUTPUTS_KEY, ()):
+            doubt(
+                f"a replay reaches an output that agent {agent!r} went on without; let hooks and "
+                "validation decide the same in every attempt"
+            )
+            refusal = call and response.get(_REFUSED_KEY, {}).get(call.tool_call_id)
+            raise ModelRetry(refusal[1] if refusal else "The output was refused.")
+    outputs = _OUTPUTS.setdefault(current_attempt()._journal, {})
+    outputs.setdefault(current_names().turn(agent, ctx), []).append(step)
 
 
 def _next_requests(agent: str, ctx: RunContext[Any]) -> list[str]:
@@ -214,11 +256,6 @@ def _doubt_late(agent: str, ctx: RunContext[Any]) -> None:
         f"a replay reaches a call of tool {ctx.tool_name!r} that agent {agent!r} went on without; "
         "let hooks decide the same in every attempt, and keep their state in deps"
     )
-
-
-def _read(name: str) -> Any:
-    journal = current_attempt()._journal
-    return journal.decode(("step", name), journal.steps[name], Any)
 
 
 def _is_of_function(ctx: RunContext[Any], part: ToolReturnPart) -> bool:

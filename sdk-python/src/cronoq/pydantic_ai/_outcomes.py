@@ -26,7 +26,7 @@ from . import _actions, _results, _validated, _values
 from ._calls import Call, without_changes
 from ._deps import deps_log
 from ._failures import Failures
-from ._late_calls import current_turn
+from ._late_calls import current_turn, has_hooks
 from ._names import current_names
 from ._steps import fail_task, is_recorded, record, record_shielded
 from ._strict import doubt
@@ -101,7 +101,8 @@ async def execute_tool(
         if (turn := current_turn(ctx)) is not None:
             turn.note_answered(call_id)
         return _load_result(await _replay(name, ctx, meter))
-    actions = _actions.Actions(ctx)
+    # Such a hook may be outside the adapter's, and then runs again.
+    actions = _actions.Actions(ctx, skips_hooks=not has_hooks(ctx, ("wrap_tool_execute",)))
     with log.watching(path, meter) as call, actions.noting():
         try:
             value = await log.observer.with_hooks(execute())

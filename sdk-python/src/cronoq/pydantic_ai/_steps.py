@@ -201,6 +201,12 @@ def has_failed(name: str) -> bool:
     return entry is not None and entry.state == task_pb2.ENTRY_STATE_FAILED
 
 
+def read_record(name: str) -> Any:
+    """What an earlier attempt has recorded, without reaching its entry."""
+    journal = current_attempt()._journal
+    return journal.decode(("step", name), journal.steps[name], Any)
+
+
 async def record(name: str, value: Any) -> Any:
     """Records JSON values that are known already, or returns those recorded under the name."""
     return await LateRecord(current_attempt()._journal, name, value).run()

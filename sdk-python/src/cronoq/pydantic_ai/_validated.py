@@ -18,7 +18,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-from pydantic import AliasChoices, BaseModel
+from pydantic import AliasChoices, BaseModel, RootModel
 
 from . import _values
 from ._foreign import has_only_attributes
@@ -38,7 +38,7 @@ def drawn(value: Any, sent: Any = None, *, is_drawn: bool = False, above: Above 
         return value if is_drawn else None
     if id(value) in above or not (members := _members(value)):
         return None
-    inputs = _members(sent)
+    inputs = {"root": sent} if isinstance(value, RootModel) else _members(sent)
     fields = fields_of(value) or getattr(value, "__dataclass_fields__", {})
     tree = {}
     for key, member in members.items():
