@@ -116,7 +116,7 @@ fn is_plain_bytes(
         return Some(false);
     };
     let binary = trials.answer(&excerpt, &place.binary_probe()).errors;
-    Some(binary.get(index).is_some_and(|it| it.cause == Cause::Binary))
+    Some(binary.get(index).is_some_and(|it| it.is_of_probe))
 }
 
 /// The bits of the floats that `serde_json` makes of the integers beyond 64 bits in valid JSON.

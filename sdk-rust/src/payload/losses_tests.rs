@@ -90,6 +90,17 @@ fn several_plain_vecs_do_not_hide_each_other() {
 }
 
 #[test]
+fn bytes_beside_an_enum_that_passes_binary_on_are_no_loss() {
+    type Body = Either<String, ByteBuf>;
+    let binary = packed((ByteBuf::from([200, 1]), ByteBuf::from([200, 2])));
+    let sent = (&binary[..], MSGPACK_TYPE);
+    assert!(!is_refused::<File<(ByteBuf, Body)>>(sent));
+    assert!(!is_refused::<File<(Vec<u8>, Body)>>(sent));
+    assert!(!is_refused::<Buffered<File<(ByteBuf, Body)>>>(sent));
+    assert!(is_refused::<File<(Either<Vec<u8>, IgnoredAny>, Body)>>(sent));
+}
+
+#[test]
 fn binary_that_a_variant_for_text_takes_from_one_for_bytes_is_a_loss() {
     type Body = Either<String, ByteBuf>;
     for text in ["WEBVTT".to_owned(), String::new(), "€".repeat(30_000)] {

@@ -10,7 +10,7 @@ use crate::payload::msgpack::decode_as_json_would;
 use crate::payload::read_typed::ReadTyped;
 use crate::payload::reader::Reader;
 use crate::payload::reading::Reading;
-use crate::payload::watched::{Cause, Refusal, observe};
+use crate::payload::watched::{Cause, PROBE_BYTE, Refusal, observe};
 
 /// Trials use short excerpts if the payload's size times its places is more than this.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
@@ -31,7 +31,7 @@ pub(crate) struct Place<'a> {
 impl Place<'_> {
     /// Binary that is not UTF-8, so that a `String` refuses it.
     pub(crate) fn binary_probe(&self) -> Value {
-        Value::Binary(vec![0xff; self.length.clamp(1, PROBE_LENGTH_MAX)])
+        Value::Binary(vec![PROBE_BYTE; self.length.clamp(1, PROBE_LENGTH_MAX)])
     }
 }
 

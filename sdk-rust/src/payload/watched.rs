@@ -18,6 +18,8 @@ use crate::payload::serde_methods::{Name, typed_methods};
 
 /// The least number that a `u8` refuses.
 pub(crate) const NOT_A_BYTE: u64 = 256;
+/// Fills the binary that trials put in a place. It is in no UTF-8.
+pub(crate) const PROBE_BYTE: u8 = 0xff;
 /// Somewhat less than the magnitude of any integer beyond 64 bits.
 const EXTREME_MIN: f64 = 9e18;
 
@@ -86,6 +88,8 @@ fn note_float<T>(number: f64) {
 /// An error that a type has made.
 pub(crate) struct Refusal {
     pub(crate) cause: Cause,
+    /// Whether it refuses a trial's binary, and not that of another field.
+    pub(crate) is_of_probe: bool,
     /// The code that has made it.
     pub(crate) origin: &'static Location<'static>,
 }
@@ -153,9 +157,9 @@ impl<E: Error> fmt::Display for Counted<E> {
 impl<E: Error> std::error::Error for Counted<E> {}
 
 #[track_caller]
-fn count<E>(error: E, cause: Cause) -> Counted<E> {
+fn count<E>(error: E, cause: Cause, is_of_probe: bool) -> Counted<E> {
     let origin = Location::caller();
-    note(|seen| seen.errors.push(Refusal { cause, origin }));
+    note(|seen| seen.errors.push(Refusal { cause, is_of_probe, origin }));
     Counted(error)
 }
 
@@ -163,18 +167,24 @@ macro_rules! errors {
     ($($method:ident($($name:ident: $type:ty),*) => $cause:expr;)*) => {$(
         #[track_caller]
         fn $method($($name: $type),*) -> Self {
-            count(E::$method($($name),*), $cause)
+            count(E::$method($($name),*), $cause, false)
         }
     )*};
 }
 
 impl<E: Error> Error for Counted<E> {
     fn custom<T: fmt::Display>(message: T) -> Self {
-        count(E::custom(message), Cause::Other)
+        count(E::custom(message), Cause::Other, false)
+    }
+
+    #[track_caller]
+    fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
+        let is_of_probe = matches!(found, Unexpected::Bytes(bytes @ [_, ..])
+            if bytes.iter().all(|byte| *byte == PROBE_BYTE));
+        count(E::invalid_type(found, expected), Cause::of(found), is_of_probe)
     }
 
     errors! {
-        invalid_type(found: Unexpected<'_>, expected: &dyn Expected) => Cause::of(found);
         invalid_value(found: Unexpected<'_>, expected: &dyn Expected) =>
             if found == Unexpected::Unsigned(NOT_A_BYTE) { Cause::NotAByte } else { Cause::of(found) };
         invalid_length(length: usize, expected: &dyn Expected) => Cause::Length;
