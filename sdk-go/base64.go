@@ -25,16 +25,19 @@ func fromBase64(text, bytesForm string) ([]byte, error) {
 	return base64.URLEncoding.DecodeString(text)
 }
 
-// decodeURLSafeJSON decodes JSON whose bytes are in either alphabet, and reports whether it could.
-func decodeURLSafeJSON(payload []byte, into any) bool {
+// decodeURLSafeJSON decodes JSON whose bytes are in either alphabet, with the errors of decodeJSON.
+func decodeURLSafeJSON(payload []byte, into any) error {
 	var value any
 	decoder := json.NewDecoder(bytes.NewReader(payload))
 	decoder.UseNumber()
 	if !json.Valid(payload) || decoder.Decode(&value) != nil {
-		return false
+		return errors.New("not JSON")
 	}
 	standard, err := marshalJSON(withBytes(value, reflect.TypeOf(into)))
-	return err == nil && decodeJSON(standard, into) == nil
+	if err != nil {
+		return err
+	}
+	return decodeJSON(standard, into)
 }
 
 // withBytes decodes, in place, the strings of an untyped value that a type reads as bytes.

@@ -154,6 +154,13 @@ func unmarshalJSON(payload []byte, into any) error {
 	if unmarshalNumbers(payload, &plain) == nil {
 		rounded.collect(plain)
 	}
+	if !target.Elem().IsZero() { // Stand-ins need a new target, which lacks what the caller has put in this one.
+		err := unmarshalNumbers(payload, into)
+		if err == nil && len(rounded.restoreIn(target.Elem())) > 0 {
+			return errSharedFloat
+		}
+		return err
+	}
 	standIns, err := rounded.read(payload, target.Elem(), unmarshalNumbers)
 	if err == nil && standIns.digits != nil {
 		standIns.replaceIn(target.Elem(), func(digits string, _ float64) any {

@@ -3,12 +3,30 @@ package cronoq
 import (
 	"encoding/json"
 	"errors"
+	stdlog "log"
+	"log/slog"
 	"reflect"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 )
+
+// logOf returns what is logged when no type has been warned of yet.
+func logOf(run func()) string {
+	var log strings.Builder
+	// Restoring the default logger does not restore the log package.
+	defer stdlog.SetFlags(stdlog.Flags())
+	defer stdlog.SetOutput(stdlog.Writer())
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+	warnedOfType.Clear()
+	misreadings.Lock()
+	clear(misreadings.logged)
+	misreadings.Unlock()
+	run()
+	return log.String()
+}
 
 // sizedLabel adds a key to its fields, and leaves its link out.
 type sizedLabel struct {
@@ -45,7 +63,9 @@ func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
 		isMarked bool
 	}{
 		{&sizedLabel{Image: []byte{1}}, true},
-		{map[string]any{"a": []*sizedLabel{nil, {Image: map[int][]byte{1: {1}}}}}, true},
+		{map[string]any{"a": []*sizedLabel{nil, {Image: [][]byte{{1}}}}}, true},
+		{map[int]*sizedLabel{1: {Image: []byte{1}}}, true},
+		{&sizedLabel{Image: map[string]any{"a": []byte{1}}}, false}, // A lock elsewhere may guard the map.
 		{cyclic, false},
 		{textLabel{[]byte("abcd")}, false},
 		{&lockedLabel{Parts: map[string][]byte{"a": {1}}}, false},
@@ -98,5 +118,37 @@ func TestJSONKeepsLargeIntegersBesideAJSONReader(t *testing.T) {
 	}
 	if err := recode(JSONCodec{Strict: true}, sent, &read); !errors.Is(err, errSharedFloat) {
 		t.Errorf("got %v", err)
+	}
+}
+
+func TestJSONKeepsWhatTheTargetOfAJSONReaderHeld(t *testing.T) {
+	read := map[string]taggedEvent{"kept": {}}
+	var err error
+	log := logOf(func() {
+		err = JSONCodec{}.Decode([]byte(`{"a":{"IDs":[1234567890123456789,1234567890123456790]}}`), jsonType, &read)
+	})
+	if err != nil || log == "" || len(read) != 2 {
+		t.Errorf("got %v, %v, %q", read, err, log)
+	}
+}
+
+func TestJSONTakesNoIntegerBeyond64BitsForItsNeighbour(t *testing.T) {
+	sent := taggedEvent{IDs: []any{uint64(1<<64 - 1), json.Number("18446744073709551617")}}
+	var read taggedEvent
+	if err := recode(JSONCodec{}, map[string]any{"IDs": sent.IDs}, &read); err != nil || !reflect.DeepEqual(read, sent) {
+		t.Errorf("got %v, %v", read, err)
+	}
+}
+
+func TestJSONReadsURLSafeBytesBesideRoundedIntegers(t *testing.T) {
+	const payload = `{"Data":"-_8=","Event":{"IDs":[1234567890123456789,1234567890123456790],"Unique":true}}`
+	var read struct {
+		Data  []byte
+		Event taggedEvent
+	}
+	var err error
+	log := logOf(func() { err = JSONCodec{}.Decode([]byte(payload), jsonType+";bytes=base64url", &read) })
+	if err != nil || log == "" || len(read.Data) != 2 {
+		t.Errorf("got %v, %v, %q", read, err, log)
 	}
 }

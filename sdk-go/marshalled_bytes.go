@@ -32,7 +32,8 @@ func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
 		if s.seen == nil {
 			s.seen = references{}
 		}
-		if s.seen.repeats(value) || hasLock(value.Type()) {
+		// The method's lock may be anywhere, and reading a map during a write ends the process.
+		if value.Kind() == reflect.Map || info.hasLock || s.seen.repeats(value) {
 			return false
 		}
 	}
@@ -52,9 +53,15 @@ func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
 				return true
 			}
 		}
+	case kind == reflect.Map:
+		for pair := value.MapRange(); pair.Next(); {
+			if s.finds(pair.Value(), isMarshalled) {
+				return true
+			}
+		}
 	default:
-		for _, item := range value.Seq2() {
-			if s.finds(item, isMarshalled) {
+		for index := 0; index < value.Len() && s.steps > 0; index++ {
+			if s.finds(value.Index(index), isMarshalled) {
 				return true
 			}
 		}
@@ -76,9 +83,6 @@ func (s *bytesSearch) isWritten(data []byte) bool {
 
 // hasLock reports whether a struct has a mutex, without which its fields must not be read.
 func hasLock(of reflect.Type) bool {
-	if of.Kind() != reflect.Struct {
-		return false
-	}
 	for field := range of.Fields() {
 		if field.Type.Implements(lockerInterface) || reflect.PointerTo(field.Type).Implements(lockerInterface) {
 			return true

@@ -5,7 +5,6 @@ package cronoq
 import (
 	"encoding/json"
 	"errors"
-	stdlog "log"
 	"log/slog"
 	"math"
 	"net/netip"
@@ -17,22 +16,6 @@ import (
 
 	"github.com/vmihailenco/msgpack/v5"
 )
-
-// logOf returns what is logged when no type has been warned of yet.
-func logOf(run func()) string {
-	var log strings.Builder
-	// Restoring the default logger does not restore the log package.
-	defer stdlog.SetFlags(stdlog.Flags())
-	defer stdlog.SetOutput(stdlog.Writer())
-	defer slog.SetDefault(slog.Default())
-	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
-	warnedOfType.Clear()
-	misreadings.Lock()
-	clear(misreadings.logged)
-	misreadings.Unlock()
-	run()
-	return log.String()
-}
 
 // readAs reads what the library writes for a value.
 func readAs[T any](t *testing.T, codec Codec, contentType string, sent any) (read T) {

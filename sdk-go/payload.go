@@ -373,11 +373,13 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 			return decodeNull(into, false, isStrict)
 		}
 		err := decodeJSON(payload, into)
+		if !isRead(err) && parameterOf(contentType, "bytes") == urlSafe {
+			if again := decodeURLSafeJSON(payload, into); isRead(again) {
+				err = again
+			}
+		}
 		if errors.Is(err, errSharedFloat) {
 			err = refuseOrWarn(err, reflect.TypeOf(into).Elem(), isStrict)
-		}
-		if err != nil && parameterOf(contentType, "bytes") == urlSafe && decodeURLSafeJSON(payload, into) {
-			err = nil
 		}
 		if err == nil {
 			err = restoreNulls(payload, into)

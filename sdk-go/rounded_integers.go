@@ -32,6 +32,10 @@ func (r *roundedIntegers) collect(plain any) {
 		r.note(float64(value), value)
 	case float64:
 		r.note(value, value)
+	case json.Number: // Beyond 64 bits.
+		if float, err := value.Float64(); err == nil {
+			r.note(float, value)
+		}
 	case []any:
 		for _, item := range value {
 			r.collect(item)
