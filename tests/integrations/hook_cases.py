@@ -455,7 +455,8 @@ def test_an_output_validator_with_steps_may_refuse_in_every_attempt():
         (["ask 1", "count 2"], ["count 1", "ask 1", "count 2", "ask 1"]),
     ],
 )
-def test_a_fallback_follows_a_failed_count_of_tokens(outages, expected):
+@pytest.mark.parametrize("run_id", [None, "own"])
+def test_a_fallback_follows_a_failed_count_of_tokens(outages, expected, run_id):
     """If the whole chain fails, the next attempt begins with its first model."""
     calls = []
 
@@ -481,7 +482,8 @@ def test_a_fallback_follows_a_failed_count_of_tokens(outages, expected):
     agent = Agent(model("1"), name="a", capabilities=[ModelFallback(second), durability])
 
     async def handler(task: Attempt) -> str:
-        result = await agent.run("go", usage_limits=UsageLimits(count_tokens_before_request=True))
+        limits = UsageLimits(count_tokens_before_request=True)
+        result = await agent.run("go", usage_limits=limits, run_id=run_id)
         await task.sleep("replay", 1)
         return result.output
 

@@ -214,6 +214,40 @@ def test_an_edit_reaches_a_renamed_field_in_any_container(kind, holding):
     assert got == [TypeAdapter(kind).validate_python(holding({"amt": 5}))]
 
 
+class Fee(BaseModel):
+    kind: str
+    amount: int = 100
+
+
+def test_an_edit_may_move_and_add_items():
+    got = []
+
+    def tool(lines: list[Fee | Line], added: list[Line]):
+        got.extend(lines + added)
+
+    sent = {"lines": [{"amt": 1}, {"kind": "a"}], "added": []}
+    lines = [{"kind": "a", "amount": 5}, {"amount": 6}]
+    edited = {"lines": lines, "added": [{"amt": 7}, {"amount": 100}]}
+    approve(tool, sent, {"approved": True, "args": edited})
+    assert [one.amount for one in got] == [5, 6, 7, 100]
+
+
+@pytest.mark.parametrize(
+    ("kind", "sent", "edited"),
+    [
+        (list[Line], [], [{"amount": 5}]),
+        (dict[str, Box], {}, {"a": {"line": {"amount": 5}}}),
+        (Line | None, None, {"amount": 5}),
+    ],
+)
+def test_an_added_object_that_loses_a_value_is_doubted(kind, sent, edited):
+    def tool(lines: kind):
+        pytest.fail(f"it has run with {lines}")
+
+    with pytest.raises(AssertionError, match=r"Line\.amount gets its default"):
+        approve(tool, {"lines": sent}, {"approved": True, "args": {"lines": edited}})
+
+
 def test_an_edit_that_loses_an_excluded_field_is_doubted():
     def tool(payments: list[Payment]):
         pytest.fail(f"it has run with {payments}")

@@ -9,6 +9,7 @@ from typing import Any
 
 from pydantic import RootModel
 from pydantic_ai.messages import ToolCallPart
+from pydantic_core import to_jsonable_python
 
 from . import _validated
 from ._strict import doubt
@@ -23,6 +24,7 @@ class ApprovedArgs:
     def __init__(self) -> None:
         self._asked: dict[str, tuple[dict[str, Any], Any]] = {}
         self._approved: dict[str, Any] = {}
+        self._edits: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {}  # with their inputs
 
     def note(self, call: ToolCallPart, schema: dict[str, Any], args: dict[str, Any]) -> None:
         """Follows the validation of a call that is not approved."""
@@ -49,14 +51,20 @@ class ApprovedArgs:
         """Returns the input that replaces the model's, if the approver has changed anything."""
         if edited is None or edited == announced.get("args"):
             self._approved[call_id] = announced.get(_KEY)
+            self._edits.pop(call_id, None)
             return None
         self._approved.pop(call_id, None)
         args, _ = self._asked.get(call_id, ({}, None))
         original = args if _by_parameter(edited, args) is edited else next(iter(args.values()))
-        return dict(_as_input(edited, original))
+        sent = dict(_as_input(edited, original))
+        self._edits[call_id] = edited, sent
+        return sent
 
     def restore(self, call_id: str, args: dict[str, Any]) -> dict[str, Any]:
         """Follows the validation of an approved call."""
+        if call_id in self._edits:
+            edited, sent = (_by_parameter(one, args) for one in self._edits[call_id])
+            _doubt_ignored(edited, sent, args)
         return dict(_validated.restore(args, self._approved.get(call_id)))
 
 
@@ -105,19 +113,14 @@ def _as_input(edited: Any, original: Any) -> Any:
     while isinstance(original, RootModel):
         original = original.root
     if isinstance(edited, list) and isinstance(original, _COLLECTIONS) and original:
-        items, last = list(original), len(original) - 1
-        return [_as_input(one, items[min(index, last)]) for index, one in enumerate(edited)]
+        items = list(original)
+        return [_as_input(one, _origin(one, index, items)) for index, one in enumerate(edited)]
     if hasattr(original, "get_secret_value") and edited == str(original) != "":
         doubt("the arguments of an approval have a secret's mask in place of its value")
     if not isinstance(edited, dict):
         return edited
     result, fields = dict(edited), _validated.fields_of(original)
-    if not fields and dataclasses.is_dataclass(original):
-        original = {
-            one.name: getattr(original, one.name, None) for one in dataclasses.fields(original)
-        }
-    if isinstance(original, dict):
-        by_key = {str(getattr(key, "value", key)): one for key, one in original.items()}  # as JSON
+    if (by_key := _entries(original)) is not None:
         return {key: _as_input(one, by_key.get(key)) for key, one in edited.items()}
     inputs = {name: [*_validated.aliases_of(field), name][0] for name, field in fields.items()}
     for name, field in fields.items():
@@ -133,6 +136,61 @@ def _as_input(edited: Any, original: Any) -> Any:
                 f"excluded field {name!r}, which loses the model's value; send that field too"
             )
     return result
+
+
+def _origin(edited: Any, index: int, items: list[Any]) -> Any:
+    """The item at its place, unless it has the keys of another class: an edit may move items."""
+    own = items[min(index, len(items) - 1)]
+    if isinstance(edited, dict) and _validated.fields_of(own):
+        for item in (own, *items):
+            fields = _validated.fields_of(item).items()
+            shown = {one.serialization_alias or name for name, one in fields if not one.exclude}
+            if edited.keys() == shown:
+                return item
+    return own
+
+
+def _entries(value: Any) -> dict[str, Any] | None:
+    """The members of a dict or a plain dataclass, by their keys in JSON."""
+    if dataclasses.is_dataclass(value) and not _validated.fields_of(value):
+        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
+    if isinstance(value, dict):
+        return {str(getattr(key, "value", key)): one for key, one in value.items()}
+    return None
+
+
+def _doubt_ignored(edited: Any, sent: Any, value: Any) -> None:
+    """Finds what `_as_input` could not rename, as in an object that the edit has added."""
+    while isinstance(value, RootModel):
+        value = value.root
+    if isinstance(edited, list) and isinstance(value, _COLLECTIONS):
+        for parts in zip(edited, sent, value, strict=False):
+            _doubt_ignored(*parts)
+    if not isinstance(edited, dict) or not isinstance(sent, dict):
+        return
+    for key, member in (_entries(value) or {}).items():
+        _doubt_ignored(edited.get(key), sent.get(key), member)
+    fields = _validated.fields_of(value)
+    inputs = {name: _validated.aliases_of(field) or [name] for name, field in fields.items()}
+    for name, field in fields.items():
+        shown = field.serialization_alias or name
+        if given := [key for key in inputs[name] if key in sent]:
+            part = edited.get(given[0], edited.get(shown))
+            _doubt_ignored(part, sent[given[0]], getattr(value, name, None))
+        elif any(shown in keys for other, keys in inputs.items() if other != name):
+            continue
+        elif shown in edited and _is_ignored(value, name, field, edited[shown]):
+            doubt(
+                f"the arguments of an approval have the key {shown!r}, but "
+                f"{type(value).__name__}.{name} gets its default; use the keys of the tool's "
+                "schema for an object that you add or move"
+            )
+
+
+def _is_ignored(model: Any, name: str, field: Any, edited: Any) -> bool:
+    if name in getattr(model, "model_fields_set", ()) or _is_set(model, name, field):
+        return False
+    return bool(edited != to_jsonable_python(getattr(model, name, None), serialize_unknown=True))
 
 
 def _is_set(model: Any, name: str, field: Any) -> bool:

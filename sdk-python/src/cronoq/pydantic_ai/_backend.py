@@ -168,11 +168,13 @@ async def reach_counts(agent: str, ctx: RunContext[Any]) -> None:
     names = current_names()
     if not (ctx.usage_limits and ctx.usage_limits.count_tokens_before_request):
         return
-    if names.is_numbered(ctx):  # Otherwise they may be those of a later run with the same id.
-        repetition = f"{names.turn(agent, ctx)}/model.count_tokens#"
-        for name in list(current_attempt()._journal.steps):
-            if name.startswith(repetition) and is_recorded(name) and not names.is_used(name):
-                await record(names.unique(name), None)
+    turn = names.turn(agent, ctx)
+    response, repetition = names.latest(f"{turn}/model.request"), f"{turn}/model.count_tokens#"
+    for name in list(current_attempt()._journal.steps):
+        if name == response:  # The counts after it are those of a later run with the same id.
+            break
+        if name.startswith(repetition) and is_recorded(name) and not names.is_used(name):
+            await record(names.unique(name), None)
 
 
 def _label(kind: durable.DurableOperationId) -> str:

@@ -81,6 +81,10 @@ class Names:
         """The names of a path's next uses; an earlier run with its id may have had some."""
         return (_numbered(path, number) for number in itertools.count(self._uses[path] + 1))
 
+    def latest(self, path: str) -> str:
+        """The name of a path's last use."""
+        return _numbered(path, self._uses[path])
+
     def note_response(self, turn: str, recorded: Any) -> None:
         """In a turn of 0.5, a repetition may have the number of a call that never ran."""
         if isinstance(recorded, dict) and _RESERVES_KEY not in recorded:
