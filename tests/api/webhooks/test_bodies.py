@@ -155,6 +155,20 @@ def test_a_damaged_member_is_not_dropped_silently(rest: bytes) -> None:
         output(ONE + rest, "gzip")
 
 
+@pytest.mark.parametrize(
+    ("body", "encoding", "content_type"),
+    [
+        (gzip.compress(b"", mtime=0), "gzip", JSON),
+        (gzip.compress(b"", mtime=0), "gzip", ""),
+        ("".encode("utf-8-sig"), "", JSON),
+        (b"\r\n", "", JSON),
+    ],
+)
+def test_a_body_without_content_is_no_output(body: bytes, encoding: str, content_type: str) -> None:
+    """A reader would refuse it as JSON."""
+    assert output(body, encoding, content_type) == (b"", "")
+
+
 def test_an_unknown_encoding_is_never_stored_as_the_output() -> None:
     """A charset is no encoding, and an empty body needs no decoding."""
     assert output(b"", "br") == (b"", "")

@@ -67,7 +67,8 @@ def output_of(response: Response, bytes_max: int) -> tuple[bytes, str]:
     body, content_type = _readable(body, content_type or payload.guess_type(body), bytes_max)
     if may_be_cut and not codings and _is_broken_json(body, content_type):
         raise CutOff
-    return body, content_type
+    is_empty = not body or (_is_json(content_type) and body.isspace())
+    return (b"", "") if is_empty else (body, content_type)
 
 
 def _readable(body: bytes, content_type: str, bytes_max: int) -> tuple[bytes, str]:
