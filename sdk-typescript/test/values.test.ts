@@ -147,3 +147,19 @@ it("reads MessagePack that another language has nested beyond the library's defa
   const read = new MsgpackCodec().decode(payload, "application/msgpack");
   assert.equal(JSON.stringify(read), `${"[".repeat(250)}1${"]".repeat(250)}`);
 });
+
+it("writes MessagePack up to 256 levels deep", () => {
+  const codec = new MsgpackCodec();
+  let value: unknown = new Date(0);
+  for (let level = 0; level < 256; level += 1) {
+    value = { inner: value };
+  }
+  const { contentType, payload } = codec.encode(value);
+  assert.deepEqual(codec.decode(payload, contentType), value);
+  assert.throws(() => codec.encode([value]), /over 256 levels/);
+});
+
+it("refuses a timestamp with too many nanoseconds", () => {
+  const payload = Buffer.from("d7fffffffffc00000000", "hex");
+  assert.throws(() => new MsgpackCodec().decode(payload, "application/msgpack"), PayloadError);
+});

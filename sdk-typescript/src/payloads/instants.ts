@@ -20,6 +20,9 @@ extensionCodec.register({
   encode: encodeTimestampExtension,
   decode(data) {
     const { nsec, sec } = decodeTimestampToTimeSpec(data);
+    if (nsec >= 1000 * NS_PER_MS) {
+      throw new RangeError("a timestamp has more than a second of nanoseconds");
+    }
     // The library adds a fraction of a millisecond, which can round the end of a day into the next.
     const date = new Date(sec * 1000 + Math.floor(nsec / NS_PER_MS));
     if (Number.isNaN(date.getTime())) {

@@ -22,8 +22,8 @@ const MARK = randomUUID();
 const LONG_DIGITS = /(?<![\d.])\d{16}/;
 const LONG_INTEGER = /^-?\d{16,}$/;
 const ESCAPE_QUOTE_OR_NUMBER = /\\.|"|-?\d[\d.eE+-]*/g;
-// The MessagePack library's limit; also where the search of a circular value ends.
-const DEPTH_MAX = 100;
+// The Rust SDK reads no deeper MessagePack. This is also where the search of a circular value ends.
+const DEPTH_MAX = 256;
 const MSGPACK_UINT64 = 0xcf;
 const MSGPACK_INT64 = 0xd3;
 
@@ -185,7 +185,7 @@ export function writeMsgpack(value: unknown): Uint8Array {
   if (packed === undefined) {
     throw refusal(`a ${typeof value}`, "");
   }
-  return pack(packed, { useBigInt64: true });
+  return pack(packed, { useBigInt64: true, maxDepth: DEPTH_MAX + 1 }); // It counts the leaves too.
 }
 
 function viaToJson(value: unknown, key: string | number): unknown {
@@ -245,9 +245,6 @@ function packable(value: unknown, key: string | number, depth: number): unknown 
 }
 
 function packableObject(value: object, key: string | number, depth: number): unknown {
-  if (depth > DEPTH_MAX) {
-    throw refusal(`a value that is circular or over ${DEPTH_MAX} levels deep`, key);
-  }
   if (!isPlainObject(value) && !Array.isArray(value)) {
     checkDate(value, key);
     if (types.isDate(value)) {
@@ -265,6 +262,9 @@ function packableObject(value: object, key: string | number, depth: number): unk
     if (types.isBoxedPrimitive(value)) {
       return packable(value.valueOf(), key, depth + 1);
     }
+  }
+  if (depth >= DEPTH_MAX) {
+    throw refusal(`a value that is circular or over ${DEPTH_MAX} levels deep`, key);
   }
   const source = enumerable(value, key);
   if (Array.isArray(source)) {
