@@ -33,21 +33,28 @@ func decodeURLSafeJSON(payload []byte, into any) error {
 	if !json.Valid(payload) || decoder.Decode(&value) != nil {
 		return errors.New("not JSON")
 	}
-	standard, err := marshalJSON(withBytes(value, reflect.TypeOf(into)))
-	if err != nil {
-		return err
+	var err error
+	for _, entersReaders := range []bool{false, true} { // An UnmarshalJSON may want the alphabet that was sent.
+		standard, invalid := marshalJSON(withBytes(value, reflect.TypeOf(into), entersReaders))
+		if invalid != nil {
+			return invalid
+		}
+		if err = decodeJSON(standard, into); isRead(err) {
+			break
+		}
 	}
-	return decodeJSON(standard, into)
+	return err
 }
 
-// withBytes decodes, in place, the strings of an untyped value that a type reads as bytes.
-func withBytes(value any, of reflect.Type) any {
+// withBytes decodes, in place, the strings of an untyped value that a type reads as bytes. With entersReaders, it
+// assumes that an UnmarshalJSON reads the type's fields or items under their own names.
+func withBytes(value any, of reflect.Type, entersReaders bool) any {
 	kind, info := of.Kind(), infoOf(of)
-	if info.readsJSON || info.readsText {
+	if (info.readsJSON || info.readsText) && (!entersReaders || isByteSlice(of)) {
 		return value
 	}
 	if kind == reflect.Pointer {
-		return withBytes(value, of.Elem())
+		return withBytes(value, of.Elem(), entersReaders)
 	}
 	switch value := value.(type) {
 	case string:
@@ -57,15 +64,15 @@ func withBytes(value any, of reflect.Type) any {
 	case []any:
 		if kind == reflect.Slice || kind == reflect.Array {
 			for index, item := range value {
-				value[index] = withBytes(item, of.Elem())
+				value[index] = withBytes(item, of.Elem(), entersReaders)
 			}
 		}
 	case map[string]any:
 		for key, item := range value {
 			if kind == reflect.Map {
-				value[key] = withBytes(item, of.Elem())
+				value[key] = withBytes(item, of.Elem(), entersReaders)
 			} else if index := findField(info.jsonFields, key); index >= 0 {
-				value[key] = withBytes(item, info.jsonFields[index].of)
+				value[key] = withBytes(item, info.jsonFields[index].of, entersReaders)
 			}
 		}
 	}

@@ -33,6 +33,28 @@ func TestBase64ReachesEveryFieldForBytes(t *testing.T) {
 	}
 }
 
+// scan reads its fields as encoding/json would.
+type scan struct {
+	Data []byte
+	Name string
+}
+
+func (s *scan) UnmarshalJSON(text []byte) error {
+	type plain scan
+	return json.Unmarshal(text, (*plain)(s))
+}
+
+func TestURLSafeBase64ReachesAJSONReader(t *testing.T) {
+	for _, codec := range []Codec{JSONCodec{Strict: true}, MsgpackCodec{Strict: true}} {
+		payload, contentType, _ := codec.Encode([]map[string]string{{"Data": "-_8=", "Name": "-_8="}})
+		var got []*scan
+		err := codec.Decode(payload, contentType+";bytes=base64url", &got)
+		if err != nil || !reflect.DeepEqual(got, []*scan{{[]byte{0xfb, 0xff}, "-_8="}}) {
+			t.Errorf("%T read %v: %v", codec, got, err)
+		}
+	}
+}
+
 func TestBytesInDetailsAreDecoded(t *testing.T) {
 	for _, form := range []string{`"+/8="`, `[251,255]`, `{"type":"Buffer","data":[251,255]}`} {
 		var got []byte

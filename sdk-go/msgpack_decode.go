@@ -266,6 +266,11 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	text, err := marshalJSON(plain)
 	if err == nil {
 		err = r.callJSONReader(text, raw, into, rounded)
+		if !isRead(err) && r.bytesForm == urlSafe {
+			if standard, invalid := marshalJSON(withBytes(plain, into.Type(), true)); invalid == nil && !bytes.Equal(standard, text) {
+				err = r.callJSONReader(standard, raw, into, rounded)
+			}
+		}
 	} else if !info.writesJSON && !info.writesText && reader.readByKind(into, raw[0]) == nil && !into.IsZero() {
 		info.warnOfSkippedReader(into.Type())
 		return nil // No JSON method can be given NaN. If nothing was read, only the method knows the shape.
