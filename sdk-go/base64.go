@@ -27,20 +27,21 @@ func fromBase64(text, bytesForm string) ([]byte, error) {
 
 // decodeURLSafeJSON decodes JSON whose bytes are in either alphabet, with the errors of decodeJSON.
 func decodeURLSafeJSON(payload []byte, into any) error {
+	restore := restorerOf(reflect.ValueOf(into))
+	err := decodeJSON(payload, into)
 	var value any
 	decoder := json.NewDecoder(bytes.NewReader(payload))
 	decoder.UseNumber()
-	if !json.Valid(payload) || decoder.Decode(&value) != nil {
-		return errors.New("not JSON")
+	if isRead(err) || !json.Valid(payload) || decoder.Decode(&value) != nil {
+		return err
 	}
-	var err error
 	for _, entersReaders := range []bool{false, true} { // An UnmarshalJSON may want the alphabet that was sent.
-		standard, invalid := marshalJSON(withBytes(value, reflect.TypeOf(into), entersReaders))
-		if invalid != nil {
-			return invalid
+		standard, again := marshalJSON(withBytes(value, reflect.TypeOf(into), entersReaders))
+		if restore(); again == nil {
+			again = decodeJSON(standard, into)
 		}
-		if err = decodeJSON(standard, into); isRead(err) {
-			break
+		if isRead(again) {
+			return again
 		}
 	}
 	return err

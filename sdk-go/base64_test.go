@@ -55,6 +55,44 @@ func TestURLSafeBase64ReachesAJSONReader(t *testing.T) {
 	}
 }
 
+// recipients appends the name that it reads.
+type recipients []string
+
+func (r *recipients) UnmarshalJSON(text []byte) error {
+	*r = append(*r, string(text))
+	return nil
+}
+
+// letter has a method, and its bytes come last in a payload.
+type letter struct {
+	Cc, Default recipients
+	Scan        []byte
+}
+
+func (l *letter) UnmarshalJSON(text []byte) error {
+	type plain letter
+	return json.Unmarshal(text, (*plain)(l))
+}
+
+func TestASecondTryStartsFromTheCallersTarget(t *testing.T) {
+	for _, each := range []struct {
+		codec Codec
+		scan  any
+		mark  string
+	}{
+		{JSONCodec{}, "-_8=", ";bytes=base64url"},
+		{MsgpackCodec{}, "-_8=", ";bytes=base64url"},
+		{JSONCodec{}, json.RawMessage(`{"type":"Buffer","data":[251,255]}`), ""},
+	} {
+		payload, contentType, _ := each.codec.Encode(map[string]any{"Cc": 1, "Scan": each.scan})
+		got := letter{Default: recipients{"a"}}
+		err := each.codec.Decode(payload, contentType+each.mark, &got)
+		if want := (letter{recipients{"1"}, recipients{"a"}, []byte{0xfb, 0xff}}); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%+v: got %v, %v", each, got, err)
+		}
+	}
+}
+
 func TestBytesInDetailsAreDecoded(t *testing.T) {
 	for _, form := range []string{`"+/8="`, `[251,255]`, `{"type":"Buffer","data":[251,255]}`} {
 		var got []byte

@@ -125,18 +125,34 @@ func checkUTF8String(text string) error {
 
 // decodeJSON may return errSharedFloat with a value that is otherwise complete.
 func decodeJSON(payload []byte, into any) error {
+	if !bytes.Contains(payload, []byte(`"Buffer"`)) {
+		return unmarshalJSON(payload, into)
+	}
+	restore := restorerOf(reflect.ValueOf(into))
 	err := unmarshalJSON(payload, into)
 	if isRead(err) || into == nil || !nodeBuffer.Match(payload) {
 		return err
 	}
-	// An interface may hold a pointer to bytes, which its type does not show.
+	restore()
 	if again := unmarshalJSON(withBuffersAsLists(payload, reflect.TypeOf(into)), into); isRead(again) {
 		return again
 	}
+	restore() // An interface may hold a pointer to bytes, which its type does not show.
 	if again := unmarshalJSON(nodeBuffer.ReplaceAll(payload, []byte("$1")), into); isRead(again) {
 		return again
 	}
 	return err
+}
+
+// restorerOf returns a function that puts back what a pointer's target has now. A second try needs it, since an
+// UnmarshalJSON may append to what the first has left.
+func restorerOf(pointer reflect.Value) func() {
+	if pointer.Kind() != reflect.Pointer || pointer.IsNil() {
+		return func() {}
+	}
+	before := reflect.New(pointer.Type().Elem()).Elem()
+	before.Set(pointer.Elem())
+	return func() { pointer.Elem().Set(before) }
 }
 
 func isRead(err error) bool { return err == nil || errors.Is(err, errSharedFloat) }

@@ -265,9 +265,11 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	}
 	text, err := marshalJSON(plain)
 	if err == nil {
+		restore := restorerOf(into.Addr())
 		err = r.callJSONReader(text, raw, into, rounded)
 		if !isRead(err) && r.bytesForm == urlSafe {
 			if standard, invalid := marshalJSON(withBytes(plain, into.Type(), true)); invalid == nil && !bytes.Equal(standard, text) {
+				restore()
 				err = r.callJSONReader(standard, raw, into, rounded)
 			}
 		}
@@ -306,7 +308,9 @@ func (r msgpackReader) readWritten(into reflect.Value) error {
 	if err != nil {
 		return err
 	}
+	restore := restorerOf(into.Addr())
 	for _, bytesForm := range []string{"", "base64"} {
+		restore()
 		reader := newMsgpackReader(raw, r.forms)
 		reader.bytesForm, reader.doubts, reader.isInWritten = bytesForm, new(msgpackDoubts), true
 		if err := reader.readByKind(into, raw[0]); err != nil {

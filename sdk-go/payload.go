@@ -372,12 +372,11 @@ func decode(payload []byte, contentType string, into any, ownType string, isStri
 		if string(bytes.TrimSpace(payload)) == "null" {
 			return decodeNull(into, false, isStrict)
 		}
-		err := decodeJSON(payload, into)
-		if !isRead(err) && parameterOf(contentType, "bytes") == urlSafe {
-			if again := decodeURLSafeJSON(payload, into); isRead(again) {
-				err = again
-			}
+		read := decodeJSON
+		if parameterOf(contentType, "bytes") == urlSafe {
+			read = decodeURLSafeJSON
 		}
+		err := read(payload, into)
 		if errors.Is(err, errSharedFloat) {
 			err = refuseOrWarn(err, reflect.TypeOf(into).Elem(), isStrict)
 		}
