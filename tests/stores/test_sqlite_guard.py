@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from cronoq_server.engine.model import SECOND
+from cronoq_server.engine.mutations import TaskDeleted
 from cronoq_server.stores.base import Fenced, Unavailable, Unusable
 from cronoq_server.stores.sqlite import SqliteStore
 from cronoq_server.stores.sqlite.file import (
@@ -292,3 +293,17 @@ def test_an_old_sqlite_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))
     with pytest.raises(Unusable, match=r"3\.35 or newer"):
         connect(SqliteSettings(str(path)))
+
+
+async def test_a_stop_empties_the_log_after_a_deletion(path: Path) -> None:
+    """Closing does not while another program has the file open, and the log has the old pages."""
+    async with store_at(path, HandClock()) as store:
+        term = await lead(store)
+        with closing(sqlite3.connect(path)) as db:
+            db.execute("SELECT * FROM cronoq_leader").fetchall()
+            await store.commit(term, batch(1, inserted(1), inserted(2)))
+            await store.commit(term, batch(2, TaskDeleted(1)))
+            await store.commit(term, batch(3, TaskDeleted(2)))
+            assert await asyncio.to_thread(os.path.getsize, f"{path}-wal") > 0
+            await store.release_leadership(term)
+            assert await asyncio.to_thread(os.path.getsize, f"{path}-wal") == 0

@@ -320,8 +320,11 @@ class SqliteStore:
         term = _term(leadership)
 
         def release(db: sqlite3.Connection) -> None:
-            with suppress(Fenced), self._guarded_transaction(db, term):
-                _release(db, term)
+            with suppress(Fenced):
+                with self._guarded_transaction(db, term):
+                    _release(db, term)
+                if term.has_deleted:  # Closing empties the log only for the last connection.
+                    truncate_log(db, self._settings)
 
         await self._writer.run(release)
 
