@@ -15,6 +15,7 @@ const CAUSES = {
   cancelled_work: "wait for cancelled work to stop",
   suspended: "are in a durable sleep, or wait for a signal or subtask",
   compensating: "are compensating",
+  running: "are with a worker, which runs them or has fetched them ahead",
   memory: "wait for memory",
   expiry: "would expire before that start",
 };
