@@ -90,6 +90,14 @@ func TestASecondTryStartsFromTheCallersTarget(t *testing.T) {
 		if want := (letter{recipients{"1"}, recipients{"a"}, []byte{0xfb, 0xff}}); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%+v: got %v, %v", each, got, err)
 		}
+		linked := &struct {
+			Cc   *recipients
+			Scan []byte
+		}{Cc: &recipients{"a"}}
+		err = each.codec.Decode(payload, contentType+each.mark, &linked)
+		if err != nil || !reflect.DeepEqual(*linked.Cc, recipients{"a", "1"}) {
+			t.Errorf("%+v: got %v, %v", each, *linked.Cc, err)
+		}
 	}
 }
 

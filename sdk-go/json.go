@@ -144,15 +144,49 @@ func decodeJSON(payload []byte, into any) error {
 	return err
 }
 
-// restorerOf returns a function that puts back what a pointer's target has now. A second try needs it, since an
-// UnmarshalJSON may append to what the first has left.
+// restorerOf returns a function that puts back what a pointer's target has now, also behind its pointers and in
+// its maps. A second try needs it, since an UnmarshalJSON may append to what the first has left.
 func restorerOf(pointer reflect.Value) func() {
-	if pointer.Kind() != reflect.Pointer || pointer.IsNil() {
-		return func() {}
+	var undos []func()
+	seen := references{}
+	var save func(reflect.Value) error
+	save = func(value reflect.Value) error {
+		if !value.IsValid() || !value.CanInterface() || seen.repeats(value) {
+			return nil
+		}
+		switch kind := value.Kind(); {
+		case kind == reflect.Pointer && !value.IsNil():
+			target, before := value.Elem(), reflect.New(value.Type().Elem()).Elem()
+			before.Set(target)
+			undos = append(undos, func() {
+				if !reflect.DeepEqual(target.Interface(), before.Interface()) { // Others may read a default.
+					target.Set(before)
+				}
+			})
+		case kind == reflect.Map && !value.IsNil():
+			before := reflect.MakeMap(value.Type())
+			copyPairs(before, value)
+			undos = append(undos, func() {
+				if !reflect.DeepEqual(value.Interface(), before.Interface()) {
+					value.Clear()
+					copyPairs(value, before)
+				}
+			})
+		}
+		return eachPart(value, save)
 	}
-	before := reflect.New(pointer.Type().Elem()).Elem()
-	before.Set(pointer.Elem())
-	return func() { pointer.Elem().Set(before) }
+	_ = save(pointer)
+	return func() {
+		for _, undo := range undos {
+			undo()
+		}
+	}
+}
+
+func copyPairs(into, from reflect.Value) {
+	for key, item := range from.Seq2() {
+		into.SetMapIndex(key, item)
+	}
 }
 
 func isRead(err error) bool { return err == nil || errors.Is(err, errSharedFloat) }

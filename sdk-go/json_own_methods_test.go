@@ -77,6 +77,25 @@ func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
 	}
 }
 
+// labelEvent puts its label's fields beside a tag.
+type labelEvent struct{ Label *struct{ Image []byte } }
+
+func (e labelEvent) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"Type": "label", "Image": e.Label.Image})
+}
+
+func TestMsgpackMarksTheBase64OfAJSONWriter(t *testing.T) {
+	event := labelEvent{&struct{ Image []byte }{[]byte{255, 0, 1}}}
+	var read []struct{ Image, Note []byte }
+	err := recode(MsgpackCodec{}, []any{event, map[string]string{"Note": "abcd"}}, &read)
+	if err != nil || string(read[0].Image) != "\xff\x00\x01" || string(read[1].Note) != "abcd" {
+		t.Errorf("got %q, %v", read, err)
+	}
+	if _, contentType, _ := (MsgpackCodec{}).Encode(&sizedLabel{Image: []byte{1}}); contentType != jsonFormType {
+		t.Errorf("bytes that are binary got %q", contentType)
+	}
+}
+
 // taggedEvent reads its ids with encoding/json, into a field that has no name there.
 type taggedEvent struct {
 	IDs      []any `json:"-"`

@@ -23,6 +23,25 @@ func hasMarshalledBytes(value any, payload []byte) bool {
 	return search.finds(reflect.ValueOf(value), false)
 }
 
+// hasMovedBytes is the same for what MessagePack makes of a MarshalJSON's text, in which some bytes are binary again.
+func hasMovedBytes(value reflect.Value, text []byte, kept any) bool {
+	if !holdsUntypedOrBytes(value.Type()) {
+		return false
+	}
+	var found leaves
+	found.add(reflect.ValueOf(kept))
+	search := bytesSearch{payload: text, written: setOf(found.texts), steps: 4 * len(text)}
+	return len(found.texts) > 0 && search.finds(value, true)
+}
+
+func setOf(texts []string) map[string]bool {
+	set := make(map[string]bool, len(texts))
+	for _, text := range texts {
+		set[text] = true
+	}
+	return set
+}
+
 func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
 	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) || !holdsUntypedOrBytes(value.Type()) {
 		return false
@@ -73,10 +92,7 @@ func (s *bytesSearch) isWritten(data []byte) bool {
 	if s.written == nil {
 		var found leaves
 		found.addJSON(s.payload)
-		s.written = map[string]bool{}
-		for _, text := range found.texts {
-			s.written[text] = true
-		}
+		s.written = setOf(found.texts)
 	}
 	return len(data) < len(s.payload) && s.written[base64.StdEncoding.EncodeToString(data)]
 }

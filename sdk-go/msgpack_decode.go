@@ -265,7 +265,10 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 	}
 	text, err := marshalJSON(plain)
 	if err == nil {
-		restore := restorerOf(into.Addr())
+		restore := func() {}
+		if r.bytesForm == urlSafe {
+			restore = restorerOf(into.Addr())
+		}
 		err = r.callJSONReader(text, raw, into, rounded)
 		if !isRead(err) && r.bytesForm == urlSafe {
 			if standard, invalid := marshalJSON(withBytes(plain, into.Type(), true)); invalid == nil && !bytes.Equal(standard, text) {

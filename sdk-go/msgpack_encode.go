@@ -37,6 +37,8 @@ type msgpackWriter struct {
 	loss error
 	// isSent is false for what a reader writes only to compare it.
 	isSent bool
+	// hasBase64 is set when a MarshalJSON has moved bytes, which therefore stay text.
+	hasBase64 bool
 	// isInJSON is set while the result of a MarshalJSON is written.
 	isInJSON bool
 }
@@ -63,6 +65,9 @@ func (c MsgpackCodec) encode(value any) ([]byte, string, error) {
 	contentType := msgpackType + ";" + plainFormParameter
 	if writer.usedJSON {
 		contentType = jsonFormType
+	}
+	if writer.hasBase64 {
+		contentType += ";bytes=base64" + stringsMark(value, buffer.Bytes(), msgpackType)
 	}
 	return buffer.Bytes(), contentType, checkMsgpack(buffer.Bytes())
 }
@@ -335,6 +340,7 @@ func (w *msgpackWriter) writeMarshalled(value reflect.Value) error {
 		warnOfType(value.Type(), "cronoq: a MarshalJSON writes bytes, times or integers of an `any` so that they get "+
 			"JSON's types; to keep MessagePack's, give the field a type, or its JSON name in a tag")
 	}
+	w.hasBase64 = w.hasBase64 || (w.isSent && hasMovedBytes(value, text, plain))
 	w.isInJSON = true
 	err = w.write(reflect.ValueOf(plain), 0)
 	w.isInJSON = false

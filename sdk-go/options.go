@@ -59,7 +59,7 @@ type ClientOptions struct {
 	TLS *TLSOptions
 	// Backoff bounds the delays between tries.
 	Backoff Backoff
-	// ConnectTimeout is the time to get a connection; 5 s when zero.
+	// ConnectTimeout is the time to get a connection; 5 s when zero. gRPC extends it to a longer backoff.
 	ConnectTimeout time.Duration
 	// Keepalive says how a dead connection is detected.
 	Keepalive Keepalive
@@ -125,7 +125,7 @@ type WorkerOptions struct {
 	TLS *TLSOptions
 	// Backoff bounds the delays between connections.
 	Backoff Backoff
-	// ConnectTimeout is the time to get a connection; 5 s when zero.
+	// ConnectTimeout is the time to get a connection; 5 s when zero. gRPC extends it to a longer backoff.
 	ConnectTimeout time.Duration
 	// Keepalive says how a dead connection is detected.
 	Keepalive Keepalive

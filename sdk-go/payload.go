@@ -71,7 +71,7 @@ func (c JSONCodec) Encode(value any) ([]byte, string, error) {
 	}
 	payload, contentType, err := encodeAs(c.encode, value)
 	if err == nil && (holdsBytes(reflect.ValueOf(value)) || hasMarshalledBytes(value, payload)) {
-		contentType = base64Type + stringsMark(value, payload)
+		contentType = base64Type + stringsMark(value, payload, jsonType)
 	}
 	return payload, contentType, err
 }

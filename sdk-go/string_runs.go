@@ -24,14 +24,11 @@ var warnOfUnmarkedText = sync.OnceFunc(func() {
 		"can mark, so a reader that declares such text as bytes would decode it; use MessagePack")
 })
 
-// stringsMark returns the parameter for a value's JSON, or "" if none of its text looks like base64.
-func stringsMark(value any, payload []byte) string {
+// stringsMark returns the parameter for a value's payload, or "" if none of its text looks like base64.
+func stringsMark(value any, payload []byte, media string) string {
 	var found leaves
 	found.add(reflect.ValueOf(value))
-	texts, hasDoubt := map[string]bool{}, false
-	for _, text := range found.texts {
-		texts[text] = true
-	}
+	texts, hasDoubt := setOf(found.texts), false
 	for _, text := range base64Among(texts, found.data) {
 		delete(texts, text)
 	}
@@ -42,7 +39,7 @@ func stringsMark(value any, payload []byte) string {
 		return ""
 	}
 	runs := []int{0}
-	for _, text := range orderedStrings(payload, jsonType) {
+	for _, text := range orderedStrings(payload, media) {
 		if isTextRun := len(runs)%2 == 1; texts[text] != isTextRun {
 			if len(runs) < runsMax {
 				runs = append(runs, 0)

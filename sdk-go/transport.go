@@ -43,7 +43,7 @@ func dial(options connectOptions, to endpoint, more ...grpc.DialOption) (*grpc.C
 				BaseDelay: options.backoff.Initial, Multiplier: 2, Jitter: 0.5,
 				MaxDelay: options.backoff.Maximum * 2 / 3,
 			},
-			// The name is gRPC's; it bounds one attempt to connect (RR-08).
+			// The name is gRPC's; it bounds one attempt to connect (RR-08), unless the backoff is longer.
 			MinConnectTimeout: options.connectTimeout,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
