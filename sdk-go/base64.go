@@ -27,24 +27,20 @@ func fromBase64(text, bytesForm string) ([]byte, error) {
 
 // decodeURLSafeJSON decodes JSON whose bytes are in either alphabet, with the errors of decodeJSON.
 func decodeURLSafeJSON(payload []byte, into any) error {
-	restore := restorerOf(reflect.ValueOf(into))
-	err := decodeJSON(payload, into)
-	var value any
-	decoder := json.NewDecoder(bytes.NewReader(payload))
-	decoder.UseNumber()
-	if isRead(err) || !json.Valid(payload) || decoder.Decode(&value) != nil {
-		return err
-	}
-	for _, entersReaders := range []bool{false, true} { // An UnmarshalJSON may want the alphabet that was sent.
-		standard, again := marshalJSON(withBytes(value, reflect.TypeOf(into), entersReaders))
-		if restore(); again == nil {
-			again = decodeJSON(standard, into)
-		}
-		if isRead(again) {
-			return again
+	standard := func(entersReaders bool) func() []byte {
+		return func() []byte {
+			var value any
+			decoder := json.NewDecoder(bytes.NewReader(payload))
+			decoder.UseNumber()
+			if !json.Valid(payload) || decoder.Decode(&value) != nil {
+				return payload
+			}
+			text, _ := marshalJSON(withBytes(value, reflect.TypeOf(into), entersReaders)) // It was JSON.
+			return text
 		}
 	}
-	return err
+	// An UnmarshalJSON may want the alphabet that was sent.
+	return readAnyForm(into, decodeJSON, payload, standard(false), standard(true))
 }
 
 // withBytes decodes, in place, the strings of an untyped value that a type reads as bytes. With entersReaders, it

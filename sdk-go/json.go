@@ -125,68 +125,49 @@ func checkUTF8String(text string) error {
 
 // decodeJSON may return errSharedFloat with a value that is otherwise complete.
 func decodeJSON(payload []byte, into any) error {
-	if !bytes.Contains(payload, []byte(`"Buffer"`)) {
+	if into == nil || !bytes.Contains(payload, []byte(`"Buffer"`)) || !nodeBuffer.Match(payload) {
 		return unmarshalJSON(payload, into)
 	}
-	restore := restorerOf(reflect.ValueOf(into))
-	err := unmarshalJSON(payload, into)
-	if isRead(err) || into == nil || !nodeBuffer.Match(payload) {
-		return err
-	}
-	restore()
-	if again := unmarshalJSON(withBuffersAsLists(payload, reflect.TypeOf(into)), into); isRead(again) {
-		return again
-	}
-	restore() // An interface may hold a pointer to bytes, which its type does not show.
-	if again := unmarshalJSON(nodeBuffer.ReplaceAll(payload, []byte("$1")), into); isRead(again) {
-		return again
-	}
-	return err
+	return readAnyForm(into, unmarshalJSON, payload,
+		func() []byte { return withBuffersAsLists(payload, reflect.TypeOf(into)) },
+		// An interface may hold a pointer to bytes, which its type does not show.
+		func() []byte { return nodeBuffer.ReplaceAll(payload, []byte("$1")) })
 }
 
-// restorerOf returns a function that puts back what a pointer's target has now, also behind its pointers and in
-// its maps. A second try needs it, since an UnmarshalJSON may append to what the first has left.
-func restorerOf(pointer reflect.Value) func() {
-	var undos []func()
-	seen := references{}
-	var save func(reflect.Value) error
-	save = func(value reflect.Value) error {
-		if !value.IsValid() || !value.CanInterface() || seen.repeats(value) {
-			return nil
-		}
-		switch kind := value.Kind(); {
-		case kind == reflect.Pointer && !value.IsNil():
-			target, before := value.Elem(), reflect.New(value.Type().Elem()).Elem()
-			before.Set(target)
-			undos = append(undos, func() {
-				if !reflect.DeepEqual(target.Interface(), before.Interface()) { // Others may read a default.
-					target.Set(before)
-				}
-			})
-		case kind == reflect.Map && !value.IsNil():
-			before := reflect.MakeMap(value.Type())
-			copyPairs(before, value)
-			undos = append(undos, func() {
-				if !reflect.DeepEqual(value.Interface(), before.Interface()) {
-					value.Clear()
-					copyPairs(value, before)
-				}
-			})
-		}
-		return eachPart(value, save)
+// readAnyForm reads text, or else the first of its other forms that the target takes; if none, it returns the
+// error for text. A failed try must not reach a target that has defaults: an UnmarshalJSON may append to them, and
+// what they link to may be shared, so it cannot be restored. The form is then chosen with new values.
+func readAnyForm(into any, read func([]byte, any) error, text []byte, others ...func() []byte) error {
+	target := reflect.ValueOf(into)
+	if target.Kind() != reflect.Pointer || target.IsNil() {
+		return read(text, into)
 	}
-	_ = save(pointer)
-	return func() {
-		for _, undo := range undos {
-			undo()
+	forms := append([]func() []byte{func() []byte { return text }}, others...)
+	hasDefaults := !target.Elem().IsZero()
+	for index := 0; hasDefaults && index < len(forms); index++ {
+		if form := forms[index](); isReadAsNew(target.Type().Elem(), read, form) {
+			if err := read(form, into); isRead(err) {
+				return err
+			}
+			break
 		}
 	}
+	var first error
+	for _, form := range forms {
+		err := read(form(), into)
+		if isRead(err) {
+			return err
+		}
+		if first = or(first, err); !hasDefaults {
+			target.Elem().SetZero()
+		}
+	}
+	return first
 }
 
-func copyPairs(into, from reflect.Value) {
-	for key, item := range from.Seq2() {
-		into.SetMapIndex(key, item)
-	}
+func isReadAsNew(of reflect.Type, read func([]byte, any) error, text []byte) (isTaken bool) {
+	defer func() { _ = recover() }() // An UnmarshalJSON may need what the caller has set.
+	return isRead(read(text, reflect.New(of).Interface()))
 }
 
 func isRead(err error) bool { return err == nil || errors.Is(err, errSharedFloat) }

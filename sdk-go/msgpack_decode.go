@@ -264,18 +264,16 @@ func (r msgpackReader) readJSONForm(raw []byte, into reflect.Value) error {
 		plain = bytesAsLists(plain)
 	}
 	text, err := marshalJSON(plain)
-	if err == nil {
-		restore := func() {}
-		if r.bytesForm == urlSafe {
-			restore = restorerOf(into.Addr())
+	if err == nil && r.bytesForm == urlSafe {
+		read := func(text []byte, into any) error {
+			return r.callJSONReader(text, raw, reflect.ValueOf(into).Elem(), rounded)
 		}
+		err = readAnyForm(into.Addr().Interface(), read, text, func() []byte {
+			standard, _ := marshalJSON(withBytes(plain, into.Type(), true)) // As text was.
+			return standard
+		})
+	} else if err == nil {
 		err = r.callJSONReader(text, raw, into, rounded)
-		if !isRead(err) && r.bytesForm == urlSafe {
-			if standard, invalid := marshalJSON(withBytes(plain, into.Type(), true)); invalid == nil && !bytes.Equal(standard, text) {
-				restore()
-				err = r.callJSONReader(standard, raw, into, rounded)
-			}
-		}
 	} else if !info.writesJSON && !info.writesText && reader.readByKind(into, raw[0]) == nil && !into.IsZero() {
 		info.warnOfSkippedReader(into.Type())
 		return nil // No JSON method can be given NaN. If nothing was read, only the method knows the shape.
@@ -311,9 +309,11 @@ func (r msgpackReader) readWritten(into reflect.Value) error {
 	if err != nil {
 		return err
 	}
-	restore := restorerOf(into.Addr())
+	hasDefaults := !into.IsZero()
 	for _, bytesForm := range []string{"", "base64"} {
-		restore()
+		if !hasDefaults {
+			into.SetZero()
+		}
 		reader := newMsgpackReader(raw, r.forms)
 		reader.bytesForm, reader.doubts, reader.isInWritten = bytesForm, new(msgpackDoubts), true
 		if err := reader.readByKind(into, raw[0]); err != nil {
