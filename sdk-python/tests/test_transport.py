@@ -24,7 +24,7 @@ from cronoq.errors import (
 )
 from cronoq.transport._calls import GET
 from cronoq.transport._client_connection import Connection
-from cronoq.transport._connection import STREAM_BUFFER, ServerStream
+from cronoq.transport._connection import STREAM_BUFFER, Dialer, ServerStream
 from cronoq.transport._endpoint import parse_configured
 
 
@@ -267,3 +267,16 @@ async def test_a_stream_is_read_no_faster_than_its_reader_reads() -> None:
         call.given = number
         assert await anext(messages) == number
     stream.cancel()
+
+
+def test_a_host_is_never_taken_for_a_scheme(monkeypatch: pytest.MonkeyPatch) -> None:
+    """To gRPC, `unix:7070` is the socket file `7070`. No call is made, so nothing is resolved."""
+    targets, make = [], grpc.insecure_channel
+
+    def noting(target, options):
+        targets.append(target)
+        return make(target, options=options)
+
+    monkeypatch.setattr(grpc, "insecure_channel", noting)
+    Dialer(ClientOptions()).dial(parse_configured("http://unix:7070", tls=False), None).close()
+    assert targets == ["dns:///unix:7070"]

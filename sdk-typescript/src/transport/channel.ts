@@ -117,7 +117,8 @@ export class Dialer {
     if (!endpoint.isLoopback) {
       boundTunnels(endpoint.target.replaceAll(/[[\]]/g, ""), this.#settings.connectTimeoutMs);
     }
-    const client = new Client(endpoint.target, untilClosed(secrets, sockets), {
+    // Without a scheme, a host such as `unix` is taken for one.
+    const client = new Client(`dns:${endpoint.target}`, untilClosed(secrets, sockets), {
       ...(address === undefined ? {} : { "grpc.ssl_target_name_override": NO_SERVER_NAME }),
       "grpc.client_idle_timeout_ms": IDLE_TIMEOUT_MS,
       // A proxy would reach its own loopback, not ours.

@@ -165,12 +165,13 @@ class Dialer:
             ("grpc.enable_http_proxy", int(not endpoint.is_loopback)),
             ("grpc.enable_retries", int(retries)),
         ]
+        target = f"dns:///{endpoint.target}"  # Otherwise a host such as `unix` is a scheme.
         # OpenTelemetry and Sentry patch the factories, with calls that block or lack callbacks.
         if not endpoint.is_encrypted:
-            plain = inspect.unwrap(grpc.insecure_channel)(endpoint.target, options=options)
+            plain = inspect.unwrap(grpc.insecure_channel)(target, options=options)
             return Channel(plain, token, str(endpoint), retries=retries)
         credentials = grpc.ssl_channel_credentials(*self.certificates.read())
-        secure = inspect.unwrap(grpc.secure_channel)(endpoint.target, credentials, options=options)
+        secure = inspect.unwrap(grpc.secure_channel)(target, credentials, options=options)
         return Channel(secure, token, str(endpoint), retries=retries)
 
 

@@ -110,16 +110,17 @@ def open_channel(shard: Shard, settings: PeerSettings) -> grpc.aio.Channel:
     target = urlsplit(shard.endpoint)
     host = f"[{target.hostname}]" if ":" in (target.hostname or "") else target.hostname
     port = target.port or (443 if shard.is_encrypted else 80)
+    name = f"dns:///{host}:{port}"  # Otherwise a host such as `unix` is a scheme.
     # To a proxy, a loopback address is the proxy's own machine.
     options = [*_options(settings), ("grpc.enable_http_proxy", int(not shard.is_local))]
     if not shard.is_encrypted:
-        return plain_grpc.insecure_channel(f"{host}:{port}", options=options)
+        return plain_grpc.insecure_channel(name, options=options)
     key, cert = _content(settings.key), _content(settings.cert)
     if bool(key) != bool(cert):  # gRPC would abort the process
         raise OSError(f"{settings.cert if key else settings.key} contains no PEM data")
     cas = system_cas() if settings.ca is None else read_cas(settings.ca)
     credentials = grpc.ssl_channel_credentials(cas, key, cert)
-    return plain_grpc.secure_channel(f"{host}:{port}", credentials, options=options)
+    return plain_grpc.secure_channel(name, credentials, options=options)
 
 
 def _options(settings: PeerSettings) -> list[tuple[str, int | str]]:
