@@ -88,4 +88,6 @@ async def test_a_caller_is_told_of_children_in_pools_that_it_lacks():
             await client.cancel(parent.id)
         async with Client(address, token="the-token-of-pool-other") as client:
             (warning,) = (await client.redrive(parent.id, dry_run=True)).warnings
+            page = await client.bulk(BulkAction.RETRY, TaskFilter(kinds=["scan"]), dry_run=True)
     assert warning.endswith(f"cannot see may need a redrive too: {child.id}")
+    assert list(page.warnings) == [warning.partition(":")[0]]

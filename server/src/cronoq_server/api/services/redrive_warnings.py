@@ -24,6 +24,8 @@ from cronoq_server.engine import (
 )
 from cronoq_server.runtime.refusals import Refused
 
+_HIDDEN = "children that you cannot see may need a redrive too"
+_OUTSIDE = "skipped children outside the filter need a redrive of their own"
 _UNCHECKED = "children could not be checked; skipped ones need a redrive of their own"
 _NAMED_MAX = 10
 _CHILDREN_CHECKED_MAX = 100
@@ -67,10 +69,10 @@ async def _child_warnings(engine: EngineClient, who: Principal, task: TaskDetail
     found = []
     if skipped := await _skipped_descendants(engine, who, task):
         found.append(f"skipped children need a redrive of their own: {_named(skipped)}")
-    if who.pools is not None and who.tenant is None:  # it sees their ids, but not their statuses
+    if _sees_only_ids(who):
         hidden = await _with_outcome(engine, who, task.children, ErrorReason.TASK_UNKNOWN)
         if hidden:
-            found.append(f"children that you cannot see may need a redrive too: {_named(hidden)}")
+            found.append(f"{_HIDDEN}: {_named(hidden)}")
     return found
 
 
@@ -79,22 +81,30 @@ async def bulk_warnings(
 ) -> list[str]:
     """The warnings for one page of a bulk call."""
 
-    async def stays_skipped(child: int) -> bool | None:
+    async def warning_for(child: int) -> str | None:
         try:
             view = await engine.look_up(child, who.pools)
         except Refused as refused:
-            return False if refused.refusal.reason is ErrorReason.TASK_UNKNOWN else None
-        return (
+            if refused.refusal.reason is not ErrorReason.TASK_UNKNOWN:
+                return _UNCHECKED
+            return _HIDDEN if _sees_only_ids(who) else None
+        stays_skipped = (
             view.status == Status.SKIPPED
             and who.tenant in (None, view.spec.tenant)
             and not passes(view.spec, view.status, wanted, view.message, view.finished_at)
         )
+        return _OUTSIDE if stays_skipped else None
 
     children = done.ended_children[:_CHILDREN_CHECKED_MAX]
-    checked = await asyncio.gather(*map(stays_skipped, children))
-    if any(checked):
-        return [*done.warnings, "skipped children outside the filter need a redrive of their own"]
-    return [*done.warnings, _UNCHECKED] if None in checked else list(done.warnings)
+    found = await asyncio.gather(*map(warning_for, children))
+    if _OUTSIDE in found:
+        found = [warning for warning in found if warning != _UNCHECKED]
+    return [*done.warnings, *(each for each in (_OUTSIDE, _HIDDEN, _UNCHECKED) if each in found)]
+
+
+def _sees_only_ids(who: Principal) -> bool:
+    """Whether a caller sees the ids of children in other pools, but not their statuses."""
+    return who.pools is not None and who.tenant is None
 
 
 async def _skipped_descendants(engine: EngineClient, who: Principal, task: TaskDetail) -> list[int]:
