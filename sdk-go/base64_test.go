@@ -65,8 +65,8 @@ func (r *recipients) UnmarshalJSON(text []byte) error {
 
 // letter has a method, and its bytes come last in a payload.
 type letter struct {
-	Cc, Default recipients
-	Scan        []byte
+	Cc   recipients
+	Scan []byte
 }
 
 func (l *letter) UnmarshalJSON(text []byte) error {
@@ -74,7 +74,7 @@ func (l *letter) UnmarshalJSON(text []byte) error {
 	return json.Unmarshal(text, (*plain)(l))
 }
 
-func TestASecondTryStartsFromTheCallersTarget(t *testing.T) {
+func TestASecondTryKeepsNothingOfTheFirst(t *testing.T) {
 	for _, each := range []struct {
 		codec Codec
 		scan  any
@@ -85,18 +85,20 @@ func TestASecondTryStartsFromTheCallersTarget(t *testing.T) {
 		{JSONCodec{}, json.RawMessage(`{"type":"Buffer","data":[251,255]}`), ""},
 	} {
 		payload, contentType, _ := each.codec.Encode(map[string]any{"Cc": 1, "Scan": each.scan})
-		got := letter{Default: recipients{"a"}}
-		err := each.codec.Decode(payload, contentType+each.mark, &got)
-		if want := (letter{recipients{"1"}, recipients{"a"}, []byte{0xfb, 0xff}}); err != nil || !reflect.DeepEqual(got, want) {
+		decode := func(into any) error { return each.codec.Decode(payload, contentType+each.mark, into) }
+		got := &letter{}
+		if err := decode(&got); err != nil || !reflect.DeepEqual(got, &letter{recipients{"1"}, []byte{0xfb, 0xff}}) {
 			t.Errorf("%+v: got %v, %v", each, got, err)
 		}
-		linked := &struct {
-			Cc   *recipients
+		if preset := (letter{Cc: recipients{"a"}}); decode(&preset) == nil && len(preset.Cc) != 2 {
+			t.Errorf("%+v: got %v", each, preset)
+		}
+		plain := struct {
+			Name string
 			Scan []byte
-		}{Cc: &recipients{"a"}}
-		err = each.codec.Decode(payload, contentType+each.mark, &linked)
-		if err != nil || !reflect.DeepEqual(*linked.Cc, recipients{"a", "1"}) {
-			t.Errorf("%+v: got %v, %v", each, *linked.Cc, err)
+		}{Name: "a"}
+		if err := decode(&plain); err != nil || plain.Name != "a" || string(plain.Scan) != "\xfb\xff" {
+			t.Errorf("%+v: got %v, %v", each, plain, err)
 		}
 	}
 }

@@ -135,40 +135,50 @@ func decodeJSON(payload []byte, into any) error {
 }
 
 // readAnyForm reads text, or else the first of its other forms that the target takes; if none, it returns the
-// error for text. A failed try must not reach a target that has defaults: an UnmarshalJSON may append to them, and
-// what they link to may be shared, so it cannot be restored. The form is then chosen with new values.
+// error for text. An UnmarshalJSON may append to what a failed try has left, so each try begins with a zero target.
+// Defaults cannot be put back, since they may link to shared values: with such a method they get only one try.
 func readAnyForm(into any, read func([]byte, any) error, text []byte, others ...func() []byte) error {
 	target := reflect.ValueOf(into)
-	if target.Kind() != reflect.Pointer || target.IsNil() {
-		return read(text, into)
+	for seen := (references{}); !seen.repeats(target) && isLink(target); {
+		target = target.Elem()
 	}
-	forms := append([]func() []byte{func() []byte { return text }}, others...)
-	hasDefaults := !target.Elem().IsZero()
-	for index := 0; hasDefaults && index < len(forms); index++ {
-		if form := forms[index](); isReadAsNew(target.Type().Elem(), read, form) {
-			if err := read(form, into); isRead(err) {
-				return err
-			}
-			break
+	isNew := target.CanSet() && target.IsZero()
+	err := read(text, into)
+	if isRead(err) || (!isNew && (references{}).mayAppend(target) != nil) {
+		return err
+	}
+	for _, form := range others {
+		if isNew {
+			target.SetZero()
+		}
+		if again := read(form(), into); isRead(again) {
+			return again
 		}
 	}
-	var first error
-	for _, form := range forms {
-		err := read(form(), into)
-		if isRead(err) {
-			return err
-		}
-		if first = or(first, err); !hasDefaults {
-			target.Elem().SetZero()
-		}
-	}
-	return first
+	return err
 }
 
-func isReadAsNew(of reflect.Type, read func([]byte, any) error, text []byte) (isTaken bool) {
-	defer func() { _ = recover() }() // An UnmarshalJSON may need what the caller has set.
-	return isRead(read(text, reflect.New(of).Interface()))
+func isLink(value reflect.Value) bool {
+	return (value.Kind() == reflect.Pointer || value.Kind() == reflect.Interface) && !value.IsNil()
 }
+
+var errMayAppend = errors.New("an UnmarshalJSON may keep a part of a failed try")
+
+// mayAppend fails if a value's type, or that of an interface in it, has an UnmarshalJSON for more than one value.
+func (seen references) mayAppend(value reflect.Value) error {
+	if !value.IsValid() || seen.repeats(value) {
+		return nil
+	}
+	if holdsCompositeReader(value.Type()) {
+		return errMayAppend
+	}
+	return eachPart(value, seen.mayAppend)
+}
+
+var holdsCompositeReader = holdsPart(func(of reflect.Type) bool {
+	return infoOf(of).readsJSON && of.Kind() != reflect.Pointer && !isScalar(of.Kind()) && of != timeType &&
+		!(of.Kind() == reflect.Slice && isBytes(of))
+})
 
 func isRead(err error) bool { return err == nil || errors.Is(err, errSharedFloat) }
 
