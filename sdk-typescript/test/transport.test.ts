@@ -596,6 +596,24 @@ describe("a tunnel", () => {
   }
 });
 
+it("a proxy is asked for an IPv6 address in brackets", async (test) => {
+  const asked = new Deferred<string>();
+  const proxy = createServer((socket) => {
+    socket.once("data", (data) => {
+      asked.resolve(String(data));
+      socket.destroy();
+    });
+  }).listen(0, "127.0.0.1");
+  test.after(() => proxy.close());
+  await once(proxy, "listening");
+  boundTunnels("[2001:db8::1]:7", 2 ** 30); // Only the proxy sees this address.
+  const [path, { port }] = ["2001:db8::1:7", proxy.address() as AddressInfo];
+  request({ host: "127.0.0.1", port, method: "CONNECT", path, headers: { Host: path } })
+    .on("error", ignore)
+    .end();
+  assert.match(await soon(asked.promise), /^CONNECT (\[2001:db8::1\]:7) .*\r\nHost: \1\r\n/);
+});
+
 it("a closed client leaves no socket to a peer that has stopped reading", async (t) => {
   const [answered, accepted] = [new Deferred<void>(), new Deferred<Socket>()];
   const peer = createServer({ allowHalfOpen: true }, (socket) => {

@@ -115,7 +115,7 @@ export class Dialer {
       : credentials.createInsecure();
     const sockets = new Sockets();
     if (!endpoint.isLoopback) {
-      boundTunnels(endpoint.target.replaceAll(/[[\]]/g, ""), this.#settings.connectTimeoutMs);
+      boundTunnels(endpoint.target, this.#settings.connectTimeoutMs);
     }
     // Without a scheme, a host such as `unix` is taken for one.
     const client = new Client(`dns:${endpoint.target}`, untilClosed(secrets, sockets), {

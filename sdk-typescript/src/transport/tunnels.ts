@@ -10,22 +10,29 @@ import type { ClientRequest } from "node:http";
 
 import { clamped } from "../util/clock.js";
 
-const timeoutsByTarget = new Map<string, number>();
+/** By the path that grpc-js requests, which lacks the brackets of an IPv6 address. */
+const tunnels = new Map<string, { readonly target: string; readonly timeoutMs: number }>();
 
 /** Applies to each later CONNECT for a `host:port`; grpc-js also redials for a closed channel. */
 export function boundTunnels(target: string, timeoutMs: number): void {
-  if (timeoutsByTarget.size === 0) {
-    subscribe("http.client.request.start", (message) => {
+  if (tunnels.size === 0) {
+    subscribe("http.client.request.created", (message) => {
       bound((message as { request: ClientRequest }).request);
     });
   }
-  timeoutsByTarget.set(target, Math.max(timeoutMs, timeoutsByTarget.get(target) ?? 0));
+  const path = target.replaceAll(/[[\]]/g, "");
+  tunnels.set(path, { target, timeoutMs: Math.max(timeoutMs, tunnels.get(path)?.timeoutMs ?? 0) });
 }
 
 function bound(request: ClientRequest): void {
-  const timeoutMs = request.method === "CONNECT" ? timeoutsByTarget.get(request.path) : undefined;
-  if (timeoutMs === undefined) {
+  const tunnel = request.method === "CONNECT" ? tunnels.get(request.path) : undefined;
+  if (tunnel === undefined) {
     return;
+  }
+  const { target, timeoutMs } = tunnel;
+  if (request.path !== target && !request.headersSent) {
+    request.path = target;
+    request.setHeader("Host", target);
   }
   const timer = setTimeout(() => request.destroy(), clamped(timeoutMs)).unref();
   request.prependOnceListener("connect", ({ statusCode }, socket) => {
