@@ -258,6 +258,33 @@ def test_each_forked_child_has_its_own_copy_of_the_pools_of_the_import(site):
     assert "Traceback" not in site.output
 
 
+SHARING_APP = """
+import multiprocessing.util, os, signal
+from multiprocessing import resource_tracker
+from cronoq import App
+
+app, masks = App(), []
+if "TRACKER_PIPE" not in os.environ:
+    os.environ["TRACKER_PIPE"] = str(os.fstat(resource_tracker.getfd()).st_ino)
+note_mask = lambda _: masks.extend(signal.pthread_sigmask(signal.SIG_BLOCK, []))
+multiprocessing.util.register_after_fork(app, note_mask)
+
+@app.task
+def shares() -> list[bool]:
+    return [str(os.fstat(resource_tracker.getfd()).st_ino) == os.environ["TRACKER_PIPE"], not masks]
+"""
+
+
+@SPAWN_IF_LONG
+def test_a_child_has_the_workers_resource_tracker_and_its_hooks_no_blocked_signals(site, method):
+    """Its own tracker would unlink the worker's shared memory when the child is replaced."""
+    (site.folder / "sharing.py").write_text(SHARING_APP)
+    parent = site.worker(f"--processes 1 --start-method {method}", "sharing:app")
+    assert site.call("shares") == [True, True]
+    parent.terminate()
+    assert parent.wait(PATIENCE_S) == 0
+
+
 DOOMED_WORKER = """
 import os
 from cronoq import Worker

@@ -34,6 +34,7 @@ from . import _messages as messages
 from ._host import ChildHost, Link
 from ._inherited_pools import renew_pools
 from ._options import ChildHooks, Interrupted
+from ._resource_tracker import use_tracker
 
 logger = SafeLogger("cronoq.worker")
 
@@ -234,7 +235,9 @@ def _prepare_process() -> None:
 
 
 def main() -> None:
-    """Runs a spawned child; its only argument is the descriptor of its socket."""
+    """Runs a spawned child; its arguments are the descriptors of its socket and any tracker."""
+    if len(sys.argv) > 2:
+        use_tracker(int(sys.argv[2]))
     run_child(None, int(sys.argv[1]))
 
 

@@ -19,6 +19,7 @@ from cronoq._safe_logger import SafeLogger
 from cronoq.transport._connection import post
 
 from ._messages import READ_BYTES, STOP_SIGNALS, Decoder, ToChild, ToParent, encode
+from ._resource_tracker import tracker_descriptors
 
 logger = SafeLogger("cronoq.worker")
 
@@ -71,10 +72,11 @@ StartChild = Callable[[socket.socket], Process]
 def spawn_child(link: socket.socket) -> Process:
     """Starts a child as a new interpreter."""
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    descriptors = [link.fileno(), *tracker_descriptors()]
     return _spawn(
-        [*flags, "-c", _CHILD_PROGRAM, str(link.fileno())],
+        [*flags, "-c", _CHILD_PROGRAM, *map(str, descriptors)],
         stdin=subprocess.DEVNULL,
-        pass_fds=[link.fileno()],
+        pass_fds=descriptors,
         env={**os.environ, "CRONOQ_CHILD_PATH": json.dumps([*map(str, sys.path)])},
     )
 

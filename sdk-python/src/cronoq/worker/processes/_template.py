@@ -37,6 +37,7 @@ from cronoq.worker._descriptors import fill_standard_descriptors
 
 from ._inherited_pools import find_pools
 from ._messages import STOP_SIGNALS
+from ._resource_tracker import keeping_tracker
 
 FORK_TIMEOUT_S: Final = 30.0
 _NUMBER: Final = struct.Struct("i")
@@ -226,6 +227,9 @@ def _run_child(program: RunChild, link: int) -> None:
 
     With `register_after_fork`, programs drop inherited connections and reset queues and locks.
     """
+    for number in STOP_SIGNALS:  # A process that a hook starts would inherit the blocked signals.
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     _reseed_numpy()
     if (forkserver := sys.modules.get("multiprocessing.forkserver")) is not None:
         forkserver._forkserver._forkserver_pid = None  # Only its parent can use a fork server.
@@ -238,7 +242,7 @@ def _run_child(program: RunChild, link: int) -> None:
 
 
 def _fork() -> int:
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), keeping_tracker():
         # Libraries start threads at import, and those that support forks start them again.
         warnings.simplefilter("ignore", DeprecationWarning)
         return os.fork()
