@@ -81,7 +81,7 @@ function NoLines({ pool }) {
   const [view, error] = usePoll(mayList && `/v1/workers${query({ pool, limit: 2 })}`, 0);
   if (mayList && !view && !error) return html`<p class="dim">No lines.</p>`;
   if (view?.workers.length === 1 && view.workers[0].sdk === "webhook") return html`<p class="dim">No lines. A webhook serves this pool: see its endpoint's own log.</p>`;
-  return html`<p class="dim">No lines. If the handler logs some, add one line to the worker to see them here:</p><pre tabindex="0">${CAPTURE}</pre>`;
+  return html`<p class="dim">No lines. If a worker runs this task and its handler logs some, add one line to the worker to see them here:</p><pre tabindex="0">${CAPTURE}</pre>`;
 }
 
 export function Log({ task, attempt, setAttempt }) {
