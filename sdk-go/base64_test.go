@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
+	"strings"
 	"testing"
 )
 
@@ -63,6 +64,16 @@ func (r *recipients) UnmarshalJSON(text []byte) error {
 	return nil
 }
 
+// addresses appends the text that it reads.
+type addresses []string
+
+func (a addresses) MarshalText() ([]byte, error) { return []byte(strings.Join(a, ",")), nil }
+
+func (a *addresses) UnmarshalText(text []byte) error {
+	*a = append(*a, string(text))
+	return nil
+}
+
 // letter has a method, and its bytes come last in a payload.
 type letter struct {
 	Cc   recipients
@@ -92,6 +103,15 @@ func TestASecondTryKeepsNothingOfTheFirst(t *testing.T) {
 		}
 		if preset := (letter{Cc: recipients{"a"}}); decode(&preset) == nil && len(preset.Cc) != 2 {
 			t.Errorf("%+v: got %v", each, preset)
+		}
+		named := struct {
+			Name string
+			Cc   *addresses
+			Scan []byte
+		}{Name: "a"}
+		payload, contentType, _ = each.codec.Encode(map[string]any{"Cc": "b", "Scan": each.scan})
+		if decode(&named) == nil && len(*named.Cc) != 1 {
+			t.Errorf("%+v: got %v", each, named.Cc)
 		}
 		plain := struct {
 			Name string

@@ -162,22 +162,23 @@ func isLink(value reflect.Value) bool {
 	return (value.Kind() == reflect.Pointer || value.Kind() == reflect.Interface) && !value.IsNil()
 }
 
-var errMayAppend = errors.New("an UnmarshalJSON may keep a part of a failed try")
+var errMayAppend = errors.New("a method may keep a part of a failed try")
 
-// mayAppend fails if a value's type, or that of an interface in it, has an UnmarshalJSON for more than one value.
+// mayAppend fails if a value's type, or that of an interface in it, has a part that decodes itself.
 func (seen references) mayAppend(value reflect.Value) error {
 	if !value.IsValid() || seen.repeats(value) {
 		return nil
 	}
-	if holdsCompositeReader(value.Type()) {
+	if holdsOwnReader(value.Type()) {
 		return errMayAppend
 	}
 	return eachPart(value, seen.mayAppend)
 }
 
-var holdsCompositeReader = holdsPart(func(of reflect.Type) bool {
-	return infoOf(of).readsJSON && of.Kind() != reflect.Pointer && !isScalar(of.Kind()) && of != timeType &&
-		!(of.Kind() == reflect.Slice && isBytes(of))
+var holdsOwnReader = holdsPart(func(of reflect.Type) bool {
+	info := infoOf(of)
+	isOpaque := info.readsJSON || info.readsText || info.writesText // The search ends at a type that writes text.
+	return isOpaque && of.Kind() != reflect.Pointer && of != timeType && of != reflect.TypeFor[json.RawMessage]()
 })
 
 func isRead(err error) bool { return err == nil || errors.Is(err, errSharedFloat) }

@@ -55,6 +55,11 @@ func (l *lockedLabel) MarshalJSON() ([]byte, error) {
 	return json.Marshal(l.Parts)
 }
 
+// labelUnion writes a variant that has no name in JSON.
+type labelUnion struct{ scan *struct{ Image []byte } }
+
+func (u labelUnion) MarshalJSON() ([]byte, error) { return json.Marshal(u.scan) }
+
 func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
 	cyclic := &sizedLabel{Image: "abcd"}
 	cyclic.Self = cyclic
@@ -67,8 +72,10 @@ func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
 		{map[int]*sizedLabel{1: {Image: []byte{1}}}, true},
 		{&sizedLabel{Image: map[string]any{"a": []byte{1}}}, false}, // A lock elsewhere may guard the map.
 		{cyclic, false},
+		{[]labelUnion{{&struct{ Image []byte }{[]byte{1}}}}, true},
+		{labelUnion{}, false},
 		{textLabel{[]byte("abcd")}, false},
-		{&lockedLabel{Parts: map[string][]byte{"a": {1}}}, false},
+		{&lockedLabel{Parts: map[string][]byte{"a": {1}}}, true},
 	} {
 		_, contentType, err := JSONCodec{}.Encode(test.sent)
 		if err != nil || strings.HasPrefix(contentType, base64Type) != test.isMarked {
@@ -90,6 +97,9 @@ func TestMsgpackMarksTheBase64OfAJSONWriter(t *testing.T) {
 	err := recode(MsgpackCodec{}, []any{event, map[string]string{"Note": "abcd"}}, &read)
 	if err != nil || string(read[0].Image) != "\xff\x00\x01" || string(read[1].Note) != "abcd" {
 		t.Errorf("got %q, %v", read, err)
+	}
+	if _, contentType, _ := (MsgpackCodec{}).Encode(labelUnion{event.Label}); !strings.Contains(contentType, "bytes=") {
+		t.Errorf("a union got %q", contentType)
 	}
 	if _, contentType, _ := (MsgpackCodec{}).Encode(&sizedLabel{Image: []byte{1}}); contentType != jsonFormType {
 		t.Errorf("bytes that are binary got %q", contentType)

@@ -25,7 +25,7 @@ func hasMarshalledBytes(value any, payload []byte) bool {
 
 // hasMovedBytes is the same for what MessagePack makes of a MarshalJSON's text, in which some bytes are binary again.
 func hasMovedBytes(value reflect.Value, text []byte, kept any) bool {
-	if !holdsUntypedOrBytes(value.Type()) {
+	if !mayWriteBytes(value.Type()) {
 		return false
 	}
 	var found leaves
@@ -43,7 +43,7 @@ func setOf(texts []string) map[string]bool {
 }
 
 func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
-	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) || !holdsUntypedOrBytes(value.Type()) {
+	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) || !mayWriteBytes(value.Type()) {
 		return false
 	}
 	info := infoOf(value.Type())
@@ -51,9 +51,15 @@ func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
 		if s.seen == nil {
 			s.seen = references{}
 		}
-		// The method's lock may be anywhere, and reading a map during a write ends the process.
-		if value.Kind() == reflect.Map || info.hasLock || s.seen.repeats(value) {
+		if s.seen.repeats(value) {
 			return false
+		}
+		// The method's lock may be anywhere, and reading a map during a write ends the process.
+		if value.Kind() == reflect.Map || info.hasLock {
+			return holdsBinary(value.Type()) && len(s.strings()) > 0
+		}
+		if value.Kind() == reflect.Struct && hidesBytes(value.Type()) && len(s.strings()) > 0 {
+			return true
 		}
 	}
 	switch kind := value.Kind(); {
@@ -88,14 +94,41 @@ func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
 	return false
 }
 
-func (s *bytesSearch) isWritten(data []byte) bool {
+func (s *bytesSearch) strings() map[string]bool {
 	if s.written == nil {
 		var found leaves
 		found.addJSON(s.payload)
 		s.written = setOf(found.texts)
 	}
-	return len(data) < len(s.payload) && s.written[base64.StdEncoding.EncodeToString(data)]
+	return s.written
 }
+
+func (s *bytesSearch) isWritten(data []byte) bool {
+	return len(data) < len(s.payload) && s.strings()[base64.StdEncoding.EncodeToString(data)]
+}
+
+var mayWriteBytes = holdsPart(func(of reflect.Type) bool {
+	return isUntypedPart(of) || isBinary(of) || (of.Kind() == reflect.Struct && infoOf(of).writesJSON && hidesBytes(of))
+})
+
+var hiddenBytesByType sync.Map
+
+// hidesBytes reports whether a struct has bytes in a field that only its MarshalJSON can write, as a union has
+// its variants. Such a field is not read, so any string that looks like base64 may be those bytes.
+func hidesBytes(of reflect.Type) bool {
+	if known, isKnown := hiddenBytesByType.Load(of); isKnown {
+		return known.(bool)
+	}
+	isFound := false
+	for field := range of.Fields() {
+		isHidden := !field.IsExported() || field.Tag.Get("json") == "-"
+		isFound = isFound || (isHidden && holdsBinary(field.Type))
+	}
+	hiddenBytesByType.Store(of, isFound)
+	return isFound
+}
+
+var holdsBinary = holdsPart(isBinary)
 
 // hasLock reports whether a struct has a mutex, without which its fields must not be read.
 func hasLock(of reflect.Type) bool {

@@ -172,12 +172,12 @@ func holdsPart(isWanted func(reflect.Type) bool) func(reflect.Type) bool {
 }
 
 func findPart(of reflect.Type, isWanted func(reflect.Type) bool, seen map[reflect.Type]bool) bool {
-	info := infoOf(of)
-	if seen[of] || (info.writesText && !info.writesJSON) {
-		return false
-	}
 	if isWanted(of) {
 		return true
+	}
+	info := infoOf(of)
+	if seen[of] || (of.Kind() != reflect.Pointer && info.writesText && !info.writesJSON) {
+		return false
 	}
 	seen[of] = true
 	switch of.Kind() {
