@@ -60,6 +60,15 @@ type labelUnion struct{ scan *struct{ Image []byte } }
 
 func (u labelUnion) MarshalJSON() ([]byte, error) { return json.Marshal(u.scan) }
 
+// cachedNote has bytes that it does not write.
+type cachedNote struct {
+	Text  string
+	Label json.Marshaler
+	raw   []byte
+}
+
+func (n cachedNote) MarshalJSON() ([]byte, error) { return json.Marshal([]any{n.Text, n.Label}) }
+
 func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
 	cyclic := &sizedLabel{Image: "abcd"}
 	cyclic.Self = cyclic
@@ -74,6 +83,8 @@ func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
 		{cyclic, false},
 		{[]labelUnion{{&struct{ Image []byte }{[]byte{1}}}}, true},
 		{labelUnion{}, false},
+		{cachedNote{Text: "test", raw: []byte{1}}, false},
+		{cachedNote{Label: labelUnion{&struct{ Image []byte }{[]byte{1}}}}, true},
 		{textLabel{[]byte("abcd")}, false},
 		{&lockedLabel{Parts: map[string][]byte{"a": {1}}}, true},
 	} {

@@ -20,18 +20,18 @@ type bytesSearch struct {
 // hasMarshalledBytes reports whether a value's JSON has the base64 of bytes inside a type with MarshalJSON.
 func hasMarshalledBytes(value any, payload []byte) bool {
 	search := bytesSearch{payload: payload, steps: 4 * len(payload)}
-	return search.finds(reflect.ValueOf(value), false)
+	return search.finds(reflect.ValueOf(value), outside)
 }
 
 // hasMovedBytes is the same for what MessagePack makes of a MarshalJSON's text, in which some bytes are binary again.
 func hasMovedBytes(value reflect.Value, text []byte, kept any) bool {
-	if !mayWriteBytes(value.Type()) {
+	if !hasBinaryField(value.Type()) && !holdsInterface(value.Type()) {
 		return false
 	}
 	var found leaves
 	found.add(reflect.ValueOf(kept))
 	search := bytesSearch{payload: text, written: setOf(found.texts), steps: 4 * len(text)}
-	return len(found.texts) > 0 && search.finds(value, true)
+	return len(found.texts) > 0 && search.finds(value, marshalled)
 }
 
 func setOf(texts []string) map[string]bool {
@@ -42,51 +42,70 @@ func setOf(texts []string) map[string]bool {
 	return set
 }
 
-func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
-	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) || !mayWriteBytes(value.Type()) {
+// searchPlace says where a part of a value is.
+type searchPlace int
+
+const (
+	outside    searchPlace = iota
+	marshalled             // In a type with MarshalJSON.
+	hidden                 // There, in a field that encoding/json skips. An interface may be anything, such as a logger.
+)
+
+func (s *bytesSearch) finds(value reflect.Value, at searchPlace) bool {
+	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) {
+		return false
+	}
+	if !hasBinaryField(value.Type()) && (at == hidden || !holdsInterface(value.Type())) {
 		return false
 	}
 	info := infoOf(value.Type())
-	if isMarshalled = isMarshalled || info.writesJSON; isMarshalled {
+	if at == outside && info.writesJSON {
+		at = marshalled
+	}
+	if at != outside {
 		if s.seen == nil {
 			s.seen = references{}
 		}
 		if s.seen.repeats(value) {
 			return false
 		}
-		// The method's lock may be anywhere, and reading a map during a write ends the process.
+		// The method's lock may be anywhere, and reading a map during a write ends the process. So the type decides.
 		if value.Kind() == reflect.Map || info.hasLock {
-			return holdsBinary(value.Type()) && len(s.strings()) > 0
-		}
-		if value.Kind() == reflect.Struct && hidesBytes(value.Type()) && len(s.strings()) > 0 {
-			return true
+			return hasBinaryField(value.Type()) && len(s.strings()) > 0
 		}
 	}
 	switch kind := value.Kind(); {
 	case kind == reflect.Pointer, kind == reflect.Interface:
-		return s.finds(value.Elem(), isMarshalled)
+		return s.finds(value.Elem(), at)
 	case isBinary(value.Type()):
-		return isMarshalled && s.isWritten(value.Bytes())
+		return at != outside && s.isWritten(value.Bytes())
+	case kind == reflect.Struct && at != outside:
+		for field, part := range value.Fields() {
+			isHidden := (!field.IsExported() && !field.Anonymous) || field.Tag.Get("json") == "-"
+			if (isHidden && s.finds(part, hidden)) || (!isHidden && s.finds(part, at)) {
+				return true
+			}
+		}
 	case kind == reflect.Struct:
 		return slices.ContainsFunc(info.jsonFields, func(field jsonField) bool {
 			part, err := value.FieldByIndexErr(field.index)
-			return err == nil && s.finds(part, isMarshalled)
+			return err == nil && s.finds(part, at)
 		})
 	case value.Type() == untypedMap && value.CanInterface(): // Spares the allocations of reflection.
 		for _, item := range value.Interface().(map[string]any) {
-			if s.finds(reflect.ValueOf(item), isMarshalled) {
+			if s.finds(reflect.ValueOf(item), at) {
 				return true
 			}
 		}
 	case kind == reflect.Map:
 		for pair := value.MapRange(); pair.Next(); {
-			if s.finds(pair.Value(), isMarshalled) {
+			if s.finds(pair.Value(), at) {
 				return true
 			}
 		}
 	default:
 		for index := 0; index < value.Len() && s.steps > 0; index++ {
-			if s.finds(value.Index(index), isMarshalled) {
+			if s.finds(value.Index(index), at) {
 				return true
 			}
 		}
@@ -107,28 +126,37 @@ func (s *bytesSearch) isWritten(data []byte) bool {
 	return len(data) < len(s.payload) && s.strings()[base64.StdEncoding.EncodeToString(data)]
 }
 
-var mayWriteBytes = holdsPart(func(of reflect.Type) bool {
-	return isUntypedPart(of) || isBinary(of) || (of.Kind() == reflect.Struct && infoOf(of).writesJSON && hidesBytes(of))
-})
+var holdsInterface = holdsPart(func(of reflect.Type) bool { return of.Kind() == reflect.Interface })
 
-var hiddenBytesByType sync.Map
+var binaryFieldByType sync.Map
 
-// hidesBytes reports whether a struct has bytes in a field that only its MarshalJSON can write, as a union has
-// its variants. Such a field is not read, so any string that looks like base64 may be those bytes.
-func hidesBytes(of reflect.Type) bool {
-	if known, isKnown := hiddenBytesByType.Load(of); isKnown {
-		return known.(bool)
+// hasBinaryField reports whether a type has bytes at any depth, also in the hidden fields of a union.
+func hasBinaryField(of reflect.Type) bool {
+	found, isCached := binaryFieldByType.Load(of)
+	if !isCached {
+		found = findBinaryField(of, map[reflect.Type]bool{})
+		binaryFieldByType.Store(of, found)
 	}
-	isFound := false
-	for field := range of.Fields() {
-		isHidden := !field.IsExported() || field.Tag.Get("json") == "-"
-		isFound = isFound || (isHidden && holdsBinary(field.Type))
-	}
-	hiddenBytesByType.Store(of, isFound)
-	return isFound
+	return found.(bool)
 }
 
-var holdsBinary = holdsPart(isBinary)
+func findBinaryField(of reflect.Type, seen map[reflect.Type]bool) bool {
+	if seen[of] {
+		return false
+	}
+	seen[of] = true
+	switch of.Kind() {
+	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
+		return isBinary(of) || findBinaryField(of.Elem(), seen)
+	case reflect.Struct:
+		for field := range of.Fields() {
+			if findBinaryField(field.Type, seen) {
+				return true
+			}
+		}
+	}
+	return false
+}
 
 // hasLock reports whether a struct has a mutex, without which its fields must not be read.
 func hasLock(of reflect.Type) bool {
