@@ -266,7 +266,14 @@ from cronoq import App
 app, masks = App(), []
 if "TRACKER_PIPE" not in os.environ:
     os.environ["TRACKER_PIPE"] = str(os.fstat(resource_tracker.getfd()).st_ino)
-note_mask = lambda _: masks.extend(signal.pthread_sigmask(signal.SIG_BLOCK, []))
+
+def note_mask(_):
+    masks.extend(signal.pthread_sigmask(signal.SIG_BLOCK, []))
+    if not (pid := os.fork()):
+        os._exit(signal.getsignal(signal.SIGTERM) != signal.SIG_DFL)
+    if os.waitpid(pid, 0)[1]:
+        masks.append("ignored")
+
 multiprocessing.util.register_after_fork(app, note_mask)
 
 @app.task

@@ -34,6 +34,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
 from cronoq.worker._descriptors import fill_standard_descriptors
+from cronoq.worker._shutdown import ForkGuard
 
 from ._inherited_pools import find_pools
 from ._messages import STOP_SIGNALS
@@ -229,6 +230,7 @@ def _run_child(program: RunChild, link: int) -> None:
     """
     for number in STOP_SIGNALS:  # A process that a hook starts would inherit the blocked signals.
         signal.signal(number, lambda *_: None)
+    ForkGuard.is_active = True  # One that a hook forks would inherit those handlers.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     _reseed_numpy()
     if (forkserver := sys.modules.get("multiprocessing.forkserver")) is not None:
