@@ -300,6 +300,15 @@ async def test_old_protocol_closes_after_its_answer(stage: Stage) -> None:
     assert await line.ended() == b""
 
 
+async def test_old_protocol_gets_no_interim_answer_and_may_pad_a_length(stage: Stage) -> None:
+    """`int` refuses that many digits."""
+    stage.lead()
+    line = await stage.line()
+    headers = {"expect": "100-continue", "content_length": "0" * 5000 + "1"}
+    line.send("POST", "/a", b"1", version="1.0", content_type="application/json", **headers)
+    assert (await line.answer()).status == 200
+
+
 @pytest.mark.parametrize(
     "said",
     [

@@ -261,6 +261,8 @@ class Connection(HttpToolsProtocol):
         self.server_state.waiting.pop(self, None)
         self.server_state.date()
         self._keep_one_host()
+        if self.parser.get_http_version() == "1.0":  # It has no interim answers (RFC 9110, 10.1.1).
+            self.expect_100_continue = False
         super().on_headers_complete()
         self.headers = []  # the base class would add trailers to the request's headers
         self._unanswered += 1

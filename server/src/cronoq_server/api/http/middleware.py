@@ -156,8 +156,9 @@ class Middleware:
         if length is None and "transfer-encoding" not in headers:
             return b""
         most = self.body_bytes_max
-        if length is not None and length.isdecimal() and int(length) > most:
-            raise too_large(int(length), most)
+        digits = (length or "").lstrip("0")  # `int` refuses thousands of digits, even zeros
+        if digits.isdecimal() and int(digits) > most:
+            raise too_large(int(digits), most)
         encoding = headers.get("content-encoding", "identity").strip().lower()
         if encoding not in ("identity", "gzip"):
             text = f"content-encoding: must be gzip or absent, not {validators.shown(encoding)}"

@@ -487,7 +487,7 @@ def _stated_size(response: httpx.Response) -> int:
     headers = response.headers
     if "transfer-encoding" in headers or "content-encoding" in headers:
         return 0
-    return int(headers.get("content-length", 0))
+    return int(headers.get("content-length", "").lstrip("0") or 0)
 
 
 def _is_parse_error(error: BaseException) -> bool:
