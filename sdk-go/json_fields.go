@@ -52,6 +52,7 @@ type typeInfo struct {
 	nestedField string // The first of msgpackFields that staysNested.
 	foldedField string // The first that losesCase.
 	hasLock     bool
+	hidesBytes  bool
 }
 
 var typeInfos sync.Map
@@ -86,7 +87,7 @@ func infoOf(of reflect.Type) *typeInfo {
 		}
 		info.timeIndex = embeddedTime(of, nil)
 		info.binaryIndex, info.hasPrivateData = embeddedBinary(of), hasPrivateData(of)
-		info.hasLock = hasLock(of)
+		info.hasLock, info.hidesBytes = hasLock(of), hidesBytes(of)
 		info.hiddenFields = hiddenByMarshaler(of, info)
 		hasHidden := len(collectFields(of, "msgpack", nil, []reflect.Type{of})) > len(info.msgpackFields)
 		for field := range of.Fields() {

@@ -83,6 +83,7 @@ func TestJSONMarksTheBase64OfAJSONWriter(t *testing.T) {
 		{cyclic, false},
 		{[]labelUnion{{&struct{ Image []byte }{[]byte{1}}}}, true},
 		{labelUnion{}, false},
+		{cachedNote{Text: "test"}, false},
 		{cachedNote{Text: "test", raw: []byte{1}}, false},
 		{cachedNote{Label: labelUnion{&struct{ Image []byte }{[]byte{1}}}}, true},
 		{textLabel{[]byte("abcd")}, false},

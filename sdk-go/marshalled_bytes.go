@@ -2,6 +2,7 @@ package cronoq
 
 import (
 	"encoding/base64"
+	"encoding/json"
 	"reflect"
 	"slices"
 	"sync"
@@ -13,6 +14,10 @@ type bytesSearch struct {
 	payload []byte
 	written map[string]bool // The payload's strings that look like base64.
 	seen    references
+	// hasUnread is set for bytes that must not be read, since other goroutines may change them: those in a hidden
+	// field, as a union has its variants, in a map, or beside a mutex.
+	hasUnread bool
+	texts     []string // The strings of exported fields, which are not those bytes.
 	// steps bounds the search: what a method leaves out, such as a link to a parent, may be far larger than the payload.
 	steps int
 }
@@ -20,7 +25,7 @@ type bytesSearch struct {
 // hasMarshalledBytes reports whether a value's JSON has the base64 of bytes inside a type with MarshalJSON.
 func hasMarshalledBytes(value any, payload []byte) bool {
 	search := bytesSearch{payload: payload, steps: 4 * len(payload)}
-	return search.finds(reflect.ValueOf(value), outside)
+	return search.finds(reflect.ValueOf(value), false) || search.mayHaveUnread()
 }
 
 // hasMovedBytes is the same for what MessagePack makes of a MarshalJSON's text, in which some bytes are binary again.
@@ -31,7 +36,7 @@ func hasMovedBytes(value reflect.Value, text []byte, kept any) bool {
 	var found leaves
 	found.add(reflect.ValueOf(kept))
 	search := bytesSearch{payload: text, written: setOf(found.texts), steps: 4 * len(text)}
-	return len(found.texts) > 0 && search.finds(value, marshalled)
+	return len(found.texts) > 0 && (search.finds(value, true) || search.mayHaveUnread())
 }
 
 func setOf(texts []string) map[string]bool {
@@ -42,75 +47,69 @@ func setOf(texts []string) map[string]bool {
 	return set
 }
 
-// searchPlace says where a part of a value is.
-type searchPlace int
-
-const (
-	outside    searchPlace = iota
-	marshalled             // In a type with MarshalJSON.
-	hidden                 // There, in a field that encoding/json skips. An interface may be anything, such as a logger.
-)
-
-func (s *bytesSearch) finds(value reflect.Value, at searchPlace) bool {
-	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) {
-		return false
+func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
+	if isMarshalled && value.Kind() == reflect.String {
+		s.texts = append(s.texts, value.String())
 	}
-	if !hasBinaryField(value.Type()) && (at == hidden || !holdsInterface(value.Type())) {
+	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) ||
+		!(hasBinaryField(value.Type()) || holdsInterface(value.Type())) {
 		return false
 	}
 	info := infoOf(value.Type())
-	if at == outside && info.writesJSON {
-		at = marshalled
-	}
-	if at != outside {
+	if isMarshalled = isMarshalled || info.writesJSON; isMarshalled {
 		if s.seen == nil {
 			s.seen = references{}
 		}
 		if s.seen.repeats(value) {
 			return false
 		}
-		// The method's lock may be anywhere, and reading a map during a write ends the process. So the type decides.
 		if value.Kind() == reflect.Map || info.hasLock {
-			return hasBinaryField(value.Type()) && len(s.strings()) > 0
+			s.hasUnread = s.hasUnread || hasBinaryField(value.Type())
+			return false
 		}
 	}
 	switch kind := value.Kind(); {
 	case kind == reflect.Pointer, kind == reflect.Interface:
-		return s.finds(value.Elem(), at)
+		return s.finds(value.Elem(), isMarshalled)
 	case isBinary(value.Type()):
-		return at != outside && s.isWritten(value.Bytes())
-	case kind == reflect.Struct && at != outside:
-		for field, part := range value.Fields() {
-			isHidden := (!field.IsExported() && !field.Anonymous) || field.Tag.Get("json") == "-"
-			if (isHidden && s.finds(part, hidden)) || (!isHidden && s.finds(part, at)) {
-				return true
-			}
-		}
+		return isMarshalled && s.isWritten(value.Bytes())
 	case kind == reflect.Struct:
+		s.hasUnread = s.hasUnread || (isMarshalled && info.hidesBytes)
 		return slices.ContainsFunc(info.jsonFields, func(field jsonField) bool {
 			part, err := value.FieldByIndexErr(field.index)
-			return err == nil && s.finds(part, at)
+			return err == nil && s.finds(part, isMarshalled)
 		})
 	case value.Type() == untypedMap && value.CanInterface(): // Spares the allocations of reflection.
 		for _, item := range value.Interface().(map[string]any) {
-			if s.finds(reflect.ValueOf(item), at) {
+			if s.finds(reflect.ValueOf(item), isMarshalled) {
 				return true
 			}
 		}
 	case kind == reflect.Map:
 		for pair := value.MapRange(); pair.Next(); {
-			if s.finds(pair.Value(), at) {
+			if s.finds(pair.Value(), isMarshalled) {
 				return true
 			}
 		}
 	default:
 		for index := 0; index < value.Len() && s.steps > 0; index++ {
-			if s.finds(value.Index(index), at) {
+			if s.finds(value.Index(index), isMarshalled) {
 				return true
 			}
 		}
 	}
 	return false
+}
+
+// mayHaveUnread reports whether the payload has a string that may be the base64 of bytes that were not read.
+func (s *bytesSearch) mayHaveUnread() bool {
+	if !s.hasUnread {
+		return false
+	}
+	for _, text := range s.texts {
+		delete(s.strings(), text)
+	}
+	return len(s.strings()) > 0
 }
 
 func (s *bytesSearch) strings() map[string]bool {
@@ -147,12 +146,24 @@ func findBinaryField(of reflect.Type, seen map[reflect.Type]bool) bool {
 	seen[of] = true
 	switch of.Kind() {
 	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
-		return isBinary(of) || findBinaryField(of.Elem(), seen)
+		return (of.Kind() == reflect.Slice && of.Elem().Kind() == reflect.Uint8 && of != reflect.TypeFor[json.RawMessage]()) ||
+			findBinaryField(of.Elem(), seen)
 	case reflect.Struct:
 		for field := range of.Fields() {
 			if findBinaryField(field.Type, seen) {
 				return true
 			}
+		}
+	}
+	return false
+}
+
+// hidesBytes reports whether a struct has bytes in a field that encoding/json skips.
+func hidesBytes(of reflect.Type) bool {
+	for field := range of.Fields() {
+		isHidden := (!field.IsExported() && !field.Anonymous) || field.Tag.Get("json") == "-"
+		if isHidden && hasBinaryField(field.Type) {
+			return true
 		}
 	}
 	return false
