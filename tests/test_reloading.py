@@ -126,6 +126,13 @@ async def test_an_added_pool_has_its_rules_at_once() -> None:
         assert (await edge.tasks.Get(tasks_pb2.GetRequest(task=unnamed))).pool == "a"
 
 
+async def test_a_pool_for_alerts_leaves_the_only_pool_the_default() -> None:
+    """Otherwise the first start with alerts would refuse all producers that name no pool."""
+    async with serving(BASE + "[[pools]]\nname = 'b'\n[alerts]\npool = 'b'\n") as edge:
+        unnamed = task_pb2.TaskRef(id=await edge.submit())
+        assert (await edge.tasks.Get(tasks_pb2.GetRequest(task=unnamed))).pool == "a"
+
+
 async def test_a_pool_that_is_added_back_keeps_its_pause_and_its_tasks(tmp_path: Path) -> None:
     """They were recovered without its rules."""
     store = f"[store]\nkind = 'sqlite'\npath = '{tmp_path}/queue.db'\n{BASE}"

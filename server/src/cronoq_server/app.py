@@ -38,7 +38,7 @@ from cronoq_server.api.grpc.pacing import Pacing, memory_cap
 from cronoq_server.api.http.gateway import HttpServer, application
 from cronoq_server.api.http.profiling import Profiler
 from cronoq_server.api.messages.capacity import nanoseconds
-from cronoq_server.api.messages.read import DEFAULT_POOL
+from cronoq_server.api.messages.read import default_pool_of
 from cronoq_server.api.metrics import Metrics
 from cronoq_server.api.services.scrubbing import Scrubbed
 from cronoq_server.api.services.servers import Servers
@@ -323,9 +323,13 @@ class Server:
         if self._scalers is not None:
             self._scalers.add(webhooks(localized(config)))
         default = self.api.reader.default_pool
-        if "pools" in taken and default != DEFAULT_POOL:
-            text = "tasks that name no pool go to %s only until the next start, then to %s"
-            log.warning(text, default, DEFAULT_POOL, extra={"action": "default_pool_kept"})
+        following = default_pool_of([pool.name for pool in config.pools], config.alerts.pool)
+        if taken and following != default:
+            text = (
+                "tasks that name no pool go to %s only until the next start, then to %s; "
+                "have producers and workers name their pool before that"
+            )
+            log.warning(text, default, following, extra={"action": "default_pool_kept"})
         self._servers.reloaded(config, waiting)
         self._warn_of_missing_pools()
         self._configure_outboxes(config)

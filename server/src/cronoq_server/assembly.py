@@ -163,7 +163,9 @@ def api_of(
     """
     owners, pools = topology(config), [pool.name for pool in config.pools]
     if not owners.is_sharded:
-        return build_api(config.limits, pools, leader, None, servers, tracing), None
+        alert_pool = config.alerts.pool
+        api = build_api(config.limits, pools, leader, None, servers, tracing, alert_pool=alert_pool)
+        return api, None
     others = [shard for shard in owners.shards if shard is not owners.own]
     peers = Peers(others, peer_settings(config), connect)
     router = Router(owners, peers.answers, insecure_peer_http=config.server.insecure_peer_http)

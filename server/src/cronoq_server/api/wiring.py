@@ -114,6 +114,8 @@ def build_api(
     sharding: tuple[Router, Peers] | None = None,
     servers: Servers | None = None,
     tracing: Tracing | None = None,
+    *,
+    alert_pool: str | None = None,
 ) -> Api:
     """The API of one server.
 
@@ -124,8 +126,9 @@ def build_api(
         sharding: Where calls go, and the other shards' servers; None without shards.
         servers: The replicas; None in an embedded scheduler.
         tracing: Records what happens to traced tasks; None = tracing is off.
+        alert_pool: The pool that receives alerts, if there are no shards.
     """
-    engine, reader = EngineClient(limits, leader, tracing), SpecReader(limits, pools)
+    engine, reader = EngineClient(limits, leader, tracing), SpecReader(limits, pools, alert_pool)
     rows = RowAdmission(engine, reader, pools, sharding[0].topology if sharding else None)
     outboxes = Outboxes(rows)
     tasks, operators = TaskCalls(engine, reader, outboxes), OperatorCalls(engine, reader)

@@ -56,6 +56,12 @@ _BY_DESCRIPTOR = {
 }
 
 
+def default_pool_of(pools: Sequence[str], alert_pool: str | None) -> str:
+    """The pool of tasks that name none: the only one, not counting one that is for alerts."""
+    others = [pool for pool in pools if pool != alert_pool] or pools
+    return others[0] if len(others) == 1 else DEFAULT_POOL
+
+
 class SpecReader:
     """Reads task specs, references and filters under one server's limits.
 
@@ -64,11 +70,13 @@ class SpecReader:
         limits: The current bounds on what callers may ask for.
     """
 
-    def __init__(self, limits: LimitsConfig, pools: Sequence[str]) -> None:
-        """Prepares for a server with these pools; the only one is the default one."""
+    def __init__(
+        self, limits: LimitsConfig, pools: Sequence[str], alert_pool: str | None = None
+    ) -> None:
+        """Prepares for a server with these pools."""
         self.task_bytes_max = limits.max_message_bytes - RESERVED_BYTES
         self.limits = limits
-        self.default_pool = pools[0] if len(pools) == 1 else DEFAULT_POOL
+        self.default_pool = default_pool_of(pools, alert_pool)
 
     def pool(self, text: str, field: str = "pool") -> str:
         """The pool that a caller means; empty is the default one.
