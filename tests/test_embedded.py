@@ -290,6 +290,7 @@ async def test_database_outlives_the_process() -> None:
             task = await scheduler.submit("kept")
         async with Scheduler(pools=[Pool("default", str.upper)], store=store) as scheduler:
             assert await scheduler.result(task) == "KEPT"
+            assert (await scheduler.get(task)).spec.payload == b'"kept"'
 
 
 async def test_changes_are_watched() -> None:

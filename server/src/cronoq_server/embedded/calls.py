@@ -40,8 +40,11 @@ class Calls:
         return await self.submit(specs, mode)
 
     async def get(self, target: TaskRef) -> TaskView:
-        """Shows a task."""
-        return await self._engine.get(target)
+        """Shows a task. A plain view lacks the payload if only the store has that."""
+        view = await self._engine.get(target)
+        if view.spec.payload:
+            return view
+        return (await self._engine.look_up_detail(view.task_id)).view
 
     async def wait(self, target: TaskRef, timeout: int) -> Result:
         """Waits for a task's end, at most `timeout` nanoseconds."""

@@ -667,7 +667,10 @@ class Scheduler:
     async def list(
         self, wanted: TaskFilter | cronoq.TaskFilter | None = None, *, starter: int = 0
     ) -> AsyncGenerator[TaskView]:
-        """Yields all tasks that match a filter, in id order; with `starter`, only its subtasks."""
+        """Yields all tasks that match a filter, in id order; with `starter`, only its subtasks.
+
+        A payload that only the store has, as after a success, is empty here; `get` reads it.
+        """
         checked, after = filter_of(wanted, starter), 0
         while True:
             with refusals():
