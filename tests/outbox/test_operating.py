@@ -70,6 +70,25 @@ async def test_refused_rows_are_shown_retried_and_dropped(shop, capsys):
         assert await client.outboxes() == []
 
 
+async def test_a_removed_outbox_keeps_no_row_that_it_has_admitted(shop, monkeypatch):
+    """After a restore of the store, or in another cluster, that row would run again."""
+    admitted, may_delete = asyncio.Event(), asyncio.Event()
+    delete = relay.Database.delete
+
+    async def held_back(database, rows):
+        admitted.set()
+        await may_delete.wait()
+        await delete(database, rows)
+
+    monkeypatch.setattr(relay.Database, "delete", held_back)
+    await shop.submit()
+    async with relaying(POOLS + shop.outbox()) as (edge, _):
+        await admitted.wait()
+        assert edge.server.reload(config.parse(ANY_PORT + POOLS)) == ()
+        may_delete.set()
+    assert await shop.count() == 0
+
+
 async def test_rows_reach_a_pool_that_a_reload_adds(shop, caplog):
     """They were being retried, since their pool was unknown. The memory store is warned of."""
     (key,) = await shop.submit_many(1, pool="new")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -17,6 +17,8 @@ from cronoq_server.outbox.relay import Admission, Relay
 from cronoq_server.safe_logger import SafeLogger
 
 LOOKUP_TIMEOUT_S: Final = 2.0
+LAST_BATCH_S: Final = 5.0
+"""How long an outbox that a reload removes may take to end its batch."""
 
 log = SafeLogger(__name__)
 
@@ -107,6 +109,16 @@ class Outbox:
         self.database.close()
         return self._tasks
 
+    async def stop_after_batch(self) -> None:
+        """Lets the relay delete the rows that it has admitted, which no later one may do."""
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAST_BATCH_S), self.relay.batch_lock:
+                    pass
+        finally:
+            tasks = self.stop()
+        await asyncio.wait(tasks)
+
 
 class Outboxes:
     """All outboxes.
@@ -140,7 +152,9 @@ class Outboxes:
                     kept.relay.claim.try_again()
                 self.running[config.name] = kept or self._start(config, self._claimant)
         for outbox in before.values():
-            for task in outbox.stop():
+            is_removed = self._claimant is not None and outbox.config.name not in self.running
+            last = {asyncio.create_task(outbox.stop_after_batch())} if is_removed else outbox.stop()
+            for task in last:
                 self._stopping.add(task)
                 task.add_done_callback(self._stopping.discard)
 
