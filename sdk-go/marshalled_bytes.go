@@ -17,7 +17,6 @@ type bytesSearch struct {
 	// hasUnread is set for bytes that must not be read, since other goroutines may change them: those in a hidden
 	// field, as a union has its variants, in a map, or beside a mutex.
 	hasUnread bool
-	texts     []string // The strings of exported fields, which are not those bytes.
 	// steps bounds the search: what a method leaves out, such as a link to a parent, may be far larger than the payload.
 	steps int
 }
@@ -48,9 +47,6 @@ func setOf(texts []string) map[string]bool {
 }
 
 func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
-	if isMarshalled && value.Kind() == reflect.String {
-		s.texts = append(s.texts, value.String())
-	}
 	if s.steps--; s.steps < 0 || !value.IsValid() || isScalar(value.Kind()) ||
 		!(hasBinaryField(value.Type()) || holdsInterface(value.Type())) {
 		return false
@@ -102,15 +98,7 @@ func (s *bytesSearch) finds(value reflect.Value, isMarshalled bool) bool {
 }
 
 // mayHaveUnread reports whether the payload has a string that may be the base64 of bytes that were not read.
-func (s *bytesSearch) mayHaveUnread() bool {
-	if !s.hasUnread {
-		return false
-	}
-	for _, text := range s.texts {
-		delete(s.strings(), text)
-	}
-	return len(s.strings()) > 0
-}
+func (s *bytesSearch) mayHaveUnread() bool { return s.hasUnread && len(s.strings()) > 0 }
 
 func (s *bytesSearch) strings() map[string]bool {
 	if s.written == nil {

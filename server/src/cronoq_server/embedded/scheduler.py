@@ -669,7 +669,7 @@ class Scheduler:
     ) -> AsyncGenerator[TaskView]:
         """Yields all tasks that match a filter, in id order; with `starter`, only its subtasks.
 
-        A payload that only the store has, as after a success, is empty here; `get` reads it.
+        A payload that only the store has, as after the task's end, is empty here; `get` reads it.
         """
         checked, after = filter_of(wanted, starter), 0
         while True:
